@@ -134,7 +134,8 @@ def count_queued(folder):
 
 
 @pytest.mark.expensive
-def test_a_stop_answers_the_requests_in_the_routers_queue(packed_pair):
+@pytest.mark.parametrize("signals_all", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_stop_answers_the_requests_in_the_routers_queue(packed_pair, signals_all):
     words = [*SERVE, str(packed_pair.target), NO_DRAFTER, "--shutdown-timeout=300", "--slots=1"]
     with child(*words) as server, ExitStack() as stack:
         port = int(server.wait_for(r"^ready: http://127.0.0.1:(\d+)"))
@@ -161,6 +162,8 @@ def test_a_stop_answers_the_requests_in_the_routers_queue(packed_pair):
             stack.enter_context(running[-1].getresponse())
         queued = [send(max_tokens=4, stream=is_stream) for is_stream in (False, True, False, True)]
         wait_until(lambda: count_queued(instance.folder) == len(queued))
+        for process in psutil.Process(server.process.pid).children(recursive=True) if signals_all else ():
+            process.terminate()  # as systemd does by default
         server.process.terminate()
         wait_until(lambda: all(map(is_refused, replica_ports)))
         for connection in running:

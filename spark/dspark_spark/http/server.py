@@ -26,6 +26,7 @@ from dspark import system
 from dspark.process import event_loop_watch
 from dspark_spark.http.connection import ConnectionLimits, LimitedConnection
 from dspark_spark.http.shutdown import SCOPE_KEY, OpenGenerations
+from dspark_spark.http.slot_ledger import SlotLedger
 
 logger = logging.getLogger(__name__)
 
@@ -64,6 +65,7 @@ class EndpointServer(uvicorn.Server):
         self.on_signal: Callable[[], None] = lambda: None
         self.interruption: threading.Event | None = None
         """The event by which a parent ends the drain. If there is one, a second signal does not."""
+        self.ledger: SlotLedger | None = None
         self._ticking: asyncio.Task[None] | None = None
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
@@ -90,6 +92,9 @@ class EndpointServer(uvicorn.Server):
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         """Let requests finish until the drain is over or a second signal comes, then end those that are left."""
+        if self.ledger is not None and self.interruption is not None and self._is_alive():
+            # systemd signals a parent and its replicas at once, and the parent's router must still hand its queue over.
+            await self.ledger.wait_for_routers_to_stop()
         for server in self.servers:
             server.close()
         for listener in sockets or ():
@@ -191,7 +196,9 @@ def make_server(
         # writes into one that the server is closing has lost its request.
         timeout_keep_alive=620,
     )
-    return EndpointServer(config, on_listening, drain_s, is_alive, generations)
+    server = EndpointServer(config, on_listening, drain_s, is_alive, generations)
+    server.ledger = ledger
+    return server
 
 
 def serve(

@@ -25,6 +25,9 @@ from dspark_spark.requests.load_protocol import RouterState
 
 ROUTER_SILENCE_S = 3.0
 """The time without a health check after which a router counts as gone."""
+_STOPPED_ROUTER_SILENCE_S = 1.5
+"""A router that stops sends no further health checks. This is the time of three of them."""
+_ROUTER_STOP_TIMEOUT_S = 5.0
 _POLL_S = 0.05
 """How often a probe looks at what changes without an announcement: finished choices, and the KV pool."""
 _MAX_ROUTERS = 64
@@ -192,6 +195,17 @@ class SlotLedger:
             await self.wait_for_change(_POLL_S if self.claims else deadline_s - self.clock())
         router.last_answer = answer
         return answer
+
+    async def wait_for_routers_to_stop(self) -> None:
+        """Wait a few seconds at most for all routers to fall silent, unless none can have a queue."""
+        if self.count_running_slots() < self.slots and not self.count_waiting_outside():
+            return
+        deadline_s = self.clock() + _ROUTER_STOP_TIMEOUT_S
+        while self.clock() < deadline_s:
+            heard_since_s = self.clock() - _STOPPED_ROUTER_SILENCE_S
+            if all(router.heard_at_s < heard_since_s for router in self._routers.values()):
+                return
+            await asyncio.sleep(_POLL_S)
 
     def announce_change(self) -> None:
         for waiter in self._waiters:
