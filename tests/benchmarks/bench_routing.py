@@ -170,9 +170,10 @@ async def time_waits(router, replica_ports):
         for _ in range(count):
             await asyncio.wait_for(send(choices).has_begun.wait(), PATIENCE_S)
 
-    async def time_start(waiting):
-        """Time the start of all these requests from now on, and then end all streams."""
+    async def time_start(waiting, cause=lambda: None):
+        """Time the start of all these requests from the call of `cause` on, and then end all streams."""
         began_s = time.monotonic()
+        cause()
         with suppress(TimeoutError):
             await asyncio.wait_for(asyncio.gather(*(one.has_begun.wait() for one in waiting)), GIVE_UP_S)
         wait_s = time.monotonic() - began_s
@@ -199,8 +200,7 @@ async def time_waits(router, replica_ports):
     control.set_replicas(str(folder), seats[:1])
     await fill(slots)
     waiting = await send_and_settle()
-    control.set_replicas(str(folder), seats)
-    waits_s["a replica joins"] = await time_start([waiting])
+    waits_s["a replica joins"] = await time_start([waiting], lambda: control.set_replicas(str(folder), seats))
     await asyncio.sleep(PROBE_HOLD_S)  # that replica reports its slots before the next round
     return waits_s
 
