@@ -353,3 +353,24 @@ def test_an_oversized_model_that_goes_down_has_memory_for_its_cached_prefixes():
     planner = make_planner(host_bytes=GIB // 100)
     assert planner.needs_guests
     assert planner.count_host_cache_bytes(None) == GIB // 100
+
+
+def test_the_layout_is_not_settled_while_a_remaining_guest_fetches_its_new_part():
+    server = Server(ONLY_STAGES, is_forced=True)
+    server.join(make_machine("ann"), make_machine("bob"))
+    assert server.decisions.is_settled
+    server.is_fetching_slow = True
+    server.lose("ann")
+    assert not server.decisions.is_settled
+    server.is_fetching_slow = False
+    server.run()
+    assert server.decisions.is_settled
+    server.lose("bob")
+    assert server.decisions.is_settled
+
+
+@pytest.mark.parametrize("host_gib", [None, 4])
+def test_a_guest_whose_own_limit_is_too_small_is_told_the_option(host_gib):
+    server = Server(host_gib=host_gib)
+    server.join(make_machine(usable_gib=0, is_memory_capped=True))
+    assert "a larger --memory-gib" in (server.shortage or server.reasons["laptop"])

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from dspark.app.joining import joined, task_cache
-from dspark.app.joining.compute import control, probes, service
+from dspark.app.joining.compute import control, offers, probes, service
 from dspark.app.joining.compute.partner import Partner
 from dspark.app.joining.task_cache import GIB, TaskCache
 from dspark.app.options.settings import ModelOptions
@@ -61,8 +61,24 @@ def test_the_offer_has_the_memory_limit_and_the_disk_space(negotiate, memory_gib
     _, partner = negotiate(memory_gib=memory_gib)
     offer = partner.offer
     assert offer.free_bytes == offered_gib * GIB
+    assert offers.read_offer(offer)["is_memory_capped"] == (memory_gib < 8)
     assert offer.cache_bytes == 3 * GIB
     assert offer.disk_bytes == min(3 * GIB, offer.free_disk_bytes)
+
+
+@pytest.mark.parametrize("is_in_group", [True, False])
+def test_the_link_outlasts_an_outage_during_a_download_only_while_the_guest_computes(monkeypatch, is_in_group):
+    monkeypatch.setattr(control, "Channel", mock.Mock())
+    monkeypatch.setattr("dspark.app.joining.compute.partner.encode", lambda task: b"")
+    monkeypatch.setattr(Partner, "_listen", mock.MagicMock())
+    guests = mock.Mock()
+    partner = Partner(guests, mock.Mock(key=b"laptop"), stops_drafting=False)
+    partner._port = partner._tls_context = None
+    partner.start(None)
+    task = mock.Mock(number=1)
+    partner.assign(task, is_in_group=True)
+    partner.assign(task, is_in_group=is_in_group)  # its group may have been lost meanwhile
+    guests.host.set_computing.assert_called_with(b"laptop", is_in_group)
 
 
 def test_folders_count_as_free_disk_space_unless_a_process_uses_them(monkeypatch, tmp_path):

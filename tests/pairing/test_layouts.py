@@ -84,6 +84,7 @@ def test_after_a_loss_the_layers_leave_as_much_cache_as_they_can_and_the_pool_sh
         (make_machine(), PassTimes(0.002, 0.01), "a larger model"),
         (make_machine(speed=0.05), PassTimes(0.33, 2.1), "5% of this machine's speed"),
         (make_machine(usable_gib=1.5), PassTimes(0.33, 2.1), "more free memory"),
+        (make_machine(usable_gib=1.5, is_memory_capped=True), PassTimes(0.33, 2.1), "a larger --memory-gib"),
     ],
 )
 def test_a_split_that_would_lose_has_a_remedy(machine, whole_times, remedy):

@@ -197,6 +197,8 @@ class Delta:
     """The number of prompt tokens that the prefix cache had. It is the same in every delta."""
     progress: PrefillProgress | None = None
     """The progress of the prefill, if requested. A delta that has it has nothing else, and is no part of the answer."""
+    overflow: tuple[int, int] | None = None
+    """The tokens of the prompt and the most that fit, if the error is that the prompt is too long."""
 
 
 class EngineBusyError(RuntimeError):

@@ -62,6 +62,7 @@ from dspark_spark.engine.events import Cancel, Event, Stage, StageOutput, Submit
 from dspark_spark.engine.image_embeddings import ImageEmbeddings
 from dspark_spark.engine.image_layout import lay_out_images
 from dspark_spark.engine.mask_waits import select_with_ready_masks
+from dspark_spark.engine.overlong import OverlongRequests
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.pacing.early_stop import cut_proposals, drop_useless_drafts, within_grammar
 from dspark_spark.engine.pacing.group_choice import GroupChoice
@@ -157,6 +158,7 @@ class Engine:
         """The context with the latest target."""
         self._earlier_counts = PrefixCounts()
         self.scheduler = Scheduler(self._on_start, self._on_stop)
+        self.overlong = OverlongRequests(self.scheduler, self._cancel)
         self.prefills = PrefillTracker(self.scheduler.running)
         self.embeddings = ImageEmbeddings(
             settings.embedding_budget_bytes,
@@ -196,12 +198,12 @@ class Engine:
     @property
     def busy(self) -> bool:
         """Whether any request has not ended."""
-        return bool(self.scheduler.running or self.scheduler.waiting or self._arrived)
+        return bool(self.scheduler.running or self.scheduler.waiting or self.scheduler.parked or self._arrived)
 
     @property
     def has_work(self) -> bool:
-        """Whether the engine is `busy`, or has KV transfers left."""
-        return self.busy or self._transfers.has_work
+        """Whether the engine has a request that is not parked, or KV transfers left."""
+        return bool(self.scheduler.running or self.scheduler.waiting or self._arrived) or self._transfers.has_work
 
     @property
     def prefix_counts(self) -> PrefixCounts:
@@ -316,9 +318,10 @@ class Engine:
             if self.disk_tier is not None:
                 self.disk_tier.stop_loading(sequence)
             output.outbox.append((scheduler.release(sequence), replace(end, stats=sequence.stats())))
-        output.outbox += [(sink, end) for _, sink in scheduler.waiting]
+        output.outbox += [(sink, end) for _, sink in (*scheduler.waiting, *scheduler.parked.values())]
         output.outbox += [(event.sink, end) for event in self._arrived if isinstance(event, Submit)]
         scheduler.waiting.clear()
+        scheduler.parked.clear()
         self._arrived.clear()
         self.embeddings.cancel_all()
         if self._answers is not None:
@@ -343,9 +346,8 @@ class Engine:
         if self.link is not None and not (is_quiet and now_s < self._next_pump_s):
             self._next_pump_s = now_s + QUIET_PUMP_INTERVAL_S
             self.link.pump()
-        if (pool_tokens := self.cache.pool.capacity_tokens) < self.settings.max_context:
-            for overlong in [one for one in self.scheduler.list_requests() if len(one.tokens) > pool_tokens]:
-                self._cancel(overlong.request.request_id, _describe_overlong(overlong, pool_tokens))
+        if (pool_tokens := self.cache.pool.capacity_tokens) < self.settings.max_context or self.scheduler.parked:
+            self.overlong.enforce(pool_tokens, now_s)
         has_transfer_time = self._transfers.grant_piece(now_s)
         self.scheduler.admit(has_transfer_time)
         if self.embeddings.has_work:
@@ -653,12 +655,3 @@ class Engine:
             self.link.discards.clear()
         self._output.record = self._tally.record(laps)
         self._tally = Tally()
-
-
-def _describe_overlong(sequence: Sequence, pool_tokens: float) -> Delta:
-    """Return the end of a request that the KV pool cannot hold even alone. It would overfill one of the machines."""
-    error = (
-        f"the request has {len(sequence.tokens):,} tokens, and the server's machines now have memory for "
-        f"{pool_tokens:,}: shorten it, or let a further machine run `dspark join --compute`"
-    )
-    return Delta(finish_reason=FINISH_ERROR, error=error, refused=True)

@@ -50,6 +50,6 @@ class QueueWatch:
                 metrics.queue_time.observe(time.monotonic() - started.submitted_s)
                 started.set_state(QueueState.RUNNING)
         state = QueueState.DRAINING if is_draining else QueueState.WAITING
-        for sequence, _ in scheduler.waiting:
+        for sequence, _ in (*scheduler.waiting, *scheduler.parked.values()):
             if (waiting := self._watched.get(sequence.request.request_id)) is not None:
                 waiting.set_state(state)

@@ -353,7 +353,7 @@ class EngineRunner:
             self._deltas += self._unread.popleft().deltas
         scheduler = self.core.scheduler
         now_s = self.stopwatch.now_s()
-        load = (len(scheduler.running), len(scheduler.waiting) + len(self._inbox))
+        load = (len(scheduler.running), len(scheduler.waiting) + len(scheduler.parked) + len(self._inbox))
         can_wait = in_round and load == self._load and now_s < self._metrics_due_s
         try:
             if not can_wait or any(delta.finish_reason for _, delta in self._deltas):

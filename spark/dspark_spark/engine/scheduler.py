@@ -68,6 +68,8 @@ class Scheduler:
         self.waiting: list[Entry] = []
         self.running: dict[str, Entry] = {}
         """The requests that have a slot, by request id and in their order of admission."""
+        self.parked: dict[str, Entry] = {}
+        """The requests that wait for a larger KV pool, by request id. They hold up no other request."""
         self._on_start = on_start
         self._on_stop = on_stop
         self._arrivals = count()
@@ -100,8 +102,8 @@ class Scheduler:
         return [sequence for sequence, _ in self.running.values()]
 
     def list_requests(self) -> list[Sequence]:
-        """Return the running and the waiting requests."""
-        return [sequence for sequence, _ in (*self.running.values(), *self.waiting)]
+        """Return the running, the waiting and the parked requests."""
+        return [sequence for sequence, _ in (*self.running.values(), *self.waiting, *self.parked.values())]
 
     def locate_session(self, session: int) -> tuple[int, int] | None:
         """Return the slot and the number of committed KV entries of the decoding request with this lease.
@@ -130,7 +132,8 @@ class Scheduler:
     def add(self, sequence: Sequence, sink: Sink) -> None:
         """Queue a new request. Raises ValueError for an id that is in use."""
         name = sequence.request.request_id
-        if name in self.running or any(other.request.request_id == name for other, _ in self.waiting):
+        is_waiting = name in self.parked or any(other.request.request_id == name for other, _ in self.waiting)
+        if name in self.running or is_waiting:
             raise ValueError(f"request_id {name!r} is running already: give every request its own")
         sequence.arrival = next(self._arrivals)
         self._may_start = True
@@ -150,12 +153,27 @@ class Scheduler:
             self.suspend(sequence, preempted=False)
 
     def withdraw(self, request_id: str) -> Entry | None:
-        """Take the request of this id out of the waiting list."""
+        """Take the request of this id out of the waiting list, or out of the parked ones."""
         for index, (sequence, _) in enumerate(self.waiting):
             if sequence.request.request_id == request_id:
                 self._may_start = True
                 return self.waiting.pop(index)
-        return None
+        return self.parked.pop(request_id, None)
+
+    def park(self, sequence: Sequence) -> None:
+        """Keep a request from running until `unpark_within` finds that it fits."""
+        request_id = sequence.request.request_id
+        if request_id in self.running:
+            self.suspend(sequence)
+        if request_id not in self.parked and (entry := self.withdraw(request_id)) is not None:
+            self.parked[request_id] = entry
+
+    def unpark_within(self, pool_tokens: float) -> None:
+        """Give each parked request that fits a KV pool of this size its old place in the queue."""
+        for request_id, (sequence, _) in list(self.parked.items()):
+            if len(sequence.tokens) <= pool_tokens:
+                insort(self.waiting, self.parked.pop(request_id), key=_scheduling_order)
+                self._may_start = True
 
     def release(self, sequence: Sequence, keep: bool = True) -> Sink:
         """Free the slot of a running request, and return its sink. With `keep`, its KV entries stay cached."""

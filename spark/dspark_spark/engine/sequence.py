@@ -84,6 +84,10 @@ class Sequence:
     arrival: int = 0
     times_overtaken: int = 0
     """The number of later requests that have started while this one did not fit into the KV pool."""
+    parked_length: int = 0
+    """The number of tokens with which the request was last parked, because the KV pool could not hold it."""
+    parked_until_s: float = 0.0
+    """The time at which that wait ends."""
     prefill_end: int = 0
     """The number of tokens to compute before decoding: the prompt, or all tokens after a preemption or forced tokens.
     """
@@ -257,8 +261,9 @@ class Sequence:
         self.prompt_logprobs.clear()
         from_draft = ((True,) * accepted + (False,) * len(kept))[: len(kept)]
         end = (pushed.finish_reason, pushed.stop_reason, None, False, NO_STATS)
+        cached_tokens = self.cached_tokens or 0
         return _make_delta(
-            pushed.text, tuple(kept), from_draft, *end, logprobs[: len(kept)], scores, self.cached_tokens or 0, None
+            pushed.text, tuple(kept), from_draft, *end, logprobs[: len(kept)], scores, cached_tokens, None, None
         )
 
     def _take_forced_tokens(self, run: list[int], max_grammar_drafts: int) -> list[int]:

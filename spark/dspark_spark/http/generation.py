@@ -28,7 +28,7 @@ from dspark_spark.http.meter import RequestMeter
 from dspark_spark.http.shutdown import explain_shutdown
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark_spark.monitoring.metrics import Metrics
-from dspark_spark.requests.errors import ApiError, bad_request, engine_error, unavailable
+from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request, engine_error, unavailable
 
 logger = logging.getLogger(__name__)
 
@@ -162,6 +162,8 @@ class Generation:
             return None
         if isinstance(item, Exception):
             raise self._as_api_error(item)
+        if item.overflow is not None:
+            raise ContextOverflowError(*item.overflow, cause=item.error)
         if item.finish_reason == FINISH_ERROR:
             raise bad_request(item.error or "", None) if item.refused else engine_error(item.error)
         if item.finish_reason == FINISH_ABORT:

@@ -89,7 +89,7 @@ class ContextOverflowError(ApiError):
     """400: the prompt leaves no room for an answer. Agents know by these very words that they must shorten it.
 
     `tokens` is the prompt's length. It is a lower bound with `is_lower_bound`, and for a text that was not tokenized
-    because of its `size` in bytes.
+    because of its `size` in bytes. `cause` explains a context that has shrunk since the request arrived.
     """
 
     def __init__(
@@ -100,6 +100,7 @@ class ContextOverflowError(ApiError):
         size: int | None = None,
         *,
         is_lower_bound: bool = False,
+        cause: str | None = None,
     ) -> None:
         length = f"{tokens} input tokens" if size is None else f"{size} bytes of text, or {tokens} tokens"
         if is_lower_bound or size is not None:
@@ -108,6 +109,8 @@ class ContextOverflowError(ApiError):
             f"This model's maximum context length is {max_context} tokens. However, your request has {length}, "
             f"and with an answer that exceeds the context window. Please reduce the length of the {param or 'prompt'}."
         )
+        if cause:
+            message += f" The cause is that {cause}."
         super().__init__(400, message, param=param, code=OVERFLOW)
         self._anthropic_message = f"prompt is too long: {tokens} tokens > {max_context - 1} maximum"
         if is_lower_bound:

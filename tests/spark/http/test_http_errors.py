@@ -324,6 +324,14 @@ def test_a_contradiction_that_the_engine_meets_is_the_clients_fault(endpoint: An
     assert (error["type"], error["message"]) == ("invalid_request_error", "all tokens are banned")
 
 
+def test_a_prompt_that_no_longer_fits_gets_the_code_by_which_agents_shorten_it(endpoint: Any) -> None:
+    endpoint.engine.script = [Delta(finish_reason="error", error="a machine has left", refused=True, overflow=(60, 48))]
+    error = error_of(endpoint.complete(), 400)
+    assert error["code"] == "context_length_exceeded"
+    assert "maximum context length is 48 tokens" in error["message"]
+    assert "a machine has left" in error["message"]
+
+
 BROKEN_BODIES = [b"", b"{", b'{"prompt": NaN}', b'{"prompt": "\\ud80x"}', b"[]", b"\xff", b"[" * 100_000]
 
 

@@ -93,6 +93,8 @@ class Offer(Message, frozen=True):
     """The size of a task that its disk can take, once it has evicted the tasks that nobody uses."""
     has_sparse_files: bool = True
     """Whether its files can have holes. Otherwise any part of a model takes as much disk space as the whole."""
+    is_memory_capped: bool = False
+    """Whether `free_bytes` is its --memory-gib, and more memory is free."""
 
     @property
     def disk_bytes(self) -> int:

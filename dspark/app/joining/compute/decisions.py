@@ -179,6 +179,11 @@ class Decisions:
         return split.layout if split and split.is_announced and self._change is None else None
 
     @property
+    def is_settled(self) -> bool:
+        """Whether no change is planned, and no choice or measurement waits that could lead to one."""
+        return self._change is None and not self._is_choice_due and Measure not in self._waits.holds
+
+    @property
     def _is_down(self) -> bool:
         return self._split is None and not self._fits_alone
 

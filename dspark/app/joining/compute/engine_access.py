@@ -47,8 +47,10 @@ class EngineAccess:
         return self._runner.is_stopping
 
     def list_requests(self) -> list[str]:
-        """Return the ids of the requests that run or wait."""
-        return [sequence.request.request_id for sequence in self._runner.core.scheduler.list_requests()]
+        """Return the ids of the requests that run or wait. Parked ones are left out: no change waits for them."""
+        scheduler = self._runner.core.scheduler
+        request_ids = [sequence.request.request_id for sequence in scheduler.list_requests()]
+        return [request_id for request_id in request_ids if request_id not in scheduler.parked]
 
     def call(self, function: Callable[[Target], Result]) -> Result:
         """Run `function` between two steps, so that it has the cores to itself."""

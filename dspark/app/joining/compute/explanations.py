@@ -17,7 +17,7 @@ def explain_refusal(planner: LayoutPlanner, machine: Machine) -> str:
     """Return why no layout with this guest pays, and what would help."""
     best = planner.predict_best(machine)
     if best is None:
-        return f"no part of the model fits its {machine.usable_bytes / GIB:.1f} GiB: free some memory there"
+        return f"no part of the model fits its {machine.usable_bytes / GIB:.1f} GiB: it needs {machine.memory_remedy}"
     return f"with {machine.link}, splitting the model would make {best.gain}: {planner.suggest_remedy(machine)}"
 
 
@@ -31,7 +31,8 @@ def explain_standby(planner: LayoutPlanner, machine: Machine, layout: Layout) ->
     elif not planner.obstacles.stages and planner.plan_stages([*layout.guests, machine]) is None:
         fits_memory = planner.plan_stages([*layout.guests, replace(machine, disk_bytes=math.inf)]) is not None
         disk_reason = f"no layer fits this one's disk, as {machine.disk_note}"
-        reason = disk_reason if fits_memory else "no layer is left that fits this one's free memory"
+        memory_limit = "--memory-gib" if machine.is_memory_capped else "free memory"
+        reason = disk_reason if fits_memory else f"no layer is left that fits this one's {memory_limit}"
     return f"the model is split into {layout}, and {reason}"
 
 
@@ -46,4 +47,7 @@ def explain_shortage(present: Collection[Machine], missing: Collection[Machine],
         return f"{causes}. It waits for {' or '.join(faults)} to recover, or another machine {_JOIN}"
     wanted = f"{list_names(missing)} or another machine" if missing else "a further machine"
     reason = f"the connected machines cannot hold it, so it waits for {wanted} {_JOIN}"
-    return f"{reason}, or for more free memory on {list_names(present)}" if present else reason
+    for remedy in dict.fromkeys(machine.memory_remedy for machine in present):
+        names = list_names([machine for machine in present if machine.memory_remedy == remedy])
+        reason += f", or for {remedy} on {names}"
+    return reason

@@ -62,6 +62,8 @@ class Machine:
     link: LinkSpeed
     margin_bytes: float = 0
     """The memory that it offers beyond `usable_bytes`. It refuses any work that needs more."""
+    is_memory_capped: bool = False
+    """Whether its --memory-gib limits what it offers, so that freeing memory there would not help."""
     disk_bytes: float = math.inf
     """The size of the largest part of the model that it can store."""
     disk_note: str = ""
@@ -74,6 +76,11 @@ class Machine:
     """Whether it has been a pipeline stage of this model since."""
     failed_kinds: frozenset[type[Layout]] = frozenset()
     """The kinds of layout whose real passes have not paid with it."""
+
+    @property
+    def memory_remedy(self) -> str:
+        """The thing that would let it offer more memory."""
+        return "a larger --memory-gib" if self.is_memory_capped else "more free memory"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -263,7 +270,7 @@ class LayoutPlanner:
                 return f"a direct cable with {name} would help"
         wired = replace(machine, link=_CABLES["10-gigabit Ethernet"], disk_bytes=math.inf)
         if self.choose([replace(wired, usable_bytes=self.sizes.needed_bytes)]):
-            return "more free memory there would help"
+            return f"{machine.memory_remedy} there would help"
         if self.choose([replace(wired, usable_bytes=self.sizes.needed_bytes, decode_speed=1, prefill_speed=1)]):
             return f"it has {machine.decode_speed:.0%} of this machine's speed, and a faster one would help"
         return "only a larger model would gain"

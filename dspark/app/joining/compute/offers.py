@@ -13,6 +13,7 @@ class OfferedResources(TypedDict):
 
     usable_bytes: float
     margin_bytes: float
+    is_memory_capped: bool
     disk_bytes: float
     disk_note: str
     has_sparse_files: bool
@@ -30,6 +31,7 @@ def read_offer(offer: control.Offer) -> OfferedResources:
     return OfferedResources(
         usable_bytes=usable_bytes,
         margin_bytes=offer.free_bytes - usable_bytes,
+        is_memory_capped=offer.is_memory_capped,
         disk_bytes=offer.disk_bytes,
         disk_note=disk_note,
         has_sparse_files=offer.has_sparse_files,

@@ -79,6 +79,10 @@ class PairedParts(PartSource):
         """The reason for which no group can be formed, if that is so."""
         self.progress = "its machines are being measured"
         """What a model that is down waits for otherwise."""
+        self.load_count = 0
+        """The number of loads that have begun, including those of the whole target after a loss."""
+        self.settled_load_count: int | None = None
+        """The `load_count` at which the supervisor has found that the target stays as it is, or None if it may not."""
         self._whole_limits = whole_limits
         self._delivery: Delivery | None = None
         self._delivered = threading.Condition()
@@ -93,6 +97,7 @@ class PairedParts(PartSource):
     @contextmanager
     def form_group(self, server: SplitServer) -> Iterator[Parts]:
         delivery = self._await_delivery(server)
+        self.load_count += 1
         layout = delivery.layout
         group = delivery.group
         if self.access is not None:
@@ -135,10 +140,14 @@ class PairedParts(PartSource):
     @contextmanager
     def watch(self, server: SplitServer, spark: Spark) -> Iterator[None]:
         self._roster.publish_in(spark.group_facts)
+        overlong = spark.engine.core.overlong
+        overlong.max_wait_s = self.max_wait_s
+        overlong.expects_other_target = lambda: self.settled_load_count != self.load_count and not server.is_draining
         self.access = EngineAccess(spark)
         try:
             yield
         finally:
+            overlong.expects_other_target = lambda: False
             self.access.close()
             self.access = None
 

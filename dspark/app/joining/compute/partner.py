@@ -57,6 +57,8 @@ class Partner:
         self._refusal: control.Refused | None = None
         self._progress_at_s = 0.0
         self._has_started = False
+        self._is_in_group = False
+        """Whether the guest computed in the current group when it was last assigned a task."""
         self._stop_reason: str | None = None
         self._on_stop: Callable[[str], None] = lambda reason: None
         self._on_leave: Callable[[], None] | None = None
@@ -124,15 +126,20 @@ class Partner:
         with self._probe_connection:
             return probes.measure_link(self._probe_connection)
 
-    def assign(self, task: Task) -> None:
-        """Have the guest download a task, without waiting for that."""
+    def assign(self, task: Task, *, is_in_group: bool = False) -> None:
+        """Have the guest download a task, without waiting for that.
+
+        If it `is_in_group`, it holds cached prefixes meanwhile, so its link still outlasts an outage.
+        """
+        self._is_in_group = is_in_group
         if task.number != self._task_number:
             self._task_number = task.number
             self._fetched_task_number = None
             self._refusal = None
             self.fetched_bytes = 0
-            self._set_waiting(True)
+            self._set_waiting(not is_in_group)  # the sending may block
             self._channel.send(control.Assign(encode(task)))
+        self._set_waiting(not is_in_group and self._fetched_task_number != task.number)
         self._progress_at_s = time.monotonic()
 
     def has_fetched(self) -> bool:
@@ -161,7 +168,7 @@ class Partner:
         return work, heartbeats
 
     def _set_waiting(self, is_waiting: bool) -> None:
-        """Let the link outlast an outage only while the guest has a process, and the host waits for no answer."""
+        """Let the link outlast an outage only while the guest has a process, and no answer of it is urgent."""
         self._guests.host.set_computing(self.guest.key, self._has_started and not is_waiting)
 
     def _listen(self, port: int | None = None) -> closing[tls.Listener]:
@@ -175,10 +182,10 @@ class Partner:
                 self._channel.wait(None)
                 message = self._channel.receive(control.Progress, control.Fetched, control.Refused, control.Leaving)
                 if isinstance(message, control.Fetched):
-                    self._set_waiting(message.task_number != self._task_number)
+                    self._set_waiting(not self._is_in_group and message.task_number != self._task_number)
                     self._fetched_task_number = message.task_number
                 elif isinstance(message, control.Refused):
-                    self._set_waiting(message.task_number != self._task_number)
+                    self._set_waiting(not self._is_in_group and message.task_number != self._task_number)
                     self._refusal = message
                 elif isinstance(message, control.Leaving):
                     self._note_departure(message)

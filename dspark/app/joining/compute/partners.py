@@ -194,12 +194,14 @@ class Partners:
             self._serving_weights.close()
             self._is_serving_weights = False
             self._decisions.on_fetched()
-            current = self._decisions.layout
-            computing_keys = [machine.key for machine in current.guests] if current else []
             for machine in layout.guests:
-                if machine.key not in computing_keys:
+                if machine.key not in self._list_computing_keys():
                     self.report(machine, state="loading", note=f"{machine.name} waits for running requests to end")
         return next(filter(None, notes), None)
+
+    def _list_computing_keys(self) -> list[bytes]:
+        current = self._decisions.layout
+        return [machine.key for machine in current.guests] if current else []
 
     def _assign_downloads(self, layout: Layout) -> None:
         files = self._layer_files
@@ -211,7 +213,7 @@ class Partners:
         for machine, task in self._tasks.items():
             logger.info("%s is getting its part of the model, over a link with %s", machine.name, machine.link)
             with self._dealing_with(machine) as partner:
-                partner.assign(task)
+                partner.assign(task, is_in_group=machine.key in self._list_computing_keys())
         self._fetched_layout = layout
 
     def _check_download(self, machine: Machine, task: Task) -> str | None:

@@ -164,6 +164,7 @@ class ComputeService:
             cache_bytes=space.capacity_bytes,
             free_disk_bytes=space.free_bytes,
             has_sparse_files=space.has_sparse_files,
+            is_memory_capped=self._max_memory_bytes < free_bytes,
         )
 
 

@@ -7,6 +7,8 @@ Invariants:
 - The host of a target that does not fit it never packs more than its own part.
 - Whatever ends a group, running requests continue from their committed tokens: on the whole target if that fits the
   host, and otherwise on the next group.
+- A request that the current target's KV pool cannot hold waits until the layout has settled.
+- No download and no new group begins while a guest of the current one is silent, since that would cost its caches.
 - Requests do not wait for the load of a layout whose guest has announced its departure, or is known to be frozen.
 - A server that drains changes nothing more, so its group lasts even if the guests were told to stop too.
 """
@@ -103,12 +105,17 @@ class Supervisor:
     def _take_step(self) -> bool:
         """Take the next step, and return whether there is nothing more to do for the moment."""
         partners = self._partners
+        load_count = self._parts.load_count  # read first, so that no loss that has led to a load is overlooked below
         self._note_loss()
         partners.watch()
         self._end_abandoned_group()
         access = self._parts.access
         running = access.list_requests() if access else ()
         step = self._decisions.decide(time.monotonic(), partners.list_offers(), running)
+        is_settled = isinstance(step, steps.Wait) and self._decisions.is_settled
+        self._parts.settled_load_count = load_count if is_settled else None
+        if isinstance(step, steps.Fetch | steps.Load) and step.layout is not None and self._is_a_guest_silent():
+            return True  # until it answers, or its group gives it up
         match step:
             case steps.Wait(shortage):
                 self._report_shortage(shortage)
