@@ -1,5 +1,6 @@
 """Routing by load, with the real router and relay in front of real endpoints whose engines follow a script."""
 
+import asyncio
 import csv
 import http.client
 import json
@@ -17,9 +18,11 @@ import pytest
 from dspark.app.router import config, control, limits, routing, takeover
 from dspark.app.router.settings import DEFAULT_SETTINGS, RouterSettings
 from dspark_spark.http import EndpointSettings, build_app, router_offers
+from dspark_spark.http.limits import RequestLimits
 from dspark_spark.http.slot_ledger import SlotLedger
 from dspark_spark.monitoring.metrics import Metrics
-from dspark_spark.requests.load_protocol import UNREPORTED_WEIGHT
+from dspark_spark.requests.load_protocol import CHECKED_HEADER, UNREPORTED_WEIGHT
+from dspark_spark.requests.relay_protocol import SECRET_VARIABLE
 from tests.router.fleet import replace_router
 from tests.router.routers import await_relay, free_port, haproxy_command, private_network, running_router
 from tests.spark.http.conftest import EOS, ByteChatTokenizer, ScriptedEngine, serve_in_thread
@@ -210,6 +213,60 @@ def test_a_waiting_request_counts_once_against_the_rate_and_the_engines_queue(st
     assert cluster.refusal("busy", two) == (503, "engine_busy")
     cluster.ends["a"].set()
     cluster.await_start("b")
+
+
+@pytest.mark.parametrize(
+    ("limit", "refusal"),
+    [
+        ({"max_requests_per_key": 2}, (429, "rate_limit_exceeded")),
+        ({"requests_per_minute": 2}, (429, "rate_limit_exceeded")),
+        ({"max_requests": 3}, (503, "server_busy")),
+        ({"queue_limit": 2}, (503, "engine_busy")),
+    ],
+    ids=["requests of a key", "rate", "requests in all", "queue"],
+)
+def test_the_limits_count_requests_that_are_still_on_their_way_to_the_queue(start, monkeypatch, limit, refusal):
+    cluster = start(1, 1, api_key=["one", "two"], **limit)
+    one, two = ({"x-api-key": key} for key in ("one", "two"))
+    cluster.run("a", two)
+    cluster.run("b", two)
+    delayed = []
+    may_go_on = threading.Event()
+    cluster.stack.callback(may_go_on.set)
+    check_limits = RequestLimits.__call__
+
+    async def delay(self, scope, receive, send):
+        if b"x-delay" in dict(scope.get("headers", ())) and not may_go_on.is_set():
+            delayed.append(scope)
+            await asyncio.to_thread(may_go_on.wait, PATIENCE_S)
+        await check_limits(self, scope, receive, send)
+
+    monkeypatch.setattr(RequestLimits, "__call__", delay)
+    for name in "cdef":
+        cluster.send(name, one | {"X-Delay": "1"}, stream=name in "cd")
+    assert wait_until(lambda: len(delayed) == 4, PATIENCE_S)
+    for stream in (False, True):
+        assert cluster.refusal("one too many", one, stream=stream) == refusal
+
+
+@pytest.mark.parametrize("limit", ["max_requests_per_key", "requests_per_minute"])
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_request_that_has_passed_its_keys_limit_runs_on_a_replica_where_that_is_reached(
+    start, monkeypatch, limit, stream
+):
+    monkeypatch.setenv(SECRET_VARIABLE, "secret")
+    cluster = start(2, 1, seated=1, api_key=["one", "two", "three"], relay_secret="secret", **{limit: 1})
+    one, two, three = ({"x-api-key": key} for key in ("one", "two", "three"))
+    cluster.run("a", one)
+    cluster.run("b", two)
+    cluster.seat(0, 1)
+    cluster.await_limits(2, 1)
+    cluster.run("c", three)
+    cluster.queue("d", one, stream=stream)  # the replica with fewer requests checks it
+    cluster.ends["b"].set()
+    assert cluster.await_start("d") == 0
+    guess = one | {CHECKED_HEADER.decode(): "guess"}
+    assert cluster.refusal("direct", guess, int(cluster.urls[0].rpartition(":")[2])) == (429, "rate_limit_exceeded")
 
 
 def test_priorities_reach_the_engine_and_moved_streams_lead_the_queue(start, monkeypatch):

@@ -12,6 +12,7 @@ import pytest
 from dspark.app.router import config, control
 from dspark.app.router.conversations import INSPECTED_BYTES
 from dspark.app.router.settings import RouterSettings
+from dspark_spark.requests import load_protocol
 from tests.router.fleet import CHAT, Fleet, Replica, chat
 from tests.support.processes import wait_until
 
@@ -53,7 +54,8 @@ def test_what_may_stream_goes_through_the_relay_for_as_long_as_it_lives(fleet):
     assert fleet.route(CHAT, {"prompt": "a" * 2 * INSPECTED_BYTES, "stream": True}) == RELAY
     assert fleet.route(CHAT, {"prompt": "a" * config.BUFFER_BYTES}) == RELAY
     assert fleet.route(CHAT, {}, {"Content-Encoding": "gzip", config.JOURNAL_HEADER: "2"} | FROM_RELAY) == RELAY
-    assert not [name for name in relay.received[0] if name.lower().startswith(config.RELAY_HEADER)]
+    own_headers = {name.lower().encode() for name in relay.received[0] if name.lower().startswith(config.RELAY_HEADER)}
+    assert own_headers == {load_protocol.CALLER_HEADER, load_protocol.OPEN_HEADER}
     assert fleet.route(CHAT, {"stream": False, "prompt": json.dumps(STREAM)}) != RELAY
     assert fleet.route("/tokenize", STREAM) != RELAY
     assert config.SEAT_HEADER not in fleet.client.get("/health").headers

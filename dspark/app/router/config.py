@@ -31,7 +31,7 @@ from dspark.app.router.routing import AVOID_HEADER as AVOID_HEADER
 from dspark.app.router.routing import JOURNAL_HEADER as JOURNAL_HEADER
 from dspark.app.router.routing import RELAY_HEADER as RELAY_HEADER
 from dspark.app.router.routing import SEAT_HEADER as SEAT_HEADER
-from dspark.app.router.rules import PLAIN_PATH
+from dspark.app.router.rules import PLAIN_PATH, only_if
 from dspark.app.router.seats import BACKEND as BACKEND
 from dspark.app.router.seats import SEATS as SEATS
 from dspark.app.router.seats import seat_name as seat_name
@@ -398,9 +398,13 @@ def _endpoint_rules(settings: RouterSettings) -> Iterator[str]:
     yield from limits.head_rules()
     if settings.tls_certificate:
         yield "http-request set-header X-Forwarded-Proto https"
-    yield from limits.body_rules(BUFFER_BYTES)
+    backends = ("requests", "streams") if settings.relay_socket else ("requests",)
+    yield from limits.body_rules(BUFFER_BYTES, backends)
     # A router that stops has closed its private frontend.
-    yield f"use_backend {BACKEND} if {{ stopping }} || !{{ srv_is_up(requests/send) }} || is_partial !is_awaited"
+    must_bypass = "{ stopping } || !{ srv_is_up(requests/send) } || is_partial !is_awaited"
+    yield f"http-request track-sc2 str(bypassing) table stages if {must_bypass}"
+    yield from only_if("METH_POST", routing.arrival_rules(backends))
+    yield f"use_backend {BACKEND} if {must_bypass}"
     if settings.relay_socket:
         yield f"acl can_stream {PLAIN_PATH} -m str {' '.join(STREAMING_PATHS)}"
         # Searching is far cheaper than parsing. A nested field of that name only costs the way through the relay.

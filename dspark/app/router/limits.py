@@ -11,7 +11,7 @@ until the router runs short, and then take away conveniences first: keep-alive, 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from dspark.app.router.errors import HEADERS_TOO_LARGE
 from dspark.app.router.rules import set_variable
@@ -97,15 +97,25 @@ def head_rules() -> Iterator[str]:
     yield f"http-request return {HEADERS_TOO_LARGE.as_reply()} if has_large_head"
 
 
-def body_rules(buffer_bytes: int) -> Iterator[str]:
+def count_received_rules(backends: Sequence[str]) -> Iterator[str]:
+    """Yield the rules that set `txn.received` to the number of other open requests whose body is no longer awaited.
+
+    Such a request is either in one of `backends`, which only the endpoint uses, or in the stage `bypassing`.
+    """
+    yield set_variable("received", "int(0)")
+    yield set_variable("received", "str(bypassing),table_conn_cur(stages)")
+    for backend in backends:
+        yield set_variable("received", f"be_conn({backend}),add(txn.received)")
+
+
+def body_rules(buffer_bytes: int, backends: Sequence[str]) -> Iterator[str]:
     """Yield the rules that wait for the body, and define the ACLs `is_awaited` and `is_partial`."""
     # A request counts in a stage until it ends, however it ends. So the difference is the number that wait.
     yield "http-request track-sc1 str(begun) table stages"
-    yield set_variable("received", "str(received),table_conn_cur(stages)")
+    yield from count_received_rules(backends)
     yield set_variable("is_awaited", "bool(true)", f"{{ sc1_conn_cur,sub(txn.received) le {MAX_AWAITED_BODIES} }}")
     yield "acl is_awaited var(txn.is_awaited) -m bool"
     yield f"http-request wait-for-body time {REQUEST_TIMEOUT_S}s if is_awaited"
-    yield "http-request track-sc2 str(received) table stages"
 
     yield set_variable("held_bytes", "req.body_len")
     yield "acl is_chunked req.hdr(transfer-encoding) -m found"

@@ -32,9 +32,9 @@ HAProxy before 2.9 cannot look a server up by a variable, so many of these rules
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
-from dspark.app.router import errors
+from dspark.app.router import errors, limits
 from dspark.app.router.conversations import conversation_rules
 from dspark.app.router.rules import PLAIN_PATH, only_if, set_variable
 from dspark.app.router.seats import BACKEND, SEATS, SLOTS_BACKEND, seat_name, slot_name
@@ -57,6 +57,8 @@ _WAITING_SINCE_HEADER = f"{RELAY_HEADER}-waiting-since-ms"
 """The router's time when it found no slot for the request. It is the same in all further passes."""
 _HEAD_HEADER = load_protocol.HEAD_HEADER.decode()
 _CALLER_HEADER = load_protocol.CALLER_HEADER.decode()
+_OPEN_HEADER = load_protocol.OPEN_HEADER.decode()
+_CHECKED_HEADER = load_protocol.CHECKED_HEADER.decode()
 _QUEUED_MS_HEADER = relay_protocol.QUEUED_MS_HEADER.decode()
 
 WAITING_BACKEND = "waiting"
@@ -87,7 +89,6 @@ def describe_router(router_id: str) -> str:
         "free_slots": f"be_conn_free({SLOTS_BACKEND})",
         "waiting": f"queue({SLOTS_BACKEND})",
         "in_slots": f"be_conn({SLOTS_BACKEND})",
-        "outside_slots": f"be_conn({BACKEND})",
         "moved": "str(moved),table_conn_cur(stages)",
         "moved_running": "str(moved_running),table_conn_cur(stages)",
         "entered": "var(proc.entered)",
@@ -104,7 +105,9 @@ def private_rules(router_id: str, buffer_bytes: int, max_queued: int) -> Iterato
         is_unreported = f"{{ srv_uweight({_slot(seat)}) eq {load_protocol.UNREPORTED_WEIGHT} }}"
         yield set_variable("is_by_load", "bool(false)", f"{{ srv_is_up({_seat(seat)}) }} {is_unreported}")
     yield from only_if("is_by_load", conversation_rules(JOURNAL_HEADER))
-    yield from only_if("is_by_load is_first_pass", _counting_rules())
+    # A moved stream needs this counter in `slots_rules`.
+    is_counted = "is_by_load is_first_pass !is_resumed has_conversation"
+    yield f"http-request track-sc2 var(txn.conversation) table open_conversations if {is_counted}"
     yield from only_if("is_by_load", _target_rules())
 
     yield set_variable("held_bytes", "req.body_len")
@@ -139,18 +142,18 @@ def waiting_rules() -> Iterator[str]:
     yield "use-server offer if TRUE"
 
 
-def _counting_rules() -> Iterator[str]:
-    """Yield the rules that count the open requests of a caller, and those of a conversation.
+def arrival_rules(backends: Sequence[str]) -> Iterator[str]:
+    """Yield the endpoint's rules that count the earlier open requests in its `backends`, and those of the same caller.
 
     A caller is a key at an address. A replica's caller is only one of the two, so this count is never too high.
     """
     yield set_variable("caller", "int(0)")
     for header in ("authorization", "x-api-key", "x-forwarded-for"):
         yield set_variable("caller", f"req.fhdr({header}),crc32,xor(txn.caller),crc32")
-    # A moved stream needs its two counters in `slots_rules`.
-    yield "http-request track-sc1 var(txn.caller) table callers if !is_resumed"
-    yield "http-request track-sc2 var(txn.conversation) table open_conversations if !is_resumed has_conversation"
-    yield f"http-request set-header {_CALLER_HEADER} %[sc1_conn_cur,add(-1)] if !is_resumed"
+    yield "http-request track-sc2 var(txn.caller) table callers"
+    yield f"http-request set-header {_CALLER_HEADER} %[sc2_conn_cur,add(-1)]"
+    yield from limits.count_received_rules(backends)
+    yield f"http-request set-header {_OPEN_HEADER} %[var(txn.received)]"
 
 
 def _target_rules() -> Iterator[str]:
@@ -197,6 +200,8 @@ def _later_pass_rules(router_id: str) -> Iterator[str]:
     yield "http-request set-priority-offset var(txn.waited_ms),neg"
     yield f"acl may_wait var(txn.waited_ms) -m int lt {QUEUE_TIMEOUT_S * 1000}"
     yield f"http-request set-header {_DEQUEUED_HEADER} {router_id} if !is_offer_pass may_wait !avoids !is_resumed"
+    secret = f"env({relay_protocol.SECRET_VARIABLE})"
+    yield f"http-request set-header {_CHECKED_HEADER} %[{secret}] if !is_offer_pass {{ {secret} -m found }}"
 
 
 def slots_rules(router_id: str) -> Iterator[str]:
@@ -206,6 +211,7 @@ def slots_rules(router_id: str) -> Iterator[str]:
     yield "http-request set-var(proc.entered) int(1),add(proc.entered) if { var(proc.entered) -m found }"
     yield "http-request set-var(proc.entered) int(1) if !{ var(proc.entered) -m found }"
     yield f"http-request del-header {_CALLER_HEADER}"
+    yield f"http-request del-header {_OPEN_HEADER}"
     yield f"http-request del-header {AVOID_HEADER}"
     yield f"http-response set-header {_QUEUED_MS_HEADER} %Tw if is_relayed"
     yield "http-request set-priority-class int(-1) if avoids"
@@ -224,6 +230,8 @@ def replicas_rules() -> Iterator[str]:
     yield from _SHARED_ACLS
     yield from only_if("!is_by_load", _open_requests_rules())
     yield f"http-request del-header {AVOID_HEADER}"
+    for header in (_CALLER_HEADER, _OPEN_HEADER):
+        yield f"http-request del-header {header} if !{{ req.fhdr({_OFFER_HEADER}) -m found }}"
     yield from _metrics_rules()
     yield f"acl is_handed_back status {load_protocol.HAND_BACK_STATUS} {load_protocol.HEAD_STATUS}"
     yield "http-response sc-set-gpt0(0) 0 if is_handed_back"  # a repeated attempt has no reason to avoid this replica

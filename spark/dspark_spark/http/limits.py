@@ -5,12 +5,15 @@ probes and scrapes get through to a server that is full. A stream that moves her
 caller's limits there, unless it may have lost its place by reading too slowly.
 
 A router's queue holds requests that would otherwise wait here. So this replica's share of them counts too, when the
-router offers it one more.
+router offers it one more. A request that has passed such an offer, here or elsewhere, is not refused for its caller's
+open requests when it leaves that queue. It counts against the rate where it runs, and may overdraw that by a minute's
+requests. Without any bound, a caller could exceed its rate for ever, if a small replica checks what a large one runs.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hmac
 import math
 import time
 from collections import Counter, OrderedDict
@@ -23,6 +26,7 @@ from dspark_spark.http.journal import find_journal
 from dspark_spark.http.middleware import access_record
 from dspark_spark.http.router_offers import Offer, find_offer
 from dspark_spark.http.settings import EndpointSettings
+from dspark_spark.requests import load_protocol
 from dspark_spark.requests.errors import ApiError, unavailable
 
 _MINUTE_S = 60.0
@@ -42,10 +46,16 @@ class RateLimit:
         """When each caller was last admitted, and the requests left then; the oldest first."""
 
     def take(self, caller: object, reserved: int = 0) -> float:
-        """Count a request and return 0, or return the seconds until there is room for one beside `reserved` others."""
+        """Count a request and return 0, or return the seconds until there is room for one beside `reserved` others.
+
+        A negative `reserved` lets the caller overdraw its bucket.
+        """
         now = self._clock()
         per_second = self._size / _MINUTE_S
-        while self.buckets and next(iter(self.buckets.values()))[0] <= now - _MINUTE_S:
+        while self.buckets:
+            then, left = next(iter(self.buckets.values()))
+            if now - then < _MINUTE_S + max(0.0, -left) / per_second:
+                break
             self.buckets.popitem(last=False)  # full again, like that of a new caller
         then, left = self.buckets.get(caller, (now, self._size))
         left = min(self._size, left + (now - then) * per_second)
@@ -80,10 +90,11 @@ class RequestLimits:
         journal = find_journal(scope)
         is_exempt = journal is not None and journal.has_passed_limits
         deadline_s = time.monotonic() + _PLACE_WAIT_S
-        while not is_exempt and self._is_at_limit(caller) and time.monotonic() < deadline_s:
+        is_checked = self._is_checked(scope)
+        while not (is_exempt or is_checked) and self._is_at_limit(caller) and time.monotonic() < deadline_s:
             await asyncio.sleep(_PLACE_POLL_S)
         offer = find_offer(scope)
-        if refusal := self._refusal(caller, is_exempt, offer):
+        if refusal := self._refusal(caller, is_exempt, is_checked, offer):
             await refusal.response()(scope, receive, send)
             return
         self._running[caller] += 1
@@ -94,6 +105,13 @@ class RequestLimits:
         if offer is not None and offer.is_declined and self._rate is not None and not is_exempt:
             self._rate.give_back(caller)  # it counts when it comes again
 
+    def _is_checked(self, scope: Scope) -> bool:
+        """Return whether the router vouches that the request has passed its caller's limits before its wait."""
+        secret = self._settings.relay_secret
+        if not secret:
+            return False
+        return hmac.compare_digest(dict(scope["headers"]).get(load_protocol.CHECKED_HEADER, b""), secret.encode())
+
     def _release(self, caller: object) -> None:
         self._running[caller] -= 1
         if not self._running[caller]:
@@ -103,15 +121,16 @@ class RequestLimits:
         limit = self._settings.max_requests_per_key
         return bool(limit and self._running[caller] + waiting >= limit)
 
-    def _refusal(self, caller: object, is_exempt: bool, offer: Offer | None) -> ApiError | None:
+    def _refusal(self, caller: object, is_exempt: bool, is_checked: bool, offer: Offer | None) -> ApiError | None:
         limits = self._settings
         waiting = offer.count_callers_waiting(self._running[caller]) if offer else 0
-        if not is_exempt and self._is_at_limit(caller, waiting):
+        if not (is_exempt or is_checked) and self._is_at_limit(caller, waiting):
             return _too_many(f"{limits.max_requests_per_key} requests at once", limits.retry_after_s)
         requests_per_replica = offer.requests_per_replica if offer and not is_exempt else 0
         if max(self._running.total(), requests_per_replica) >= limits.max_requests:
             return unavailable("the server is busy; try again later", "server_busy", limits.retry_after_s)
-        if not is_exempt and self._rate is not None and (wait_s := self._rate.take(caller, waiting)):
+        reserved = -(limits.requests_per_minute or 0) if is_checked else waiting
+        if not is_exempt and self._rate is not None and (wait_s := self._rate.take(caller, reserved)):
             return _too_many(f"{limits.requests_per_minute} requests a minute", math.ceil(wait_s))
         return None
 

@@ -64,17 +64,25 @@ class Offer:
     caller_requests: int
     head: bytes | None = None
     """The value of `HEAD_HEADER`, which only the relay sends."""
+    open_requests: int = 0
+    """The value of `OPEN_HEADER`."""
     is_declined: bool = False
     """Whether this replica has had no room for it, so that it will come again."""
 
     def count_callers_waiting(self, running_here: int) -> int:
         """Return how many of the caller's requests would wait at this replica, if the router had no queue."""
-        return max(0, min(self.router.share_of(self.caller_requests) - running_here, self.router.waiting))
+        return max(0, min(self.router.share_of(self.caller_requests) - running_here, self.requests_without_slot))
+
+    @property
+    def requests_without_slot(self) -> int:
+        """The earlier requests that the router has given no slot. In a burst, most have not reached its queue yet."""
+        running_in_slots = self.router.in_slots - self.router.waiting
+        return max(self.router.waiting, self.open_requests - running_in_slots)
 
     @property
     def requests_per_replica(self) -> int:
         """The number of requests that each replica would hold, if the router had no queue."""
-        return self.router.share_of(self.router.in_slots + self.router.outside_slots)
+        return self.router.share_of(self.open_requests)
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +124,8 @@ def _read_offer(headers: dict[bytes, bytes], state: RouterState) -> Offer | None
     except ValueError:
         return None
     caller_requests = load_protocol.parse_count(headers.get(load_protocol.CALLER_HEADER, b"").decode("latin-1"))
-    return Offer(kind, state, caller_requests, headers.get(load_protocol.HEAD_HEADER))
+    open_requests = load_protocol.parse_count(headers.get(load_protocol.OPEN_HEADER, b"").decode("latin-1"))
+    return Offer(kind, state, caller_requests, headers.get(load_protocol.HEAD_HEADER), open_requests)
 
 
 def find_offer(scope: Scope) -> Offer | None:
@@ -170,7 +179,10 @@ async def settle_offer(
 
 def _refuse_if_queue_is_full(ledger: SlotLedger, offer: Offer, retry_after_s: int) -> None:
     waiting = offer.router.share_of(offer.router.waiting) + ledger.count_held()
-    if ledger.count_running_slots() + waiting >= ledger.slots + ledger.queue_limit:
+    # In a burst, the earlier requests are still on their way to the queue. Both of these numbers include them. The
+    # first also has the requests in the further slots of larger replicas, and the second has turns that have waited.
+    burst = min(offer.requests_per_replica, ledger.slots + offer.router.share_of(offer.requests_without_slot))
+    if max(ledger.count_running_slots() + waiting, burst) >= ledger.slots + ledger.queue_limit:
         offer.is_declined = True
         raise unavailable("the server is busy; try again later", "engine_busy", retry_after_s)
 

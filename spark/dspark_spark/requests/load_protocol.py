@@ -19,8 +19,9 @@ handing the stream back or holding it, the replica first answers with `HEAD_STAT
 would have. The relay sends the request again, and keeps the client's connection alive while it waits. A stream that
 comes without that header has nobody to do this, and so waits in the replica's own queue.
 
-None of this needs a secret. The router removes these headers from its clients' requests, and a client that reaches a
-replica directly can only make its own request wait or fail with them, or distort the count of waiting requests.
+Only `CHECKED_HEADER` needs a secret. The router removes these headers from its clients' requests, and a client that
+reaches a replica directly can only make its own request wait or fail with the others, or distort the count of waiting
+requests.
 """
 
 from __future__ import annotations
@@ -35,7 +36,15 @@ ROUTER_HEADER = HEADER_PREFIX + b"-router"
 OFFER_HEADER = HEADER_PREFIX + b"-offer"
 """Has the `OfferKind`."""
 CALLER_HEADER = HEADER_PREFIX + b"-caller-requests"
-"""Counts the caller's other requests that are open in the router, whether they run or wait."""
+"""Counts the caller's earlier requests that were open when this one reached the router, whether they ran or waited.
+
+The endpoint counts them, since only there does a request stay open from its arrival to its end. So each request of a
+burst has its own number, in whatever order the replicas get them.
+"""
+OPEN_HEADER = HEADER_PREFIX + b"-open-requests"
+"""The same count for all callers together."""
+CHECKED_HEADER = HEADER_PREFIX + b"-checked"
+"""Has the relay's secret, if this request has passed its caller's limits in an offer."""
 SLOT_HEADER = HEADER_PREFIX + b"-slot"
 """Has the id of the router that counts this request against the replica's `maxconn`."""
 DEQUEUED_HEADER = HEADER_PREFIX + b"-dequeued"
@@ -84,8 +93,6 @@ class RouterState:
     """The length of its queue."""
     in_slots: int = 0
     """The requests that are in its queue, or have passed it and are still open."""
-    outside_slots: int = 0
-    """Its other open requests."""
     moved: int = 0
     """The moved streams among `in_slots`."""
     moved_running: int = 0

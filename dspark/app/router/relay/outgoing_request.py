@@ -18,6 +18,8 @@ KEEPALIVE_COMMENT = b": waiting for a replica\n\n"
 """Keeps proxies from closing a stream. Only a replica can number an event, so the relay sends none."""
 
 _REQUEST_ID_HEADER = b"x-request-id"
+_ENDPOINT_HEADERS = (load_protocol.CALLER_HEADER, load_protocol.OPEN_HEADER)
+"""The router's endpoint sets these, after it has removed the client's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +58,8 @@ class OutgoingRequest:
         self._client_headers = [
             (name, value)
             for name, value in scope["headers"]
-            if name not in HOP_HEADERS and not name.startswith(relay_protocol.HEADER_PREFIX)
+            if name not in HOP_HEADERS
+            and (name in _ENDPOINT_HEADERS or not name.startswith(relay_protocol.HEADER_PREFIX))
         ]
         self._own_headers = {relay_protocol.SECRET_HEADER: relay.secret, relay_protocol.NOTICES_HEADER: b"1"}
         if relay.budget.has_room:  # a replica names the headers only to a relay that can send the body again
