@@ -492,6 +492,23 @@ def test_a_router_that_has_released_its_queue_queues_nothing_more(start):
     cluster.run("late stream", stream=True)
 
 
+def test_a_router_that_stops_without_a_replica_ends_its_queue_with_errors(start):
+    cluster = start(1)
+    running = cluster.send("a")
+    cluster.await_start("a")
+    whole = cluster.queue("b")
+    stream = cluster.queue("c", stream=True).getresponse()
+    control.ask(str(cluster.folder), "set server slots/slot1 state maint;set server replicas/seat1 state maint")
+    takeover.release_queue(str(cluster.folder), takeover.running_pid(str(cluster.folder)))
+    answer = whole.getresponse()
+    assert (answer.status, json.load(answer)["error"]["code"]) == (503, "no_replica")
+    *_, error, done, _ = stream.read().split(b"\n\n")
+    assert json.loads(error.removeprefix(b"data: "))["error"]["code"] == "no_replica"
+    assert done == b"data: [DONE]"
+    cluster.ends["a"].set()
+    assert running.getresponse().status == 200
+
+
 def test_without_the_relay_a_stream_waits_where_it_gets_heartbeats(start, monkeypatch):
     monkeypatch.setattr(router_offers, "SILENT_HOLD_S", 0)
     cluster = start(1, router=RouterSettings(has_relay=False))

@@ -33,7 +33,7 @@ KEEP_ALIVE_DRAIN_S = 1.0
 """SIGUSR1 closes idle connections, on which a busy client may just be sending. It has this long to be told to leave."""
 MODULE = "dspark.app.router.takeover"
 """This module calls `release_queue` when systemd or Kubernetes runs it, with a router's folder as its argument."""
-_CONVERSATIONS_PER_LINE = 1000
+_COMMANDS_PER_LINE = 1000
 _MAX_RELEASE_ROUNDS = 64
 """One command may take only 200 requests out of HAProxy's queue. This many rounds cover all of its connections."""
 
@@ -80,6 +80,7 @@ def release_queue(folder: str, pid: int) -> None:
                 if server["# pxname"] == SLOTS_BACKEND and server["status"].startswith(("UP", "DRAIN"))
             ]
             if not in_use:
+                _end_queued_requests(folder, pid)
                 return
             names = [f"{SLOTS_BACKEND}/{server['svname']}" for server in in_use]
             commands = [f"disable agent {name}" for name in names]  # or the replicas would set their limits again
@@ -91,6 +92,16 @@ def release_queue(folder: str, pid: int) -> None:
             _ask_process(folder, pid, ";".join(commands))
             if all(server["qcur"] == server["backend_qcur"] == "0" for server in in_use):
                 return
+
+
+def _end_queued_requests(folder: str, pid: int) -> None:
+    """Give an error to the requests in a queue without replicas. A router that stops notices no replica's return.
+
+    Only their innermost pass is cut. The passes around it take that for a lost replica, and answer as usual.
+    """
+    streams = _ask_process(folder, pid, "show sess")
+    queued = re.findall(rf"^(0x[0-9a-f]+): .* be={SLOTS_BACKEND} srv=<none> ", streams, re.MULTILINE)
+    _ask_in_batches(folder, pid, [f"shutdown session {address}" for address in queued])
 
 
 def move_conversations(folder: str, old_seat: int, new_seat: int) -> None:
@@ -121,8 +132,12 @@ def _read_conversations(folder: str, pid: int) -> dict[str, int]:
 
 def _write_conversations(folder: str, pid: int, homes: dict[str, int]) -> None:
     commands = [f"set table {BACKEND} key {key} data.server_id {seat + 1}" for key, seat in homes.items()]
-    for start in range(0, len(commands), _CONVERSATIONS_PER_LINE):
-        _ask_process(folder, pid, ";".join(commands[start : start + _CONVERSATIONS_PER_LINE]))
+    _ask_in_batches(folder, pid, commands)
+
+
+def _ask_in_batches(folder: str, pid: int, commands: list[str]) -> None:
+    for start in range(0, len(commands), _COMMANDS_PER_LINE):
+        _ask_process(folder, pid, ";".join(commands[start : start + _COMMANDS_PER_LINE]))
 
 
 def _answering_pids(folder: str) -> Iterator[int]:
