@@ -42,7 +42,7 @@ The endpoint counts them, since only there does a request stay open from its arr
 burst has its own number, in whatever order the replicas get them.
 """
 OPEN_HEADER = HEADER_PREFIX + b"-open-requests"
-"""The same count for all callers together."""
+"""Counts the earlier requests of all callers in the same way."""
 CHECKED_HEADER = HEADER_PREFIX + b"-checked"
 """Has the relay's secret, if this request has passed its caller's limits in an offer."""
 SLOT_HEADER = HEADER_PREFIX + b"-slot"
