@@ -78,7 +78,7 @@ class OfferKind(StrEnum):
     RESEND = "resend"
     """Another replica has failed the request, and the router may still take that one for idle."""
     DEQUEUED = "dequeued"
-    """It has passed its offer, and has waited for its turn. `DEQUEUED_HEADER` says so, in place of `OFFER_HEADER`."""
+    """The request has passed its offer, and has waited. `DEQUEUED_HEADER` says so, in place of `OFFER_HEADER`."""
 
 
 @dataclass(frozen=True, slots=True)
