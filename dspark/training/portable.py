@@ -1,4 +1,7 @@
-"""A drafter as vLLM and DeepSpec's evaluator load it: as wide as its target, with embedding and whole vocabulary.
+"""Exports a drafter for other engines, which load only one that is as wide as its target.
+
+A GGUF, for llama.cpp, keeps the draft vocabulary. A directory, for vLLM and DeepSpec's evaluator, gets the embedding
+and the whole vocabulary.
 
 What is added changes no draft. New features are zeros, and the norms make up for them. Tokens outside the draft
 vocabulary get a bias from one more rank of the Markov head that no sampling overcomes.
@@ -7,6 +10,7 @@ vocabulary get a bias from one more rank of the Markov head that no sampling ove
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,6 +18,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.drafters.blocks.shapes import check_drafter, drafter_shapes
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.errors import UserError
@@ -21,6 +26,7 @@ from dspark.models.engines.on_torch.loading import as_tensor
 from dspark.models.shapes import EMBED, HEAD
 from dspark.native.step_library import padded
 from dspark.targets.outline import TargetOutline
+from dspark.training import gguf_export
 from dspark.training.export import write_checkpoint
 
 NEVER = -1e4
@@ -29,51 +35,98 @@ _MARKOV_OUT = "markov_head.markov_w2.weight"
 _CONFIDENCE = "confidence_head.proj.weight"
 
 
-def check_output(output: Path) -> None:
+def is_gguf(output: Path) -> bool:
+    return output.suffix.lower() == ".gguf"
+
+
+def check(config: DrafterConfig, output: Path) -> None:
+    """Raise UserError unless a drafter with this config can be exported to `output`."""
+    if is_gguf(output) and output.exists():
+        raise UserError(f"{output} exists already: name a new file")
     if output.exists() and (output.is_file() or any(output.iterdir())):
         raise UserError(f"{output} is not empty: export into a new directory")
+    config.check_plain("the export")
+    if config.hidden_size > config.tap_size:
+        raise UserError(
+            f"hidden_size {config.hidden_size}: other engines load no drafter that is wider than its target"
+        )
 
 
 def export(checkpoint: Path, source: TargetOutline, output: Path) -> int:
-    """Write the portable form of a checkpoint into a new directory; returns the bytes of its weights."""
-    check_output(output)
+    """Write a checkpoint as a new GGUF or directory, as the name of `output` says. Return the bytes of its weights."""
     stored = StoredDrafter(checkpoint)
+    check(stored.config, output)
+    stored.config.check_target(source.config)
+    weights = {name: as_tensor(tensor) for name, tensor in stored.with_embedding(source).items()}
+    check_drafter(stored.config, weights, embedding=True)
+    write = _write_gguf if is_gguf(output) else _write_directory
+    try:
+        return write(stored, weights, source, output)
+    except OSError as error:
+        raise UserError(f"{output} cannot be written ({error.strerror}): name another place") from None
+
+
+def _write_gguf(stored: StoredDrafter, weights: dict[str, Tensor], source: TargetOutline, output: Path) -> int:
+    # llama.cpp's confidence head always reads the Markov head's rows, and the packed engine needs whole blocks of them.
+    config = replace(
+        _widened_config(stored.config, source),
+        markov_rank=padded(stored.config.markov_rank),
+        confidence_with_markov=True,
+    )
+    widened = _widened_weights(weights, stored.config, config)
+    borrowed = stored.borrowed(source)
+    own = {name: weight.float().numpy() for name, weight in widened.items() if name not in borrowed}
+    gguf_export.write(output, config, own, stored.draft_ids, source)
+    return output.stat().st_size
+
+
+def _write_directory(stored: StoredDrafter, weights: dict[str, Tensor], source: TargetOutline, output: Path) -> int:
     original = stored.config
     ids = torch.from_numpy(stored.draft_ids)
-    original.check_plain("the export")
-    original.check_target(source.config)
-    share = original.hidden_size / original.tap_size
-    reduced = original.draft_vocab_size < original.vocab_size
-    if share > 1:
-        raise UserError(
-            f"hidden_size {original.hidden_size}: other engines load no drafter that is wider than its target"
-        )
+    is_reduced = original.draft_vocab_size < original.vocab_size
     config = replace(
-        original,
-        hidden_size=original.tap_size,
-        target_hidden_size=None,
+        _widened_config(original, source),
         draft_vocab_size=original.vocab_size,
-        rms_eps=original.rms_eps * share,
-        markov_rank=padded(original.markov_rank + 1) if reduced else original.markov_rank,
-        num_target_layers=source.config.layers,
+        markov_rank=padded(original.markov_rank + 1) if is_reduced else original.markov_rank,
     )
-    weights = {name: as_tensor(tensor) for name, tensor in stored.with_embedding(source).items()}
-    check_drafter(original, weights, embedding=True)
     for name in (HEAD, _MARKOV_OUT):
         rows = weights[name]
         weights[name] = rows.new_zeros(original.vocab_size, rows.shape[1]).index_copy_(0, ids, rows)
-    if original.confidence_head:
-        of_hidden, of_markov = weights[_CONFIDENCE].tensor_split([original.hidden_size], dim=1)
-        weights[_CONFIDENCE] = torch.cat([_grown(of_hidden, (1, config.hidden_size)), of_markov], dim=1)
-    for name, shape in (drafter_shapes(config) | {EMBED: (config.vocab_size, config.hidden_size)}).items():
-        weights[name] = _grown(weights[name], shape)
-        if name.endswith("norm.weight") and "self_attn" not in name:
-            weights[name] *= math.sqrt(share)
-    if reduced:
+    weights = _widened_weights(weights, original, config)
+    if is_reduced:
         weights[_MARKOV_IN][:, -1] = 1
         weights[_MARKOV_OUT][:, -1] = torch.full((original.vocab_size,), NEVER).index_fill(0, ids, 0)
-    card = f"# DSpark drafter for {source.name}\n\nWritten by `dspark export` for vLLM and DeepSpec.\n"
+    card = (
+        f"# DSpark drafter for {source.name}\n\nWritten by `dspark export` for vLLM and DeepSpec.\n\n"
+        "llama.cpp's converter would drop its LM head. For llama.cpp, export the checkpoint to a name that ends in "
+        "`.gguf`.\n"
+    )
     return write_checkpoint(output, config, weights, torch.arange(original.vocab_size), card, own_embedding=True)
+
+
+def _widened_config(config: DrafterConfig, source: TargetOutline) -> DrafterConfig:
+    share = config.hidden_size / config.tap_size
+    return replace(
+        config,
+        hidden_size=config.tap_size,
+        target_hidden_size=None,
+        rms_eps=config.rms_eps * share,
+        num_target_layers=source.config.layers,
+    )
+
+
+def _widened_weights(weights: Mapping[str, Tensor], old: DrafterConfig, new: DrafterConfig) -> dict[str, Tensor]:
+    """Pad the weights of the config `old` with zeros, to the shapes of `new`."""
+    weights = dict(weights)
+    if old.confidence_head:
+        of_hidden, of_markov = weights[_CONFIDENCE].tensor_split([old.hidden_size], dim=1)
+        weights[_CONFIDENCE] = torch.cat([_grown(of_hidden, (1, new.hidden_size)), of_markov], dim=1)
+    shapes = drafter_shapes(new) | {EMBED: (new.vocab_size, new.hidden_size)}
+    widened = {name: _grown(weights[name], shape) for name, shape in shapes.items()}
+    for name in widened:
+        if name.endswith("norm.weight") and "self_attn" not in name:
+            widened[name] = widened[name].float() * math.sqrt(old.hidden_size / new.hidden_size)
+    return widened
 
 
 def _grown(tensor: Tensor, shape: tuple[int, ...]) -> Tensor:

@@ -37,6 +37,7 @@ from dspark.models.shapes import EMBED, target_shapes
 from dspark.process.styled_console import StyledConsole
 from dspark.startup.memory import free_memory
 from dspark.startup.speculative import shipped_drafter
+from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
 from dspark.training import phrase_fitting, portable, run_folder, transfer, vocabulary
 from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter, check_prompts, read_progress
@@ -116,7 +117,7 @@ class _Run:
         self._initial = _initial_checkpoint(options, source)
         self._config = _planned_config(options, source.config, self._initial)
         if options.export is not None:
-            portable.check_output(options.export)
+            portable.check(self._config, options.export)
         self._writing = CorpusSettings(
             tap_layers=self._config.target_layer_ids,
             rows=options.rows,
@@ -158,8 +159,10 @@ class _Run:
         if (fitted := self._phrases(trainer)) is not None:
             size = self._publish(trainer, fitted)
         if options.export is not None:
-            portable.export(checkpoint, self._source, options.export)
-            self.say(f"for vLLM and DeepSpec: {options.export}")
+            portable.export(checkpoint, open_outline(options.target), options.export)
+            self.say(
+                f"for {'llama.cpp' if portable.is_gguf(options.export) else 'vLLM and DeepSpec'}: {options.export}"
+            )
         report = write_report(options.output / "report.html", trainer.state.log, trainer.config)
         self.say(f"checkpoint: {checkpoint} ({size / 1e6:.1f} MB); report: {report}")
         speculative = json.dumps({"method": "dspark", "model": str(checkpoint)})

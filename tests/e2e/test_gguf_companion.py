@@ -1,9 +1,8 @@
 """A drafter's GGUF in an installation without torch and llama.cpp: beside the target, in a pool, and with stages.
 
-The last test converts the default model and its drafter with llama.cpp, whose folder DSPARK_TEST_LLAMA_CPP names.
+The last test converts the default model with llama.cpp, whose folder DSPARK_TEST_LLAMA_CPP names.
 """
 
-import json
 import os
 import shutil
 import subprocess
@@ -90,47 +89,21 @@ def test_it_drafts_in_a_pool(target):
         check_drafts(client)
 
 
-def export_with_window(model, directory):
-    """Export the default drafter, and give it a sliding window.
-
-    The export has the target's whole vocabulary, for which the converter would drop the drafter's own LM head. So this
-    gives it its draft vocabulary back.
-    """
-    import torch
-    from safetensors.torch import load_file, save_file
-
-    from dspark.drafters.blocks.stored_drafter import StoredDrafter
-    from dspark.training import portable
-
-    portable.export(DEFAULT_DRAFTER, open_outline(str(model)), directory)
-    ids = torch.from_numpy(StoredDrafter(DEFAULT_DRAFTER).draft_ids)
-    weights = load_file(directory / "model.safetensors")
-    weights |= {name: weights[name][ids] for name in ("lm_head.weight", "markov_head.markov_w2.weight")}
-    save_file(weights | {"d2t": ids - torch.arange(len(ids))}, directory / "reduced")
-    (directory / "reduced").replace(directory / "model.safetensors")
-    config = json.loads((directory / "config.json").read_text())
-    config |= {"draft_vocab_size": len(ids), "use_sliding_window": True, "sliding_window": WINDOW_TOKENS}
-    config["layer_types"] = ["sliding_attention"] * config["num_hidden_layers"]
-    (directory / "config.json").write_text(json.dumps(config))
-    return directory
-
-
 @pytest.fixture(scope="module")
 def default_model(tmp_path_factory):
-    """The default model in Q8_0, with its drafter as a companion."""
-
-    def convert(checkpoint, name, *options):
-        # Without the package sentencepiece, the converter would not go on to the tokenizer's real type.
-        code = "import convert_hf_to_gguf as c, conversion.base as b; t = b.TextModel; "
-        code += "t._set_vocab_sentencepiece = t._set_vocab_gpt2; c.main()"
-        command = [sys.executable, "-B", "-c", code, checkpoint, "--outtype", "q8_0", "--outfile", folder / name]
-        subprocess.run([*command, *options], cwd=SOURCES, check=True)
-        return folder / name
+    """The default model in Q8_0, with its exported drafter as a companion."""
+    from dspark.training import portable
 
     folder = tmp_path_factory.mktemp("default")
     model = Path(locate(TARGET).download().path)
-    convert(export_with_window(model, folder / "export"), "dspark-default-Q8_0.gguf", "--target-model-dir", model)
-    return convert(model, "default-Q8_0.gguf")
+    portable.export(DEFAULT_DRAFTER, open_outline(str(model)), folder / "dspark-default-Q8_0.gguf")
+    # Without the package sentencepiece, the converter would not go on to the tokenizer's real type.
+    code = "import convert_hf_to_gguf as c, conversion.base as b; t = b.TextModel; "
+    code += "t._set_vocab_sentencepiece = t._set_vocab_gpt2; c.main()"
+    converted = folder / "default-Q8_0.gguf"
+    command = [sys.executable, "-B", "-c", code, model, "--outtype", "q8_0", "--outfile", converted]
+    subprocess.run(command, cwd=SOURCES, check=True)
+    return converted
 
 
 def measure_chats(client):

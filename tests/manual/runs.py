@@ -401,6 +401,7 @@ SERVING = {
 }
 MEASURING = {
     r"dspark train": expensive(trains),
+    r"dspark export .*\.gguf": expensive(after(a_trained_drafter, writes("my-drafter.gguf"))),
     r"dspark export": expensive(after(a_trained_drafter, writes("exported-drafter/model.safetensors"))),
     r"dspark plan": says("workers needed"),
     r"dspark bench spec": measures_speculation,

@@ -98,7 +98,8 @@ class Training:
     ] = None
     compact: Annotated[bool, typer.Option("--compact", help="Write the checkpoint in 8 bits instead of bf16.")] = False
     export: Annotated[
-        Path | None, typer.Option(help="A new directory for a copy of the checkpoint that vLLM and DeepSpec load.")
+        Path | None,
+        typer.Option(help="Export the checkpoint too: to a new NAME.gguf for llama.cpp, or a new directory for vLLM."),
     ] = None
     quantization: Quantization = "none"
     seed: Annotated[int, typer.Option(help="The seed of the corpus and of the training.")] = 1
@@ -151,10 +152,12 @@ def train(
 
 def export(
     checkpoint: Annotated[Path, typer.Argument(help="The drafter's directory.")],
-    output: Annotated[Path, typer.Argument(help="A new directory for the copy.")],
+    output: Annotated[
+        Path, typer.Argument(help="A new NAME.gguf for llama.cpp, or a new directory for vLLM and DeepSpec.")
+    ],
     target: Target = "embedded",
 ) -> None:
-    """Write a drafter in the form that vLLM and DeepSpec's evaluator load."""
+    """Write a drafter in the form that llama.cpp loads, or in that of vLLM and DeepSpec's evaluator."""
     from dspark.targets.outline import open_outline
     from dspark.training import portable
 
