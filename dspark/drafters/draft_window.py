@@ -38,6 +38,12 @@ class Window(NamedTuple):
         """Return a window that slides by about half its size, in whole blocks of taps if possible."""
         return Window(size, size // 2 // _TAP_BLOCK_TOKENS * _TAP_BLOCK_TOKENS or max(1, size // 2))
 
+    @staticmethod
+    def with_opening(size: int) -> Window:
+        """Return a block drafter's window, which slides by about half its size and keeps the text's opening."""
+        opening = min(_OPENING_TOKENS, size // 8 // _TAP_BLOCK_TOKENS * _TAP_BLOCK_TOKENS)
+        return Window.halving(size)._replace(opening=opening)
+
     @property
     def kept(self) -> int:
         """The number of positions that remain in a full window when it slides."""
@@ -86,7 +92,7 @@ def window_of(spec: DrafterSpec, length: int) -> Window:
     if not spec.tap_width or (spec.draft_window and (spec.tail or drafts_in_passes(spec))):
         return window
     if spec.draft_window:
-        return window._replace(opening=min(_OPENING_TOKENS, length // 8 // _TAP_BLOCK_TOKENS * _TAP_BLOCK_TOKENS))
+        return Window.with_opening(length)
     return Window(length, max(window.step, length - (spec.tail or _MIN_KEPT_TAPS)))
 
 

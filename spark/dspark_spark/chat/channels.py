@@ -22,7 +22,7 @@ from dspark_spark.chat.tools.formats import ToolCallFormat
 from dspark_spark.chat.tools.grammar import argument_schemas
 from dspark_spark.chat.tools.selection import ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
-from dspark_spark.engine.api import AsyncEngine, Grammar, GrammarError, GrammarSpec
+from dspark_spark.engine.api import Grammar, GrammarEngine, GrammarError, GrammarSpec
 from dspark_spark.requests.structured import Constraint
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
@@ -229,7 +229,7 @@ class _SingleToken:
 
 
 async def message_grammar(
-    engine: AsyncEngine,
+    engine: GrammarEngine,
     parser: ChannelReasoningParser,
     start: ParserState,
     adapter: TemplateAdapter,

@@ -226,7 +226,20 @@ class EngineStatus(Protocol):
         ...
 
 
-class AsyncEngine(EngineStatus, Protocol):
+class GrammarEngine(Protocol):
+    """What it takes to prepare a request: the context length, and a compiler of grammars."""
+
+    @property
+    def max_context(self) -> int:
+        """The most tokens of a request."""
+        ...
+
+    async def compile_grammar(self, spec: GrammarSpec) -> CompiledGrammar:
+        """Compile a value for `SamplingParams.grammar`, which all choices of a call share. Raises GrammarError."""
+        ...
+
+
+class AsyncEngine(EngineStatus, GrammarEngine, Protocol):
     """What the endpoint needs from an engine that generates text."""
 
     def generate(self, request: GenerateRequest) -> AsyncIterator[Delta]:
@@ -234,8 +247,4 @@ class AsyncEngine(EngineStatus, Protocol):
 
         Closing the iterator (``aclose``) or cancelling the task that reads it aborts the request within one round.
         """
-        ...
-
-    async def compile_grammar(self, spec: GrammarSpec) -> CompiledGrammar:
-        """Compile a value for `SamplingParams.grammar`, which all choices of a call share. Raises GrammarError."""
         ...

@@ -82,7 +82,7 @@ async def read_model(
 ) -> Model:
     """Parse the body as `model`. Raises ApiError 400, 413, 415 or 503."""
     _, fields = await read_json(request, max_bytes, media)
-    return _validate(model, without_refusals(fields, refusals or {}))
+    return validate_fields(model, without_refusals(fields, refusals or {}))
 
 
 async def read_json(request: Request, max_bytes: int, media: Media) -> tuple[memoryview, dict[str, object]]:
@@ -104,7 +104,7 @@ async def read_json(request: Request, max_bytes: int, media: Media) -> tuple[mem
     return body, fields
 
 
-def _validate(model: type[Model], fields: Mapping[str, object]) -> Model:
+def validate_fields(model: type[Model], fields: Mapping[str, object]) -> Model:
     """Validate `fields` as `model`. A lenient field with a wrong value becomes an unknown one. Raises ApiError 400."""
     try:
         return model.model_validate(fields)
@@ -113,7 +113,7 @@ def _validate(model: type[Model], fields: Mapping[str, object]) -> Model:
         ignored = model.lenient_fields.intersection(name for problem in problems for name in problem["loc"][:1])
         if not ignored:
             raise _first_problem(model, error) from None
-    validated = _validate(model, {name: value for name, value in fields.items() if name not in ignored})
+    validated = validate_fields(model, {name: value for name, value in fields.items() if name not in ignored})
     assert validated.model_extra is not None
     validated.model_extra.update({name: fields[name] for name in sorted(ignored)})
     return validated

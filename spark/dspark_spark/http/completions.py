@@ -17,20 +17,17 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from dspark.models.text import chat_template
-from dspark_spark.chat.channels import ChannelReasoningParser, message_grammar
 from dspark_spark.chat.conversation import Conversation, chat_conversation
 from dspark_spark.chat.output_parser import OutputSpec
-from dspark_spark.chat.reasoning import ANSWER, MarkerReasoningParser, Phase, ReasoningParser, RequestReasoning
-from dspark_spark.chat.reasoning_budget import EFFORT_TOKENS, make_reasoning_budget, make_reopening_ban
-from dspark_spark.chat.tools.grammar import call_grammar, parameter_kinds
-from dspark_spark.chat.tools.selection import ToolSelection
+from dspark_spark.chat.reasoning import ReasoningParser
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
-from dspark_spark.engine.api import AsyncEngine, GenerateRequest, Grammar, SamplingParams
+from dspark_spark.engine.api import AsyncEngine, GenerateRequest, SamplingParams
 from dspark_spark.http import journaled_stream, refusals
 from dspark_spark.http.admission import checked_model, require_engine
 from dspark_spark.http.anthropic.reply import MessageReply, TokenCount
 from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
 from dspark_spark.http.body import ignored_headers, read_model
+from dspark_spark.http.chat_jobs import ChatJobs, Job
 from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.http.generation import Arrival, Generation
 from dspark_spark.http.image_intake import ImageIntake
@@ -55,9 +52,9 @@ from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request, json_response
 from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.prompts import Ids, Prompt, completion_prompts
-from dspark_spark.requests.sampling_parameters import capped_headers, engine_requests, sampling_params, truncate_prompt
+from dspark_spark.requests.sampling_parameters import capped_headers, engine_requests, sampling_params
 from dspark_spark.requests.schema import ChatRequest, CompletionRequest
-from dspark_spark.requests.structured import Constraint, constraint_of
+from dspark_spark.requests.structured import constraint_of
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
 COMPLETION_DEFAULT_TOKENS = 16
@@ -66,17 +63,7 @@ VALIDATE_ONLY = "dspark.validate_only"
 """The key of an ASGI scope by which the Python API checks a request without running it. No HTTP client can set it."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Job:
-    """The engine's work for a request, how its output is parsed, and the request fields that have no effect."""
-
-    prompts: Sequence[Prompt]
-    params: SamplingParams
-    ignored_fields: Sequence[str]
-    output_spec: OutputSpec = field(default_factory=OutputSpec)
-
-
-def _ignore_truncation_side(job: _Job, fields: GenerationFields) -> _Job:
+def _ignore_truncation_side(job: Job, fields: GenerationFields) -> Job:
     """Report `truncation_side` as ignored, since a prompt for infill keeps the text on both sides of its gap."""
     return replace(job, ignored_fields=[*job.ignored_fields, "truncation_side"]) if fields.truncation_side else job
 
@@ -197,15 +184,15 @@ class CompletionRoutes:
         job = _ignore_truncation_side(await self._raw_job(fields, [prompt], params), fields)
         return await self._answer(request, fields, head, InfillReply(head.model, fields, is_cut), job)
 
-    async def _raw_job(self, fields: GenerationFields, prompt_ids: Sequence[Ids], params: SamplingParams) -> _Job:
+    async def _raw_job(self, fields: GenerationFields, prompt_ids: Sequence[Ids], params: SamplingParams) -> Job:
         """Build the job of a plain completion, which has neither reasoning nor tool calls."""
         prompts = [Prompt(ids) for ids in prompt_ids]
         if (constraint := constraint_of(fields)) is None:
-            return _Job(prompts, params, ())
+            return Job(prompts, params, ())
         grammar = await constraint.compile(self.engine)
-        return _Job(prompts, replace(params, grammar=grammar), grammar.unenforced)
+        return Job(prompts, replace(params, grammar=grammar), grammar.unenforced)
 
-    async def _base_model_job(self, fields: ChatRequest, conversation: Conversation) -> _Job:
+    async def _base_model_job(self, fields: ChatRequest, conversation: Conversation) -> Job:
         params = await self._params(fields, BASE_MODEL_DEFAULT_TOKENS)
         prompt = await asyncio.to_thread(encode_for_base_model, conversation, self.tokenizer, self.engine.max_context)
         return await self._raw_job(fields, [prompt], params)
@@ -231,115 +218,14 @@ class CompletionRoutes:
             shapes=LogprobShapes(self.tokenizer, bool(fields.return_tokens_as_token_ids)),
         )
 
-    async def _chat_job(self, request: Request, fields: GenerationFields, conversation: Conversation) -> _Job:
-        params = await self._params(fields, self.engine.max_context)
-        constraint = constraint_of(fields)
-        if constraint is not None:
-            conversation = replace(conversation, answer_schema=constraint.schema)
+    async def _chat_job(self, request: Request, fields: GenerationFields, conversation: Conversation) -> Job:
         context = self.engine.max_context
+        params = await self._params(fields, context)
+        constraint = constraint_of(fields)
         side = fields.truncated_side() or ("left" if conversation.drops_oldest else None)
         conversation = await self.images.prepare(request, conversation, fields.cache_salt, context, truncated_side=side)
-        prompt = await asyncio.to_thread(self._prompt, fields, conversation, params)
-        if fields.truncate_prompt_tokens is None and len(prompt.ids) >= context:
-            raise ContextOverflowError(len(prompt.ids), context)  # before its tools take seconds to compile
-        selection = conversation.selection
-        reasoning = self._reasoning_start(conversation, prompt.ids, constrained=constraint is not None)
-        grammar, unenforced = await self._grammar(selection, constraint, reasoning)
-        budget, ignored = self._reasoning_limit(fields, conversation, reasoning)
-        names = [tool.name for tool in selection.allowed] if selection else []
-        token_forcer = make_reasoning_budget(reasoning, budget, selection is not None and selection.required, names)
-        output_spec = OutputSpec(reasoning=reasoning, budget=None if constraint else token_forcer)
-        shown = dict(params.shown_tokens)
-        if selection is not None:
-            # In an answer that is JSON, a marker is part of a string.
-            call_format = (
-                self.adapter.call_format if constraint is None else replace(self.adapter.call_format, first_only=True)
-            )
-            output_spec = replace(
-                output_spec,
-                calls=call_format,
-                selection=selection,
-                kinds=await parameter_kinds(self.adapter, selection),
-            )
-            shown |= self.adapter.shown_tokens
-        shown |= reasoning.parser.special_markers if reasoning else {}
-        scope = output_spec.stop_scope if selection or reasoning else None
-        params = replace(
-            params,
-            grammar=grammar,
-            shown_tokens=shown,
-            stop_scope=scope,
-            token_forcer=token_forcer,
-            token_ban=make_reopening_ban(output_spec.budget, params.max_tokens, output_spec.calls),
-        )
-        return _Job([prompt], params, [*ignored, *unenforced], output_spec)
-
-    def _reasoning_limit(
-        self, fields: GenerationFields, conversation: Conversation, reasoning: RequestReasoning | None
-    ) -> tuple[int | None, list[str]]:
-        """Return the reasoning budget in tokens, and the request fields that have no effect."""
-        asked = fields.reasoning_token_limit()
-        path, effort = conversation.effort
-        ignored = conversation.ignored(self.adapter)
-        if self.reasoning_parser is None:
-            return None, ignored if fields.thinking_token_budget is None else [*ignored, "thinking_token_budget"]
-        if asked is not None:
-            return asked, ignored
-        switches = self.adapter.switches
-        enable_reasoning = switches.is_enabled(conversation.enable_reasoning, conversation.variables)
-        if enable_reasoning is False and reasoning is not None and reasoning.start.phase is Phase.REASONING:
-            return 0, ignored  # the template has no switch, and opens reasoning regardless
-        # A model whose template takes the effort was trained to follow it, and needs no budget.
-        if effort in EFFORT_TOKENS and effort not in switches.efforts:
-            return EFFORT_TOKENS[effort], [one for one in ignored if one != path]
-        return None if enable_reasoning and not switches.budget else switches.budget, ignored
-
-    async def _grammar(
-        self, selection: ToolSelection | None, constraint: Constraint | None, reasoning: RequestReasoning | None
-    ) -> tuple[Grammar | None, Sequence[str]]:
-        """Compile the grammar of the whole output, and return it with the schema keywords that it does not enforce."""
-        in_header = selection if self.adapter.call_format.in_header else None
-        grammar: Grammar | None = None
-        unenforced: Sequence[str] = ()
-        if selection is not None and in_header is None:
-            grammar, unenforced = await call_grammar(self.engine, self.tokenizer, self.adapter, selection, constraint)
-        elif constraint is not None:
-            compiled = await constraint.compile(self.engine)
-            grammar = compiled
-            unenforced = compiled.unenforced
-        match reasoning:
-            case RequestReasoning(ChannelReasoningParser() as channel_parser, start) if grammar or selection:
-                grammar, more = await message_grammar(
-                    self.engine, channel_parser, start, self.adapter, in_header, grammar
-                )
-                return grammar, (*unenforced, *more)
-            case RequestReasoning(MarkerReasoningParser() as tag_parser, start) if grammar:
-                return tag_parser.before(start, grammar), unenforced
-        return grammar, unenforced
-
-    def _prompt(self, fields: GenerationFields, conversation: Conversation, params: SamplingParams) -> Prompt:
-        context = self.engine.max_context
-        if conversation.drops_oldest:
-            conversation = conversation.truncate_history(self.tokenizer, self.adapter, context, params)
-
-        def render(rendered: Conversation) -> Prompt:
-            return rendered.render(self.tokenizer, self.adapter, context, fields.truncated_side())
-
-        prompt = render(conversation)
-        self.tool_share_warning.check(conversation, len(prompt.ids), context, render)
-        if fields.truncated_side() == "right":
-            # The prompt's end decides whether the answer begins as reasoning, so that must be read after the cut.
-            return truncate_prompt(prompt, fields, params, context)
-        return prompt
-
-    def _reasoning_start(self, conversation: Conversation, prompt: Ids, constrained: bool) -> RequestReasoning | None:
-        if self.reasoning_parser is None:
-            return None
-        continued_text = conversation.messages[-1]["content"] if conversation.continues else None
-        start = self.reasoning_parser.initial_state(
-            prompt, continued_text, constrained, self.adapter.call_format if conversation.selection else None
-        )
-        return None if start is ANSWER else RequestReasoning(self.reasoning_parser, start)
+        jobs = ChatJobs(self.engine, self.tokenizer, self.adapter, self.reasoning_parser, self.tool_share_warning)
+        return await jobs.build(fields, conversation, params, constraint)
 
     async def _params(self, fields: GenerationFields, default_max_tokens: int) -> SamplingParams:
         """Resolve the sampling parameters. `default_max_tokens` is the route's limit for requests that give none."""
@@ -348,7 +234,7 @@ class CompletionRoutes:
         )
 
     async def _answer(
-        self, request: Request, fields: GenerationFields, head: ReplyHead, reply: Reply, job: _Job
+        self, request: Request, fields: GenerationFields, head: ReplyHead, reply: Reply, job: Job
     ) -> Response:
         access_record(request.scope)["answer_id"] = head.id
         scope = cache_scope(request, fields.cache_salt)
@@ -371,7 +257,7 @@ class CompletionRoutes:
         return await until_disconnect(request.receive, _collect(generation, reply, headers))
 
     def _generate(
-        self, request: Request, requests: Sequence[GenerateRequest], job: _Job, finished_indexes: Collection[int] = ()
+        self, request: Request, requests: Sequence[GenerateRequest], job: Job, finished_indexes: Collection[int] = ()
     ) -> Generation:
         record = access_record(request.scope)
         retry_after_s = self.settings.retry_after_s
@@ -382,7 +268,7 @@ class CompletionRoutes:
         return generation
 
     async def _stream(
-        self, request: Request, requests: Sequence[GenerateRequest], job: _Job, reply: Reply, headers: dict[str, str]
+        self, request: Request, requests: Sequence[GenerateRequest], job: Job, reply: Reply, headers: dict[str, str]
     ) -> Response:
         """Start a stream, with a journal if it comes from the relay."""
         keepalive_s = self.settings.keepalive_s
@@ -398,7 +284,7 @@ class CompletionRoutes:
         return EventStream(events, generation, headers | journaled_stream.HEADERS)
 
     async def _resume(
-        self, request: Request, fields: GenerationFields, requests: Sequence[GenerateRequest], job: _Job, reply: Reply
+        self, request: Request, fields: GenerationFields, requests: Sequence[GenerateRequest], job: Job, reply: Reply
     ) -> Response:
         """Continue a stream of another replica. Its client has got its headers there."""
         journal = find_journal(request.scope)
@@ -427,7 +313,7 @@ class CompletionRoutes:
             await generation.aclose()
             raise
 
-    def _digest_job(self, requests: Sequence[GenerateRequest], job: _Job) -> str:
+    def _digest_job(self, requests: Sequence[GenerateRequest], job: Job) -> str:
         settings = self.settings
         # Only derived markers extend the options, so that other journals keep the digest of earlier releases.
         reply_options = (settings.reasoning_parser, settings.reasoning_budget, *job.output_spec.derived_markers)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from dspark_spark.engine.api import AsyncEngine, CompiledGrammar, GrammarError, GrammarSpec, Schema, schema_text
+from dspark_spark.engine.api import CompiledGrammar, GrammarEngine, GrammarError, GrammarSpec, Schema, schema_text
 from dspark_spark.requests.errors import bad_request
 from dspark_spark.requests.generation_fields import GenerationFields, Structure
 
@@ -22,7 +22,7 @@ class Constraint:
     spec: GrammarSpec
     schema: dict[str, Any] | None = None
 
-    async def compile(self, engine: AsyncEngine) -> CompiledGrammar:
+    async def compile(self, engine: GrammarEngine) -> CompiledGrammar:
         """Compile the grammar. Raises ApiError 400, which names the offending schema if there is one."""
         try:
             return await engine.compile_grammar(self.spec)

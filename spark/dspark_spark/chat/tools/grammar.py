@@ -12,8 +12,8 @@ from dspark_spark.chat.tools.call_rules import call_rules, start_rules
 from dspark_spark.chat.tools.selection import ToolDefinition, ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import (
-    AsyncEngine,
     Grammar,
+    GrammarEngine,
     GrammarSpec,
     Schema,
     SubstitutedToken,
@@ -29,7 +29,7 @@ _OPENINGS = (b'{"', b"{", b"[", b'"')
 
 
 async def call_grammar(
-    engine: AsyncEngine,
+    engine: GrammarEngine,
     tokenizer: ChatTokenizer,
     adapter: TemplateAdapter,
     selection: ToolSelection,

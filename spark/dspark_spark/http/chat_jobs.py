@@ -1,0 +1,169 @@
+"""Turns a conversation into the engine's work: its prompt, its grammar, and the rules for its reasoning and its end.
+
+Nothing here reads a socket or generates a token, so `dspark train` prepares logged requests with the same code.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+from dspark_spark.chat.channels import ChannelReasoningParser, message_grammar
+from dspark_spark.chat.conversation import Conversation
+from dspark_spark.chat.output_parser import OutputSpec
+from dspark_spark.chat.reasoning import ANSWER, MarkerReasoningParser, Phase, ReasoningParser, RequestReasoning
+from dspark_spark.chat.reasoning_budget import EFFORT_TOKENS, make_reasoning_budget, make_reopening_ban
+from dspark_spark.chat.tools.grammar import call_grammar, parameter_kinds
+from dspark_spark.chat.tools.selection import ToolSelection
+from dspark_spark.chat.tools.template_adapter import TemplateAdapter
+from dspark_spark.engine.api import Grammar, GrammarEngine, SamplingParams
+from dspark_spark.http.tool_share import ToolShareWarning
+from dspark_spark.requests.errors import ContextOverflowError
+from dspark_spark.requests.generation_fields import GenerationFields
+from dspark_spark.requests.prompts import Ids, Prompt
+from dspark_spark.requests.sampling_parameters import truncate_prompt
+from dspark_spark.requests.structured import Constraint
+from dspark_spark.requests.tokenizer import ChatTokenizer
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """The engine's work for a request, how its output is parsed, and the request fields that have no effect."""
+
+    prompts: Sequence[Prompt]
+    params: SamplingParams
+    ignored_fields: Sequence[str]
+    output_spec: OutputSpec = field(default_factory=OutputSpec)
+
+
+@dataclass(frozen=True, slots=True)
+class ChatJobs:
+    """Builds the jobs of one model. `reasoning_parser` is None if reasoning is not parsed."""
+
+    engine: GrammarEngine
+    tokenizer: ChatTokenizer
+    adapter: TemplateAdapter
+    reasoning_parser: ReasoningParser | None
+    tool_share_warning: ToolShareWarning | None = None
+
+    async def build(
+        self,
+        fields: GenerationFields,
+        conversation: Conversation,
+        params: SamplingParams,
+        constraint: Constraint | None,
+    ) -> Job:
+        """Return the job of a conversation whose images are prepared. Raises ApiError 400."""
+        context = self.engine.max_context
+        prompt = await asyncio.to_thread(self.render, fields, conversation, params, constraint)
+        if fields.truncate_prompt_tokens is None and len(prompt.ids) >= context:
+            raise ContextOverflowError(len(prompt.ids), context)  # before its tools take seconds to compile
+        selection = conversation.selection
+        reasoning = self._reasoning_start(conversation, prompt.ids, constrained=constraint is not None)
+        grammar, unenforced = await self._grammar(selection, constraint, reasoning)
+        budget, ignored = self._reasoning_limit(fields, conversation, reasoning)
+        names = [tool.name for tool in selection.allowed] if selection else []
+        token_forcer = make_reasoning_budget(reasoning, budget, selection is not None and selection.required, names)
+        output_spec = OutputSpec(reasoning=reasoning, budget=None if constraint else token_forcer)
+        shown = dict(params.shown_tokens)
+        if selection is not None:
+            # In an answer that is JSON, a marker is part of a string.
+            call_format = (
+                self.adapter.call_format if constraint is None else replace(self.adapter.call_format, first_only=True)
+            )
+            output_spec = replace(
+                output_spec,
+                calls=call_format,
+                selection=selection,
+                kinds=await parameter_kinds(self.adapter, selection),
+            )
+            shown |= self.adapter.shown_tokens
+        shown |= reasoning.parser.special_markers if reasoning else {}
+        scope = output_spec.stop_scope if selection or reasoning else None
+        params = replace(
+            params,
+            grammar=grammar,
+            shown_tokens=shown,
+            stop_scope=scope,
+            token_forcer=token_forcer,
+            token_ban=make_reopening_ban(output_spec.budget, params.max_tokens, output_spec.calls),
+        )
+        return Job([prompt], params, [*ignored, *unenforced], output_spec)
+
+    def _reasoning_limit(
+        self, fields: GenerationFields, conversation: Conversation, reasoning: RequestReasoning | None
+    ) -> tuple[int | None, list[str]]:
+        """Return the reasoning budget in tokens, and the request fields that have no effect."""
+        asked = fields.reasoning_token_limit()
+        path, effort = conversation.effort
+        ignored = conversation.ignored(self.adapter)
+        if self.reasoning_parser is None:
+            return None, ignored if fields.thinking_token_budget is None else [*ignored, "thinking_token_budget"]
+        if asked is not None:
+            return asked, ignored
+        switches = self.adapter.switches
+        enable_reasoning = switches.is_enabled(conversation.enable_reasoning, conversation.variables)
+        if enable_reasoning is False and reasoning is not None and reasoning.start.phase is Phase.REASONING:
+            return 0, ignored  # the template has no switch, and opens reasoning regardless
+        # A model whose template takes the effort was trained to follow it, and needs no budget.
+        if effort in EFFORT_TOKENS and effort not in switches.efforts:
+            return EFFORT_TOKENS[effort], [one for one in ignored if one != path]
+        return None if enable_reasoning and not switches.budget else switches.budget, ignored
+
+    async def _grammar(
+        self, selection: ToolSelection | None, constraint: Constraint | None, reasoning: RequestReasoning | None
+    ) -> tuple[Grammar | None, Sequence[str]]:
+        """Compile the grammar of the whole output, and return it with the schema keywords that it does not enforce."""
+        in_header = selection if self.adapter.call_format.in_header else None
+        grammar: Grammar | None = None
+        unenforced: Sequence[str] = ()
+        if selection is not None and in_header is None:
+            grammar, unenforced = await call_grammar(self.engine, self.tokenizer, self.adapter, selection, constraint)
+        elif constraint is not None:
+            compiled = await constraint.compile(self.engine)
+            grammar = compiled
+            unenforced = compiled.unenforced
+        match reasoning:
+            case RequestReasoning(ChannelReasoningParser() as channel_parser, start) if grammar or selection:
+                grammar, more = await message_grammar(
+                    self.engine, channel_parser, start, self.adapter, in_header, grammar
+                )
+                return grammar, (*unenforced, *more)
+            case RequestReasoning(MarkerReasoningParser() as tag_parser, start) if grammar:
+                return tag_parser.before(start, grammar), unenforced
+        return grammar, unenforced
+
+    def render(
+        self,
+        fields: GenerationFields,
+        conversation: Conversation,
+        params: SamplingParams,
+        constraint: Constraint | None,
+    ) -> Prompt:
+        """Return the prompt alone, which needs no grammar to be compiled. Raises ApiError 400."""
+        context = self.engine.max_context
+        if constraint is not None:
+            conversation = replace(conversation, answer_schema=constraint.schema)
+        if conversation.drops_oldest:
+            conversation = conversation.truncate_history(self.tokenizer, self.adapter, context, params)
+
+        def render(rendered: Conversation) -> Prompt:
+            return rendered.render(self.tokenizer, self.adapter, context, fields.truncated_side())
+
+        prompt = render(conversation)
+        if self.tool_share_warning is not None:
+            self.tool_share_warning.check(conversation, len(prompt.ids), context, render)
+        if fields.truncated_side() == "right":
+            # The prompt's end decides whether the answer begins as reasoning, so that must be read after the cut.
+            return truncate_prompt(prompt, fields, params, context)
+        return prompt
+
+    def _reasoning_start(self, conversation: Conversation, prompt: Ids, constrained: bool) -> RequestReasoning | None:
+        if self.reasoning_parser is None:
+            return None
+        continued_text = conversation.messages[-1]["content"] if conversation.continues else None
+        start = self.reasoning_parser.initial_state(
+            prompt, continued_text, constrained, self.adapter.call_format if conversation.selection else None
+        )
+        return None if start is ANSWER else RequestReasoning(self.reasoning_parser, start)
