@@ -18,20 +18,30 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from dspark.drafters.draft_window import Window
 from dspark.errors import UserError
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.models.text.tokenizer import ChatTemplateError, ChatTokenizer
-from dspark.training.scripts import Request, Script, Scripts, is_held_out, whole_sentences
+from dspark.sampling.grammar import GrammarError
+from dspark.sampling.logit_edits import PolicyError
+from dspark.training.api_requests import ApiRequest
+from dspark.training.request_file import MAX_NAMED_LINES
+from dspark.training.scripts import Request, Script, Scripts, whole_sentences
+from dspark.training.served_answers import ServedAnswer, ServedChats
 from dspark.training.shards import Answered, Best, likeliest, shard_path, write_shard
 from dspark.training.whole_files import replace_text
 from dspark.training.writing_targets import PackedWriting, TorchWriting
+from dspark_spark.requests.errors import ApiError, ContextOverflowError
 
 _PLACEHOLDER = "\u2603mark\u2603"
 _MAX_UNANSWERED_SCRIPTS = 1000
 """The number of consecutive scripts without an answer, beyond those of a prompt file, after which writing gives up."""
+_MIN_ANSWER_ROOM = 192
+"""The tokens of the context that a prompt must leave for its answer."""
+PREFILL_CHUNK_TOKENS = 1024
 SAVE_EVERY_S = 60.0
 """Finished work reaches the disk at least this often."""
 
@@ -41,7 +51,8 @@ class CorpusSettings:
     """How the corpus is written. Lengths and counts in tokens; `answer_temperatures` are (temperature, weight).
 
     `rows` is the batch size. `max_instruction` limits what the target adds to an instruction, and `max_prompt` limits
-    everything before an answer.
+    everything before an answer. `window_tokens` is the drafter's context window, or None if it reads the whole text.
+    `template_kwargs` has the default variables of the chat template, as JSON.
     """
 
     tap_layers: tuple[int, ...]
@@ -53,23 +64,41 @@ class CorpusSettings:
     answer_temperatures: tuple[tuple[float, float], ...] = ((0.0, 0.6), (1.0, 0.4))
     sequences_per_shard: int = 256
     seed: int = 1
+    window_tokens: int | None = None
+    template_kwargs: str = "{}"
+    needed_prompt: int | None = None
+    """The length that no prompt of a file exceeds. The KV cache needs no room for longer ones."""
 
     def longest_prompt(self, target: DecoderConfig) -> int:
         """Return the maximum length of a prompt. Raises UserError if the target's context is too short for one."""
-        available = target.max_context - self.max_answer
+        answer_room = min(self.max_answer, _MIN_ANSWER_ROOM)
+        available = target.max_context - answer_room
         if available < self.max_instruction + 32:
             raise UserError(
-                f"a prompt and an answer of {self.max_answer} tokens do not fit the target's context of "
+                f"a prompt and an answer of {answer_room} tokens do not fit the target's context of "
                 f"{target.max_context}: use a target with a longer one"
             )
-        return min(self.max_prompt, available)
+        return min(self.max_prompt, available, self.needed_prompt or available)
+
+    def longest_text(self, target: DecoderConfig) -> int:
+        """Return the maximum length of a prompt with its answer."""
+        return min(self.longest_prompt(target) + self.max_answer, target.max_context)
+
+    def gap(self, prompt_tokens: int) -> range:
+        """Return the positions of a prompt whose taps the drafter reads at no point of the answer."""
+        if self.window_tokens is None:
+            return range(0)
+        window = Window.with_opening(self.window_tokens)
+        first = window.first(prompt_tokens - 1)
+        return range(window.opening, first) if first else range(0)
 
 
 @dataclass
 class CorpusProgress:
     """What has been written so far; `answer_tokens` are the ones that train, and a sequence is one answer.
 
-    `begun` counts scripts, and `under_way` lists the unfinished ones. `too_long` and `excluded` count early ends.
+    `begun` counts scripts, and `under_way` lists the unfinished ones. `too_long`, `excluded` and `refused` count early
+    ends, and `cut` the answers that `max_answer` has ended.
     """
 
     tokens: int = 0
@@ -80,6 +109,8 @@ class CorpusProgress:
     under_way: list[int] = field(default_factory=list)
     too_long: int = 0
     excluded: int = 0
+    refused: int = 0
+    cut: int = 0
     cpu_seconds: float = 0.0
 
 
@@ -92,17 +123,44 @@ class _Job:
     random: Random
     temperature: float
     answers: list[Answered] = field(default_factory=list)
+    cut_count: int = 0
+    line: int = 0
+    """The line of its request in the file, or 0 if it is no logged request."""
+
+
+class _Instruction:
+    """The rest of a user's message, which the target writes. It has the interface of `ServedAnswer`."""
+
+    def __init__(self, request: Request, tokenizer: ChatTokenizer, ends: Container[int], max_tokens: int) -> None:
+        self.prompt = tokenizer.encode_chat(request.messages, continue_final_message=True)
+        self.is_finished = False
+        self._tokenizer = tokenizer
+        self._ends = ends
+        self._max_tokens = max_tokens
+        self._tokens: list[int] = []
+
+    def edit_logits(self, logits: Tensor) -> None:
+        """Leave the logits as they are."""
+
+    def commit(self, token: int) -> int:
+        self._tokens.append(token)
+        self.is_finished = token in self._ends or len(self._tokens) > self._max_tokens
+        return token
+
+    def text(self) -> str:
+        text = self._tokenizer.decode(self._tokens[:-1])
+        return text if self._tokens[-1] in self._ends else whole_sentences(text)
 
 
 @dataclass(slots=True)
 class _Sequence:
-    """A request in a slot of the batch. The last of `tokens` is fed next; the others have their `taps`."""
+    """A request in a slot of the batch. The last of `tokens` is fed next; the others have `taps`, unless in `gap`."""
 
     job: _Job
-    is_answer: bool
+    output: ServedAnswer | _Instruction
     tokens: list[int]
-    taps: list[Tensor]
-    start: int
+    taps: list[Tensor | None]
+    gap: range
     best: list[Best] = field(default_factory=list)
 
 
@@ -126,6 +184,7 @@ def template_parts(tokenizer: ChatTokenizer) -> tuple[list[int], list[int]]:
 class CorpusWriter:
     """Writes shards into `directory`. A script ends where its user would say something that is in `excluded`.
 
+    `warn` gets a line for each of the first requests that turn out to have no answer.
     Raises UserError when the directory holds a corpus with other taps or prompts.
     """
 
@@ -137,6 +196,7 @@ class CorpusWriter:
         directory: Path,
         scripts: Scripts,
         excluded: Container[str] = (),
+        warn: Callable[[str], None] = lambda line: None,
     ) -> None:
         check_resumable(directory, settings.tap_layers, scripts)
         self._tokenizer = tokenizer
@@ -144,21 +204,26 @@ class CorpusWriter:
         self._directory = directory
         self._scripts = scripts
         self._excluded = excluded
+        self._warn = warn
         self._hidden_size = model.config.hidden_size
-        self._ends = {template_parts(tokenizer)[1][0], *tokenizer.eos_ids}
+        self._chats = ServedChats(tokenizer, model.config, settings.template_kwargs)
+        self._instruction_ends = set(tokenizer.eos_ids)
+        if scripts.distinct is None:  # only model-written scripts have instructions
+            self._instruction_ends.add(template_parts(tokenizer)[1][0])
         self._longest = settings.longest_prompt(model.config)
-        sizes = (settings.rows, self._longest + settings.max_answer, settings.tap_layers)
+        sizes = (settings.rows, settings.longest_text(model.config), settings.tap_layers)
         self._target = PackedWriting(model, *sizes) if isinstance(model, PackedTarget) else TorchWriting(model, *sizes)
-        self._recurrent = model.config.delta_net is not None
         self.progress = read_progress(directory)
         self._interrupted = list(self.progress.under_way)
         self._sequences: dict[int, _Sequence] = {}
         self._finished: list[Answered] = []
+        self._report: Callable[[CorpusProgress], None] = _report_nothing
 
     def run(self, answer_tokens: int, report: Callable[[CorpusProgress], None]) -> None:
         """Write until the corpus holds `answer_tokens`. Conversations under way go on at the next call."""
         self._directory.mkdir(parents=True, exist_ok=True)
         saved_at = time.monotonic()
+        self._report = report
         while self.progress.answer_tokens < answer_tokens:
             started = time.process_time()
             self._step()
@@ -167,6 +232,7 @@ class CorpusWriter:
                 self.save()
                 saved_at = time.monotonic()
             report(self.progress)
+        self._report = _report_nothing  # `report` may refer to this writer, and so keep the target in memory
         self.save()
 
     def save(self) -> None:
@@ -181,30 +247,47 @@ class CorpusWriter:
 
     @torch.inference_mode()
     def _step(self) -> None:
-        """One more token in every slot."""
+        """Write one more token in every slot."""
         for slot in range(len(self._sequences), self._settings.rows):
             self._begin_script(slot)
         rows = list(self._sequences.values())
-        s = self._settings
         taps, logits = self._target.step([row.tokens[-1] for row in rows], [len(row.taps) for row in rows])
+        failures: dict[int, GrammarError] = {}
+        for slot, row in enumerate(rows):
+            try:
+                row.output.edit_logits(logits[slot])
+            except GrammarError as error:
+                failures[slot] = error
         best = likeliest(torch.softmax(logits, dim=-1))
-        temperatures = [row.job.temperature if row.is_answer else s.instruction_temperature for row in rows]
+        of_instructions = self._settings.instruction_temperature
+        temperatures = [
+            of_instructions if isinstance(row.output, _Instruction) else row.job.temperature for row in rows
+        ]
         sampled = _sample(logits, best.ids[:, 0], temperatures, [row.job.random.random() for row in rows])
         for slot, (row, token) in enumerate(zip(rows, sampled, strict=True)):
-            row.tokens.append(token)
             row.taps.append(taps[slot].clone())  # a view would keep the taps of all slots alive
             row.best.append(Best(best.ids[slot], best.probabilities[slot]))
-            if token in self._ends or len(row.best) > (s.max_answer if row.is_answer else s.max_instruction):
+            try:
+                row.tokens.append(token if slot in failures else row.output.commit(token))
+            except GrammarError as error:
+                failures[slot] = error
+            if slot in failures:
+                self._count_refusal(row.job, failures[slot])
+                self._finish_job(row.job)
+                self._begin_script(slot)
+            elif row.output.is_finished:
                 self._end_request(slot, row)
 
     def _end_request(self, slot: int, row: _Sequence) -> None:
         job = row.job
-        if row.is_answer:
+        if isinstance(row.output, ServedAnswer):
             best = Best(*(torch.stack(part) for part in zip(*row.best, strict=True)))
-            held_out = is_held_out(job.number) and not self._is_repeat(job.number)
-            job.answers.append(Answered(row.tokens, torch.stack(row.taps), best, job.temperature, held_out))
-        text = self._tokenizer.decode(row.tokens[row.start : -1])
-        if not self._next_request(slot, job, text if row.tokens[-1] in self._ends else whole_sentences(text)):
+            held_out = self._scripts.is_held_out(job.number)
+            taps = torch.stack([one for one in row.taps if one is not None])
+            job.answers.append(Answered(row.tokens, taps, best, job.temperature, held_out, row.gap))
+            if row.output.is_cut:
+                job.cut_count += 1
+        if not self._next_request(slot, job, row.output.text()):
             self._begin_script(slot)
 
     def _is_repeat(self, number: int) -> bool:
@@ -225,8 +308,8 @@ class CorpusWriter:
             if self._next_request(slot, _Job(number, self._scripts.script(number, random), random, temperature), None):
                 return
         raise UserError(
-            f"no prompt is left to answer: each is held out, a benchmark's, or longer than {self._longest} tokens: "
-            "give more --prompts, or a larger --max-prompt"
+            f"no prompt is left to answer: each is held out, a benchmark's, refused, or longer than {self._longest} "
+            "tokens: give more --prompts, or a larger --max-prompt"
         )
 
     def _next_request(self, slot: int, job: _Job, reply: str | None) -> bool:
@@ -236,51 +319,84 @@ class CorpusWriter:
         except StopIteration:
             pass
         else:
-            if prompt := self._prompt(request, counted=not self._is_repeat(job.number)):
-                self._sequences[slot] = _Sequence(
-                    job, not request.finish_instruction, prompt, self._prefill(slot, prompt), len(prompt)
-                )
+            if output := self._begin_output(request, job):
+                gap = self._settings.gap(len(output.prompt))
+                taps = self._prefill(slot, output.prompt, gap)
+                self._sequences[slot] = _Sequence(job, output, list(output.prompt), taps, gap)
                 return True
+        self._finish_job(job)
+        return False
+
+    def _finish_job(self, job: _Job) -> None:
         self._finished += job.answers
         self.progress.under_way.remove(job.number)
         self.progress.tokens += sum(len(answer.taps) for answer in job.answers)
         self.progress.answer_tokens += sum(len(answer.best.ids) for answer in job.answers)
         self.progress.sequences += len(job.answers)
-        return False
+        self.progress.cut += job.cut_count
 
-    def _prompt(self, request: Request, *, counted: bool) -> list[int] | None:
-        """Encode a request, or return None to skip it. A skip shows in the progress only if it is `counted`."""
-        unfinished = request.finish_instruction
+    def _begin_output(self, request: Request | ApiRequest, job: _Job) -> ServedAnswer | _Instruction | None:
+        """Prepare a request, or return None to skip it. The progress counts a skip only at a prompt's first use."""
+        is_counted = not self._is_repeat(job.number)
         try:
-            more: dict[str, Any] = {"continue_final_message": True} if unfinished else {}
-            prompt = self._tokenizer.encode_chat(request.messages, **more)
-        except ChatTemplateError:  # some know no system message, or no second turn
+            if isinstance(request, Request) and request.finish_instruction:
+                reserved = self._settings.max_instruction
+                output: ServedAnswer | _Instruction = _Instruction(
+                    request, self._tokenizer, self._instruction_ends, reserved
+                )
+            else:
+                reserved = 0
+                asked = request if isinstance(request, ApiRequest) else ApiRequest.of_messages(request.messages)
+                job.line = asked.line
+                output = self._chats.begin_answer(asked, self._settings.max_answer)
+        except ContextOverflowError:
+            is_too_long = True
+        except (ApiError, ChatTemplateError, GrammarError, PolicyError) as error:
+            self._count_refusal(job, error)
             return None
-        reserved = self._settings.max_instruction if unfinished else 0
-        if len(prompt) + reserved > self._longest:
-            if counted:
+        else:
+            is_too_long = len(output.prompt) + reserved > self._longest
+        if is_too_long:
+            if is_counted:
                 self.progress.too_long += 1
-        elif not unfinished and request.messages[-1]["content"] in self._excluded:
-            if counted:
+        elif isinstance(output, ServedAnswer) and output.question in self._excluded:
+            if is_counted:
                 self.progress.excluded += 1
         else:
-            return prompt
+            return output
         return None
 
-    def _prefill(self, slot: int, prompt: list[int]) -> list[Tensor]:
-        """Prefill all but the prompt's last token, and return their taps.
+    def _count_refusal(self, job: _Job, error: Exception) -> None:
+        if self._is_repeat(job.number):
+            return
+        self.progress.refused += 1
+        if job.line and self.progress.refused <= MAX_NAMED_LINES:
+            self._warn(f"line {job.line}: {error}")
 
-        A prefix that it shares with the slot's last text is reused, unless the model has a recurrent state.
-        """
-        taps: list[Tensor] = []
-        if (last := self._sequences.get(slot)) and not self._recurrent:
-            for new, old, row in zip(prompt[:-1], last.tokens, last.taps, strict=False):
-                if new != old:
-                    break
-                taps.append(row)
-        if rest := prompt[len(taps) : -1]:
-            taps += self._target.read(Segment(slot, len(taps), rest)).unbind()
+    def _prefill(self, slot: int, prompt: list[int], gap: range) -> list[Tensor | None]:
+        """Prefill all but the prompt's last token, and return their taps, with None for those in `gap`."""
+        taps = self._reusable_taps(slot, prompt, gap)
+        while chunk := prompt[len(taps) : min(len(taps) + PREFILL_CHUNK_TOKENS, len(prompt) - 1)]:
+            start = len(taps)
+            read = self._target.read(Segment(slot, start, chunk))
+            # A view would keep the taps of the gap alive.
+            taps += [None if position in gap else row.clone() for position, row in enumerate(read, start)]
+            self._report(self.progress)  # long prompts take minutes, in which the user may want to stop
         return taps
+
+    def _reusable_taps(self, slot: int, prompt: list[int], gap: range) -> list[Tensor | None]:
+        """Return the taps of the prefix that the prompt shares with the slot's last text, and need not compute."""
+        taps: list[Tensor | None] = []
+        if last := self._sequences.get(slot):
+            for position, (new, old, row) in enumerate(zip(prompt[:-1], last.tokens, last.taps, strict=False)):
+                if new != old or (row is None and position not in gap):
+                    break
+                taps.append(None if position in gap else row)
+        return taps if self._target.can_resume(slot, len(taps)) else []
+
+
+def _report_nothing(progress: CorpusProgress) -> None:
+    pass
 
 
 def _stored(directory: Path) -> dict[str, Any]:
@@ -291,6 +407,16 @@ def _stored(directory: Path) -> dict[str, Any]:
 def read_progress(directory: Path) -> CorpusProgress:
     """Progress of the shards in `directory` (zeros when there are none)."""
     return CorpusProgress(**_stored(directory).get("progress", {}))
+
+
+def stored_settings(directory: Path) -> dict[str, Any]:
+    """Return the fields of `CorpusSettings` that the corpus in `directory` has stored, if there is one."""
+    return dict(_stored(directory).get("settings", {}))
+
+
+def stored_digest(directory: Path) -> str:
+    """Return the digest of the prompts of the corpus in `directory`. It is empty without a file of prompts."""
+    return str(_stored(directory).get("prompts", ""))
 
 
 def stored_taps(directory: Path) -> tuple[int, ...] | None:

@@ -6,6 +6,7 @@ blocks or turns, and no answer to a held-out prompt is trained on.
 
 from __future__ import annotations
 
+import hashlib
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
@@ -15,8 +16,9 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from dspark.drafters.draft_window import Window
 from dspark.errors import UserError
-from dspark.training.corpus import read_progress, stored_taps
+from dspark.training.corpus import read_progress, stored_settings, stored_taps
 from dspark.training.shards import Conversation, read_shard, shard_path
 
 UNMARKED_HOLD_EVERY = 50
@@ -29,6 +31,7 @@ class Batch:
 
     taps [S, N, taps * d]; anchors [S, A] (positions); valid [S, A, B]; block_tokens [S, A, B + 1]: anchor and labels;
     teacher_ids and teacher_probabilities [S, A, B, K]: the target's likeliest tokens in the labels' places; greedy [S].
+    Taps and anchors are those of the drafter's window, which leaves out `dropped` [S] positions of the text.
     """
 
     taps: Tensor
@@ -38,6 +41,7 @@ class Batch:
     teacher_ids: Tensor
     teacher_probabilities: Tensor
     greedy: Tensor
+    dropped: Tensor
 
     def to(self, device: torch.device) -> Batch:
         return Batch(*(getattr(self, part.name).to(device) for part in fields(self)))
@@ -58,7 +62,9 @@ class Corpus:
         head = cache(head)
         if lost := [file for file in files if not file.is_file()]:
             raise UserError(f"{lost[0]} is missing: put it back, or use another --output")
-        sequences = [s for file in files for s in read_shard(file, stored, tap_layers, head)]
+        self.window_tokens: int | None = stored_settings(directory).get("window_tokens")
+        window = Window.with_opening(self.window_tokens) if self.window_tokens else None
+        sequences = [s for file in files for s in read_shard(file, stored, tap_layers, head, window)]
         held = [i % UNMARKED_HOLD_EVERY == 0 if s.held_out is None else s.held_out for i, s in enumerate(sequences)]
         held[0] |= not any(held)  # a corpus so small that no held-out conversation is finished yet
         self.held_out = [s for s, out in zip(sequences, held, strict=True) if out]
@@ -72,9 +78,13 @@ class Corpus:
             raise UserError(f"{directory} holds {len(sequences)} sequence(s), none to train on: write a larger corpus")
 
     def usual_length(self) -> int:
-        """Return the 75th percentile of the conversations' lengths, rounded up to a multiple of 128, at least 256."""
+        """Return the 75th percentile of the conversations' lengths, rounded up to a multiple of 128.
+
+        It is at least 256, and at most the corpus's window.
+        """
         lengths = sorted(len(sequence.tokens) for sequence in self.training)
-        return max(256, -(-lengths[3 * len(lengths) // 4] // 128) * 128)
+        usual = max(256, -(-lengths[3 * len(lengths) // 4] // 128) * 128)
+        return min(usual, self.window_tokens or usual)
 
     def draft_vocabulary(self, size: int, always: Sequence[int]) -> Tensor:
         """The `size` most frequent answer tokens: sorted ids, `always` included; at most the target's vocabulary."""
@@ -106,7 +116,31 @@ class Corpus:
 
 
 def _prompt(s: Conversation) -> bytes:
-    return s.tokens[: s.answer_start].numpy().tobytes()
+    return hashlib.sha256(s.tokens[: s.answer_start].numpy().tobytes()).digest()
+
+
+def _choose_window(s: Conversation, generator: torch.Generator) -> tuple[range, int]:
+    """Return the anchors that share a draft context window, and the number of positions which that window drops.
+
+    The window slides during a long answer, just as when served. Each is chosen as often as it has anchors.
+    """
+    # An anchor is a committed token whose successor is an answer token; the turn's last token is the first.
+    anchors = range(s.answer_start - 1, s.positions)
+    window = s.window
+    if window is None or s.positions <= window.size:
+        return anchors, 0
+    dropped = window.start(anchors[int(torch.randint(len(anchors), (), generator=generator))])
+    first = dropped + window.kept + 1 if dropped else 0
+    return range(max(anchors.start, first), min(anchors.stop, dropped + window.size + 1)), dropped
+
+
+def _window_taps(s: Conversation, anchors: range, dropped: int, device: torch.device | str) -> Tensor:
+    """Return the taps that the drafter reads before the last of `anchors`: the text's opening, and its end."""
+    if s.window is None or s.positions <= s.window.size:
+        return s.taps(device)
+    opening = s.window.opening
+    after_opening = torch.arange(opening + dropped, anchors[-1]) - len(s.gap)
+    return s.taps(device, torch.cat([torch.arange(opening), after_opening]))
 
 
 def make_batch(
@@ -125,28 +159,33 @@ def make_batch(
     tokens = []
     ids = []
     probabilities = []
+    taps = []
+    dropped_counts = []
     steps = torch.arange(block)
     for s in sequences:
         n = s.positions
         first = s.answer_start - 1
-        # An anchor is a committed token whose successor is an answer token; the turn's last token is the first.
-        at = first + torch.randperm(n - first, generator=generator)[:anchors].sort().values
+        candidates, dropped = _choose_window(s, generator)
+        at = candidates.start + torch.randperm(len(candidates), generator=generator)[:anchors].sort().values
         usable = torch.arange(anchors) < len(at)
-        at = torch.cat([at, at.new_full((anchors - len(at),), first)])
+        at = torch.cat([at, at.new_full((anchors - len(at),), candidates.start)])
         rows = at[:, None] + steps
         valid.append((rows < n) & usable[:, None])
         rows = rows.clamp(max=n - 1)
-        picked.append(at)
+        picked.append(at - dropped)
+        dropped_counts.append(dropped)
+        taps.append(_window_taps(s, candidates, dropped, device))
         tokens.append(torch.cat([s.tokens[at][:, None], s.tokens[rows + 1]], dim=1).long())
         best = s.best()
         ids.append(best.ids[rows - first].long())
         probabilities.append(best.probabilities[rows - first].float())
     return Batch(
-        taps=torch.nn.utils.rnn.pad_sequence([s.taps(device) for s in sequences], batch_first=True),
+        taps=torch.nn.utils.rnn.pad_sequence(taps, batch_first=True),
         anchors=torch.stack(picked),
         valid=torch.stack(valid),
         block_tokens=torch.stack(tokens),
         teacher_ids=torch.stack(ids),
         teacher_probabilities=torch.stack(probabilities),
         greedy=torch.tensor([s.temperature == 0 for s in sequences]),
+        dropped=torch.tensor(dropped_counts),
     )

@@ -19,7 +19,7 @@ from dspark.drafters.blocks.shapes import drafter_shapes
 from dspark.models.config import DecoderConfig
 from dspark.models.shapes import HEAD, target_shapes
 from dspark.training import shortlist
-from dspark.training.corpus import CorpusSettings
+from dspark.training.corpus import PREFILL_CHUNK_TOKENS, CorpusSettings
 from dspark.training.shards import BEST, SCALE_EVERY
 from dspark.training.trainer import STEP_BLOCKS, STEP_SEQUENCES, TrainSettings
 
@@ -28,8 +28,12 @@ SHARE_OF_PEAK = 0.6
 FED = 1.35
 """Positions per answer token, with instructions and given texts."""
 CONVERSATION = 500
+ANSWER_TOKENS = 200
+"""The assumed length of an answer to a prompt of a file. It is not known before the target has written some."""
+KV_CACHE_SHARE = 0.8
+"""The share of the memory beside the target's weights that the KV cache may take."""
 PROCESS_BYTES = 500e6
-REMEDY = "give fewer --rows, --layers or --draft-vocab, a shorter --max-prompt, or --rounds 1"
+REMEDY = "give fewer --rows, --layers or --draft-vocab, a shorter --max-prompt or --max-answer, or --rounds 1"
 LAYER_S = 22 * 8e-6
 """What the host takes to launch one layer of the target."""
 TOKENS_PER_PROMPT = 80
@@ -111,7 +115,8 @@ class Job:
     """The work that a run has left: `tokens` to write in batches of `rows`, and `blocks` to train on.
 
     `length` is that of the longest conversation. With `in_turns`, the target stays loaded while the drafter trains.
-    `old` is the previous target of a transferred drafter, which reads the corpus once.
+    `old` is the previous target of a transferred drafter, which reads the corpus once. `window` is the drafter's
+    context window. The prompts of a file have `prompt_tokens` on average, of which `shared_tokens` are computed once.
     """
 
     target: DecoderConfig
@@ -122,6 +127,35 @@ class Job:
     length: int
     in_turns: bool = False
     old: DecoderConfig | None = None
+    window: int | None = None
+    prompt_tokens: float = 0
+    shared_tokens: float = 0
+
+    @property
+    def _context_tokens(self) -> int:
+        """The longest context of a training block."""
+        return min(self.length, self.window or self.length)
+
+    @property
+    def _fed(self) -> float:
+        """The positions that the target computes for each answer token."""
+        return max(FED, 1 + (self.prompt_tokens - self.shared_tokens) / ANSWER_TOKENS)
+
+    @property
+    def _stored(self) -> float:
+        """The positions whose taps are stored for each answer token."""
+        return min(self._fed, max(FED, 1 + self._context_tokens / ANSWER_TOKENS))
+
+    def rows_that_fit(self, free_bytes: int, target_bytes: int | None = None, number_bytes: int = 2) -> int:
+        """Return `rows`, or fewer if the KV cache of so many of the longest conversations would not fit.
+
+        `target_bytes` is the size of the loaded target, by default in bf16. The cache has `number_bytes` a number.
+        """
+        weight_bytes = _loaded_bytes(self.target, 0) if target_bytes is None else target_bytes
+        row_bytes = 2 * number_bytes * self.length * self.target.position_numbers + _state_bytes(self.target)
+        if not self.tokens or free_bytes <= weight_bytes:  # fewer rows would not help
+            return self.rows
+        return max(1, min(self.rows, int(KV_CACHE_SHARE * (free_bytes - weight_bytes) / row_bytes)))
 
     def gpu_memory(self, *, surely: bool = False) -> int:
         """Return the peak VRAM in bytes for the longest conversations, or with `surely` without any activations."""
@@ -137,33 +171,35 @@ class Job:
             sums = 4 * d.tap_width * (d.tap_width + 2 * d.hidden_size + 2 * self.length)
             fitting = _loaded_bytes(self.old, self.length)
             if not surely:
-                fitting += sums + self._prompt_bytes(self.old)
+                fitting += sums + self._prompt_bytes(self.old, self.length)
         return max(writing + training, writing + fitting) if self.in_turns else max(writing, training, fitting)
 
     def gpu_writing_memory(self, *, surely: bool = False) -> int:
-        activations = 0 if surely else max(self._prompt_bytes(self.target), 18 * self.rows * self.target.vocab_size)
-        tables = 0 if surely else 8 * self.target.head_dim * min(self.target.max_context, 4096)  # of the rotation
+        prefill_bytes = self._prompt_bytes(self.target, min(self.length, PREFILL_CHUNK_TOKENS))
+        activations = 0 if surely else max(prefill_bytes, 18 * self.rows * self.target.vocab_size)
+        tables = 0 if surely else 8 * self.target.head_dim * self.length  # of the rotation
         states = self.rows * _state_bytes(self.target)
         return _loaded_bytes(self.target, self.rows * self.length) + states + activations + tables if self.tokens else 0
 
     def _trained_parameters(self) -> int:
         return _count({name: shape for name, shape in drafter_shapes(self.drafter).items() if name != HEAD})
 
-    def _prompt_bytes(self, t: DecoderConfig) -> int:
-        """Return the activation memory of the longest prefill: the MLP, the residual stream, the taps and the mask."""
+    def _prompt_bytes(self, t: DecoderConfig, chunk_tokens: int) -> int:
+        """Return the activation memory of a prefill's last chunk: MLP, residual stream, taps and mask."""
         row = 10 * _mlp_width(t) + 16 * t.hidden_size + 4 * self.drafter.tap_width
-        return self.length * (row + self.length * (4 + 2 * t.heads // t.kv_heads))
+        return chunk_tokens * (row + self.length * (4 + 2 * t.heads // t.kv_heads))
 
     def _step_bytes(self) -> int:
         """What a step keeps for its backward pass, and the largest temporaries."""
         d = self.drafter
         queries = d.heads * d.head_dim
         keys = d.kv_heads * d.head_dim
-        scores = 4 * d.heads * (self.length + d.block_size)
+        scores = 4 * d.heads * (self._context_tokens + d.block_size)
         layer = 14 * d.intermediate_size + 28 * d.hidden_size + 24 * queries + 24 * keys + scores
         row = d.layers * layer + 5 * scores // 2 + 16 * d.draft_vocab_size + 40 * BEST
         context = 10 * d.tap_width + 16 * d.hidden_size + d.layers * (4 * d.hidden_size + 28 * keys)
-        return STEP_BLOCKS * d.block_size * row + STEP_SEQUENCES * self.length * context + 2 * _count(drafter_shapes(d))
+        context_rows = STEP_SEQUENCES * self._context_tokens
+        return STEP_BLOCKS * d.block_size * row + context_rows * context + 2 * _count(drafter_shapes(d))
 
     def _arithmetic_s(self, speed: Speed, context_rows: int) -> tuple[float, float]:
         """Return the compute time of writing and of training.
@@ -179,18 +215,20 @@ class Job:
         of_blocks -= d.hidden_size * d.tap_width if context_rows else 0
         mean_rows = sum(TrainSettings(steps=40).rows(step, d.block_size) for step in range(40)) / 40
         training = 6 * self.blocks * (mean_rows * of_blocks + context_rows * of_context / STEP_BLOCKS)
-        return self.tokens * FED * 2 * _count(target_shapes(self.target)) / rate, training / rate
+        return self.tokens * self._fed * 2 * _count(target_shapes(self.target)) / rate, training / rate
 
     def _disk_bytes(self) -> float:
-        kept = FED * self.drafter.tap_width * (1 + 2 / SCALE_EVERY) + 6 * BEST
+        kept = self._stored * self.drafter.tap_width * (1 + 2 / SCALE_EVERY) + 6 * BEST
         return self.tokens * kept + (34 * _count(drafter_shapes(self.drafter)) if self.blocks else 0)
 
     def on_cpu(self, speed: Speed, target_bytes: int) -> Estimate:
         """Estimate a run on a CPU, where the loaded target takes `target_bytes`."""
         t = self.target
         d = self.drafter
-        position = 4 * t.position_numbers + 2 * d.tap_width
-        writing = target_bytes + self.rows * (CONVERSATION * position + _state_bytes(t)) if self.tokens else 0
+        conversation = max(CONVERSATION, self.prompt_tokens + ANSWER_TOKENS)
+        tapped = min(conversation, self._context_tokens + ANSWER_TOKENS)
+        row_bytes = 4 * conversation * t.position_numbers + 2 * tapped * d.tap_width + _state_bytes(t)
+        writing = target_bytes + self.rows * row_bytes if self.tokens else 0
         # A row keeps tensors as wide as the head, and as each MLP.
         step = STEP_BLOCKS * d.block_size * (6 * d.draft_vocab_size + 10 * d.layers * d.intermediate_size)
         training = 4 * (5 * _count(drafter_shapes(d)) + t.vocab_size * t.hidden_size + step)
@@ -209,7 +247,9 @@ class Job:
             STEP_TRAFFIC * self._trained_parameters() / speed.bytes_per_s
             + context_rows * d.tap_width / HOST_BYTES_PER_S
         )
-        shards_s = self.tokens * FED * 10 * d.tap_width / HOST_BYTES_PER_S  # the host rounds the taps to 8 bits
+        shards_s = (
+            self.tokens * self._stored * 10 * d.tap_width / HOST_BYTES_PER_S
+        )  # the host rounds the taps to 8 bits
         # The first weights are made on the host, and the state and the taps of a shard pass through it to the disk.
         shard = 4 * (self.rows + CorpusSettings(()).sequences_per_shard) * CONVERSATION * d.tap_width
         on_host = max(

@@ -12,7 +12,8 @@ from collections.abc import Generator, Mapping, Sequence
 from importlib import resources
 from random import Random
 
-from dspark.training.scripts import Messages, Request, Script, message
+from dspark.training.conversations import Messages, message
+from dspark.training.scripts import Request, Script, is_held_out
 
 SEEDS: dict[str, list[str]] = tomllib.loads((resources.files(__package__) / "seeds.toml").read_text("utf-8"))
 KINDS = {"question": 42, "advice": 18, "writing": 21, "reasoning": 3, "code": 7, "given_text": 6, "given_code": 3}
@@ -35,6 +36,9 @@ class ModelWritten:
 
     def __init__(self, topics: Sequence[str] = ()) -> None:
         self._seeds = SEEDS | {"subject": [*SEEDS["subject"], *topics]}
+
+    def is_held_out(self, number: int) -> bool:
+        return is_held_out(number)
 
     def script(self, number: int, random: Random) -> Script:
         kind = random.choices(list(KINDS), list(KINDS.values()))[0]

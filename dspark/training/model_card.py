@@ -119,6 +119,7 @@ def command(options: TrainOptions) -> str:
     It lists every option that affects the result, because a later release may have other defaults.
     """
     names = ["target", "device", "quantization", "initial", "initial_target", "renew_vocab", "prompts", "max_prompt"]
+    names += ["max_answer", "default_chat_template_kwargs"]
     names += ["tokens", "rows", "greedy_share", "blocks", "rounds", "learning_rate", "seed", "compact", "phrases"]
     if options.initial is None and options.initial_target is None:
         names += ["layers", "block", "rank", "draft_vocab"]
@@ -131,7 +132,7 @@ def command(options: TrainOptions) -> str:
         if name == "phrases" and value is False:
             value = True
             flag = "--no-phrases"
-        if value is None or value is False or value == "":
+        if value is None or value is False or value in ("", "{}"):
             continue
         words = flag if value is True else f"{flag} {shlex.quote(_public(value))}"
         if len(lines[-1]) + len(words) > _LINE:

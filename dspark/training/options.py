@@ -34,7 +34,10 @@ class TrainOptions:
     compact: bool = False
     export: Path | None = None
     prompts: Path | None = None
-    max_prompt: int = 1024
+    max_prompt: int | None = None
+    max_answer: int | None = None
+    """The limits in tokens. None leaves each to `corpus_plan`."""
+    default_chat_template_kwargs: str = "{}"
     rounds: int = 1
     """The number of times that writing and training alternate."""
     renew_vocab: bool = False

@@ -166,7 +166,7 @@ def _all_rows(
         passed |= torch.rand(passed.shape, generator=generator) < PAST_A_MISS
         counts = batch.valid[0] & F.pad(passed.cummin(1).values[:, :-1], (1, 0), value=True)
         text = array("q", answer.tokens.tolist())
-        anchors = batch.anchors[0].tolist()
+        anchors = (batch.anchors[0] + batch.dropped[0]).tolist()
         chains = batch.block_tokens[0].tolist()
         found = [
             index.candidates(logits[a, row].numpy(), text, anchors[a], chains[a][: row + 1], float(heads[a, row]))

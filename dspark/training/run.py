@@ -5,6 +5,7 @@ The run directory holds `corpus/`, `training/` (state), `checkpoint/` (native la
 
 from __future__ import annotations
 
+import gc
 import json
 import math
 import shlex
@@ -41,10 +42,10 @@ from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
 from dspark.training import phrase_fitting, portable, run_folder, transfer, vocabulary
 from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter, check_prompts, read_progress
+from dspark.training.corpus_plan import plan_corpus
 from dspark.training.dataset import Batch, Corpus
 from dspark.training.estimate import REMEDY, Estimate, Job, duration, measured_speed
 from dspark.training.export import write_checkpoint
-from dspark.training.instructions import ModelWritten
 from dspark.training.losses import Teaching
 from dspark.training.model_card import model_card, origin
 from dspark.training.near_copies import NearCopies
@@ -53,7 +54,6 @@ from dspark.training.phrase_fitting import Fitted
 from dspark.training.prompt_file import PromptFile
 from dspark.training.report import write_curve, write_report
 from dspark.training.scripts import Scripts
-from dspark.training.topics import nouns
 from dspark.training.trainer import (
     STATE_FILE,
     STEP_BLOCKS,
@@ -65,7 +65,6 @@ from dspark.training.trainer import (
 )
 
 REPORT_EVERY_S = 10.0
-MAX_POSITIONS = 4096  # of a conversation with the chat template's own text
 
 
 def train(options: TrainOptions) -> None:
@@ -118,27 +117,33 @@ class _Run:
         self._config = _planned_config(options, source.config, self._initial)
         if options.export is not None:
             portable.check(self._config, options.export)
-        self._writing = CorpusSettings(
-            tap_layers=self._config.target_layer_ids,
-            rows=options.rows,
-            max_prompt=options.max_prompt,
-            seed=options.seed,
-            answer_temperatures=((0.0, options.greedy_share), (1.0, 1 - options.greedy_share)),
-        )
-        if options.prompts is None:
-            decode = source.tokenizer().decode
-            self._scripts: Scripts = ModelWritten(nouns(decode([token]) for token in range(source.config.vocab_size)))
-        else:
-            longest = self._writing.longest_prompt(source.config)
-            self._scripts = file = PromptFile(options.prompts, source.tokenizer(), longest, options.seed)
-            self.say(f"{options.prompts}: {file.summary}")
+        self._writing, self._scripts = self._plan_corpus()
         check_prompts(options.output / "corpus", self._scripts)
-        _say_estimate(options, source, self._config, self._writing, self.say)
+        job = _remaining_job(options, source, self._config, self._writing, self._scripts)
+        self._writing = replace(self._writing, rows=_say_estimate(options, source, job, self.say))
+        # The model card's command then has the limits that applied.
+        self._options = replace(options, max_prompt=self._writing.max_prompt, max_answer=self._writing.max_answer)
         self.stop_signals: list[int] = []
         self._writer: CorpusWriter | None = None
 
     def say(self, line: str) -> None:
         self._console.print(line, soft_wrap=True)
+
+    def _plan_corpus(self) -> tuple[CorpusSettings, Scripts]:
+        options = self._options
+        ticker = _Ticker()
+
+        def report(done: int, total: int) -> None:
+            if ticker.due():
+                self.say(f"{options.prompts}: {done:,} of {total:,} prompts are checked")
+
+        settings, scripts = plan_corpus(options, self._source, self._config, report)
+        for line in scripts.report if isinstance(scripts, PromptFile) else ():
+            self._say_of_prompts(line)
+        return settings, scripts
+
+    def _say_of_prompts(self, line: str) -> None:
+        self.say(f"{self._options.prompts}: {line}")
 
     def go_on(self) -> None:
         options = self._options
@@ -149,6 +154,7 @@ class _Run:
             self._write(options.tokens * done // options.rounds)
             if done == options.rounds:
                 self._writer = None  # and with it the target's memory
+                gc.collect()  # the traceback of a refused request may still refer to it
             corpus = self._corpus(trainer)
             trainer = trainer or self._trainer(corpus, steps)
             trainer.corpus = corpus
@@ -163,8 +169,11 @@ class _Run:
             self.say(
                 f"for {'llama.cpp' if portable.is_gguf(options.export) else 'vLLM and DeepSpec'}: {options.export}"
             )
-        report = write_report(options.output / "report.html", trainer.state.log, trainer.config)
-        self.say(f"checkpoint: {checkpoint} ({size / 1e6:.1f} MB); report: {report}")
+        try:
+            report = f"report: {write_report(options.output / 'report.html', trainer.state.log, trainer.config)}"
+        except UserError as error:  # the drafter is finished without its plots
+            report = str(error)
+        self.say(f"checkpoint: {checkpoint} ({size / 1e6:.1f} MB); {report}")
         speculative = json.dumps({"method": "dspark", "model": str(checkpoint)})
         self.say(f"serve it: {shlex.join(['dspark', 'serve', options.target, '--speculative-config', speculative])}")
 
@@ -180,17 +189,19 @@ class _Run:
         if before.answer_tokens >= tokens:
             return
         if self._writer is None:
-            model = _writing_model(self._source, options)
+            model = _writing_model(self._source, options, self._writing.longest_text(self._source.config))
             excluded = NearCopies(options.excluded)
             tokenizer = self._source.tokenizer()
-            self._writer = CorpusWriter(model, tokenizer, self._writing, directory, self._scripts, excluded)
+            self._writer = CorpusWriter(
+                model, tokenizer, self._writing, directory, self._scripts, excluded, self._say_of_prompts
+            )
         writer = self._writer
         ticker = _Ticker()
 
         def report(progress: CorpusProgress) -> None:
             self._stop_if_asked(writer.save)
             if ticker.due():
-                self.say(corpus_line(progress, before, options, ticker.elapsed))
+                self.say(corpus_line(progress, before, replace(options, rows=self._writing.rows), ticker.elapsed))
 
         writer.run(tokens, report)
 
@@ -204,8 +215,13 @@ class _Run:
         self.say(
             f"corpus: {progress.answer_tokens:,} answer tokens in {len(corpus.training):,} answers and "
             f"{len(corpus.held_out)} held out; conversations that ended early: {progress.too_long:,} too long "
-            f"(--max-prompt), {progress.excluded:,} at a prompt like a benchmark's"
+            f"(--max-prompt), {progress.excluded:,} at a prompt like a benchmark's, {progress.refused:,} refused"
         )
+        if progress.cut:
+            self.say(
+                f"{progress.cut:,} of {progress.sequences:,} answers were cut after {self._writing.max_answer:,} "
+                "tokens (--max-answer)"
+            )
         if distinct is not None and progress.begun > distinct:
             self.say(f"each prompt was used about {progress.begun / distinct:.1f} times, after the first at T = 1")
         return corpus
@@ -305,33 +321,44 @@ def _planned_config(options: TrainOptions, target: DecoderConfig, initial: Draft
     return drafter_config(target, taps, options, min(options.draft_vocab, target.vocab_size))
 
 
-def _say_estimate(
-    options: TrainOptions,
-    source: TargetSource,
-    config: DrafterConfig,
-    writing: CorpusSettings,
-    say: Callable[[str], None],
-) -> None:
-    """Print an estimate of the remaining work. Raises UserError if the disk or the GPU cannot hold it."""
+def _remaining_job(
+    options: TrainOptions, source: TargetSource, config: DrafterConfig, writing: CorpusSettings, scripts: Scripts
+) -> Job:
+    """Return the work that the run has left."""
     state = options.output / "training"
     steps = read_state(state)["step"] if (state / STATE_FILE).is_file() else 0
     tokens = max(0, options.tokens - read_progress(options.output / "corpus").answer_tokens)
     blocks = max(0, options.blocks // STEP_BLOCKS - steps) * STEP_BLOCKS
     in_turns = options.rounds > 1
-    length = writing.longest_prompt(source.config) + writing.max_answer
+    length = writing.longest_text(source.config)
     old = open_target(options.initial_target).config if options.initial_target and not steps else None
-    job = Job(source.config, config, tokens, blocks, options.rows, length, in_turns, old)
+    job = Job(source.config, config, tokens, blocks, options.rows, length, in_turns, old, writing.window_tokens)
+    if isinstance(scripts, PromptFile):
+        return replace(job, prompt_tokens=scripts.mean_tokens, shared_tokens=scripts.shared_tokens)
+    return job
+
+
+def _say_estimate(options: TrainOptions, source: TargetSource, job: Job, say: Callable[[str], None]) -> int:
+    """Print an estimate of the job, and return the number of answers to write at once.
+
+    Raises UserError if the disk or the GPU cannot hold it.
+    """
     if options.device == "cpu":
         on_torch = obstacle(source.config) is not None
         target_bytes = sum(4 * math.prod(t.shape) if on_torch else t.data.size for _, t in source.stored())
+        job = replace(job, rows=job.rows_that_fit(free_memory("cpu"), target_bytes, 4 if on_torch else 2))
         left = job.on_cpu(measured_speed(job.target, "cpu"), target_bytes)
         say(str(left))
     else:
+        job = replace(job, rows=job.rows_that_fit(free_memory(options.device)))
         left = _say_gpu_estimate(job, options.device, say)
+    if job.rows < options.rows:
+        say(f"--rows {job.rows}: the memory holds no more conversations of up to {job.length:,} tokens at once")
     output = options.output.absolute()
     free = shutil.disk_usage(next(folder for folder in (output, *output.parents) if folder.exists())).free
     if free < left.disk_bytes:
         raise UserError(f"--output {options.output}: {free / 1e9:.1f} GB are free: use another disk or fewer --tokens")
+    return job.rows
 
 
 def _say_gpu_estimate(job: Job, device: str, say: Callable[[str], None]) -> Estimate:
@@ -370,13 +397,13 @@ def parse_taps(text: str, layers: int) -> tuple[int, ...]:
     return tuple(sorted({first + round(i * (last - first) / max(1, count - 1)) for i in range(count)}))
 
 
-def _writing_model(source: TargetSource, options: TrainOptions) -> PackedTarget | TargetModel:
+def _writing_model(source: TargetSource, options: TrainOptions, max_positions: int) -> PackedTarget | TargetModel:
     if options.device != "cpu":
-        return load_target(source, device=options.device, dtype=torch.bfloat16, max_positions=MAX_POSITIONS)
+        return load_target(source, device=options.device, dtype=torch.bfloat16, max_positions=max_positions)
     if obstacle(source.config) is not None:
-        return load_target(source, device="cpu", dtype=torch.float32, max_positions=MAX_POSITIONS)
+        return load_target(source, device="cpu", dtype=torch.float32, max_positions=max_positions)
     stored = dict(quantize.quantized(source.stored(), options.quantization))
-    return PackedTarget(source.config, stored, max_positions=MAX_POSITIONS, ngram_table=source.ngram_table())
+    return PackedTarget(source.config, stored, max_positions=max_positions, ngram_table=source.ngram_table())
 
 
 def corpus_line(now: CorpusProgress, before: CorpusProgress, options: TrainOptions, seconds: float) -> str:

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from random import Random
 from typing import Protocol, TypeAlias
 
-Messages: TypeAlias = list[dict[str, str]]
+from dspark.training.api_requests import ApiRequest
+from dspark.training.conversations import Messages
 
 HOLD_EVERY = 10
 HOLD_BELOW = 800
@@ -23,7 +24,7 @@ class Request:
     finish_instruction: bool = False
 
 
-Script: TypeAlias = Generator[Request, str, None]
+Script: TypeAlias = Generator[Request | ApiRequest, str, None]
 
 
 class Scripts(Protocol):
@@ -37,16 +38,14 @@ class Scripts(Protocol):
     distinct: int | None
     origin: str
 
+    def is_held_out(self, number: int) -> bool: ...
+
     def script(self, number: int, random: Random) -> Script: ...
 
 
 def is_held_out(number: int) -> bool:
     """Hold out only early scripts, so that the held-out set is soon fixed and a run's figures can be compared."""
     return number < HOLD_BELOW and number % HOLD_EVERY == 0
-
-
-def message(role: str, content: str) -> dict[str, str]:
-    return {"role": role, "content": content}
 
 
 def whole_sentences(text: str) -> str:

@@ -2,12 +2,15 @@
 
 Taps are 8-bit codes with a scale for each 32, so that the few huge features of a residual stream spoil no others.
 Positions that conversations of a shard share, such as the system prompt and earlier turns, are stored once.
+A long prompt has a gap: the positions that have left the draft context window before its answer begins have no taps.
 Shards of version 0.1.0 hold taps in bf16 and the hidden state; their likeliest tokens are computed when first used.
 """
 
 from __future__ import annotations
 
+import hashlib
 import math
+from array import array
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
@@ -20,6 +23,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 from torch.nn import functional as F
 
+from dspark.drafters.draft_window import Window
 from dspark.training.whole_files import replacing
 
 BEST = 128
@@ -35,22 +39,27 @@ class Best(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """A conversation on its way to a shard: n + 1 tokens, taps [n, width], `best` for each token of the answer."""
+    """A conversation on its way to a shard: n + 1 tokens, and `best` for each token of the answer.
+
+    `taps` has a row for each of the n positions that is not in `gap`.
+    """
 
     tokens: list[int]
     taps: Tensor
     best: Best
     temperature: float
     held_out: bool
+    gap: range = range(0)
 
 
 @dataclass(frozen=True, slots=True)
 class Conversation:
     """One sequence: n positions fed to the target, n + 1 tokens (the last is only a label).
 
-    Answer tokens start at `answer_start`; `temperature` is the one that they were sampled with. `taps()` reads
-    [n, taps * d] in fp32, onto a device if it is given one, and `best()` a row for each answer token.
-    held_out: None where the shard does not say.
+    Answer tokens start at `answer_start`; `temperature` is the one that they were sampled with. `taps()` reads a row of
+    taps * d in fp32 for each position that is not in `gap`. It takes a device, and the indices of the rows if not all
+    are wanted. `best()` reads a row for each answer token. held_out: None where the shard does not say.
+    `window` is the part of the text that the drafter reads, or None for all of it.
     """
 
     tokens: Tensor
@@ -59,10 +68,16 @@ class Conversation:
     held_out: bool | None
     taps: Callable[..., Tensor]
     best: Callable[[], Best]
+    gap: range = range(0)
+    window: Window | None = None
 
     @property
     def positions(self) -> int:
         return len(self.tokens) - 1
+
+    def tapped_positions(self) -> Tensor:
+        """Return the position of each row of `taps()`."""
+        return torch.cat([torch.arange(self.gap.start), torch.arange(self.gap.stop, self.positions)])
 
 
 def likeliest(probabilities: Tensor) -> Best:
@@ -75,22 +90,23 @@ def shard_path(directory: Path, number: int) -> Path:
 
 
 def write_shard(path: Path, answers: Sequence[Answered], hidden_size: int) -> None:
-    known: dict[tuple[int, int], int] = {}
+    known: dict[tuple[int, int | bytes], int] = {}
     rows = []
     codes = []
     scales = []
     for answer in answers:
         row = -1
         before = len(known)
-        for token in answer.tokens[:-1]:
-            row = known.setdefault((row, token), len(known))
+        for key in _position_keys(answer):
+            row = known.setdefault((row, key), len(known))
             rows.append(row)
         new = answer.taps[len(answer.taps) - (len(known) - before) :]
         groups = torch.unflatten(new.float(), 1, (-1, math.gcd(hidden_size, SCALE_EVERY)))
         scales.append((groups.abs().amax(-1, keepdim=True) / 127).bfloat16().clamp(min=1e-30))
         codes.append((groups / scales[-1]).round_().clamp_(-127, 127).to(torch.int8))
     meta = [
-        (len(a.taps), len(a.tokens) - len(a.best.ids), round(a.temperature * 1000), int(a.held_out)) for a in answers
+        (len(a.tokens) - 1, len(a.tokens) - len(a.best.ids), round(a.temperature * 1000), int(a.held_out))
+        for a in answers
     ]
     tensors = {
         "tokens": torch.tensor([token for answer in answers for token in answer.tokens], dtype=torch.int32),
@@ -100,13 +116,25 @@ def write_shard(path: Path, answers: Sequence[Answered], hidden_size: int) -> No
         "best_ids": torch.cat([answer.best.ids for answer in answers]),
         "best_probabilities": torch.cat([answer.best.probabilities for answer in answers]),
         "meta": torch.tensor(meta, dtype=torch.int32),
+        "gaps": torch.tensor([(answer.gap.start, answer.gap.stop) for answer in answers], dtype=torch.int32),
     }
     with replacing(path) as beside:
         save_file(tensors, str(beside))
 
 
+def _position_keys(answer: Answered) -> Sequence[int | bytes]:
+    """Return what tells each stored position from others that follow the same one. That is usually its token."""
+    fed = answer.tokens[:-1]
+    gap = answer.gap
+    if not gap:
+        return fed
+    # The taps after a gap depend on all of its tokens.
+    after_gap = hashlib.sha256(array("i", fed[gap.start : gap.stop + 1]).tobytes()).digest()
+    return [*fed[: gap.start], after_gap, *fed[gap.stop + 1 :]]
+
+
 def read_shard(
-    path: Path, stored: Sequence[int], wanted: Sequence[int], head: Callable[[], Tensor]
+    path: Path, stored: Sequence[int], wanted: Sequence[int], head: Callable[[], Tensor], window: Window | None = None
 ) -> Iterator[Conversation]:
     """Yield a shard's conversations with the taps of the `wanted` layers.
 
@@ -115,12 +143,12 @@ def read_shard(
     with safe_open(str(path), framework="pt") as opened:
         tensors = {name: opened.get_tensor(name) for name in opened.keys()}  # noqa: SIM118 (no dict)
 
-    def taps(places: slice, device: torch.device | str = "cpu") -> Tensor:
+    def taps(places: slice, device: torch.device | str = "cpu", chosen: Tensor | slice = slice(None)) -> Tensor:
         """Read taps in fp32. They are dequantised on the device, so only a quarter of the bytes are transferred."""
         if "taps" in tensors:
-            values: Tensor = tensors["taps"][places].to(device).float()
+            values: Tensor = tensors["taps"][places][chosen].to(device).float()
         else:
-            rows = tensors["tap_rows"][places]
+            rows = tensors["tap_rows"][places][chosen]
             codes, scales = (tensors[name].index_select(0, rows).to(device) for name in ("tap_codes", "tap_scales"))
             values = codes.float().mul_(scales.float()).flatten(1)
         if tuple(wanted) == tuple(stored):
@@ -136,18 +164,21 @@ def read_shard(
         return Best(tensors["best_ids"][places], tensors["best_probabilities"][places])
 
     row = label = answered = 0
-    for n, answer_start, temperature, *held_out in tensors["meta"].tolist():
+    for number, (n, answer_start, temperature, *held_out) in enumerate(tensors["meta"].tolist()):
+        gap = range(*tensors["gaps"][number].tolist()) if "gaps" in tensors else range(0)
         count = n + 1 - answer_start
         yield Conversation(
             tokens=tensors["tokens"][label : label + n + 1],
             answer_start=answer_start,
             temperature=temperature / 1000,
             held_out=bool(held_out[0]) if held_out else None,
-            taps=partial(taps, slice(row, row + n)),
+            taps=partial(taps, slice(row, row + n - len(gap))),
             best=cache(partial(computed, slice(row + n - count, row + n)))
             if "hidden" in tensors
             else partial(kept, slice(answered, answered + count)),
+            gap=gap,
+            window=window,
         )
-        row = row + n
+        row = row + n - len(gap)
         label = label + n + 1
         answered = answered + count

@@ -64,7 +64,7 @@ def _pairs(
     for conversation in conversations:
         text = Segment(0, 0, conversation.tokens[:-1].tolist())
         read = target.forward(cache, [text], tap_layers=initial.config.target_layer_ids, logit_rows=[0])
-        taps = torch.as_tensor(read.taps).view(torch.bfloat16).to(device).float()
+        taps = torch.as_tensor(read.taps).view(torch.bfloat16).to(device)[conversation.tapped_positions()].float()
         yield F.normalize(conversation.taps(device)), F.normalize(F.linear(taps, fc))
 
 

@@ -34,8 +34,12 @@ class PackedWriting:
         self._tap_layers = tap_layers
         self._cache = model.new_cache(sequences, length)
 
+    def can_resume(self, slot: int, position: int) -> bool:
+        """Return whether the slot can go on from a `position` of its last text. A state may have moved past it."""
+        return self._cache.states is None or position in self._model.starts(self._cache, slot)
+
     def read(self, prompt: Segment) -> Tensor:
-        """The taps of a prompt's tokens."""
+        """Prefill a chunk of a prompt, and return its taps."""
         return self._rows([prompt], ()).taps
 
     def step(self, tokens: Sequence[int], positions: Sequence[int]) -> Rows:
@@ -54,6 +58,9 @@ class TorchWriting:
         self._model = model
         self._tap_layers = tap_layers
         self._cache = model.new_cache(sequences, length)
+
+    def can_resume(self, slot: int, position: int) -> bool:
+        return not self._cache.recurrent
 
     def read(self, prompt: Segment) -> Tensor:
         taps = self._model.forward(self._cache, [prompt], tap_layers=self._tap_layers, logit_rows=[0]).taps

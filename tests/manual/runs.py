@@ -97,6 +97,11 @@ def a_trained_drafter(terminal):
     terminal.copy("tiny/drafter", "runs/my-drafter/checkpoint")
 
 
+def a_request_log(terminal):
+    requests = ({"model": "m", "messages": [{"role": "user", "content": f"Say {number}."}]} for number in range(12))
+    terminal.write("requests.jsonl", "\n".join(map(json.dumps, requests)))
+
+
 def keys_and_secret(terminal):
     terminal.write("link.secret", "a secret of sixteen bytes or more")
     terminal.run("dspark keys worker.key; dspark keys spark.key")
@@ -284,6 +289,7 @@ def restarts(terminal, command):
 
 
 def trains(terminal, command):
+    a_request_log(terminal)
     initial = " --initial tiny/drafter" if "--initial-target" in command else ""
     terminal.run(command, f"--tokens 1000 --blocks 400 --draft-vocab 192 --rows 8 --threads 1{initial}")
     run = terminal.folder / value_of(command, "--output")

@@ -28,7 +28,7 @@ SETTINGS = CorpusSettings(
     rows=6,
     max_instruction=8,
     max_prompt=120,
-    max_answer=14,
+    max_answer=15,
     sequences_per_shard=10,
     seed=3,
 )

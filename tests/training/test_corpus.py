@@ -23,7 +23,8 @@ from dspark.training.corpus import CorpusProgress, CorpusWriter, _sample, read_p
 from dspark.training.dataset import Corpus
 from dspark.training.instructions import ModelWritten
 from dspark.training.near_copies import NearCopies
-from dspark.training.prompt_file import PromptFile
+from dspark.training.prompt_file import PromptFile, read_prompt_file
+from dspark.training.served_answers import ServedChats
 from dspark.training.shards import BEST, Conversation, read_shard
 from tests.training.conftest import SETTINGS, Written, no_head, quiet
 
@@ -73,8 +74,8 @@ def test_sequences_have_the_shape_of_a_conversation(written: Written, sequences:
         assert tokens[s.answer_start - len(turn) : s.answer_start] == turn
         assert s.answer_start <= SETTINGS.max_prompt
         answer = tokens[s.answer_start :]
-        assert 1 <= len(answer) <= SETTINGS.max_answer + 1
-        assert not {turn[0], *written.tokenizer.eos_ids} & set(answer[:-1])
+        assert 1 <= len(answer) <= SETTINGS.max_answer
+        assert not set(written.tokenizer.eos_ids) & set(answer[:-1])
     assert any(s.tokens[: s.answer_start].tolist().count(turn[-1]) > 1 for s in sequences)  # a second turn
 
 
@@ -83,7 +84,7 @@ def test_sequences_vary(written: Written, sequences: list[Conversation]) -> None
     assert {s.temperature for s in sequences} == {0.0, 0.6, 1.0}
     answers = [len(s.tokens) - s.answer_start for s in sequences]
     assert min(answers) < SETTINGS.max_answer  # some ended by themselves
-    assert max(answers) == SETTINGS.max_answer + 1
+    assert max(answers) == SETTINGS.max_answer
 
 
 def test_rows_equal_a_fresh_forward_of_the_tokens(written: Written, sequences: list[Conversation]) -> None:
@@ -169,7 +170,7 @@ def test_the_shortest_limits_work(written: Written, tmp_path: Path) -> None:
     settings = replace(SETTINGS, max_instruction=1, max_answer=1, rows=20)
     written.writer(tmp_path, settings).run(200, quiet)
     corpus = written.read(directory=tmp_path)
-    assert max(len(s.tokens) - s.answer_start for s in corpus.training) == 2
+    assert max(len(s.tokens) - s.answer_start for s in corpus.training) == 1
 
 
 def test_a_target_with_a_recurrent_state_reads_each_prompt_from_its_start(tmp_path: Path) -> None:
@@ -204,7 +205,7 @@ def file_of(written: Written, path: Path, conversations: list[list[str]]) -> Pro
     said = [{"role": "assistant", "content": "the file's own"}]
     lines = ([m for turn in turns for m in ({"role": "user", "content": turn}, *said)] for turns in conversations)
     path.write_text("\n".join(map(json.dumps, lines)))
-    return PromptFile(path, written.tokenizer, SETTINGS.max_prompt, seed=1)
+    return read_prompt_file(path, ServedChats(written.tokenizer, written.source.config), SETTINGS.max_prompt, seed=1)
 
 
 def asked(written: Written, directory: Path) -> list[str]:

@@ -20,6 +20,7 @@ pytestmark = pytest.mark.system
         "--layers 3 --taps 1,2 --seed 0 --greedy-share 0 --learning-rate 5e-5 --prompts 'my prompts.txt'",
         "--target org/name --quantization int8 --initial old/checkpoint --renew-vocab --rounds 10 --compact",
         "--initial-target embedded --taps 3,9 --tokens 5000 --blocks 800 --rows 4 --max-prompt 99",
+        """--max-answer 500 --default-chat-template-kwargs '{"enable_thinking": false}'""",
     ],
 )
 def test_the_command_makes_the_same_run(monkeypatch, words):

@@ -10,7 +10,7 @@ import typer
 
 from dspark.app import console
 from dspark.app.options import binding
-from dspark.app.options.common import Device, Quantization, Target, Threads
+from dspark.app.options.common import Device, Quantization, Target, Threads, json_text
 from dspark.app.serving import standalone
 from dspark.process import device_health
 
@@ -41,11 +41,36 @@ class Training:
         ),
     ] = 1
     prompts: Annotated[
-        Path | None, typer.Option(help="A file with your prompts: lines of text, JSON Lines of messages, or ShareGPT.")
+        Path | None,
+        typer.Option(
+            help="A file with your prompts: a log of requests to any of the three chat APIs, a batch file, "
+            "conversations as JSON Lines or ShareGPT, or lines of text."
+        ),
     ] = None
     max_prompt: Annotated[
-        int, typer.Option(min=64, max=3072, help="The maximum tokens of a prompt; longer prompts are left out.")
-    ] = 1024
+        int | None,
+        typer.Option(
+            min=64,
+            show_default="32768 with --prompts, else 1024",
+            help="The maximum tokens of a prompt; longer prompts are left out.",
+        ),
+    ] = None
+    max_answer: Annotated[
+        int | None,
+        typer.Option(
+            min=8,
+            show_default="4096 for a model that reasons, else 1024 with --prompts and 192 without",
+            help="The maximum tokens of an answer with its reasoning; longer answers are cut.",
+        ),
+    ] = None
+    default_chat_template_kwargs: Annotated[
+        str,
+        typer.Option(
+            callback=json_text,
+            help="Variables of the chat template that requests may override, as JSON: '{\"enable_thinking\": false}'. "
+            "Give what you give `dspark serve`.",
+        ),
+    ] = "{}"
     layers: Annotated[int, typer.Option(min=1, max=8, help="How many layers the drafter has.")] = 2
     taps: Annotated[
         str,
@@ -130,6 +155,8 @@ def train(
         rounds=training.rounds,
         prompts=training.prompts,
         max_prompt=training.max_prompt,
+        max_answer=training.max_answer,
+        default_chat_template_kwargs=training.default_chat_template_kwargs,
         layers=training.layers,
         taps=training.taps,
         block=training.block,

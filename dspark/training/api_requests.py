@@ -1,0 +1,167 @@
+"""Recognises a logged request of one of the three chat APIs, and reads it with the server's own parser.
+
+A log seldom says to which route a body was sent, so its fields decide. What changes no answer, such as the model's name
+or the user's id, is dropped. Two requests that ask the same are therefore equal.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from dspark.training.conversations import CONVERSATION_FIELDS
+from dspark_spark.chat.conversation import Conversation, chat_conversation
+from dspark_spark.http import refusals
+from dspark_spark.http.anthropic.request import MessageRequest
+from dspark_spark.http.body import validate_fields
+from dspark_spark.http.responses.request import ResponseRequest
+from dspark_spark.http.unpacking import json_object
+from dspark_spark.requests.errors import clip
+from dspark_spark.requests.generation_fields import GenerationFields
+from dspark_spark.requests.schema import ChatRequest
+
+CHAT = "/v1/chat/completions"
+RESPONSES = "/v1/responses"
+MESSAGES = "/v1/messages"
+
+_KNOWN_FIELDS = {
+    CHAT: {*ChatRequest.model_fields, *refusals.CHAT},
+    RESPONSES: {*ResponseRequest.model_fields, *refusals.RESPONSE},
+    MESSAGES: {*MessageRequest.model_fields, *refusals.MESSAGES},
+}
+_DATA_SET_FIELDS = {"messages", "system", "metadata", "user", "seed", "reasoning", "thinking", "prediction", "priority"}
+"""The fields of the APIs that data sets have too, and that therefore do not show a record to be a request."""
+_REQUEST_FIELDS = {*ChatRequest.model_fields, *MessageRequest.model_fields} - _DATA_SET_FIELDS
+_DROPPED_FIELDS = {
+    *("model", "stream", "stream_options", "n", "best_of", "priority", "cache_salt", "dspark_speculate"),
+    *("user", "metadata", "store", "service_tier", "safety_identifier", "prompt_cache_key"),
+}
+_SAMPLING_FIELDS = {
+    *("temperature", "top_p", "top_k", "min_p", "seed"),
+    *("max_tokens", "max_completion_tokens", "max_output_tokens"),
+}
+_WRAPPER_FIELDS = ("body", "params", "request")
+"""Where the batch files of OpenAI and of Anthropic, and the logs of proxies, have the body."""
+_ANTHROPIC_FIELDS = ("system", "stop_sequences", "output_config", "output_format")
+_ANTHROPIC_BLOCKS = ("tool_use", "tool_result")
+_UNLIMITED_TOKENS = 2**30
+
+
+@dataclass(frozen=True, slots=True)
+class ApiRequest:
+    """A request to the route `path`. Its body is kept as JSON, which takes far less memory than its objects."""
+
+    path: str
+    body_json: bytes
+    line: int = field(default=0, compare=False)
+
+    @staticmethod
+    def of_messages(messages: Sequence[Mapping[str, str]], line: int = 0) -> ApiRequest:
+        return ApiRequest(CHAT, _encode({"messages": messages}), line)
+
+    def body(self) -> dict[str, Any]:
+        """Return the body as the server decodes it. Raises ApiError."""
+        return json_object(self.body_json)
+
+    def question_digest(self) -> bytes:
+        """Return a digest of what is asked, however its answer is sampled and however long it may be."""
+        asked = {name: value for name, value in self.body().items() if name not in _SAMPLING_FIELDS}
+        return hashlib.sha256(json.dumps([self.path, asked], sort_keys=True).encode()).digest()
+
+    def parse(self) -> tuple[GenerationFields, Conversation]:
+        """Read the request as a server for text does. Raises ApiError."""
+        body = self.body()
+        if self.path == RESPONSES:
+            response = validate_fields(ResponseRequest, refusals.without_refusals(body, refusals.RESPONSE))
+            response.check_together()
+            return response, response.as_conversation()
+        if self.path == MESSAGES:
+            message = validate_fields(MessageRequest, refusals.without_refusals(body, refusals.MESSAGES))
+            message.check_together()
+            return message, message.as_conversation(parses_reasoning=True)
+        chat = validate_fields(ChatRequest, refusals.without_refusals(body, refusals.CHAT))
+        chat.check_together()
+        return chat, chat_conversation(chat, chat.messages)
+
+
+def find_request(record: Any, line: int) -> ApiRequest | None:
+    """Return the request that a record holds, or None if it looks like a data set's. Raises ValueError."""
+    if not isinstance(record, dict):
+        return None
+    wrapper = next((name for name in _WRAPPER_FIELDS if isinstance(record.get(name), dict)), None)
+    if wrapper and not any(record.get(name) for name in (*CONVERSATION_FIELDS, "input")):
+        body = record[wrapper]
+        path = _stated_path(record["url"]) if record.get("url") else _guess_path(body)
+    elif _is_request(record):
+        body = record
+        path = _guess_path(body)
+    else:
+        return None
+    kept = {name: value for name, value in body.items() if name in _KNOWN_FIELDS[path] and name not in _DROPPED_FIELDS}
+    if path != RESPONSES and isinstance(messages := kept.get("messages"), list):
+        # Anthropic's API requires `max_tokens`, and continues a last message of the assistant.
+        continues = "max_tokens" in kept if path == MESSAGES else kept.get("continue_final_message")
+        kept["messages"] = messages if continues else _without_logged_answer(messages)
+        if path == CHAT and body.get("system"):
+            kept["messages"] = [{"role": "system", "content": body["system"]}, *kept["messages"]]
+    if path == MESSAGES:
+        kept.setdefault("max_tokens", _UNLIMITED_TOKENS)
+    return ApiRequest(path, _encode(kept), line)
+
+
+def _encode(body: Mapping[str, Any]) -> bytes:
+    # Halves of surrogate pairs are left for the server's decoder to replace.
+    return json.dumps(body, ensure_ascii=False).encode(errors="surrogatepass")
+
+
+def _is_request(record: Mapping[str, Any]) -> bool:
+    if record.get("messages") is None:
+        # The Responses API has options under `text`, where a data set has a prompt.
+        has_prompt = any(isinstance(record.get(name), str | list) for name in CONVERSATION_FIELDS)
+        return record.get("input") is not None and not has_prompt
+    if any(record.get(name) is not None for name in _REQUEST_FIELDS):
+        return True
+    return _has_openai_tools(record) or _has_anthropic_tools(record)
+
+
+def _stated_path(url: object) -> str:
+    route = str(url).partition("?")[0].rstrip("/")
+    for path in _KNOWN_FIELDS:
+        if route.endswith(path.removeprefix("/v1")):
+            return path
+    raise ValueError(f"it is a request to {clip(route)}: only {', '.join(_KNOWN_FIELDS)} are read")
+
+
+def _guess_path(body: Mapping[str, Any]) -> str:
+    if body.get("messages") is None and "input" in body:
+        return RESPONSES
+    if _has_openai_tools(body):
+        return CHAT
+    is_anthropic = _has_anthropic_tools(body) or any(body.get(name) for name in _ANTHROPIC_FIELDS)
+    return MESSAGES if is_anthropic else CHAT
+
+
+def _has_openai_tools(body: Mapping[str, Any]) -> bool:
+    has_calls = any(message.get("tool_calls") for message in _objects(body.get("messages")))
+    return has_calls or any("function" in tool for tool in _objects(body.get("tools")))
+
+
+def _has_anthropic_tools(body: Mapping[str, Any]) -> bool:
+    blocks = (block for message in _objects(body.get("messages")) for block in _objects(message.get("content")))
+    has_calls = any(block.get("type") in _ANTHROPIC_BLOCKS for block in blocks)
+    return has_calls or any("input_schema" in tool for tool in _objects(body.get("tools")))
+
+
+def _objects(items: object) -> Iterator[dict[str, Any]]:
+    """Yield the objects of a list. Nothing has been validated yet, so `items` may be anything."""
+    return (item for item in (items if isinstance(items, list) else ()) if isinstance(item, dict))
+
+
+def _without_logged_answer(messages: list[Any]) -> list[Any]:
+    end = len(messages)
+    while end and isinstance(messages[end - 1], dict) and messages[end - 1].get("role") == "assistant":
+        end -= 1
+    return messages[:end]

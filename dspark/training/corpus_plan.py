@@ -1,0 +1,78 @@
+"""Decides what a run's corpus is made of: its prompts, the limits of prompts and answers, and the drafter's window.
+
+A limit that the user leaves out suits the model and the prompts. A resumed run keeps the one that it began with, so
+that a release with other defaults continues the same corpus.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from dspark.drafters.blocks.drafter_config import DrafterConfig
+from dspark.models.files.target_source import TargetSource
+from dspark.training import prompt_file
+from dspark.training.corpus import CorpusSettings, stored_digest, stored_settings
+from dspark.training.instructions import ModelWritten
+from dspark.training.options import TrainOptions
+from dspark.training.scripts import Scripts
+from dspark.training.served_answers import ServedChats
+from dspark.training.topics import nouns
+
+MODEL_WRITTEN_PROMPT_TOKENS = 1024
+FILE_PROMPT_TOKENS = 32_768
+MODEL_WRITTEN_ANSWER_TOKENS = 192
+"""Many short answers on different subjects teach more than a few long ones."""
+FILE_ANSWER_TOKENS = 1024
+REASONING_ANSWER_TOKENS = 4096
+NEW_WINDOW_TOKENS = 1024
+"""The largest draft context window of a new drafter. A step's time and memory grow with it."""
+MAX_WINDOW_TOKENS = 4096
+"""The largest window in which the trainer can run a drafter."""
+
+
+def plan_corpus(
+    options: TrainOptions,
+    source: TargetSource,
+    drafter: DrafterConfig,
+    report_progress: Callable[[int, int], None],
+) -> tuple[CorpusSettings, Scripts]:
+    """Return the corpus's settings and scripts. `report_progress` gets the read and all prompts. Raises UserError."""
+    tokenizer = source.tokenizer()
+    chats = ServedChats(tokenizer, source.config, options.default_chat_template_kwargs)
+    directory = options.output / "corpus"
+    stored = stored_settings(directory)
+    default_prompt = MODEL_WRITTEN_PROMPT_TOKENS if options.prompts is None else FILE_PROMPT_TOKENS
+    settings = CorpusSettings(
+        tap_layers=drafter.target_layer_ids,
+        rows=options.rows,
+        max_prompt=options.max_prompt or stored.get("max_prompt", default_prompt),
+        max_answer=options.max_answer or stored.get("max_answer", _default_answer_tokens(options, chats)),
+        seed=options.seed,
+        answer_temperatures=((0.0, options.greedy_share), (1.0, 1 - options.greedy_share)),
+        window_tokens=stored.get("window_tokens") if stored else _window_tokens(options, drafter),
+        template_kwargs=options.default_chat_template_kwargs,
+    )
+    longest = settings.longest_prompt(source.config)
+    if options.prompts is None:
+        return settings, ModelWritten(nouns(tokenizer.decode([token]) for token in range(source.config.vocab_size)))
+    digest = stored_digest(directory)
+    if digest and not digest.startswith(prompt_file.DIGEST_PREFIX):
+        file = prompt_file.read_as_in_0_8(options.prompts, tokenizer, longest, options.seed)
+    else:
+        file = prompt_file.read_prompt_file(options.prompts, chats, longest, options.seed, report_progress)
+    needed_tokens = max(MODEL_WRITTEN_PROMPT_TOKENS, file.longest_prompt(settings.max_answer))
+    return replace(settings, needed_prompt=needed_tokens), file
+
+
+def _default_answer_tokens(options: TrainOptions, chats: ServedChats) -> int:
+    if chats.can_reason:
+        return REASONING_ANSWER_TOKENS
+    return MODEL_WRITTEN_ANSWER_TOKENS if options.prompts is None else FILE_ANSWER_TOKENS
+
+
+def _window_tokens(options: TrainOptions, drafter: DrafterConfig) -> int:
+    """Return the window to train in. A drafter that exists keeps its own."""
+    if options.initial is None and options.initial_target is None:
+        return NEW_WINDOW_TOKENS
+    return min(drafter.reach or MAX_WINDOW_TOKENS, MAX_WINDOW_TOKENS)
