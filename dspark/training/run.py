@@ -176,6 +176,7 @@ class _Run:
         self.say(f"checkpoint: {checkpoint} ({size / 1e6:.1f} MB); {report}")
         speculative = json.dumps({"method": "dspark", "model": str(checkpoint)})
         self.say(f"serve it: {shlex.join(['dspark', 'serve', options.target, '--speculative-config', speculative])}")
+        self.say(f"measure it: {comparison_command(options)}")
 
     def _stop_if_asked(self, save: Callable[[], None]) -> None:
         if self.stop_signals:
@@ -303,6 +304,23 @@ class _Run:
             compact=options.compact,
             phrases=None if fitted is None else fitted.phrases,
         )
+
+
+def comparison_command(options: TrainOptions) -> str:
+    """Return the command that measures the run's drafter as it is served, on prompts that it has not seen."""
+    checkpoint = str(options.output / "checkpoint")
+    words = ["dspark", "bench", "spec", "--target", options.target]
+    if options.prompts is None:
+        words += ["--speculative-config", json.dumps({"model": checkpoint})]
+    else:
+        words += ["--requests", str(options.prompts), "--drafter", checkpoint]
+    if options.device != "cpu":
+        words += ["--device", options.device]
+    if options.quantization != quantize.NONE:
+        words += ["--quantization", options.quantization]
+    if options.default_chat_template_kwargs != "{}":
+        words += ["--serve-args", shlex.join(["--default-chat-template-kwargs", options.default_chat_template_kwargs])]
+    return shlex.join(words)
 
 
 def _draft_window(corpus: Corpus, initial: DrafterCheckpoint | None) -> int | None:

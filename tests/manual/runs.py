@@ -304,6 +304,13 @@ def measures_speculation(terminal, command):
     assert "tokens per step" in terminal.run(command, options)
 
 
+def finds_the_fastest(terminal, command):
+    a_trained_drafter(terminal)
+    a_request_log(terminal)
+    output = terminal.run(command, f"{TINY} --prompts 1 --max-tokens 12 --max-context 256 --threads 1")
+    assert re.search(r"^Fastest: .*\n  dspark serve tiny/target", output, re.MULTILINE)
+
+
 def measures_peers(terminal, command):
     terminal.write("tiny.gguf", "GGUF")
     models = f"--model tiny/target --peer-model tiny.gguf {DRAFTING} --serve-args=--threads=1"
@@ -410,6 +417,7 @@ MEASURING = {
     r"dspark export .*\.gguf": expensive(after(a_trained_drafter, writes("my-drafter.gguf"))),
     r"dspark export": expensive(after(a_trained_drafter, writes("exported-drafter/model.safetensors"))),
     r"dspark plan": says("workers needed"),
+    r"dspark bench spec .*--requests": expensive(finds_the_fastest),
     r"dspark bench spec": measures_speculation,
     r"dspark bench peers": expensive(measures_peers),
     r"dspark bench random-model .*--hollow": expensive(says("wrote qwen.gguf, 16.81 GB")),
@@ -440,7 +448,7 @@ CHECKING = {
     r"dspark conformance capture": expensive(captures),
     r"dspark conformance explain": expensive(after(a_capture, says("HELLO"))),
     r"dspark conformance replay": expensive(after(a_capture, says("no requirement is broken"))),
-    r"python proto/examples/plain_peer.py": the_peer_listens,
+    r"python proto/examples/(plain_peer|function_drafter).py": the_peer_listens,
 }
 RUN = SERVING | MEASURING | CHECKING
 

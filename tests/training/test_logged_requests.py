@@ -4,6 +4,7 @@ import hashlib
 import json
 import math
 import re
+import sys
 from dataclasses import replace
 from random import Random
 
@@ -23,6 +24,7 @@ from dspark.training.api_requests import CHAT, MESSAGES, RESPONSES, find_request
 from dspark.training.corpus import CorpusWriter, read_progress, stored_settings
 from dspark.training.dataset import Corpus, make_batch
 from dspark.training.prompt_file import read_prompt_file
+from dspark.training.report import write_report
 from dspark.training.request_file import read_request_file
 from dspark.training.served_answers import ServedChats
 from dspark_spark.engine.api import Delta
@@ -257,6 +259,10 @@ def test_a_run_trains_on_prompts_of_16000_tokens_and_says_what_it_cut(tmp_path, 
     assert "4 of 5 prompts are used; 1 unreadable" in said
     assert "log.jsonl: line 5: 7 is no conversation" in said
     assert "3 of 3 answers were cut after 20 tokens (--max-answer)" in said
+    compare = (
+        f"dspark bench spec --target {target} --requests {tmp_path}/log.jsonl --drafter {options.output}/checkpoint"
+    )
+    assert said.splitlines()[-1] == f"measure it: {compare}"
     answer = Corpus(options.output / "corpus", (0,), no_head).training[0]
     assert answer.answer_start > 16_000 > 1024 + 20 >= len(answer.taps())
     assert DrafterCheckpoint(options.output / "checkpoint").config.reach == 1024
@@ -314,3 +320,10 @@ def test_a_run_that_0_8_0_began_on_a_log_goes_on_with_its_prompts_and_limits(wri
     assert read_progress(options.output / "corpus").answer_tokens >= more_tokens
     settings = stored_settings(options.output / "corpus")
     assert (settings["max_prompt"], settings["max_answer"], settings["window_tokens"]) == (1024, 192, None)
+
+
+def test_a_run_without_the_add_on_for_plots_still_names_its_checkpoint(written, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(run, "write_report", write_report)
+    monkeypatch.setitem(sys.modules, "matplotlib", None)
+    run.train(replace(options_for(written.target, tmp_path), tokens=100, blocks=320))
+    assert re.search(r"checkpoint: .*dspark install plots.*\nserve it: .*\nmeasure it: ", capsys.readouterr().err)

@@ -152,7 +152,7 @@ class BenchRunner(ExitStack):
     def _measure_once(self, case: Case, arm: Arm, requests: Sequence[Request]) -> Repetition:
         arm.prepare()
         before = arm.server.counters()
-        with self._cores_watched(arm.server):
+        with self.cores_watched(arm.server):
             asked = self._ask(arm, requests, case.streams)
         counts = {name: value - before.get(name, 0.0) for name, value in arm.server.counters().items()}
         return Repetition.of(*asked, counts, prefill=bool(case.prefill))
@@ -167,7 +167,7 @@ class BenchRunner(ExitStack):
         return seconds, answers, failures
 
     @contextmanager
-    def _cores_watched(self, working: Server) -> Iterator[None]:
+    def cores_watched(self, working: Server) -> Iterator[None]:
         """Account the processor time that is used by anything but the server that works."""
         began = time.perf_counter()
         machine = _machine_cpu_seconds()

@@ -18,7 +18,6 @@ from dspark.app.options.common import (
     Dtype,
     Json,
     KvCacheDtype,
-    MaxContext,
     PromptLookup,
     Quantization,
     Speculative,
@@ -103,6 +102,24 @@ _Against = Annotated[
         "environment or a checkout that has one."
     ),
 ]
+_Requests = Annotated[
+    Path | None,
+    typer.Option(
+        help="Find the fastest way to draft for this file of requests instead, which is read as by `dspark train "
+        "--prompts`. It compares no drafts, today's choice and each --drafter, with and without --remember-answers."
+    ),
+]
+_Drafters = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--drafter",
+        help="With --requests: a drafter to compare, by its path or name, or as the JSON of a --speculative-config. "
+        "Repeat it for more.",
+    ),
+]
+ANSWER_TOKENS = 128
+CONTEXT_TOKENS = 1024
+LOGGED_ANSWER_TOKENS = 1024
 MAX_MBIT_PER_S = 1_000_000
 LONGEST_DELAY_MS = 500
 
@@ -143,9 +160,16 @@ def _check_arms(speculative: str, *, has_delays: bool, joined: bool, against: bo
         raise typer.BadParameter("without a drafter there is nothing to compare")
 
 
+def _changed_options(values: dict[str, tuple[object, object]]) -> list[str]:
+    """Return the words for those options, each with its value and its default, that differ from the default."""
+    return [word for option, (value, default) in values.items() if value != default for word in (option, str(value))]
+
+
 def bench_spec(
     target: Target = "embedded",
     speculative: Speculative = DEFAULT_SPECULATIVE,
+    requests: _Requests = None,
+    drafters: _Drafters = None,
     device: Device = "cpu",
     dtype: Dtype = "auto",
     quantization: Quantization = "none",
@@ -165,14 +189,32 @@ def bench_spec(
     whole_text: Annotated[
         bool, typer.Option("--whole-text", help="Also measure a server whose drafter reads the whole text.")
     ] = False,
-    max_tokens: Annotated[int, typer.Option(min=8, help="The tokens of each answer.")] = 128,
-    max_context: MaxContext = 1024,
+    max_tokens: Annotated[
+        int | None,
+        typer.Option(
+            min=8,
+            show_default=f"{ANSWER_TOKENS}, or {LOGGED_ANSWER_TOKENS} with --requests",
+            help="The maximum tokens of each answer.",
+        ),
+    ] = None,
+    max_context: Annotated[
+        int | None,
+        typer.Option(
+            min=16,
+            max=131072,
+            show_default=f"{CONTEXT_TOKENS}, or the model's own with --requests",
+            help="The context length: the maximum tokens of prompt plus answer.",
+        ),
+    ] = None,
     copy: PromptLookup = True,
     adaptive_depth: AdaptiveDepth = True,
     serve_args: Annotated[str, typer.Option(help="More options for `dspark serve` and `spark`, in one string.")] = "",
     as_json: Json = False,
 ) -> None:
-    """Compare decoding with and without drafts on one server, through HTTP, by default at T = 0 and 1."""
+    """Compare decoding with and without drafts on one server, through HTTP, by default at T = 0 and 1.
+
+    With --requests, compare several drafters on your own requests, and print the command that serves the fastest.
+    """
     from dspark.lab.bench import against as two_builds
     from dspark.lab.bench import joined as two_machines
     from dspark.lab.bench import speculation, speculation_report
@@ -180,6 +222,37 @@ def bench_spec(
     from dspark.lab.two_hosts import Cable
     from dspark.reports import plots
 
+    if requests is not None:
+        from dspark.lab.bench import traffic, traffic_report
+
+        if any((case, link_ms, joined, plot, against, whole_text, prompt_set is not PromptSet.SELF)):
+            others = "--case, --prompt-set, --link-ms, --joined, --plot, --against and --whole-text"
+            raise typer.BadParameter(f"it is a comparison of its own: leave out {others}", param_hint="--requests")
+        values: dict[str, tuple[object, object]] = {
+            "--device": (device, "cpu"),
+            "--dtype": (dtype, "auto"),
+            "--quantization": (quantization, "none"),
+            "--threads": (threads, None),
+        }
+        arguments = _changed_options(values)
+        arguments += [] if copy else ["--no-prompt-lookup"]
+        arguments += [] if adaptive_depth else ["--fixed-depth"]
+        traffic_options = traffic.TrafficOptions(
+            target,
+            requests,
+            speculative,
+            drafters or (),
+            prompts,
+            max_tokens or LOGGED_ANSWER_TOKENS,
+            max_context or 0,
+            [*arguments, *split_options(serve_args, "--serve-args")],
+        )
+        result = traffic.run(traffic_options, progress)
+        typer.echo(json.dumps(result, indent=1) if as_json else traffic_report.as_table(result))
+        return
+    if drafters:
+        remedy = "it needs --requests; on the built-in prompts, name one drafter in --speculative-config"
+        raise typer.BadParameter(remedy, param_hint="--drafter")
     cases = [named_case(name) for name in dict.fromkeys(case or ())]
     links = _parse_links(link_ms)
     delays_ms = [delay_ms for _, delay_ms in links]
@@ -194,11 +267,11 @@ def bench_spec(
         target,
         speculative,
         prompts,
-        max_tokens,
+        max_tokens or ANSWER_TOKENS,
         prompt_set.value,
         cases or speculation.CASES,
         repetitions,
-        max_context,
+        max_context or CONTEXT_TOKENS,
         arguments=[*every_role, "--quantization", quantization, depth, *split_options(serve_args, "--serve-args")],
         local_arguments=["--threads", str(threads)] if threads else [],
         delays_ms=delays_ms,
