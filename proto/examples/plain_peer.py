@@ -113,7 +113,8 @@ def shown(value):
 
 class Slot:
     """One session's place. The context ends before position `end`, and `digest` covers it, None where tokens are not
-    known; `known` are the committed tokens from `end` on: the anchor, and what a commit added.
+    known; `known` are the committed tokens from `end` on: the anchor, and what a commit added. `text` has
+    the context's tokens, as far as the verifier sends them.
     """
 
     session = None
@@ -126,6 +127,7 @@ class Slot:
         self.digest = digest
         self.dormant = dormant
         self.known = []
+        self.text = []
         self.round = -1
         self.item = None
         self.reply = []
@@ -152,18 +154,19 @@ class Slot:
     def draft(self, depth, vocab):
         """[(token, row), ..] left to right, each row given the tokens before it, drawn with its own key."""
         drafts = []
-        token = self.known[0]
+        text = [*self.text, self.known[0]]
         for position in range(self.end + 1, self.end + 1 + depth):
-            row = self.row(token, vocab)
+            row = self.row(text, vocab)
             generation = (self.generation - self.opened) % 2**24 << 8 | self.choice
             token = draw(row, philox((1 << 24, position, self.round, generation), self.seed))
             drafts.append((token, row))
+            text.append(token)
         return drafts
 
-    def row(self, token, vocab):
-        """q of the token after `token`: [(id, count), ..], ids ascending, counts of total 2^24. Yours is a network."""
-        first = (token + 1) % vocab
-        second = (token + 2) % vocab
+    def row(self, text, vocab):
+        """q of the token after `text`: [(id, count), ..], ids ascending, counts of total 2^24. Yours is a network."""
+        first = (text[-1] + 1) % vocab
+        second = (text[-1] + 2) % vocab
         if not self.sampled or self.support == 1 or first == second:
             return [(first, MASS)]
         return sorted([(first, MASS // 4 * 3), (second, MASS // 4)])
@@ -172,7 +175,8 @@ class Slot:
 class Peer:
     """Everything of one verifier's connection. `receive` takes a frame and a time in seconds, and returns frames."""
 
-    def __init__(self, epoch, compat=b""):
+    def __init__(self, epoch, compat=b"", slot_class=Slot):
+        self.slot_class = slot_class
         self.epoch = epoch
         self.compat = compat
         self.counters = Counter()
@@ -256,7 +260,7 @@ class Peer:
         agreed = [min(pair) for pair in zip(CAPACITIES, offered, strict=True)]
         slots, self.depth, self.support, _, self.credit, self.heartbeat_ms, _ = agreed
         self.verifier = epoch
-        self.slots = [Slot() for _ in range(slots)]
+        self.slots = [self.slot_class() for _ in range(slots)]
         self.rows = 0
         self.announced = self.credit
         self.vocab = terms["vocab_size"]
@@ -335,6 +339,7 @@ class Peer:
         tokens = self.positions(frame, described, rows, both=self.both or len(described) == 2)
         slot.digest = extend(slot.digest, tokens) if tokens and slot.digest is not None else None
         slot.known = []
+        slot.text += tokens
         slot.end += rows
         return [self.pong(0)] if (self.credit + self.rows - self.announced) * 4 >= self.credit else []
 
@@ -393,9 +398,11 @@ class Peer:
         require(position == first + rows, "ANCHOR_MISMATCH")
         if accepted != NO_COMMIT:
             slot.follow(accepted, token, position, ahead=range(0 if anchor == token else 1, 2**31))
-        if rows and (tokens := self.positions(data, taps, rows, self.both)):
+        tokens = self.positions(data, taps, rows, self.both) if rows else []
+        if tokens:
             slot.take(tokens)
         slot.check_digest(position, digest)
+        slot.text += tokens
         slot.end = position
         slot.digest = digest
         slot.known = [anchor]
@@ -419,7 +426,7 @@ class Peer:
         return [encode("ROW", key, rows, bodies), encode("COMPLETION", key, end)]
 
 
-def serve(endpoint, compat):
+def serve(endpoint, compat, slot_class):
     """One ROUTER; a routing id is one connection. Section 14 names every option."""
     socket = zmq.Context().socket(zmq.ROUTER)
     for option, value in (
@@ -444,7 +451,7 @@ def serve(endpoint, compat):
         for peer in peers.values():
             peer.expire(time.monotonic())
         routing_id, *frames = socket.recv_multipart() if arrived else [b""]
-        peer = peers.setdefault(routing_id, Peer(epoch, compat)) if frames else None
+        peer = peers.setdefault(routing_id, Peer(epoch, compat, slot_class)) if frames else None
         for answer in [one for frame in frames[:63] for one in peer.receive(frame, time.monotonic())]:
             try:
                 socket.send_multipart([routing_id, answer], zmq.NOBLOCK)
@@ -462,7 +469,7 @@ def compat_of(path):
         raise argparse.ArgumentTypeError(f"give what `dspark conformance facts` prints: {error}") from None
 
 
-def main():
+def main(slot_class=Slot):
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--listen", default="tcp://127.0.0.1:0", help="a loopback address")
     parser.add_argument("--compat", default="", help="hex of the compatibility fields; empty: those of the verifier")
@@ -470,7 +477,7 @@ def main():
     options = parser.parse_args()
     if not options.listen.startswith("tcp://127.0.0.1:"):
         parser.error("it authenticates nobody, so it listens on 127.0.0.1 only")
-    serve(options.listen, options.facts or bytes.fromhex(options.compat))
+    serve(options.listen, options.facts or bytes.fromhex(options.compat), slot_class)
 
 
 if __name__ == "__main__":

@@ -64,6 +64,35 @@ def test_the_example_peer_drafts_and_the_greedy_text_stays(packed_pair, facts, p
     assert sampled["speculation"]["verified"] > 0
 
 
+def test_the_function_of_the_short_example_gets_the_whole_text(packed_pair, tmp_path):
+    """A function that knows the answer has all its drafts accepted, but only if it sees exactly the text so far."""
+    facts = tmp_path / "facts.json"
+    facts.write_text(facts_command(packed_pair, "--draft-identity", "function@1", "--taps", "none").stdout)
+    prompt = [70, 71, 72, 73]
+    body = {"prompt": prompt, "max_tokens": 24, "ignore_eos": True, "temperature": 0, "return_token_ids": True}
+
+    def complete(worker, speculative):
+        for endpoint in run_endpoint(packed_pair, worker, speculative):
+            answer = httpx.post(f"{endpoint.url}/v1/completions", json=body, timeout=120, trust_env=False).json()
+        return answer
+
+    expected = complete(None, packed_pair.speculative(0))["choices"][0]["token_ids"]
+    program = f"""
+import function_drafter as example
+known = {prompt + expected}
+example.guess_next_token = lambda text: known[len(text)] if text == known[: len(text)] != known else 0
+example.plain_peer.main(example.FunctionSlot)
+"""
+    command = [sys.executable, "-c", program, "--facts", facts]
+    with subprocess.Popen(command, cwd=PEER.parent, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            answer = complete(process.stdout.readline().split()[1], naming(facts))
+        finally:
+            process.terminate()
+    assert answer["choices"][0]["token_ids"] == expected
+    assert answer["speculation"]["accepted"] == answer["speculation"]["verified"] > 10
+
+
 def test_the_facts_of_a_checkpoint_stand_in_for_it(packed_pair, tiny_worker, tmp_path):
     path = tmp_path / "ours.json"
     path.write_text(facts_command(packed_pair, "--drafter", str(packed_pair.drafter)).stdout)

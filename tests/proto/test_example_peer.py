@@ -249,6 +249,17 @@ def test_every_drafter_case_passes(plain: tuple[ModuleType, ModuleType], reads_t
     assert {case.id in skipped for case in cases if case.final_norm} == {not final_norm}
 
 
+def test_the_drafter_of_one_function_passes_every_case(plain: tuple[ModuleType, ModuleType]) -> None:
+    slot_class = importlib.import_module("function_drafter").FunctionSlot
+    facts = replace(reference_facts(b"", reads_taps=False), version_1=False, deterministic=True)
+    testee = InProcess(
+        Role.DRAFTER, facts, lambda: Machine(plain[1].Peer(7, facts.compatibility.encoded(), slot_class))
+    )
+    results = run(testee, [case for case in all_cases() if case.role is Role.DRAFTER])
+    assert [(r.case.id, r.note) for r in results if r.failed or (r.case.level is Level.MUST and not r.good)] == []
+    assert len([result for result in results if result.behaviour is not Behaviour.UNSUPPORTED]) >= 240
+
+
 def test_every_codec_case_passes(plain: tuple[ModuleType, ModuleType]) -> None:
     results = run_codec(PlainCodec(plain[0]), [case for case in all_cases() if case.role is Role.CODEC])
     assert [(r.case.id, r.note) for r in results if not r.good] == []

@@ -1,0 +1,30 @@
+"""A worker whose drafts come from one Python function of the text. Replace `guess_next_token` with your own.
+
+`plain_peer.py` speaks the protocol. The verifier sends the text only to a drafter without taps, so make the facts file
+with `--taps none`, as docs/guides/implement-a-peer.md shows. A wrong guess costs time, and never changes an answer.
+"""
+
+import plain_peer
+
+
+def guess_next_token(text):
+    """Return the id that is likely to follow the token ids of `text`: the prompt, the answer so far, and any drafts.
+
+    This one repeats what followed the last two tokens when they last occurred.
+    """
+    for start in reversed(range(len(text) - 2)):
+        if text[start : start + 2] == text[-2:]:
+            return text[start + 2]
+    return text[-1]
+
+
+class FunctionSlot(plain_peer.Slot):
+    """Drafts for one request by `guess_next_token`."""
+
+    def row(self, text, vocab):
+        """Return the draft distribution, which has all its mass on the guess and so suits every temperature."""
+        return [(guess_next_token(text), plain_peer.MASS)]
+
+
+if __name__ == "__main__":
+    plain_peer.main(FunctionSlot)
