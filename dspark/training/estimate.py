@@ -20,6 +20,7 @@ from dspark.models.config import DecoderConfig
 from dspark.models.shapes import HEAD, target_shapes
 from dspark.training import shortlist
 from dspark.training.corpus import PREFILL_CHUNK_TOKENS, CorpusSettings
+from dspark.training.first_weights import active_mlp_width
 from dspark.training.shards import BEST, SCALE_EVERY
 from dspark.training.trainer import STEP_BLOCKS, STEP_SEQUENCES, TrainSettings
 
@@ -85,15 +86,10 @@ def measured_speed(target: DecoderConfig, device: str) -> Speed:
         return Speed(2 * len(square) ** 3 / best_seconds(lambda: square.mm(square)))
     rows, weight, embedding = (
         torch.ones(count, target.hidden_size, device=device, dtype=torch.bfloat16)
-        for count in (4 * STEP_BLOCKS, _mlp_width(target), target.vocab_size)
+        for count in (4 * STEP_BLOCKS, active_mlp_width(target), target.vocab_size)
     )
     operations = 2 * len(rows) * weight.numel() / best_seconds(lambda: F.linear(rows, weight))
     return Speed(operations, 2 * embedding.nbytes / best_seconds(embedding.neg_))
-
-
-def _mlp_width(target: DecoderConfig) -> int:
-    """Return the MLP width that one token passes through in a layer, including its active experts."""
-    return target.intermediate_size + (target.experts.active * target.experts.width if target.experts else 0)
 
 
 def _count(shapes: Mapping[str, tuple[int, ...]]) -> int:
@@ -186,7 +182,7 @@ class Job:
 
     def _prompt_bytes(self, t: DecoderConfig, chunk_tokens: int) -> int:
         """Return the activation memory of a prefill's last chunk: MLP, residual stream, taps and mask."""
-        row = 10 * _mlp_width(t) + 16 * t.hidden_size + 4 * self.drafter.tap_width
+        row = 10 * active_mlp_width(t) + 16 * t.hidden_size + 4 * self.drafter.tap_width
         return chunk_tokens * (row + self.length * (4 + 2 * t.heads // t.kv_heads))
 
     def _step_bytes(self) -> int:

@@ -8,8 +8,11 @@ from pathlib import PureWindowsPath
 from typing import Any
 
 from dspark.drafters.blocks.phrases import BREAK
+from dspark.models.config import DecoderConfig
+from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_files import PHRASES
 from dspark.training import losses
+from dspark.training.first_weights import can_copy_layers
 from dspark.training.options import TrainOptions
 from dspark.training.phrase_fitting import Fitted
 from dspark.training.scripts import Scripts
@@ -21,9 +24,10 @@ _MODES = (("T = 0", "t0"), ("T = 1", "t1"))
 
 
 def model_card(
-    options: TrainOptions, target: str, trainer: Trainer, scripts: Scripts, fitted: Fitted | None = None
+    options: TrainOptions, source: TargetSource, trainer: Trainer, scripts: Scripts, fitted: Fitted | None = None
 ) -> str:
-    """Return the model card in Markdown. `target` is the target's name."""
+    """Return the model card in Markdown."""
+    target = source.name
     config = trainer.config
     log = trainer.state.log
     parts = [
@@ -36,7 +40,7 @@ def model_card(
         *(_held_out(log[-1]) if log else ()),
         *(_phrases(fitted) if fitted else ()),
         "## Training",
-        _table(("", ""), _facts(options, trainer, scripts)),
+        _table(("", ""), _facts(options, source.config, trainer, scripts)),
         *(curve(log) if len(log) > 1 else ()),
         "This command made it. Paths outside the working directory are cut to their last name.",
         command(options),
@@ -44,11 +48,13 @@ def model_card(
     return "\n\n".join(parts) + "\n"
 
 
-def origin(options: TrainOptions) -> str:
+def origin(options: TrainOptions, target: DecoderConfig) -> str:
     """Describe where the initial weights came from."""
     if options.initial_target is not None:
         return f"the drafter of the target {_public(options.initial_target)}, fitted to the new taps"
-    return "the target's last layers" if options.initial is None else "an earlier checkpoint of this drafter"
+    if options.initial is not None:
+        return "an earlier checkpoint of this drafter"
+    return "the target's last layers" if can_copy_layers(target) else "random layers, and the target's LM head"
 
 
 def _held_out(entry: Mapping[str, Any]) -> list[str]:
@@ -77,7 +83,7 @@ def _phrases(fitted: Fitted) -> list[str]:
     ]
 
 
-def _facts(options: TrainOptions, trainer: Trainer, scripts: Scripts) -> list[tuple[str, str]]:
+def _facts(options: TrainOptions, target: DecoderConfig, trainer: Trainer, scripts: Scripts) -> list[tuple[str, str]]:
     progress = trainer.corpus.progress
     state = trainer.state
     blocks = state.step * trainer.settings.sequences * trainer.settings.anchors
@@ -89,7 +95,7 @@ def _facts(options: TrainOptions, trainer: Trainer, scripts: Scripts) -> list[tu
         ("training", f"{state.step:,} steps, {blocks:,} blocks"),
         ("compute", hours if options.device == "cpu" else f"{hours}, on the host of a GPU"),
         ("learning rate", f"{options.learning_rate:g}, with a warm-up and a linear decay; the weights are averaged"),
-        ("started from", origin(options)),
+        ("started from", origin(options, target)),
         ("losses", losses.DESCRIPTION),
     ]
 

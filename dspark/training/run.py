@@ -29,18 +29,18 @@ from dspark.errors import UserError
 from dspark.hub import hub
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.engines.on_torch.decoder import TargetModel
-from dspark.models.engines.on_torch.loading import as_tensor, load_target, read_weights
+from dspark.models.engines.on_torch.loading import as_tensor, load_target
 from dspark.models.engines.packed import quantize
 from dspark.models.engines.packed.native_support import obstacle
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.files.target_source import TargetSource
-from dspark.models.shapes import EMBED, target_shapes
+from dspark.models.shapes import EMBED
 from dspark.process.styled_console import StyledConsole
 from dspark.startup.memory import free_memory
 from dspark.startup.speculative import shipped_drafter
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
-from dspark.training import phrase_fitting, portable, run_folder, transfer, vocabulary
+from dspark.training import first_weights, phrase_fitting, portable, run_folder, transfer, vocabulary
 from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter, check_prompts, read_progress
 from dspark.training.corpus_plan import plan_corpus
 from dspark.training.dataset import Batch, Corpus
@@ -59,7 +59,6 @@ from dspark.training.trainer import (
     STEP_BLOCKS,
     Trainer,
     TrainSettings,
-    initial_weights,
     read_state,
     stored_draft_ids,
 )
@@ -229,7 +228,7 @@ class _Run:
 
     def _trainer(self, corpus: Corpus, steps: int) -> Trainer:
         options = self._options
-        self.say(f"starting from {origin(options)}")
+        self.say(f"starting from {origin(options, self._source.config)}")
         weights, draft_ids = _starting_point(options, self._source, self._config, corpus, self._initial)
         self.say(f"draft vocabulary {len(draft_ids)} covers {corpus.coverage(draft_ids):.2%} of the answer tokens")
         settings = TrainSettings(steps=steps, learning_rate=options.learning_rate, seed=options.seed)
@@ -299,7 +298,7 @@ class _Run:
             replace(trainer.config, reach=_draft_window(trainer.corpus, initial)),
             trainer.average,
             trainer.draft_ids,
-            model_card(options, self._source.name, trainer, self._scripts, fitted),
+            model_card(options, self._source, trainer, self._scripts, fitted),
             own_embedding=initial is not None and (options.initial_target is not None or EMBED in initial.tensors),
             compact=options.compact,
             phrases=None if fitted is None else fitted.phrases,
@@ -336,7 +335,7 @@ def _planned_config(options: TrainOptions, target: DecoderConfig, initial: Draft
     taps = parse_taps(options.taps, target.layers)
     if initial is not None:
         return transfer.moved_config(initial.config, target, taps)
-    return drafter_config(target, taps, options, min(options.draft_vocab, target.vocab_size))
+    return first_weights.drafter_config(target, taps, options, min(options.draft_vocab, target.vocab_size))
 
 
 def _remaining_job(
@@ -467,11 +466,7 @@ def _starting_point(
     if initial is None:
         if draft_ids is None:
             draft_ids = corpus.draft_vocabulary(config.draft_vocab_size, always=ends)
-        unused = tuple(f"model.layers.{layer}." for layer in range(source.config.layers - config.layers))
-        copied = frozenset(name for name in target_shapes(source.config) if not name.startswith(unused))
-        weights = initial_weights(config, dict(read_weights(source, copied)), draft_ids, options.seed)
-        weights["norm.weight"] *= source.config.logit_scale  # a drafter's head has no such factor
-        return weights, draft_ids
+        return first_weights.for_target(config, source, draft_ids, options.seed), draft_ids
     its_target = source if options.initial_target is None else open_target(options.initial_target)
     weights = {name: as_tensor(t) for name, t in StoredDrafter(initial.directory).with_embedding(its_target).items()}
     if options.initial_target is not None:
@@ -493,48 +488,6 @@ def _held_out_line(entry: dict[str, Any], trainer: Trainer) -> str:
         f"step {entry['step']}/{trainer.settings.steps}: held out "
         f"T=1 {entry['tokens_per_step_t1']:.3f} tokens/step {entry['accept_t1']}, "
         f"T=0 {entry['tokens_per_step_t0']:.3f} {entry['accept_t0']}"
-    )
-
-
-def drafter_config(
-    target: DecoderConfig, taps: tuple[int, ...], options: TrainOptions, draft_vocab: int
-) -> DrafterConfig:
-    """A drafter shaped like the target's own layers. Raises ModelConfigError for options that fit no drafter."""
-    uneven = len({(sizes.kv_heads, sizes.head_dim) for sizes in map(target.layer, range(target.layers))}) > 1
-    what = ""
-    if target.experts:
-        what = "experts"
-    elif target.hyper_connections:
-        what = "several residual streams"
-    elif uneven or target.values_from_keys or target.reusing_layers:
-        what = "attention that differs from layer to layer"
-    if what:
-        raise UserError(
-            f"--target has {what}, which a new drafter cannot copy for its own layers: move the drafter of a model "
-            "with the same tokenizer by --initial and --initial-target"
-        )
-    if options.layers > target.layers:
-        raise UserError(f"--layers {options.layers}: the draft layers start as copies of the target's {target.layers}")
-    return DrafterConfig(
-        hidden_size=target.hidden_size,
-        layers=options.layers,
-        heads=target.heads,
-        kv_heads=target.kv_heads,
-        head_dim=target.head_dim,
-        intermediate_size=target.intermediate_size,
-        vocab_size=target.vocab_size,
-        draft_vocab_size=draft_vocab,
-        rms_eps=target.rms_eps,
-        rope_theta=target.rope_theta,
-        max_context=target.max_context,
-        target_layer_ids=taps,
-        num_target_layers=target.layers,
-        # Mask rows differ from the anchor by position, so any token serves; 0 ends texts in the embedded target.
-        mask_token_id=0,
-        block_size=options.block,
-        markov_rank=options.rank,
-        confidence_head=True,
-        confidence_with_markov=True,
     )
 
 

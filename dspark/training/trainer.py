@@ -1,7 +1,6 @@
 """Train a drafter on a corpus: blocks, teacher forcing, AdamW, saving and resuming.
 
-The layers start as copies of the target's last ones, fc passes the deepest tap through, lm_head is the target's rows of
-the draft vocabulary (frozen, like the shared embedding): from there a useful drafter is minutes away instead of hours.
+The LM head and the embedding are frozen. `first_weights` says what a new drafter starts from.
 The learning rate is constant until the last fifth of the steps, so a run can be made longer. What is evaluated and
 exported is a running average of the weights, which is free of most of the noise that this rate leaves in them.
 Every minute or `save_every` steps all goes to disk, so an interrupted run resumes exactly where it stopped.
@@ -25,7 +24,6 @@ from torch.nn import functional as F
 
 from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
-from dspark.drafters.blocks.shapes import drafter_shapes
 from dspark.errors import UserError
 from dspark.models.shapes import EMBED, HEAD
 from dspark.training import shortlist, whitening
@@ -101,34 +99,6 @@ class TrainState:
     seconds: float = 0.0
     cpu_seconds: float = 0.0
     log: list[dict[str, Any]] = field(default_factory=list)
-
-
-def initial_weights(
-    config: DrafterConfig, target: Mapping[str, Tensor], draft_ids: Tensor, seed: int
-) -> dict[str, Tensor]:
-    """A drafter that starts as the target's last layers over its deepest tap (native names)."""
-    generator = torch.Generator().manual_seed(seed)
-    weights: dict[str, Tensor] = {}
-    for name, shape in drafter_shapes(config).items():
-        weights[name] = torch.ones(shape) if name.endswith("norm.weight") else torch.zeros(shape)
-    for i in range(config.layers):
-        source = f"model.layers.{config.num_target_layers - config.layers + i}."
-        for name in [n for n in weights if n.startswith(f"layers.{i}.")]:
-            origin = source + name.removeprefix(f"layers.{i}.")
-            if name.endswith(("q_norm.weight", "k_norm.weight")):
-                weights[name] = target.get(origin, torch.full_like(weights[name], 1.5)).clone()
-            else:
-                weights[name] = target[origin].clone()
-    first = f"model.layers.{config.num_target_layers - config.layers}.input_layernorm.weight"
-    weights["hidden_norm.weight"] = target[first].clone()
-    weights["norm.weight"] = target["model.norm.weight"].clone()
-    weights["fc.weight"][:, -config.hidden_size :] = torch.eye(config.hidden_size)
-    embedding = target["model.embed_tokens.weight"]
-    weights["lm_head.weight"] = target.get("lm_head.weight", embedding)[draft_ids].clone()
-    for name in ("markov_head.markov_w1.weight", "markov_head.markov_w2.weight"):
-        weights[name] = torch.randn(weights[name].shape, generator=generator) * 0.02
-    weights[EMBED] = embedding.clone()
-    return weights
 
 
 def _product(weight: Tensor) -> Callable[[Tensor], Tensor]:

@@ -16,7 +16,7 @@ from dspark.models.families import from_hf
 from dspark.models.segments import Segment
 from dspark.random_models.tiny_pair import drafter_config, drafter_weights, hf_config, write_target
 from dspark.targets.source import open_target
-from dspark.training import run
+from dspark.training import first_weights, run
 from dspark.training.corpus import read_progress
 from dspark.training.dataset import Corpus
 from dspark.training.estimate import Job, Speed, duration
@@ -177,7 +177,7 @@ def test_the_guide_has_the_estimate_for_an_8b_model(layers, tokens, blocks):
     sizes |= {"head_dim": 128, "num_hidden_layers": 36, "vocab_size": 151_936, "max_position_embeddings": 40_960}
     target = from_hf(hf_config("Qwen3ForCausalLM", **sizes))
     options = replace(options_for(ROOT, ROOT), layers=layers, block=5, rank=64)
-    drafter = run.drafter_config(target, run.parse_taps("", 36), options, 12288)
+    drafter = first_weights.drafter_config(target, run.parse_taps("", 36), options, 12288)
     left = Job(target, drafter, tokens, blocks, rows=32, length=1024 + 192).on_gpu(Speed(150e12, 1e12))
     cells = [str(layers), f"{tokens:,}", f"{blocks:,}", duration(left.writing_s), duration(left.training_s)]
     cells += [f"{size / 1e9:.0f} GB" for size in (left.gpu_bytes, left.memory_bytes, left.disk_bytes)]

@@ -18,9 +18,10 @@ from dspark.random_models.tiny_pair import drafter_config, write_target
 from dspark.targets.source import open_target
 from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter
 from dspark.training.dataset import Corpus
+from dspark.training.first_weights import with_copied_layers
 from dspark.training.instructions import ModelWritten
 from dspark.training.scripts import Scripts
-from dspark.training.trainer import Trainer, TrainSettings, initial_weights
+from dspark.training.trainer import Trainer, TrainSettings
 
 SETTINGS = CorpusSettings(
     answer_temperatures=((0.0, 0.35), (0.6, 0.1), (1.0, 0.55)),
@@ -87,7 +88,7 @@ def make_trainer(written: Written, tmp_path: Path) -> MakeTrainer:
         corpus = corpus or written.read((0, 2))
         ids = corpus.draft_vocabulary(150, always=(257,))
         config = written.drafter(draft_vocab_size=len(ids), layers=2)
-        weights = initial_weights(config, dict(read_weights(written.source)), ids, seed=4)
+        weights = with_copied_layers(config, dict(read_weights(written.source)), ids, seed=4)
         values: dict[str, object] = {"steps": 6, "sequences": 3, "anchors": 5, "save_every": 3, "evaluate_every": 3}
         settings = TrainSettings(**{**values, **changes})  # type: ignore[arg-type]
         return Trainer(config, weights, ids, corpus, settings, tmp_path / name)

@@ -9,6 +9,8 @@ from typer.testing import CliRunner
 
 from dspark.app import cli
 from dspark.app.serving import standalone
+from dspark.models.families import from_hf
+from dspark.random_models.tiny_pair import hf_config
 from dspark.training import model_card, run
 
 pytestmark = pytest.mark.system
@@ -31,10 +33,11 @@ def test_the_command_makes_the_same_run(monkeypatch, words):
     again = shlex.split(model_card.command(seen[0]).replace("\\\n", ""))
     CliRunner().invoke(cli.app, again[1:], catch_exceptions=False)
     assert seen[1] == seen[0]
+    target = from_hf(hf_config())
     private = replace(seen[0], target="/home/me/big", initial=Path("~/me/old"), initial_target="../me/small")
-    assert "me/" not in model_card.command(private) + model_card.origin(private)
+    assert "me/" not in model_card.command(private) + model_card.origin(private, target)
     on_windows = replace(seen[0], target=r"C:\Users\me\big", initial_target=r"..\me\small")
-    assert "me\\" not in model_card.command(on_windows) + model_card.origin(on_windows)
+    assert "me\\" not in model_card.command(on_windows) + model_card.origin(on_windows, target)
 
 
 def test_the_curve_has_few_points_and_both_ends():

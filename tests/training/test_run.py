@@ -432,19 +432,9 @@ def of_family(name: str, folder: Path) -> str:
     return str(folder)
 
 
-@pytest.mark.parametrize(
-    ("name", "named"), [("granite-experts", "experts"), ("gemma4-small", "attention that differs")]
-)
-def test_layers_that_a_new_drafter_cannot_copy_are_refused(tmp_path: Path, name: str, named: str) -> None:
-    options = options_for(Path(of_family(name, tmp_path / "target")), tmp_path / "run")
-    with pytest.raises(UserError, match=f"--target has {named}.*--initial-target"):
-        train(options)
-    assert not options.output.exists()
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["granite-experts", "gemma4-small"])
-def test_a_drafter_moves_to_such_layers(finished: TrainOptions, tmp_path: Path, name: str) -> None:
+def test_a_drafter_moves_to_another_family(finished: TrainOptions, tmp_path: Path, name: str) -> None:
     options = replace(finished, output=tmp_path / "run", target=of_family(name, tmp_path / "target"), tokens=300)
     train(replace(options, initial=finished.output / "checkpoint", initial_target=finished.target, blocks=64))
     DrafterCheckpoint(options.output / "checkpoint").config.check_target(open_target(options.target).config)

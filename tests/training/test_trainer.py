@@ -16,8 +16,9 @@ from dspark.models.families import from_hf
 from dspark.models.segments import Segment
 from dspark.random_models.tiny_pair import drafter_config, hf_config, target_weights
 from dspark.training.dataset import Batch, make_batch
+from dspark.training.first_weights import with_copied_layers
 from dspark.training.shards import BEST
-from dspark.training.trainer import FROZEN, Trainer, TrainSettings, initial_weights
+from dspark.training.trainer import FROZEN, Trainer, TrainSettings
 from tests.training.conftest import MakeTrainer, Written
 
 pytestmark = pytest.mark.system
@@ -54,7 +55,7 @@ def test_a_drafter_starts_as_the_targets_last_layers(architecture: str, tied: bo
     weights = target_weights(target)
     config = drafter_config(target, layers=2)
     ids = torch.arange(config.draft_vocab_size) + 50
-    start = initial_weights(config, weights, ids, seed=1)
+    start = with_copied_layers(config, weights, ids, seed=1)
     assert start.keys() == {*drafter_shapes(config), "embed_tokens.weight"}
     for i in (0, 1):
         for name in ("self_attn.q_proj", "self_attn.o_proj", "mlp.down_proj", "post_attention_layernorm"):
@@ -66,7 +67,8 @@ def test_a_drafter_starts_as_the_targets_last_layers(architecture: str, tied: bo
     taps = torch.randn(3, config.tap_width, generator=torch.Generator().manual_seed(1))
     torch.testing.assert_close(taps @ start["fc.weight"].T, taps[:, -64:])  # the deepest tap passes through
     assert torch.equal(
-        start["markov_head.markov_w1.weight"], initial_weights(config, weights, ids, 1)["markov_head.markov_w1.weight"]
+        start["markov_head.markov_w1.weight"],
+        with_copied_layers(config, weights, ids, 1)["markov_head.markov_w1.weight"],
     )
     assert all(start[n].data_ptr() != w.data_ptr() for n in start for w in weights.values())
 
@@ -197,7 +199,7 @@ def test_another_vocabulary_or_shape_is_refused(make_trainer: MakeTrainer, writt
         (replace(first.config, markov_rank=16), first.draft_ids, r"markov_head\.markov_w1\.weight"),
         (replace(first.config, layers=3), first.draft_ids, r"layers\.2\."),
     ):
-        weights = initial_weights(config, dict(read_weights(written.source)), ids, seed=4)
+        weights = with_copied_layers(config, dict(read_weights(written.source)), ids, seed=4)
         with pytest.raises(UserError, match=rf"another shape or vocabulary \({named}.* differs\)"):
             Trainer(config, weights, ids, first.corpus, first.settings, first.directory)
 
