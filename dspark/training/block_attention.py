@@ -5,6 +5,8 @@ Every block sees the context rows below its own anchor and its own rows; blocks 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import torch
 from torch import Tensor
 
@@ -13,14 +15,26 @@ class PackedBlockAttention:
     """Attention of packed blocks (S sequences, A blocks of B rows) over context rows below the anchor and own block.
 
     Shapes in: q [S, A, B, heads, hd], k and v [S, A, B, kv, hd]. Context keys and values [S, N, kv, hd] per layer.
+    `windows` and `causal` are those of a `DrafterConfig`, whose windows are measured from the anchor.
     """
 
-    def __init__(self, context: list[tuple[Tensor, Tensor]], anchors: Tensor) -> None:
+    def __init__(
+        self,
+        context: list[tuple[Tensor, Tensor]],
+        anchors: Tensor,
+        windows: Sequence[int] = (),
+        causal: Sequence[int] = (),
+    ) -> None:
         self._context = context
+        self._causal = causal
         length = context[0][0].shape[1]
-        visible = torch.arange(length, device=anchors.device)[None, None, :] < anchors[:, :, None]
-        # One mask row per block, broadcast over kv heads and the block's query rows: [S, 1, A, 1, N].
-        self._mask = torch.where(visible, 0.0, -torch.inf)[:, None, :, None, :]
+        distances = anchors[:, :, None] - torch.arange(length, device=anchors.device)
+        self._windows = windows or (0,) * len(context)
+        self._masks = {}
+        for window in set(self._windows):
+            visible = (distances > 0) & (distances <= window) if window else distances > 0
+            # One mask row per block, broadcast over kv heads and the block's query rows: [S, 1, A, 1, N].
+            self._masks[window] = torch.where(visible, 0.0, -torch.inf)[:, None, :, None, :]
 
     def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         context_k, context_v = self._context[layer]
@@ -32,7 +46,10 @@ class PackedBlockAttention:
         n = context_k.shape[1]
         far = (q.reshape(s, kv, a * rows, hd) @ context_k.permute(0, 2, 3, 1)).view(s, kv, a, rows, n)
         near = q @ k.permute(0, 3, 1, 4, 2)
-        weights = torch.softmax(torch.cat([far + self._mask, near], dim=-1), dim=-1)
+        if layer in self._causal:
+            positions = torch.arange(b, device=q.device)
+            near = near.masked_fill(positions > positions.repeat_interleave(heads // kv)[:, None], -torch.inf)
+        weights = torch.softmax(torch.cat([far + self._masks[self._windows[layer]], near], dim=-1), dim=-1)
         far, near = torch.split(weights, [n, b], dim=-1)
         out = (far.reshape(s, kv, a * rows, n) @ context_v.transpose(1, 2)).view(s, kv, a, rows, hd)
         out = out + near @ v.permute(0, 3, 1, 2, 4)

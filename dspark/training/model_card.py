@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import PureWindowsPath
 from typing import Any
 
-from dspark.drafters.blocks.phrases import BREAK
+from dspark.drafters.blocks.phrases import BREAK, Phrases
 from dspark.models.config import DecoderConfig
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_files import PHRASES
@@ -24,9 +24,14 @@ _MODES = (("T = 0", "t0"), ("T = 1", "t1"))
 
 
 def model_card(
-    options: TrainOptions, source: TargetSource, trainer: Trainer, scripts: Scripts, fitted: Fitted | None = None
+    options: TrainOptions,
+    source: TargetSource,
+    trainer: Trainer,
+    scripts: Scripts,
+    fitted: Fitted | None = None,
+    kept: Phrases | None = None,
 ) -> str:
-    """Return the model card in Markdown."""
+    """Return the model card in Markdown. `kept` are the phrases that the run has kept of its initial drafter."""
     target = source.name
     config = trainer.config
     log = trainer.state.log
@@ -39,6 +44,7 @@ def model_card(
         f"{len(trainer.draft_ids):,} different tokens.",
         *(_held_out(log[-1]) if log else ()),
         *(_phrases(fitted) if fitted else ()),
+        *(_kept_phrases(kept) if kept and not fitted else ()),
         "## Training",
         _table(("", ""), _facts(options, source.config, trainer, scripts)),
         *(curve(log) if len(log) > 1 else ()),
@@ -80,6 +86,15 @@ def _phrases(fitted: Fitted) -> list[str]:
         f"`{PHRASES}` holds {int((fitted.phrases.corpus != BREAK).sum()):,} tokens of the target's answers, which "
         "anyone can read. A worker on a CPU looks up\nhow a phrase goes on in them. On held-out answers they take the "
         f"share of accepted drafts\n{fitted}. The other figures of this card are the network's alone.",
+    ]
+
+
+def _kept_phrases(kept: Phrases) -> list[str]:
+    return [
+        "## Phrases",
+        f"`{PHRASES}` comes from the drafter that this one started from. It holds "
+        f"{int((kept.corpus != BREAK).sum()):,} tokens of answers,\nwhich anyone can read, and none of this "
+        "training's. The figures of this card are the network's alone.",
     ]
 
 

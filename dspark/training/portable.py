@@ -45,7 +45,11 @@ def check(config: DrafterConfig, output: Path) -> None:
         raise UserError(f"{output} exists already: name a new file")
     if output.exists() and (output.is_file() or any(output.iterdir())):
         raise UserError(f"{output} is not empty: export into a new directory")
-    config.check_plain("the export")
+    config.check_trainable("the export")
+    if not is_gguf(output):
+        config.check_plain("the export to a directory", "export it to a name that ends in .gguf")
+    elif 0 < len(config.causal) < config.layers:
+        raise UserError("a GGUF cannot say that only some of this drafter's layers are causal: serve the checkpoint")
     if config.hidden_size > config.tap_size:
         raise UserError(
             f"hidden_size {config.hidden_size}: other engines load no drafter that is wider than its target"

@@ -24,10 +24,11 @@ from torch import Tensor
 from dspark.drafters.blocks import phrases
 from dspark.drafters.blocks.drafter_config import DrafterConfig, from_json
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
+from dspark.drafters.blocks.shapes import check_drafter, drafter_shapes
 from dspark.drafters.blocks.stored_drafter import StoredDrafter, target_head
 from dspark.errors import UserError
 from dspark.hub import hub
-from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.loading import as_tensor, load_target
 from dspark.models.engines.packed import quantize
@@ -37,11 +38,18 @@ from dspark.models.files.target_source import TargetSource
 from dspark.models.shapes import EMBED
 from dspark.process.styled_console import StyledConsole
 from dspark.startup.memory import free_memory
-from dspark.startup.speculative import shipped_drafter
+from dspark.startup.speculative import SHIPPED, model_fingerprint, shipped_drafter
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
-from dspark.training import first_weights, phrase_fitting, portable, run_folder, transfer, vocabulary
-from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter, check_prompts, read_progress
+from dspark.training import first_weights, kept_phrases, phrase_fitting, portable, run_folder, transfer, vocabulary
+from dspark.training.corpus import (
+    CorpusProgress,
+    CorpusSettings,
+    CorpusWriter,
+    check_prompts,
+    read_progress,
+    stored_taps,
+)
 from dspark.training.corpus_plan import plan_corpus
 from dspark.training.dataset import Batch, Corpus
 from dspark.training.estimate import REMEDY, Estimate, Job, duration, measured_speed
@@ -112,8 +120,11 @@ class _Run:
                 f"--target {options.target} has a Hadamard rotation, which training does not support: use its MTP "
                 "head, or train for the model that it was made from"
             )
+        if options.quantization != quantize.NONE and (reason := _packed_obstacle(source, options)):
+            self.say(f"warning: --quantization {options.quantization} has no effect, because {reason}")
         self._initial = _initial_checkpoint(options, source)
-        self._config = _planned_config(options, source.config, self._initial)
+        self._kept_phrases = kept_phrases.choose(self._initial, options.phrases, self.say)
+        self._config = _planned_config(options, source, self._initial)
         if options.export is not None:
             portable.check(self._config, options.export)
         self._writing, self._scripts = self._plan_corpus()
@@ -262,7 +273,7 @@ class _Run:
         trainer.run(report, until)
 
     def _phrases(self, trainer: Trainer) -> Fitted | None:
-        """Fit the checkpoint's phrases, or tell the user why it gets none."""
+        """Fit phrases with this run's answers, or tell the user why the checkpoint gets none of those."""
         options = self._options
         corpus = trainer.corpus
 
@@ -270,22 +281,23 @@ class _Run:
             self._stop_if_asked(lambda: None)
             return trainer.drafted_by_average(batch)
 
+        outcome = "no phrases" if self._kept_phrases is None else "no new phrases"
         if options.phrases is None and options.prompts is not None:
             self.say(
-                "no phrases: --phrases raises acceptance, but puts the answers to your prompts into the checkpoint"
+                f"{outcome}: --phrases raises acceptance, but puts the answers to your prompts into the checkpoint"
             )
         if not (options.prompts is None if options.phrases is None else options.phrases):
             return None
         if reason := phrases.obstacle():
-            self.say(f"no phrases: {reason}")
+            self.say(f"{outcome}: {reason}")
             return None
         self.say("fitting the phrases on the held-out answers")
-        text = phrase_fitting.corpus_text(corpus.training)
+        text = kept_phrases.extend(self._kept_phrases, phrase_fitting.corpus_text(corpus.training))
         fitted = phrase_fitting.fit(text, corpus.held_out, drafted, trainer.draft_ids, trainer.config)
         if fitted is None:
-            self.say("no phrases: too few answers are held out to fit them on; write more --tokens")
+            self.say(f"{outcome}: too few answers are held out to fit them on; write more --tokens")
             return None
-        self.say(f"{'phrases' if fitted.gains else 'no phrases'}: they take the share of accepted drafts {fitted}")
+        self.say(f"{'phrases' if fitted.gains else outcome}: they take the share of accepted drafts {fitted}")
         return fitted if fitted.gains else None
 
     def _publish(self, trainer: Trainer, fitted: Fitted | None = None) -> int:
@@ -298,10 +310,10 @@ class _Run:
             replace(trainer.config, reach=_draft_window(trainer.corpus, initial)),
             trainer.average,
             trainer.draft_ids,
-            model_card(options, self._source, trainer, self._scripts, fitted),
+            model_card(options, self._source, trainer, self._scripts, fitted, self._kept_phrases),
             own_embedding=initial is not None and (options.initial_target is not None or EMBED in initial.tensors),
             compact=options.compact,
-            phrases=None if fitted is None else fitted.phrases,
+            phrases=self._kept_phrases if fitted is None else fitted.phrases,
         )
 
 
@@ -329,13 +341,31 @@ def _draft_window(corpus: Corpus, initial: DrafterCheckpoint | None) -> int | No
     return initial.config.reach and max(initial.config.reach, corpus.usual_length())
 
 
-def _planned_config(options: TrainOptions, target: DecoderConfig, initial: DrafterCheckpoint | None) -> DrafterConfig:
+def _planned_config(options: TrainOptions, source: TargetSource, initial: DrafterCheckpoint | None) -> DrafterConfig:
     if initial is not None and options.initial_target is None:
         return initial.config
-    taps = parse_taps(options.taps, target.layers)
+    target = source.config
+    taps = _inherited_taps(options, source, initial) or parse_taps(options.taps, target.layers)
     if initial is not None:
         return transfer.moved_config(initial.config, target, taps)
     return first_weights.drafter_config(target, taps, options, min(options.draft_vocab, target.vocab_size))
+
+
+def _inherited_taps(
+    options: TrainOptions, source: TargetSource, initial: DrafterCheckpoint | None
+) -> tuple[int, ...] | None:
+    """Return the taps of the drafter that this one is likely to replace, since a running verifier takes no others."""
+    if options.taps:
+        return None
+    old_target = options.initial_target
+    if initial is not None and old_target and open_target(old_target).config.layers == source.config.layers:
+        taps = initial.config.target_layer_ids
+    elif (shipped := SHIPPED.get(model_fingerprint(source))) is not None:
+        taps = StoredDrafter(shipped).config.target_layer_ids
+    else:
+        return None
+    # A run that an earlier release began has the default taps.
+    return taps if stored_taps(options.output / "corpus") in (None, taps) else None
 
 
 def _remaining_job(
@@ -414,6 +444,11 @@ def parse_taps(text: str, layers: int) -> tuple[int, ...]:
     return tuple(sorted({first + round(i * (last - first) / max(1, count - 1)) for i in range(count)}))
 
 
+def _packed_obstacle(source: TargetSource, options: TrainOptions) -> str | None:
+    """Return why the packed engine does not write the corpus, or None if it does."""
+    return obstacle(source.config) if options.device == "cpu" else "only a CPU computes packed weights"
+
+
 def _writing_model(source: TargetSource, options: TrainOptions, max_positions: int) -> PackedTarget | TargetModel:
     if options.device != "cpu":
         return load_target(source, device=options.device, dtype=torch.bfloat16, max_positions=max_positions)
@@ -443,7 +478,7 @@ def _initial_checkpoint(options: TrainOptions, source: TargetSource) -> DrafterC
     if directory is None:
         return None
     checkpoint = DrafterCheckpoint(hub.locate_drafter(directory, from_json).download())
-    checkpoint.config.check_plain("--initial")
+    checkpoint.config.check_trainable("--initial")
     try:
         checkpoint.config.check_target(its_target.config)
     except ModelConfigError as error:
@@ -468,7 +503,11 @@ def _starting_point(
             draft_ids = corpus.draft_vocabulary(config.draft_vocab_size, always=ends)
         return first_weights.for_target(config, source, draft_ids, options.seed), draft_ids
     its_target = source if options.initial_target is None else open_target(options.initial_target)
-    weights = {name: as_tensor(t) for name, t in StoredDrafter(initial.directory).with_embedding(its_target).items()}
+    stored = StoredDrafter(initial.directory).with_embedding(its_target)
+    check_drafter(initial.config, stored, embedding=True)
+    # A published checkpoint may have further tensors, such as its trainer's copy of the target's LM head.
+    used = {EMBED, *drafter_shapes(initial.config)}
+    weights = {name: as_tensor(tensor) for name, tensor in stored.items() if name in used}
     if options.initial_target is not None:
         resumed = (options.output / "training" / STATE_FILE).is_file()
         weights["fc.weight"] = (

@@ -297,10 +297,11 @@ class Trainer:
             (empty.index_put((sequence, place), k), empty.index_put((sequence, place), v))
             for k, v in (network.context_kv(i, context, place) for i in range(c.layers))
         ]
-        positions = batch.anchors[:, :, None] + torch.arange(batch.valid.shape[-1], device=device)
+        positions = batch.anchors[:, :, None] + torch.arange(c.first_row + batch.valid.shape[-1], device=device)
         ids = torch.full_like(positions, c.mask_token_id)
         ids[:, :, 0] = batch.block_tokens[:, :, 0]
-        hidden = network.backbone(ids, positions, PackedBlockAttention(kv, batch.anchors)).flatten(0, 1)
+        attention = PackedBlockAttention(kv, batch.anchors, c.windows, c.causal)
+        hidden = network.backbone(ids, positions, attention)[:, :, c.first_row :].flatten(0, 1)
         tokens = batch.block_tokens.flatten(0, 1)
         teaching = Teaching(
             ids=self._to_draft[batch.teacher_ids.flatten(0, 1)],

@@ -76,7 +76,7 @@ class Training:
         str,
         typer.Option(
             help="The target's layers whose hidden states the drafter reads, zero-based, such as 2,8,14. By default "
-            "five are spread over the target."
+            "they are those of the drafter that ships for the target, or else five that are spread over it."
         ),
     ] = ""
     block: Annotated[int, typer.Option(min=1, max=32, help="The block size: the maximum draft tokens of a round.")] = 5
@@ -138,7 +138,8 @@ def train(
     training: Training,
 ) -> None:
     """Train a drafter on answers that the target writes. To resume after an interruption, run it again."""
-    standalone.prepare_options(training.target, training.device, "fp32", training.threads, 1, 16, training.quantization)
+    # The quantisation is left out, because it concerns only the target that the run loads for itself.
+    standalone.prepare_options(training.target, training.device, "fp32", training.threads, 1, 16)
     device_health.check_device(training.device)
     from dspark.training import run
     from dspark.training.held_out import PROMPT_SETS

@@ -200,23 +200,32 @@ class DrafterConfig:
         scaled = self.embedding_scale != 1 or self.logit_multiplier != 1 or self.logit_cap
         return not (scaled or self.gemma or self.convolution or self.selector)
 
-    def check_plain(self, purpose: str) -> None:
+    def check_trainable(self, purpose: str) -> None:
         """Raise ModelConfigError, naming the field, for a feature that can be served but that `dspark train` lacks."""
         for name, is_unsupported in (
             ("architectures", not self.qwen_arithmetic),
             ("markov_rank", not self.markov_rank),
             ("markov_head_type", self.markov_head != "vanilla"),
-            ("sample_from_anchor", self.first_row),
-            ("sliding_window", self.windows),
-            ("is_causal", self.causal),
+            ("window_slides", self.windows and self.window_slides),
             ("rope_type", self.rope_scaling),
         ):
             if is_unsupported:
                 raise ModelConfigError(f"{purpose} does not support this drafter's {name}: use one of `dspark train`")
 
+    def check_plain(self, purpose: str, remedy: str) -> None:
+        """Raise ModelConfigError as `check_trainable` does, and also for other blocks than a new drafter's."""
+        self.check_trainable(purpose)
+        for name, is_unsupported in (
+            ("sample_from_anchor", self.first_row),
+            ("sliding_window", self.windows),
+            ("is_causal", self.causal),
+        ):
+            if is_unsupported:
+                raise ModelConfigError(f"{purpose} does not support this drafter's {name}: {remedy}")
+
     def to_json(self) -> dict[str, Any]:
         """Return the contents of a config.json in the native layout."""
-        self.check_plain("writing a checkpoint")
+        self.check_trainable("writing a checkpoint")
         return {
             "architectures": [ARCHITECTURE],
             "model_type": "qwen3",
@@ -234,21 +243,32 @@ class DrafterConfig:
             **({"reach": self.reach} if self.reach else {}),
             "rms_norm_eps": self.rms_eps,
             "rope_parameters": {"rope_theta": self.rope_theta, "rope_type": "default"},
-            "layer_types": ["full_attention"] * self.layers,
+            **self._attention_fields(),
             "attention_bias": False,
             "tie_word_embeddings": False,
             "num_target_layers": self.num_target_layers,
             "target_layer_ids": list(self.target_layer_ids),
             "mask_token_id": self.mask_token_id,
-            "block_size": self.block_size,
+            "block_size": self.block_rows,
             "num_anchors": 512,  # of DeepSpec's training; its loader insists on the field
-            "sample_from_anchor": True,
+            "sample_from_anchor": self.first_row == 0,
             "markov_rank": self.markov_rank,
             "markov_head_type": "vanilla",
             "enable_confidence_head": self.confidence_head,
             "confidence_head_with_markov": self.confidence_with_markov,
             "dtype": "bfloat16",
         }
+
+    def _attention_fields(self) -> dict[str, Any]:
+        """Return the fields of config.json that `_with_attention` reads."""
+        windows = self.windows or (0,) * self.layers
+        fields: dict[str, Any] = {"layer_types": ["sliding_attention" if w else "full_attention" for w in windows]}
+        if self.windows:
+            fields |= {"use_sliding_window": True, "sliding_window": max(windows)}
+        # Without `is_causal`, the layers with a window are the causal ones.
+        if self.causal != tuple(layer for layer, window in enumerate(windows) if window):
+            fields["is_causal"] = bool(self.causal)
+        return fields
 
     @property
     def decoder(self) -> DecoderConfig:

@@ -119,7 +119,7 @@ def load_pair(target: str, speculative_config: str) -> Pair:
     if resolved is None:
         raise UserError("--speculative-config: num_speculative_tokens is 0: there is no drafter to measure")
     checkpoint = DrafterCheckpoint(resolved.directory)
-    checkpoint.config.check_plain("`bench acceptance`, unlike `bench spec`,")
+    checkpoint.config.check_plain("`bench acceptance`", "use `bench spec`")
     return Pair(
         load_target(source, device="cpu", dtype=torch.float32),
         source.tokenizer(),
