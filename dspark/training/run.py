@@ -5,6 +5,7 @@ The run directory holds `corpus/`, `training/` (state), `checkpoint/` (native la
 
 from __future__ import annotations
 
+import gc
 import json
 import math
 import shlex
@@ -23,27 +24,36 @@ from torch import Tensor
 from dspark.drafters.blocks import phrases
 from dspark.drafters.blocks.drafter_config import DrafterConfig, from_json
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
+from dspark.drafters.blocks.shapes import check_drafter, drafter_shapes
 from dspark.drafters.blocks.stored_drafter import StoredDrafter, target_head
 from dspark.errors import UserError
 from dspark.hub import hub
-from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_torch.decoder import TargetModel
-from dspark.models.engines.on_torch.loading import as_tensor, load_target, read_weights
+from dspark.models.engines.on_torch.loading import as_tensor, load_target
 from dspark.models.engines.packed import quantize
 from dspark.models.engines.packed.native_support import obstacle
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.files.target_source import TargetSource
-from dspark.models.shapes import EMBED, target_shapes
+from dspark.models.shapes import EMBED
 from dspark.process.styled_console import StyledConsole
 from dspark.startup.memory import free_memory
-from dspark.startup.speculative import shipped_drafter
+from dspark.startup.speculative import SHIPPED, model_fingerprint, shipped_drafter
+from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
-from dspark.training import phrase_fitting, portable, run_folder, transfer, vocabulary
-from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter, check_prompts, read_progress
+from dspark.training import first_weights, kept_phrases, phrase_fitting, portable, run_folder, transfer, vocabulary
+from dspark.training.corpus import (
+    CorpusProgress,
+    CorpusSettings,
+    CorpusWriter,
+    check_prompts,
+    read_progress,
+    stored_taps,
+)
+from dspark.training.corpus_plan import plan_corpus
 from dspark.training.dataset import Batch, Corpus
 from dspark.training.estimate import REMEDY, Estimate, Job, duration, measured_speed
 from dspark.training.export import write_checkpoint
-from dspark.training.instructions import ModelWritten
 from dspark.training.losses import Teaching
 from dspark.training.model_card import model_card, origin
 from dspark.training.near_copies import NearCopies
@@ -52,19 +62,16 @@ from dspark.training.phrase_fitting import Fitted
 from dspark.training.prompt_file import PromptFile
 from dspark.training.report import write_curve, write_report
 from dspark.training.scripts import Scripts
-from dspark.training.topics import nouns
 from dspark.training.trainer import (
     STATE_FILE,
     STEP_BLOCKS,
     Trainer,
     TrainSettings,
-    initial_weights,
     read_state,
     stored_draft_ids,
 )
 
 REPORT_EVERY_S = 10.0
-MAX_POSITIONS = 4096  # of a conversation with the chat template's own text
 
 
 def train(options: TrainOptions) -> None:
@@ -113,31 +120,40 @@ class _Run:
                 f"--target {options.target} has a Hadamard rotation, which training does not support: use its MTP "
                 "head, or train for the model that it was made from"
             )
+        if options.quantization != quantize.NONE and (reason := _packed_obstacle(source, options)):
+            self.say(f"warning: --quantization {options.quantization} has no effect, because {reason}")
         self._initial = _initial_checkpoint(options, source)
-        self._config = _planned_config(options, source.config, self._initial)
+        self._kept_phrases = kept_phrases.choose(self._initial, options.phrases, self.say)
+        self._config = _planned_config(options, source, self._initial)
         if options.export is not None:
-            portable.check_output(options.export)
-        self._writing = CorpusSettings(
-            tap_layers=self._config.target_layer_ids,
-            rows=options.rows,
-            max_prompt=options.max_prompt,
-            seed=options.seed,
-            answer_temperatures=((0.0, options.greedy_share), (1.0, 1 - options.greedy_share)),
-        )
-        if options.prompts is None:
-            decode = source.tokenizer().decode
-            self._scripts: Scripts = ModelWritten(nouns(decode([token]) for token in range(source.config.vocab_size)))
-        else:
-            longest = self._writing.longest_prompt(source.config)
-            self._scripts = file = PromptFile(options.prompts, source.tokenizer(), longest, options.seed)
-            self.say(f"{options.prompts}: {file.summary}")
+            portable.check(self._config, options.export)
+        self._writing, self._scripts = self._plan_corpus()
         check_prompts(options.output / "corpus", self._scripts)
-        _say_estimate(options, source, self._config, self._writing, self.say)
+        job = _remaining_job(options, source, self._config, self._writing, self._scripts)
+        self._writing = replace(self._writing, rows=_say_estimate(options, source, job, self.say))
+        # The model card's command then has the limits that applied.
+        self._options = replace(options, max_prompt=self._writing.max_prompt, max_answer=self._writing.max_answer)
         self.stop_signals: list[int] = []
         self._writer: CorpusWriter | None = None
 
     def say(self, line: str) -> None:
         self._console.print(line, soft_wrap=True)
+
+    def _plan_corpus(self) -> tuple[CorpusSettings, Scripts]:
+        options = self._options
+        ticker = _Ticker()
+
+        def report(done: int, total: int) -> None:
+            if ticker.due():
+                self.say(f"{options.prompts}: {done:,} of {total:,} prompts are checked")
+
+        settings, scripts = plan_corpus(options, self._source, self._config, report)
+        for line in scripts.report if isinstance(scripts, PromptFile) else ():
+            self._say_of_prompts(line)
+        return settings, scripts
+
+    def _say_of_prompts(self, line: str) -> None:
+        self.say(f"{self._options.prompts}: {line}")
 
     def go_on(self) -> None:
         options = self._options
@@ -148,6 +164,7 @@ class _Run:
             self._write(options.tokens * done // options.rounds)
             if done == options.rounds:
                 self._writer = None  # and with it the target's memory
+                gc.collect()  # the traceback of a refused request may still refer to it
             corpus = self._corpus(trainer)
             trainer = trainer or self._trainer(corpus, steps)
             trainer.corpus = corpus
@@ -158,12 +175,18 @@ class _Run:
         if (fitted := self._phrases(trainer)) is not None:
             size = self._publish(trainer, fitted)
         if options.export is not None:
-            portable.export(checkpoint, self._source, options.export)
-            self.say(f"for vLLM and DeepSpec: {options.export}")
-        report = write_report(options.output / "report.html", trainer.state.log, trainer.config)
-        self.say(f"checkpoint: {checkpoint} ({size / 1e6:.1f} MB); report: {report}")
+            portable.export(checkpoint, open_outline(options.target), options.export)
+            self.say(
+                f"for {'llama.cpp' if portable.is_gguf(options.export) else 'vLLM and DeepSpec'}: {options.export}"
+            )
+        try:
+            report = f"report: {write_report(options.output / 'report.html', trainer.state.log, trainer.config)}"
+        except UserError as error:  # the drafter is finished without its plots
+            report = str(error)
+        self.say(f"checkpoint: {checkpoint} ({size / 1e6:.1f} MB); {report}")
         speculative = json.dumps({"method": "dspark", "model": str(checkpoint)})
         self.say(f"serve it: {shlex.join(['dspark', 'serve', options.target, '--speculative-config', speculative])}")
+        self.say(f"measure it: {comparison_command(options)}")
 
     def _stop_if_asked(self, save: Callable[[], None]) -> None:
         if self.stop_signals:
@@ -177,17 +200,19 @@ class _Run:
         if before.answer_tokens >= tokens:
             return
         if self._writer is None:
-            model = _writing_model(self._source, options)
+            model = _writing_model(self._source, options, self._writing.longest_text(self._source.config))
             excluded = NearCopies(options.excluded)
             tokenizer = self._source.tokenizer()
-            self._writer = CorpusWriter(model, tokenizer, self._writing, directory, self._scripts, excluded)
+            self._writer = CorpusWriter(
+                model, tokenizer, self._writing, directory, self._scripts, excluded, self._say_of_prompts
+            )
         writer = self._writer
         ticker = _Ticker()
 
         def report(progress: CorpusProgress) -> None:
             self._stop_if_asked(writer.save)
             if ticker.due():
-                self.say(corpus_line(progress, before, options, ticker.elapsed))
+                self.say(corpus_line(progress, before, replace(options, rows=self._writing.rows), ticker.elapsed))
 
         writer.run(tokens, report)
 
@@ -201,15 +226,20 @@ class _Run:
         self.say(
             f"corpus: {progress.answer_tokens:,} answer tokens in {len(corpus.training):,} answers and "
             f"{len(corpus.held_out)} held out; conversations that ended early: {progress.too_long:,} too long "
-            f"(--max-prompt), {progress.excluded:,} at a prompt like a benchmark's"
+            f"(--max-prompt), {progress.excluded:,} at a prompt like a benchmark's, {progress.refused:,} refused"
         )
+        if progress.cut:
+            self.say(
+                f"{progress.cut:,} of {progress.sequences:,} answers were cut after {self._writing.max_answer:,} "
+                "tokens (--max-answer)"
+            )
         if distinct is not None and progress.begun > distinct:
             self.say(f"each prompt was used about {progress.begun / distinct:.1f} times, after the first at T = 1")
         return corpus
 
     def _trainer(self, corpus: Corpus, steps: int) -> Trainer:
         options = self._options
-        self.say(f"starting from {origin(options)}")
+        self.say(f"starting from {origin(options, self._source.config)}")
         weights, draft_ids = _starting_point(options, self._source, self._config, corpus, self._initial)
         self.say(f"draft vocabulary {len(draft_ids)} covers {corpus.coverage(draft_ids):.2%} of the answer tokens")
         settings = TrainSettings(steps=steps, learning_rate=options.learning_rate, seed=options.seed)
@@ -243,7 +273,7 @@ class _Run:
         trainer.run(report, until)
 
     def _phrases(self, trainer: Trainer) -> Fitted | None:
-        """Fit the checkpoint's phrases, or tell the user why it gets none."""
+        """Fit phrases with this run's answers, or tell the user why the checkpoint gets none of those."""
         options = self._options
         corpus = trainer.corpus
 
@@ -251,22 +281,23 @@ class _Run:
             self._stop_if_asked(lambda: None)
             return trainer.drafted_by_average(batch)
 
+        outcome = "no phrases" if self._kept_phrases is None else "no new phrases"
         if options.phrases is None and options.prompts is not None:
             self.say(
-                "no phrases: --phrases raises acceptance, but puts the answers to your prompts into the checkpoint"
+                f"{outcome}: --phrases raises acceptance, but puts the answers to your prompts into the checkpoint"
             )
         if not (options.prompts is None if options.phrases is None else options.phrases):
             return None
         if reason := phrases.obstacle():
-            self.say(f"no phrases: {reason}")
+            self.say(f"{outcome}: {reason}")
             return None
         self.say("fitting the phrases on the held-out answers")
-        text = phrase_fitting.corpus_text(corpus.training)
+        text = kept_phrases.extend(self._kept_phrases, phrase_fitting.corpus_text(corpus.training))
         fitted = phrase_fitting.fit(text, corpus.held_out, drafted, trainer.draft_ids, trainer.config)
         if fitted is None:
-            self.say("no phrases: too few answers are held out to fit them on; write more --tokens")
+            self.say(f"{outcome}: too few answers are held out to fit them on; write more --tokens")
             return None
-        self.say(f"{'phrases' if fitted.gains else 'no phrases'}: they take the share of accepted drafts {fitted}")
+        self.say(f"{'phrases' if fitted.gains else outcome}: they take the share of accepted drafts {fitted}")
         return fitted if fitted.gains else None
 
     def _publish(self, trainer: Trainer, fitted: Fitted | None = None) -> int:
@@ -279,11 +310,28 @@ class _Run:
             replace(trainer.config, reach=_draft_window(trainer.corpus, initial)),
             trainer.average,
             trainer.draft_ids,
-            model_card(options, self._source.name, trainer, self._scripts, fitted),
+            model_card(options, self._source, trainer, self._scripts, fitted, self._kept_phrases),
             own_embedding=initial is not None and (options.initial_target is not None or EMBED in initial.tensors),
             compact=options.compact,
-            phrases=None if fitted is None else fitted.phrases,
+            phrases=self._kept_phrases if fitted is None else fitted.phrases,
         )
+
+
+def comparison_command(options: TrainOptions) -> str:
+    """Return the command that measures the run's drafter as it is served, on prompts that it has not seen."""
+    checkpoint = str(options.output / "checkpoint")
+    words = ["dspark", "bench", "spec", "--target", options.target]
+    if options.prompts is None:
+        words += ["--speculative-config", json.dumps({"model": checkpoint})]
+    else:
+        words += ["--requests", str(options.prompts), "--drafter", checkpoint]
+    if options.device != "cpu":
+        words += ["--device", options.device]
+    if options.quantization != quantize.NONE:
+        words += ["--quantization", options.quantization]
+    if options.default_chat_template_kwargs != "{}":
+        words += ["--serve-args", shlex.join(["--default-chat-template-kwargs", options.default_chat_template_kwargs])]
+    return shlex.join(words)
 
 
 def _draft_window(corpus: Corpus, initial: DrafterCheckpoint | None) -> int | None:
@@ -293,42 +341,71 @@ def _draft_window(corpus: Corpus, initial: DrafterCheckpoint | None) -> int | No
     return initial.config.reach and max(initial.config.reach, corpus.usual_length())
 
 
-def _planned_config(options: TrainOptions, target: DecoderConfig, initial: DrafterCheckpoint | None) -> DrafterConfig:
+def _planned_config(options: TrainOptions, source: TargetSource, initial: DrafterCheckpoint | None) -> DrafterConfig:
     if initial is not None and options.initial_target is None:
         return initial.config
-    taps = parse_taps(options.taps, target.layers)
+    target = source.config
+    taps = _inherited_taps(options, source, initial) or parse_taps(options.taps, target.layers)
     if initial is not None:
         return transfer.moved_config(initial.config, target, taps)
-    return drafter_config(target, taps, options, min(options.draft_vocab, target.vocab_size))
+    return first_weights.drafter_config(target, taps, options, min(options.draft_vocab, target.vocab_size))
 
 
-def _say_estimate(
-    options: TrainOptions,
-    source: TargetSource,
-    config: DrafterConfig,
-    writing: CorpusSettings,
-    say: Callable[[str], None],
-) -> None:
-    """Print an estimate of the remaining work. Raises UserError if the disk or the GPU cannot hold it."""
+def _inherited_taps(
+    options: TrainOptions, source: TargetSource, initial: DrafterCheckpoint | None
+) -> tuple[int, ...] | None:
+    """Return the taps of the drafter that this one is likely to replace, since a running verifier takes no others."""
+    if options.taps:
+        return None
+    old_target = options.initial_target
+    if initial is not None and old_target and open_target(old_target).config.layers == source.config.layers:
+        taps = initial.config.target_layer_ids
+    elif (shipped := SHIPPED.get(model_fingerprint(source))) is not None:
+        taps = StoredDrafter(shipped).config.target_layer_ids
+    else:
+        return None
+    # A run that an earlier release began has the default taps.
+    return taps if stored_taps(options.output / "corpus") in (None, taps) else None
+
+
+def _remaining_job(
+    options: TrainOptions, source: TargetSource, config: DrafterConfig, writing: CorpusSettings, scripts: Scripts
+) -> Job:
+    """Return the work that the run has left."""
     state = options.output / "training"
     steps = read_state(state)["step"] if (state / STATE_FILE).is_file() else 0
     tokens = max(0, options.tokens - read_progress(options.output / "corpus").answer_tokens)
     blocks = max(0, options.blocks // STEP_BLOCKS - steps) * STEP_BLOCKS
     in_turns = options.rounds > 1
-    length = writing.longest_prompt(source.config) + writing.max_answer
+    length = writing.longest_text(source.config)
     old = open_target(options.initial_target).config if options.initial_target and not steps else None
-    job = Job(source.config, config, tokens, blocks, options.rows, length, in_turns, old)
+    job = Job(source.config, config, tokens, blocks, options.rows, length, in_turns, old, writing.window_tokens)
+    if isinstance(scripts, PromptFile):
+        return replace(job, prompt_tokens=scripts.mean_tokens, shared_tokens=scripts.shared_tokens)
+    return job
+
+
+def _say_estimate(options: TrainOptions, source: TargetSource, job: Job, say: Callable[[str], None]) -> int:
+    """Print an estimate of the job, and return the number of answers to write at once.
+
+    Raises UserError if the disk or the GPU cannot hold it.
+    """
     if options.device == "cpu":
         on_torch = obstacle(source.config) is not None
         target_bytes = sum(4 * math.prod(t.shape) if on_torch else t.data.size for _, t in source.stored())
+        job = replace(job, rows=job.rows_that_fit(free_memory("cpu"), target_bytes, 4 if on_torch else 2))
         left = job.on_cpu(measured_speed(job.target, "cpu"), target_bytes)
         say(str(left))
     else:
+        job = replace(job, rows=job.rows_that_fit(free_memory(options.device)))
         left = _say_gpu_estimate(job, options.device, say)
+    if job.rows < options.rows:
+        say(f"--rows {job.rows}: the memory holds no more conversations of up to {job.length:,} tokens at once")
     output = options.output.absolute()
     free = shutil.disk_usage(next(folder for folder in (output, *output.parents) if folder.exists())).free
     if free < left.disk_bytes:
         raise UserError(f"--output {options.output}: {free / 1e9:.1f} GB are free: use another disk or fewer --tokens")
+    return job.rows
 
 
 def _say_gpu_estimate(job: Job, device: str, say: Callable[[str], None]) -> Estimate:
@@ -367,13 +444,18 @@ def parse_taps(text: str, layers: int) -> tuple[int, ...]:
     return tuple(sorted({first + round(i * (last - first) / max(1, count - 1)) for i in range(count)}))
 
 
-def _writing_model(source: TargetSource, options: TrainOptions) -> PackedTarget | TargetModel:
+def _packed_obstacle(source: TargetSource, options: TrainOptions) -> str | None:
+    """Return why the packed engine does not write the corpus, or None if it does."""
+    return obstacle(source.config) if options.device == "cpu" else "only a CPU computes packed weights"
+
+
+def _writing_model(source: TargetSource, options: TrainOptions, max_positions: int) -> PackedTarget | TargetModel:
     if options.device != "cpu":
-        return load_target(source, device=options.device, dtype=torch.bfloat16, max_positions=MAX_POSITIONS)
+        return load_target(source, device=options.device, dtype=torch.bfloat16, max_positions=max_positions)
     if obstacle(source.config) is not None:
-        return load_target(source, device="cpu", dtype=torch.float32, max_positions=MAX_POSITIONS)
+        return load_target(source, device="cpu", dtype=torch.float32, max_positions=max_positions)
     stored = dict(quantize.quantized(source.stored(), options.quantization))
-    return PackedTarget(source.config, stored, max_positions=MAX_POSITIONS, ngram_table=source.ngram_table())
+    return PackedTarget(source.config, stored, max_positions=max_positions, ngram_table=source.ngram_table())
 
 
 def corpus_line(now: CorpusProgress, before: CorpusProgress, options: TrainOptions, seconds: float) -> str:
@@ -396,7 +478,7 @@ def _initial_checkpoint(options: TrainOptions, source: TargetSource) -> DrafterC
     if directory is None:
         return None
     checkpoint = DrafterCheckpoint(hub.locate_drafter(directory, from_json).download())
-    checkpoint.config.check_plain("--initial")
+    checkpoint.config.check_trainable("--initial")
     try:
         checkpoint.config.check_target(its_target.config)
     except ModelConfigError as error:
@@ -419,13 +501,13 @@ def _starting_point(
     if initial is None:
         if draft_ids is None:
             draft_ids = corpus.draft_vocabulary(config.draft_vocab_size, always=ends)
-        unused = tuple(f"model.layers.{layer}." for layer in range(source.config.layers - config.layers))
-        copied = frozenset(name for name in target_shapes(source.config) if not name.startswith(unused))
-        weights = initial_weights(config, dict(read_weights(source, copied)), draft_ids, options.seed)
-        weights["norm.weight"] *= source.config.logit_scale  # a drafter's head has no such factor
-        return weights, draft_ids
+        return first_weights.for_target(config, source, draft_ids, options.seed), draft_ids
     its_target = source if options.initial_target is None else open_target(options.initial_target)
-    weights = {name: as_tensor(t) for name, t in StoredDrafter(initial.directory).with_embedding(its_target).items()}
+    stored = StoredDrafter(initial.directory).with_embedding(its_target)
+    check_drafter(initial.config, stored, embedding=True)
+    # A published checkpoint may have further tensors, such as its trainer's copy of the target's LM head.
+    used = {EMBED, *drafter_shapes(initial.config)}
+    weights = {name: as_tensor(tensor) for name, tensor in stored.items() if name in used}
     if options.initial_target is not None:
         resumed = (options.output / "training" / STATE_FILE).is_file()
         weights["fc.weight"] = (
@@ -445,48 +527,6 @@ def _held_out_line(entry: dict[str, Any], trainer: Trainer) -> str:
         f"step {entry['step']}/{trainer.settings.steps}: held out "
         f"T=1 {entry['tokens_per_step_t1']:.3f} tokens/step {entry['accept_t1']}, "
         f"T=0 {entry['tokens_per_step_t0']:.3f} {entry['accept_t0']}"
-    )
-
-
-def drafter_config(
-    target: DecoderConfig, taps: tuple[int, ...], options: TrainOptions, draft_vocab: int
-) -> DrafterConfig:
-    """A drafter shaped like the target's own layers. Raises ModelConfigError for options that fit no drafter."""
-    uneven = len({(sizes.kv_heads, sizes.head_dim) for sizes in map(target.layer, range(target.layers))}) > 1
-    what = ""
-    if target.experts:
-        what = "experts"
-    elif target.hyper_connections:
-        what = "several residual streams"
-    elif uneven or target.values_from_keys or target.reusing_layers:
-        what = "attention that differs from layer to layer"
-    if what:
-        raise UserError(
-            f"--target has {what}, which a new drafter cannot copy for its own layers: move the drafter of a model "
-            "with the same tokenizer by --initial and --initial-target"
-        )
-    if options.layers > target.layers:
-        raise UserError(f"--layers {options.layers}: the draft layers start as copies of the target's {target.layers}")
-    return DrafterConfig(
-        hidden_size=target.hidden_size,
-        layers=options.layers,
-        heads=target.heads,
-        kv_heads=target.kv_heads,
-        head_dim=target.head_dim,
-        intermediate_size=target.intermediate_size,
-        vocab_size=target.vocab_size,
-        draft_vocab_size=draft_vocab,
-        rms_eps=target.rms_eps,
-        rope_theta=target.rope_theta,
-        max_context=target.max_context,
-        target_layer_ids=taps,
-        num_target_layers=target.layers,
-        # Mask rows differ from the anchor by position, so any token serves; 0 ends texts in the embedded target.
-        mask_token_id=0,
-        block_size=options.block,
-        markov_rank=options.rank,
-        confidence_head=True,
-        confidence_with_markov=True,
     )
 
 

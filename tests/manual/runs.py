@@ -97,6 +97,11 @@ def a_trained_drafter(terminal):
     terminal.copy("tiny/drafter", "runs/my-drafter/checkpoint")
 
 
+def a_request_log(terminal):
+    requests = ({"model": "m", "messages": [{"role": "user", "content": f"Say {number}."}]} for number in range(12))
+    terminal.write("requests.jsonl", "\n".join(map(json.dumps, requests)))
+
+
 def keys_and_secret(terminal):
     terminal.write("link.secret", "a secret of sixteen bytes or more")
     terminal.run("dspark keys worker.key; dspark keys spark.key")
@@ -284,6 +289,7 @@ def restarts(terminal, command):
 
 
 def trains(terminal, command):
+    a_request_log(terminal)
     initial = " --initial tiny/drafter" if "--initial-target" in command else ""
     terminal.run(command, f"--tokens 1000 --blocks 400 --draft-vocab 192 --rows 8 --threads 1{initial}")
     run = terminal.folder / value_of(command, "--output")
@@ -296,6 +302,13 @@ def measures_speculation(terminal, command):
     drafter = "" if names_a_drafter(command) else f" {DRAFTING}"
     options = f"{TINY} --prompts 2 --max-tokens 12 --max-context 256 --threads 1{drafter}"
     assert "tokens per step" in terminal.run(command, options)
+
+
+def finds_the_fastest(terminal, command):
+    a_trained_drafter(terminal)
+    a_request_log(terminal)
+    output = terminal.run(command, f"{TINY} --prompts 1 --max-tokens 12 --max-context 256 --threads 1")
+    assert re.search(r"^Fastest: .*\n  dspark serve tiny/target", output, re.MULTILINE)
 
 
 def measures_peers(terminal, command):
@@ -401,8 +414,10 @@ SERVING = {
 }
 MEASURING = {
     r"dspark train": expensive(trains),
+    r"dspark export .*\.gguf": expensive(after(a_trained_drafter, writes("my-drafter.gguf"))),
     r"dspark export": expensive(after(a_trained_drafter, writes("exported-drafter/model.safetensors"))),
     r"dspark plan": says("workers needed"),
+    r"dspark bench spec .*--requests": expensive(finds_the_fastest),
     r"dspark bench spec": measures_speculation,
     r"dspark bench peers": expensive(measures_peers),
     r"dspark bench random-model .*--hollow": expensive(says("wrote qwen.gguf, 16.81 GB")),
@@ -433,7 +448,7 @@ CHECKING = {
     r"dspark conformance capture": expensive(captures),
     r"dspark conformance explain": expensive(after(a_capture, says("HELLO"))),
     r"dspark conformance replay": expensive(after(a_capture, says("no requirement is broken"))),
-    r"python proto/examples/plain_peer.py": the_peer_listens,
+    r"python proto/examples/(plain_peer|function_drafter).py": the_peer_listens,
 }
 RUN = SERVING | MEASURING | CHECKING
 

@@ -10,7 +10,7 @@ import typer
 
 from dspark.app import console
 from dspark.app.options import binding
-from dspark.app.options.common import Device, Quantization, Target, Threads
+from dspark.app.options.common import Device, Quantization, Target, Threads, json_text
 from dspark.app.serving import standalone
 from dspark.process import device_health
 
@@ -41,17 +41,42 @@ class Training:
         ),
     ] = 1
     prompts: Annotated[
-        Path | None, typer.Option(help="A file with your prompts: lines of text, JSON Lines of messages, or ShareGPT.")
+        Path | None,
+        typer.Option(
+            help="A file with your prompts: a log of requests to any of the three chat APIs, a batch file, "
+            "conversations as JSON Lines or ShareGPT, or lines of text."
+        ),
     ] = None
     max_prompt: Annotated[
-        int, typer.Option(min=64, max=3072, help="The maximum tokens of a prompt; longer prompts are left out.")
-    ] = 1024
+        int | None,
+        typer.Option(
+            min=64,
+            show_default="32768 with --prompts, else 1024",
+            help="The maximum tokens of a prompt; longer prompts are left out.",
+        ),
+    ] = None
+    max_answer: Annotated[
+        int | None,
+        typer.Option(
+            min=8,
+            show_default="4096 for a model that reasons, else 1024 with --prompts and 192 without",
+            help="The maximum tokens of an answer with its reasoning; longer answers are cut.",
+        ),
+    ] = None
+    default_chat_template_kwargs: Annotated[
+        str,
+        typer.Option(
+            callback=json_text,
+            help="Variables of the chat template that requests may override, as JSON: '{\"enable_thinking\": false}'. "
+            "Give what you give `dspark serve`.",
+        ),
+    ] = "{}"
     layers: Annotated[int, typer.Option(min=1, max=8, help="How many layers the drafter has.")] = 2
     taps: Annotated[
         str,
         typer.Option(
             help="The target's layers whose hidden states the drafter reads, zero-based, such as 2,8,14. By default "
-            "five are spread over the target."
+            "they are those of the drafter that ships for the target, or else five that are spread over it."
         ),
     ] = ""
     block: Annotated[int, typer.Option(min=1, max=32, help="The block size: the maximum draft tokens of a round.")] = 5
@@ -98,7 +123,8 @@ class Training:
     ] = None
     compact: Annotated[bool, typer.Option("--compact", help="Write the checkpoint in 8 bits instead of bf16.")] = False
     export: Annotated[
-        Path | None, typer.Option(help="A new directory for a copy of the checkpoint that vLLM and DeepSpec load.")
+        Path | None,
+        typer.Option(help="Export the checkpoint too: to a new NAME.gguf for llama.cpp, or a new directory for vLLM."),
     ] = None
     quantization: Quantization = "none"
     seed: Annotated[int, typer.Option(help="The seed of the corpus and of the training.")] = 1
@@ -112,7 +138,8 @@ def train(
     training: Training,
 ) -> None:
     """Train a drafter on answers that the target writes. To resume after an interruption, run it again."""
-    standalone.prepare_options(training.target, training.device, "fp32", training.threads, 1, 16, training.quantization)
+    # The quantisation is left out, because it concerns only the target that the run loads for itself.
+    standalone.prepare_options(training.target, training.device, "fp32", training.threads, 1, 16)
     device_health.check_device(training.device)
     from dspark.training import run
     from dspark.training.held_out import PROMPT_SETS
@@ -129,6 +156,8 @@ def train(
         rounds=training.rounds,
         prompts=training.prompts,
         max_prompt=training.max_prompt,
+        max_answer=training.max_answer,
+        default_chat_template_kwargs=training.default_chat_template_kwargs,
         layers=training.layers,
         taps=training.taps,
         block=training.block,
@@ -151,10 +180,12 @@ def train(
 
 def export(
     checkpoint: Annotated[Path, typer.Argument(help="The drafter's directory.")],
-    output: Annotated[Path, typer.Argument(help="A new directory for the copy.")],
+    output: Annotated[
+        Path, typer.Argument(help="A new NAME.gguf for llama.cpp, or a new directory for vLLM and DeepSpec.")
+    ],
     target: Target = "embedded",
 ) -> None:
-    """Write a drafter in the form that vLLM and DeepSpec's evaluator load."""
+    """Write a drafter in the form that llama.cpp loads, or in that of vLLM and DeepSpec's evaluator."""
     from dspark.targets.outline import open_outline
     from dspark.training import portable
 
