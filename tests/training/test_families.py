@@ -17,7 +17,8 @@ from tests.training.tiny_run import options_for
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.parametrize("name", ["qwen3.5-experts"])
+@pytest.mark.expensive_except("qwen3.5-experts")
+@pytest.mark.parametrize("name", ["qwen3.5-experts", "gpt-oss", "gemma4-small"])
 def test_a_new_drafter_has_drafts_accepted(name, tmp_path, monkeypatch):
     """A random model cannot be predicted after seconds of training, so the server continues the training's texts."""
     monkeypatch.setattr(run, "write_report", lambda path, *_: path)  # its plots take as long as the training
