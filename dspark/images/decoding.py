@@ -12,6 +12,7 @@ from __future__ import annotations
 import io
 import math
 import re
+import threading
 import warnings
 from itertools import islice
 from typing import NamedTuple, TypeAlias
@@ -35,6 +36,7 @@ MAX_FILE_SIDE_PIXELS = 32768
 MAX_DECODED_PIXELS = 4096 * 4096
 """The size above which an image is scaled down. At least a quarter of it then remains, which encoders do not exceed."""
 
+_pillow_limit_lock = threading.Lock()
 _PNG_SIZE = re.compile(rb"\x00\x00\x00\x0dIHDR(....)(....)", re.DOTALL)
 _JPEG_SCAN = re.compile(rb"\xff\xda\x00[\x08\x0a\x0c\x0e][\x01-\x04]")
 _JPEG_TRAILER = re.compile(rb"\xff(?![\x00\xff\xd0-\xd7]|\xc4[\x00-\x02]|\xda\x00|\xdd\x00\x04)|\Z")
@@ -143,11 +145,28 @@ def _decode(file: bytes, max_pixels: int) -> DecodedImage:
     return _decode_unterminated_jpeg(file, max_pixels)
 
 
+def _open_jpeg(reader: _LimitedReader) -> Image.Image:
+    """Read a JPEG's header under our limit on pixels.
+
+    Pillow's own limit is lower, and can only be changed for the whole process. That may be a user's program, so the
+    limit is raised only for this moment.
+    """
+    with _pillow_limit_lock:
+        limit_pixels = Image.MAX_IMAGE_PIXELS
+        if limit_pixels is not None:
+            Image.MAX_IMAGE_PIXELS = max(limit_pixels, MAX_JPEG_PIXELS)
+        try:
+            return JpegImagePlugin.JpegImageFile(reader)
+        except Image.DecompressionBombError:
+            raise ImageError(f"the image is too large: it may have {_describe_limits(MAX_JPEG_PIXELS)}") from None
+        finally:
+            Image.MAX_IMAGE_PIXELS = limit_pixels
+
+
 def _decode_intact(file: bytes, max_pixels: int) -> DecodedImage:
     reader = _LimitedReader(file)
-    # `Image.open` has a limit on pixels that is below ours for a JPEG, and can only be changed for the whole process.
     is_jpeg = detect_media_type(file) == "image/jpeg"
-    with JpegImagePlugin.JpegImageFile(reader) if is_jpeg else Image.open(reader, formats=PILLOW_FORMATS) as image:
+    with _open_jpeg(reader) if is_jpeg else Image.open(reader, formats=PILLOW_FORMATS) as image:
         _check_size(*image.size, _max_file_pixels(image))
         if image.format == "TIFF":
             _check_single_page(file)
@@ -167,7 +186,7 @@ def _decode_unterminated_jpeg(file: bytes, max_pixels: int) -> DecodedImage:
     them. They are complete if the padding has no effect.
     """
     reader = _LimitedReader(file)
-    is_progressive = "progressive" in JpegImagePlugin.JpegImageFile(reader).info
+    is_progressive = "progressive" in _open_jpeg(reader).info
     trailer = _JPEG_TRAILER.search(file, reader.tell())
     assert trailer is not None
     scans = file[: trailer.start()]

@@ -173,7 +173,9 @@ def test_a_large_photo_is_never_decoded_at_its_full_size(monkeypatch, size):
         allocate(image)
 
     monkeypatch.setattr(ImageFile.ImageFile, "load_prepare", record)
+    pillows_limit = Image.MAX_IMAGE_PIXELS
     assert decode_image(photo).shape == (3060, 4080, 3)
+    assert pillows_limit == Image.MAX_IMAGE_PIXELS
     assert allocated_sizes == [(4080, 3060)]
 
 
@@ -230,6 +232,7 @@ def gif_of_size(width, height):
         (lambda: gif_of_size(60_000, 60_000), "at most 67,108,864 pixels"),
         (lambda: png(1, 1, b"\0abc", chunks=png_chunk(b"juNk", b"") * 20_000), "damaged"),
         (lambda: grey_jpeg(16384, 12296), "at most 201,326,592 pixels"),
+        (lambda: grey_jpeg(24000, 24000), "at most 201,326,592 pixels"),
         (lambda: saved(label("red"), "TIFF", save_all=True, append_images=[label("blue")]), "several pages"),
         (lambda: saved(label("red"), "TIFF", tiffinfo={ExifTags.Base.NewSubfileType: 1}), "begins with a preview"),
         (jpeg_with_repeated_scans, "more than 100 scans"),
