@@ -58,6 +58,7 @@ PROGRAMS_WITHOUT_WRITER = {
     "dspark/app/launcher/gpus.py": "it becomes another program",
     "dspark/app/launcher/vllm_role.py": "it becomes another program",
     "dspark/app/router/program.py": "it becomes another program",
+    "dspark/app/router/takeover.py": "it prints nothing",
     "dspark/app/reference.py": "it writes a page of the manual",
     "dspark/model_check/__main__.py": "it prints only the results of built-in cases",
 }

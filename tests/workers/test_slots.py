@@ -39,7 +39,7 @@ def hidden(state: DraftSlots, slots: list[int], anchors: list[int]) -> torch.Ten
 def training_hidden(taps: torch.Tensor, anchors: list[int], tokens: list[int]) -> torch.Tensor:
     """Hidden rows of blocks [A, B, d] by the training path, all anchors of one sequence at once."""
     network = DrafterNetwork(CONFIG, WEIGHTS, linear=lambda w: lambda x: F.linear(x, w))
-    batch = Batch(taps[None], torch.tensor([anchors]), *[torch.empty(0)] * 5)
+    batch = Batch(taps[None], torch.tensor([anchors]), *[torch.empty(0)] * 6)
     context = network.context_rows(batch.taps)
     places = torch.arange(len(taps))[None]
     kv = [network.context_kv(i, context, places) for i in range(CONFIG.layers)]
