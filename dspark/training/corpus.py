@@ -375,7 +375,7 @@ class CorpusWriter:
 
     def _prefill(self, slot: int, prompt: list[int], gap: range) -> list[Tensor | None]:
         """Prefill all but the prompt's last token, and return their taps, with None for those in `gap`."""
-        taps = self._reusable_taps(slot, prompt, gap)
+        taps = self._reuse_prefix(slot, prompt, gap)
         while chunk := prompt[len(taps) : min(len(taps) + PREFILL_CHUNK_TOKENS, len(prompt) - 1)]:
             start = len(taps)
             read = self._target.read(Segment(slot, start, chunk))
@@ -384,15 +384,24 @@ class CorpusWriter:
             self._report(self.progress)  # long prompts take minutes, in which the user may want to stop
         return taps
 
-    def _reusable_taps(self, slot: int, prompt: list[int], gap: range) -> list[Tensor | None]:
-        """Return the taps of the prefix that the prompt shares with the slot's last text, and need not compute."""
-        taps: list[Tensor | None] = []
-        if last := self._sequences.get(slot):
-            for position, (new, old, row) in enumerate(zip(prompt[:-1], last.tokens, last.taps, strict=False)):
-                if new != old or (row is None and position not in gap):
-                    break
-                taps.append(None if position in gap else row)
-        return taps if self._target.can_resume(slot, len(taps)) else []
+    def _reuse_prefix(self, slot: int, prompt: list[int], gap: range) -> list[Tensor | None]:
+        """Give the slot the longest prefix of the prompt that any slot has computed, and return its taps."""
+        shared = {source: _shared_taps(sequence, prompt, gap) for source, sequence in self._sequences.items()}
+        # Among equals, the slot's own prefix comes first, because it needs no copy.
+        for source in sorted(shared, key=lambda source: (-len(shared[source]), source != slot)):
+            if shared[source] and self._target.reuse_prefix(source, slot, len(shared[source])):
+                return shared[source]
+        return []
+
+
+def _shared_taps(sequence: _Sequence, prompt: list[int], gap: range) -> list[Tensor | None]:
+    """Return the taps of the prefix that the prompt shares with a sequence, as far as that has the needed ones."""
+    taps: list[Tensor | None] = []
+    for position, (new, old, row) in enumerate(zip(prompt[:-1], sequence.tokens, sequence.taps, strict=False)):
+        if new != old or (row is None and position not in gap):
+            break
+        taps.append(None if position in gap else row)
+    return taps
 
 
 def _report_nothing(progress: CorpusProgress) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections import deque
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from random import Random
@@ -22,6 +23,8 @@ DIGEST_PREFIX = "requests:"
 """The start of a file's digest. Releases up to 0.8.0 wrote none, and read every record as a conversation."""
 _TURN_MARKUP_TOKENS = 64
 """A bound on what a chat template adds to a question and its answer."""
+_COMPARED_PROMPTS = 8
+"""The number of earlier prompts in which the estimate of a run's time looks for a prompt's prefix."""
 
 
 class PromptFile:
@@ -94,7 +97,7 @@ def read_prompt_file(
     prompt_tokens: dict[Entry, int] = {}
     long_lines = []
     shared_tokens = 0
-    previous: tuple[int, ...] = ()
+    recent: deque[tuple[int, ...]] = deque(maxlen=_COMPARED_PROMPTS)
     everything = [*file.held_out, *file.others]
     for done, entry in enumerate(everything):
         report_progress(done, len(everything))
@@ -104,8 +107,8 @@ def read_prompt_file(
             long_lines.append(entry.line)
             continue
         prompt_tokens[entry] = len(prompt)
-        shared_tokens += _common_prefix_length(prompt, previous)
-        previous = prompt
+        shared_tokens += max((_common_prefix_length(prompt, earlier) for earlier in recent), default=0)
+        recent.append(prompt)
     if long_lines:
         reason = f"longer than {max_prompt} tokens (--max-prompt; first in line {min(long_lines)})"
         findings.counts[reason] = len(long_lines)

@@ -34,9 +34,16 @@ class PackedWriting:
         self._tap_layers = tap_layers
         self._cache = model.new_cache(sequences, length)
 
-    def can_resume(self, slot: int, position: int) -> bool:
-        """Return whether the slot can go on from a `position` of its last text. A state may have moved past it."""
-        return self._cache.states is None or position in self._model.starts(self._cache, slot)
+    def reuse_prefix(self, source: int, slot: int, token_count: int) -> bool:
+        """Let `slot` go on after the first tokens of the text in `source`, and return whether that is possible.
+
+        A recurrent state or a ring buffer cannot be copied at an earlier position, and may have moved past it.
+        """
+        if self._cache.states is not None:
+            return source == slot and token_count in self._model.starts(self._cache, slot)
+        if source != slot:
+            self._model.copy_kv(self._cache, source, slot, token_count)
+        return True
 
     def read(self, prompt: Segment) -> Tensor:
         """Prefill a chunk of a prompt, and return its taps."""
@@ -59,8 +66,12 @@ class TorchWriting:
         self._tap_layers = tap_layers
         self._cache = model.new_cache(sequences, length)
 
-    def can_resume(self, slot: int, position: int) -> bool:
-        return not self._cache.recurrent
+    def reuse_prefix(self, source: int, slot: int, token_count: int) -> bool:
+        if self._cache.recurrent:
+            return False
+        if source != slot:
+            self._cache.copy(source, slot, token_count)
+        return True
 
     def read(self, prompt: Segment) -> Tensor:
         taps = self._model.forward(self._cache, [prompt], tap_layers=self._tap_layers, logit_rows=[0]).taps

@@ -15,6 +15,7 @@ from starlette.testclient import TestClient
 
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
 from dspark.drafters.draft_window import Window
+from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.random_models.tiny_pair import CHAT_TEMPLATE, PACKABLE_SIZES, drafter_config, write_target
@@ -27,6 +28,7 @@ from dspark.training.prompt_file import read_prompt_file
 from dspark.training.report import write_report
 from dspark.training.request_file import read_request_file
 from dspark.training.served_answers import ServedChats
+from dspark.training.writing_targets import PackedWriting, TorchWriting
 from dspark_spark.engine.api import Delta
 from dspark_spark.http import EndpointSettings, build_app
 from dspark_spark.monitoring.metrics import Metrics
@@ -95,12 +97,12 @@ def write_log(folder, records):
     return folder / "log.jsonl"
 
 
-def write_corpus(source, folder, records, tokens, warn=print, **changes):
+def write_corpus(source, folder, records, tokens, warn=print, model=None, **changes):
     """Return all answers that the target writes to these records."""
     settings = replace(SETTINGS, **{"max_prompt": 1500, "max_answer": 200, "rows": 2, **changes})
     tokenizer = source.tokenizer()
     file = read_prompt_file(write_log(folder, records), ServedChats(tokenizer, source.config), settings.max_prompt, 1)
-    model = PackedTarget(source.config, dict(source.stored()))
+    model = model or PackedTarget(source.config, dict(source.stored()))
     CorpusWriter(model, tokenizer, settings, folder / "corpus", file, warn=warn).run(tokens, quiet)
     corpus = Corpus(folder / "corpus", settings.tap_layers, no_head)
     return [*corpus.held_out, *corpus.training]
@@ -245,6 +247,34 @@ def test_long_prompts_keep_the_taps_of_the_window_and_train_on_what_is_served(so
         assert len(anchors_seen) > 130
     shard = load_file(tmp_path / "corpus" / "shard-00000.safetensors")
     assert len(shard["tap_codes"]) == sum(len(answer.taps()) for answer in answers) - 3 * window.opening
+
+
+@pytest.mark.parametrize("engine", [PackedWriting, TorchWriting])
+def test_a_system_prompt_is_computed_once_for_all_rows(source, tmp_path, monkeypatch, engine):
+    system_prompts = [{"role": "system", "content": letter * 300} for letter in "xy"]
+    records = [
+        {"model": "m", "ignore_eos": True, "messages": [system, {"role": "user", "content": f"Q{n}"}]}
+        for n in range(4)
+        for system in system_prompts
+    ]
+    prefilled_tokens = []
+    read = engine.read
+
+    def count_and_read(self, prompt):
+        prefilled_tokens.extend(prompt.tokens)
+        return read(self, prompt)
+
+    monkeypatch.setattr(engine, "read", count_and_read)
+    packed = PackedTarget(source.config, dict(source.stored()))
+    model = packed if engine is PackedWriting else load_target(source, device="cpu", dtype=torch.float32)
+    answers = write_corpus(source, tmp_path, records, 64, model=model, rows=8, max_answer=8)
+    assert len(answers) == 8
+    assert 2 * 300 < len(prefilled_tokens) < 3 * 300
+    for answer in answers:
+        fed = [Segment(0, 0, answer.tokens[:-1].tolist())]
+        result = packed.forward(packed.new_cache(1, 2048), fed, tap_layers=SETTINGS.tap_layers, logit_rows=())
+        fresh = torch.tensor(result.taps).view(torch.bfloat16).float()
+        assert ((answer.taps() - fresh).abs().amax(1) <= 0.05 * fresh.abs().amax(1)).all()
 
 
 def test_a_run_trains_on_prompts_of_16000_tokens_and_says_what_it_cut(tmp_path, capsys):
