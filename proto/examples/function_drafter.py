@@ -21,10 +21,16 @@ def guess_next_token(text):
 class FunctionSlot(plain_peer.Slot):
     """Drafts for one request by `guess_next_token`."""
 
-    def row(self, text, vocab):
+    def row_after_text(self, text, vocab):
         """Return the draft distribution, which has all its mass on the guess and so suits every temperature."""
         return [(guess_next_token(text), plain_peer.MASS)]
 
 
+def main():
+    """Run the example peer with this file's slots in place of its own."""
+    plain_peer.Slot = FunctionSlot
+    plain_peer.main()
+
+
 if __name__ == "__main__":
-    plain_peer.main(FunctionSlot)
+    main()

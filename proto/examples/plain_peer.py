@@ -156,17 +156,21 @@ class Slot:
         drafts = []
         text = [*self.text, self.known[0]]
         for position in range(self.end + 1, self.end + 1 + depth):
-            row = self.row(text, vocab)
+            row = self.row_after_text(text, vocab)
             generation = (self.generation - self.opened) % 2**24 << 8 | self.choice
             token = draw(row, philox((1 << 24, position, self.round, generation), self.seed))
             drafts.append((token, row))
             text.append(token)
         return drafts
 
-    def row(self, text, vocab):
-        """q of the token after `text`: [(id, count), ..], ids ascending, counts of total 2^24. Yours is a network."""
-        first = (text[-1] + 1) % vocab
-        second = (text[-1] + 2) % vocab
+    def row_after_text(self, text, vocab):
+        """Return the row after all tokens of `text`. Replace this instead of `row` if you need more than the last."""
+        return self.row(text[-1], vocab)
+
+    def row(self, token, vocab):
+        """q of the token after `token`: [(id, count), ..], ids ascending, counts of total 2^24. Yours is a network."""
+        first = (token + 1) % vocab
+        second = (token + 2) % vocab
         if not self.sampled or self.support == 1 or first == second:
             return [(first, MASS)]
         return sorted([(first, MASS // 4 * 3), (second, MASS // 4)])
@@ -175,8 +179,7 @@ class Slot:
 class Peer:
     """Everything of one verifier's connection. `receive` takes a frame and a time in seconds, and returns frames."""
 
-    def __init__(self, epoch, compat=b"", slot_class=Slot):
-        self.slot_class = slot_class
+    def __init__(self, epoch, compat=b""):
         self.epoch = epoch
         self.compat = compat
         self.counters = Counter()
@@ -260,7 +263,7 @@ class Peer:
         agreed = [min(pair) for pair in zip(CAPACITIES, offered, strict=True)]
         slots, self.depth, self.support, _, self.credit, self.heartbeat_ms, _ = agreed
         self.verifier = epoch
-        self.slots = [self.slot_class() for _ in range(slots)]
+        self.slots = [Slot() for _ in range(slots)]
         self.rows = 0
         self.announced = self.credit
         self.vocab = terms["vocab_size"]
@@ -426,7 +429,7 @@ class Peer:
         return [encode("ROW", key, rows, bodies), encode("COMPLETION", key, end)]
 
 
-def serve(endpoint, compat, slot_class):
+def serve(endpoint, compat):
     """One ROUTER; a routing id is one connection. Section 14 names every option."""
     socket = zmq.Context().socket(zmq.ROUTER)
     for option, value in (
@@ -451,7 +454,7 @@ def serve(endpoint, compat, slot_class):
         for peer in peers.values():
             peer.expire(time.monotonic())
         routing_id, *frames = socket.recv_multipart() if arrived else [b""]
-        peer = peers.setdefault(routing_id, Peer(epoch, compat, slot_class)) if frames else None
+        peer = peers.setdefault(routing_id, Peer(epoch, compat)) if frames else None
         for answer in [one for frame in frames[:63] for one in peer.receive(frame, time.monotonic())]:
             try:
                 socket.send_multipart([routing_id, answer], zmq.NOBLOCK)
@@ -469,7 +472,7 @@ def compat_of(path):
         raise argparse.ArgumentTypeError(f"give what `dspark conformance facts` prints: {error}") from None
 
 
-def main(slot_class=Slot):
+def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--listen", default="tcp://127.0.0.1:0", help="a loopback address")
     parser.add_argument("--compat", default="", help="hex of the compatibility fields; empty: those of the verifier")
@@ -477,7 +480,7 @@ def main(slot_class=Slot):
     options = parser.parse_args()
     if not options.listen.startswith("tcp://127.0.0.1:"):
         parser.error("it authenticates nobody, so it listens on 127.0.0.1 only")
-    serve(options.listen, options.facts or bytes.fromhex(options.compat), slot_class)
+    serve(options.listen, options.facts or bytes.fromhex(options.compat))
 
 
 if __name__ == "__main__":

@@ -81,7 +81,7 @@ def test_the_function_of_the_short_example_gets_the_whole_text(packed_pair, tmp_
 import function_drafter as example
 known = {prompt + expected}
 example.guess_next_token = lambda text: known[len(text)] if text == known[: len(text)] != known else 0
-example.plain_peer.main(example.FunctionSlot)
+example.main()
 """
     command = [sys.executable, "-c", program, "--facts", facts]
     with subprocess.Popen(command, cwd=PEER.parent, stdout=subprocess.PIPE, text=True) as process:

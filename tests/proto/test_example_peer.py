@@ -249,15 +249,30 @@ def test_every_drafter_case_passes(plain: tuple[ModuleType, ModuleType], reads_t
     assert {case.id in skipped for case in cases if case.final_norm} == {not final_norm}
 
 
-def test_the_drafter_of_one_function_passes_every_case(plain: tuple[ModuleType, ModuleType]) -> None:
-    slot_class = importlib.import_module("function_drafter").FunctionSlot
+def test_the_drafter_of_one_function_passes_every_case(plain, monkeypatch):
+    monkeypatch.setattr(plain[1], "Slot", importlib.import_module("function_drafter").FunctionSlot)
     facts = replace(reference_facts(b"", reads_taps=False), version_1=False, deterministic=True)
-    testee = InProcess(
-        Role.DRAFTER, facts, lambda: Machine(plain[1].Peer(7, facts.compatibility.encoded(), slot_class))
-    )
+    testee = InProcess(Role.DRAFTER, facts, lambda: Machine(plain[1].Peer(7, facts.compatibility.encoded())))
     results = run(testee, [case for case in all_cases() if case.role is Role.DRAFTER])
     assert [(r.case.id, r.note) for r in results if r.failed or (r.case.level is Level.MUST and not r.good)] == []
     assert len([result for result in results if result.behaviour is not Behaviour.UNSUPPORTED]) >= 240
+
+
+def test_a_row_that_was_written_for_an_earlier_release_gets_the_last_token(plain, monkeypatch):
+    """Since before `row_after_text`, the guide has told users to put their network into `Slot.row`."""
+    tokens = []
+
+    class UsersSlot(plain[1].Slot):
+        def row(self, token, vocab):
+            tokens.append(token)
+            return [((token + 3) % vocab, plain[1].MASS)]
+
+    monkeypatch.setattr(plain[1], "Slot", UsersSlot)
+    facts = replace(reference_facts(b"", reads_taps=False), version_1=False, deterministic=True)
+    testee = InProcess(Role.DRAFTER, facts, lambda: Machine(plain[1].Peer(7, facts.compatibility.encoded())))
+    results = run(testee, [case for case in all_cases() if case.role is Role.DRAFTER and case.without_taps])
+    assert [(result.case.id, result.note) for result in results if result.failed] == []
+    assert {type(token) for token in tokens} == {int}
 
 
 def test_every_codec_case_passes(plain: tuple[ModuleType, ModuleType]) -> None:
