@@ -1,4 +1,4 @@
-# Prometheus alert rules. The job names are those of prometheus.yml.
+# Prometheus alert rules. The job names are those of prometheus.yml and prometheus-cluster.yml.
 groups:
   - name: dspark
     rules:

@@ -40,7 +40,7 @@ class Prometheus:
     def __init__(self, folder, stack, client):
         self._client = client
         shutil.copytree(MONITORING, folder)
-        config = folder / "prometheus.yml"
+        config = folder / "prometheus-cluster.yml"
         config.write_text(config.read_text().replace("_interval: 15s", "_interval: 1s"))
         command = ["prometheus", f"--config.file={config}", "--web.listen-address=127.0.0.1:9090", "--log.level=warn"]
         process = stack.enter_context(subprocess.Popen([*command, f"--storage.tsdb.path={folder / 'data'}"]))

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import httpx
 import pytest
+import yaml
 
 from dspark.app.diagnostics import pool_table
 from dspark.app.router.relay.stream_metrics import StreamMetrics
@@ -111,6 +112,15 @@ def test_monitoring_files_name_series_that_exist(deployment, answer, name):
     pages += StreamMetrics().render().decode()
     series = re.compile(r"(?:dspark:|process_)\w+")
     assert set() < set(series.findall((MONITORING / name).read_text())) <= set(series.findall(pages))
+
+
+def test_prometheus_yml_still_scrapes_one_verifier_and_one_worker():
+    """Users of earlier releases start Prometheus with this file of their checkout."""
+    jobs = yaml.safe_load((MONITORING / "prometheus.yml").read_text())["scrape_configs"]
+    assert {job["job_name"]: job["static_configs"] for job in jobs} == {
+        "dspark": [{"targets": ["127.0.0.1:8000"]}],
+        "dspark-worker": [{"targets": ["127.0.0.1:7778"]}],
+    }
 
 
 @pytest.mark.slow
