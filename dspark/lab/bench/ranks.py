@@ -9,7 +9,6 @@ import os
 import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -66,10 +65,11 @@ def compare(servers: Sequence[Server], prompts: int, tokens: int, log: Callable[
     return result
 
 
-def _fault(group: ChildServer, number: int) -> dict[str, float | None]:
-    """Return the seconds from the signal to a client's error, to /ready's 503, and to the next answer.
+def _fault(group: ChildServer, number: int) -> dict[str, float]:
+    """Return the seconds from the signal to a client's error, to /ready's 503, and to its next 200.
 
-    The first two are None if the request only had to wait, as it does for ranks on CPUs.
+    With ranks on CPUs, the request only has to wait. `request_failed` is then false, and the first two are the time of
+    its answer, which is when the client learns the outcome. They are always numbers, since scripts compute with them.
     """
     server = group.child
     url = group.url
@@ -92,12 +92,16 @@ def _fault(group: ChildServer, number: int) -> dict[str, float | None]:
             time.sleep(0.05)
         raise UserError(server.with_last_lines("did not fail and come back"))
 
-    with suppress(RequestFailed):
+    request_failed = False
+    try:
         call(url, "/v1/completions", body, SILENCE_S)
-        return {"error_s": None, "unready_s": None, "ready_s": time.monotonic() - began}
+    except RequestFailed:
+        request_failed = True
+    outcome_s = time.monotonic() - began
     return {
-        "error_s": time.monotonic() - began,
-        "unready_s": seconds_until(lambda: call(url, "/ready"), ": 503"),
+        "request_failed": request_failed,
+        "error_s": outcome_s,
+        "unready_s": seconds_until(lambda: call(url, "/ready"), ": 503") if request_failed else outcome_s,
         "ready_s": seconds_until(lambda: call(url, "/ready"), None),
     }
 
@@ -112,8 +116,8 @@ def as_table(result: Mapping[str, Any]) -> str:
     return "\n".join(lines + [_describe_fault(name, result[name]) for name in _FAULTS if name in result])
 
 
-def _describe_fault(name: str, times: Mapping[str, float | None]) -> str:
-    if times["error_s"] is None:
-        return f"a rank {name}: no error, and the answer came after {times['ready_s']:.1f} s"
+def _describe_fault(name: str, times: Mapping[str, float]) -> str:
+    if not times["request_failed"]:
+        return f"a rank {name}: no error, and the answer came after {times['error_s']:.1f} s"
     row = "a rank {name}: client's error after {error_s:.2f} s, 503 by {unready_s:.2f} s, ready after {ready_s:.1f} s"
     return row.format(name=name, **times)

@@ -70,7 +70,9 @@ def test_two_ranks_write_the_tokens_of_one_and_come_back_after_faults(packed_pai
     arguments = ["--target", str(packed_pair.target), "--speculative-config", packed_pair.speculative()]
     result = ranks.run([*arguments, "--threads", "1"], 2, 2, 12, True, print)
     assert [result[name]["identical"] for name in ("greedy", "seeded")] == [2, 2]
-    assert [result[name]["error_s"] for name in ("killed", "stopped")] == [None, None]
+    for fault in (result["killed"], result["stopped"]):
+        assert fault["request_failed"] is False
+        assert 0 < fault["error_s"] <= fault["unready_s"] < fault["ready_s"]
     assert "a rank stopped: no error" in ranks.as_table(result)
     assert "2 of 2" in ranks.as_table(result)
 
