@@ -25,6 +25,11 @@ from tests.support.llama_cpp_models import write_qwen
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 SMALL = ("--threads", "1", "--max-context", "600", "--slots", "4")
 PATIENT = ("--port", "0", "--fixed-depth", "--draft-deadline-ms", "60000")
+SLOW_HEARTBEATS = """
+from functools import partialmethod
+from dspark_proto import HelloParameters
+HelloParameters.__init__ = partialmethod(HelloParameters.__init__, heartbeat_ms=60_000)
+"""
 COUNTING = """
 import os, sys
 if "worker" not in sys.orig_argv:
@@ -37,6 +42,21 @@ if "worker" not in sys.orig_argv:
 
     Context.run = counted
 """
+STALLING = """
+import os, sys, time
+if "worker" in sys.orig_argv:
+    from dspark.models.engines.llama_cpp.library import Context
+
+    def stalled(self, parts, run=Context.run):
+        flag = os.path.join(os.path.dirname(__file__), "stall")
+        if os.path.exists(flag):
+            os.remove(flag)
+            time.sleep(5)
+        run(self, parts)
+
+    Context.run = stalled
+"""
+"""Makes the worker's next pass outlast three of the usual heartbeats, once the file `stall` exists."""
 FRANCE = [{"role": "user", "content": "What is the capital of France? Answer in a full sentence."}]
 
 
@@ -49,11 +69,27 @@ def served(*words, role="serve"):
         yield client
 
 
-@pytest.fixture
-def rows_run(tmp_path, monkeypatch):
-    """Gives the rows that llama.cpp has run for the verifier since the last call."""
-    (tmp_path / "sitecustomize.py").write_text(COUNTING)
+@pytest.fixture(autouse=True)
+def sitecustomize(tmp_path, monkeypatch):
+    """Return the file that every process runs first, which gives each link a heartbeat of a minute.
+
+    A worker answers no heartbeat during a pass, and on busy cores one pass of llama.cpp can outlast three of the usual
+    ones. The verifier would then end the link and answer without drafts.
+    """
+    file = tmp_path / "sitecustomize.py"
+    file.write_text(SLOW_HEARTBEATS)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    return file
+
+
+def append_code(file, code):
+    file.write_text(file.read_text() + code)
+
+
+@pytest.fixture
+def rows_run(tmp_path, sitecustomize):
+    """Gives the rows that llama.cpp has run for the verifier since the last call."""
+    append_code(sitecustomize, COUNTING)
 
     def since():
         rows = sum(map(int, (tmp_path / "rows").read_text().split()))
@@ -169,12 +205,14 @@ def test_grammar_thought_and_translated_drafts_with_its_tokenizer(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("verifier", "worker"), [("llama.cpp", "packed"), ("packed", "llama.cpp")])
-def test_a_worker_on_one_engine_drafts_for_a_verifier_on_the_other(verifier, worker):
+def test_a_worker_on_one_engine_drafts_for_a_verifier_on_the_other(verifier, worker, sitecustomize):
+    append_code(sitecustomize, STALLING)
     pair = ("embedded", "--drafter", "embedded")
     with (
         started(ROOT, "worker", *pair, *SMALL, "--engine", worker, "--listen", "tcp://127.0.0.1:0") as address,
         served(*pair, "--engine", verifier, "--worker", address, role="spark") as client,
     ):
+        sitecustomize.with_name("stall").touch()
         answer = post(client, "chat/completions", messages=FRANCE, max_tokens=12)
         assert engine_of(client) == verifier
     assert "Paris" in answer["choices"][0]["message"]["content"]
