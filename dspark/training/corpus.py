@@ -98,7 +98,7 @@ class CorpusProgress:
     """What has been written so far; `answer_tokens` are the ones that train, and a sequence is one answer.
 
     `begun` counts scripts, and `under_way` lists the unfinished ones. `too_long`, `excluded` and `refused` count early
-    ends, and `cut` the answers that `max_answer` has ended.
+    ends, `cut` the answers that `max_answer` has ended, and `held_out` those that are marked as held out.
     """
 
     tokens: int = 0
@@ -111,7 +111,15 @@ class CorpusProgress:
     excluded: int = 0
     refused: int = 0
     cut: int = 0
+    held_out: int = 0
     cpu_seconds: float = 0.0
+
+    def has_reached(self, answer_tokens: int) -> bool:
+        """Return whether the corpus holds `answer_tokens`, and an answer to train on.
+
+        Held-out answers come first, and long ones can have all the tokens. At least one answer is always held out.
+        """
+        return self.answer_tokens >= answer_tokens and self.sequences > max(1, self.held_out)
 
 
 @dataclass(slots=True)
@@ -224,7 +232,7 @@ class CorpusWriter:
         self._directory.mkdir(parents=True, exist_ok=True)
         saved_at = time.monotonic()
         self._report = report
-        while self.progress.answer_tokens < answer_tokens:
+        while not self.progress.has_reached(answer_tokens):
             started = time.process_time()
             self._step()
             self.progress.cpu_seconds += time.process_time() - started
@@ -334,6 +342,7 @@ class CorpusWriter:
         self.progress.answer_tokens += sum(len(answer.best.ids) for answer in job.answers)
         self.progress.sequences += len(job.answers)
         self.progress.cut += job.cut_count
+        self.progress.held_out += sum(1 for answer in job.answers if answer.held_out)
 
     def _begin_output(self, request: Request | ApiRequest, job: _Job) -> ServedAnswer | _Instruction | None:
         """Prepare a request, or return None to skip it. The progress counts a skip only at a prompt's first use."""

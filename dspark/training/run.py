@@ -197,7 +197,7 @@ class _Run:
         options = self._options
         directory = self._options.output / "corpus"
         before = read_progress(directory)
-        if before.answer_tokens >= tokens:
+        if before.has_reached(tokens):
             return
         if self._writer is None:
             model = _writing_model(self._source, options, self._writing.longest_text(self._source.config))

@@ -241,6 +241,13 @@ def test_every_turn_of_a_file_is_answered_until_one_is_too_long_or_a_benchmarks(
     assert all(s.held_out for text, s in zip(texts, everything(corpus), strict=True) if text[:2] in held)
 
 
+def test_writing_goes_on_until_an_answer_is_not_held_out(written: Written, tmp_path: Path) -> None:
+    prompts = file_of(written, tmp_path / "p", [[f"{number}?", "Why?"] for number in range(20)])
+    written.writer(tmp_path / "corpus", replace(SETTINGS, rows=1), prompts).run(1, quiet)
+    corpus = written.read(directory=tmp_path / "corpus")
+    assert (len(corpus.held_out), len(corpus.training)) == (2, 2)
+
+
 def test_prompts_of_which_none_may_be_answered_end_the_run(written: Written, tmp_path: Path) -> None:
     prompts = file_of(written, tmp_path / "p", [["one"], ["two"]])
     with pytest.raises(UserError, match="no prompt is left"):
