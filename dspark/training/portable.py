@@ -78,7 +78,9 @@ def _write_gguf(stored: StoredDrafter, weights: dict[str, Tensor], source: Targe
         confidence_with_markov=True,
     )
     widened = _widened_weights(weights, stored.config, config)
-    borrowed = stored.borrowed(source)
+    # llama.cpp would read a borrowed matrix without undoing its Hadamard rotation, and draft noise.
+    tensors = stored.with_embedding(source)
+    borrowed = [name for name in stored.borrowed(source) if tensors[name].rotation is None]
     own = {name: weight.float().numpy() for name, weight in widened.items() if name not in borrowed}
     gguf_export.write(output, config, own, stored.draft_ids, source)
     return output.stat().st_size

@@ -12,6 +12,7 @@ from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings
 from dspark.drafters.on_llama_cpp import kind
 from dspark.errors import UserError
 from dspark.models.files.gguf_container import GgufContainer
+from dspark.models.files.stored_tensor import as_floats
 from dspark.models.shapes import EMBED
 from dspark.random_models import tiny_pair
 from dspark.targets.outline import open_outline
@@ -20,6 +21,7 @@ from dspark.training import portable
 from dspark.training.export import write_checkpoint
 from dspark_proto import Lane
 from tests.drafters.on_llama_cpp.served import letters
+from tests.support.rotated_models import write_copy, write_hybrid
 from tests.training.serving import served_with
 
 pytestmark = pytest.mark.system
@@ -78,6 +80,10 @@ def draft(drafter_kind, location, target, engine, dtype="packed", path=None):
     return chain.tokens[1:], logits, confidences
 
 
+def relative_error(values, expected):
+    return np.linalg.norm(values - expected) / np.linalg.norm(expected)
+
+
 def check_same_drafts(checkpoint, target, engine, request):
     if engine == "llama.cpp":
         request.getfixturevalue("with_llama_cpp")
@@ -85,8 +91,7 @@ def check_same_drafts(checkpoint, target, engine, request):
     _, original, original_confidences = draft(dspark_checkpoint, checkpoint, target, "torch", "fp32", path)
     is_drafted = np.isfinite(original)
     np.testing.assert_array_equal(np.isfinite(exported), is_drafted)
-    error = np.linalg.norm(exported[is_drafted] - original[is_drafted]) / np.linalg.norm(original[is_drafted])
-    assert error < 0.15  # weights and activations have 8 bits
+    assert relative_error(exported[is_drafted], original[is_drafted]) < 0.15  # weights and activations have 8 bits
     assert confidences == pytest.approx(original_confidences, abs=0.4)
 
 
@@ -124,6 +129,14 @@ def test_the_draft_context_window_becomes_a_sliding_window(target, tmp_path):
 def test_only_the_targets_own_embedding_is_left_out(changes, borrowed, target, tmp_path):
     exported = export(write_drafter(tmp_path, target, **changes), target)
     assert kind.read(str(exported), open_outline(str(target)).config).graph.borrowed_tensors == borrowed
+
+
+def test_an_embedding_with_a_hadamard_rotation_is_stored_unrotated(tmp_path):
+    original = write_hybrid(tmp_path)
+    rotated = write_copy(original, tmp_path / "rotated.gguf")
+    exported = GgufContainer(export(write_drafter(tmp_path / "drafter", original), rotated))
+    embeddings = (as_floats(file.stored("token_embd.weight")) for file in (exported, GgufContainer(original)))
+    assert relative_error(*embeddings) < 0.03  # it has 8 bits
 
 
 def test_no_file_is_overwritten_and_a_bad_place_is_named(target, tmp_path):
