@@ -23,7 +23,10 @@ class FunctionSlot(plain_peer.Slot):
 
     def row_after_text(self, text, vocab):
         """Return the draft distribution, which has all its mass on the guess and so suits every temperature."""
-        return [(guess_next_token(text), plain_peer.MASS)]
+        token = guess_next_token(text)
+        if not 0 <= token < vocab:
+            raise ValueError(f"guess_next_token returned {token!r}, but the target's ids are 0 to {vocab - 1}")
+        return [(token, plain_peer.MASS)]
 
 
 def main():

@@ -258,6 +258,14 @@ def test_the_drafter_of_one_function_passes_every_case(plain, monkeypatch):
     assert len([result for result in results if result.behaviour is not Behaviour.UNSUPPORTED]) >= 240
 
 
+@pytest.mark.parametrize("token", [-1, 100])
+def test_a_guess_outside_the_vocabulary_is_explained(plain, monkeypatch, token):
+    example = importlib.import_module("function_drafter")
+    monkeypatch.setattr(example, "guess_next_token", lambda text: token)
+    with pytest.raises(ValueError, match=f"returned {token}, but the target's ids are 0 to 99"):
+        example.FunctionSlot.row_after_text(None, [1, 2], 100)
+
+
 def test_a_row_that_was_written_for_an_earlier_release_gets_the_last_token(plain, monkeypatch):
     """Since before `row_after_text`, the guide has told users to put their network into `Slot.row`."""
     tokens = []
