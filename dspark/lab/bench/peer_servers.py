@@ -42,8 +42,9 @@ class Capacity:
     context: int
 
     def arguments(self, target: str) -> list[str]:
-        """Return the options that give any dspark role this capacity and `target`."""
-        return ["--target", target, "--slots", str(self.slots), "--max-context", str(self.context)]
+        """Return the options that give any dspark role this capacity and `target`, which is empty for the default."""
+        named = ["--target", target] if target else []
+        return [*named, "--slots", str(self.slots), "--max-context", str(self.context)]
 
 
 class Server:

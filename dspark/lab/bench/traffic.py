@@ -19,14 +19,16 @@ import http.client
 import json
 import shlex
 import statistics
+import uuid
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from dspark.app.options.common import DEFAULT_SPECULATIVE
+from dspark.app.options.common import DEFAULT_SPECULATIVE, DEFAULT_TARGET
 from dspark.errors import UserError
+from dspark.hub import hub
 from dspark.lab.bench.cases import TARGET_ONLY, WARM_UP_TOKENS
 from dspark.lab.bench.peer_servers import NO_DRAFTS, Capacity, DsparkServer, download_models
 from dspark.lab.bench.record import pooled, pooled_ratio
@@ -42,6 +44,7 @@ EARLIER_PER_MEASURED = 6
 """The number of answers that a server remembers for each request that is measured."""
 SLOTS = 4
 ANSWER_TIMEOUT_S = 3600.0
+_REMEMBERING_OPTIONS = ("--remember-answers", "--answers-folder")
 _REFUSAL_STATUSES = (400, 413)
 _LIMIT_FIELDS = ("max_tokens", "max_completion_tokens", "max_output_tokens")
 
@@ -62,8 +65,14 @@ class TrafficOptions:
     max_context: int
     arguments: Sequence[str]
 
+    @property
+    def served_name(self) -> str:
+        """The name that `dspark serve` gets. The default model has none, or it would lose dspark's settings for it."""
+        return "" if hub.canonical_name(self.target) == DEFAULT_TARGET else self.target
+
     def serve_command(self, speculative: str, remembers: bool = False) -> str:
-        words = ["dspark", "serve", self.target, *self.arguments]
+        named = [self.served_name] if self.served_name else []
+        words = ["dspark", "serve", *named, *self.arguments]
         if self.max_context:
             words += ["--max-context", str(self.max_context)]
         if speculative != DEFAULT_SPECULATIVE:
@@ -91,6 +100,9 @@ class _Timing:
 
 def run(options: TrafficOptions, log: Callable[[str], None]) -> dict[str, Any]:
     """Measure every choice, and return the result, whose keys the module's docstring lists. Raises UserError."""
+    for word in options.arguments:
+        if (option := word.partition("=")[0].replace("_", "-")) in _REMEMBERING_OPTIONS:
+            raise UserError(f"--serve-args {option}: leave it out, since each drafter is measured with and without it")
     file = read_request_file(options.file, OPTION)
     measured = _first_requests(file.held_out)[: options.prompts]
     earlier = _first_requests(file.others)[: EARLIER_PER_MEASURED * options.prompts]
@@ -101,6 +113,9 @@ def run(options: TrafficOptions, log: Callable[[str], None]) -> dict[str, Any]:
     for line in (summary, *file.findings.describe_problems()):
         log(f"{options.file}: {line}")
     choices = _list_choices(options)
+    log(f"{len(choices)} servers answer them twice each; a smaller --prompts shortens the comparison")
+    if not options.served_name:
+        log("they run as `dspark serve` without a model's name, which has dspark's settings for this model")
     with BenchRunner(log) as runner:
         comparison = _Comparison(options, runner, measured, earlier, log)
         figures = {choice.name: comparison.measure(choice) for choice in choices}
@@ -159,10 +174,11 @@ class _Comparison:
         if choice.remembers:
             arguments.append("--remember-answers")
         capacity = Capacity(SLOTS, options.max_context)
-        server = DsparkServer(f"dspark serve ({choice.name})", options.target, choice.speculative, capacity, arguments)
-        # Each arm has a scope of its own, or it would remember the other's answer to the same request.
-        drafting = Arm("drafts", server, {"cache_salt": "drafts"})
-        alone = Arm(TARGET_ALONE, server, {"cache_salt": "alone", **TARGET_ONLY})
+        name = f"dspark serve ({choice.name})"
+        server = DsparkServer(name, options.served_name, choice.speculative, capacity, arguments)
+        # Each arm has a new scope, or it would remember another's answer to the same request.
+        drafting = Arm("drafts", server, {"cache_salt": uuid.uuid4().hex})
+        alone = Arm(TARGET_ALONE, server, {"cache_salt": uuid.uuid4().hex, **TARGET_ONLY})
         self._runner.start(server)
         remembered_count = self._answer_earlier(drafting) if choice.remembers else 0
         for arm in (drafting, alone):

@@ -9,6 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
+from dspark.app.options.common import DEFAULT_TARGET
 from dspark.errors import UserError
 from dspark.lab.bench import traffic, traffic_report
 from dspark.lab.bench.traffic_report import PRIVACY, TARGET_ALONE, TODAY
@@ -96,6 +97,21 @@ def test_a_wrong_file_or_drafter_is_refused_before_a_server_starts(packed_pair, 
         traffic.run(replace(options, file=Path(tmp_path, "none.jsonl")), print)
     with pytest.raises(UserError, match="nowhere"):
         traffic.run(replace(options, file=write_log(tmp_path, 5), drafters=[str(tmp_path / "nowhere")]), print)
+    for arguments in (["--remember-answers"], ["--answers-folder=mine"]):
+        with pytest.raises(UserError, match="measured with and without it"):
+            traffic.run(replace(options, arguments=arguments), print)
+
+
+def test_the_default_model_keeps_the_settings_that_it_has_without_a_name(tmp_path, monkeypatch):
+    def check_command(self, server):
+        assert "--target" not in server.child.command
+        raise UserError("checked")
+
+    monkeypatch.setattr(traffic.BenchRunner, "start", check_command)
+    options = traffic.TrafficOptions(DEFAULT_TARGET, write_log(tmp_path, 5), "{}", (), 2, 8, 0, ())
+    assert options.serve_command("{}", remembers=True) == "dspark serve --remember-answers"
+    with pytest.raises(UserError, match="checked"):
+        traffic.run(options, print)
 
 
 @pytest.mark.parametrize(
