@@ -53,6 +53,7 @@ class CorpusSettings:
     `rows` is the batch size. `max_instruction` limits what the target adds to an instruction, and `max_prompt` limits
     everything before an answer. `window_tokens` is the drafter's context window, or None if it reads the whole text.
     `template_kwargs` has the default variables of the chat template, as JSON.
+    `generation_config` has the sampling defaults that come with the target.
     """
 
     tap_layers: tuple[int, ...]
@@ -66,6 +67,7 @@ class CorpusSettings:
     seed: int = 1
     window_tokens: int | None = None
     template_kwargs: str = "{}"
+    generation_config: dict[str, object] = field(default_factory=dict)
     needed_prompt: int | None = None
     """The length that no prompt of a file exceeds. The KV cache needs no room for longer ones."""
 
@@ -214,7 +216,7 @@ class CorpusWriter:
         self._excluded = excluded
         self._warn = warn
         self._hidden_size = model.config.hidden_size
-        self._chats = ServedChats(tokenizer, model.config, settings.template_kwargs)
+        self._chats = ServedChats(tokenizer, model.config, settings.template_kwargs, settings.generation_config)
         self._instruction_ends = set(tokenizer.eos_ids)
         if scripts.distinct is None:  # only model-written scripts have instructions
             self._instruction_ends.add(template_parts(tokenizer)[1][0])

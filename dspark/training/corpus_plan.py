@@ -6,11 +6,15 @@ that a release with other defaults continues the same corpus.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import json
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from typing import Any
 
 from dspark.drafters.blocks.drafter_config import DrafterConfig
+from dspark.errors import UserError
 from dspark.models.files.target_source import TargetSource
+from dspark.targets.generation_config import AUTO, generation_config
 from dspark.training import prompt_file
 from dspark.training.corpus import CorpusSettings, stored_digest, stored_settings
 from dspark.training.instructions import ModelWritten
@@ -39,9 +43,11 @@ def plan_corpus(
 ) -> tuple[CorpusSettings, Scripts]:
     """Return the corpus's settings and scripts. `report_progress` gets the read and all prompts. Raises UserError."""
     tokenizer = source.tokenizer()
-    chats = ServedChats(tokenizer, source.config, options.default_chat_template_kwargs)
     directory = options.output / "corpus"
     stored = stored_settings(directory)
+    template_kwargs = _choose_template_kwargs(options, stored)
+    models_defaults = dict(generation_config(AUTO, options.target))
+    chats = ServedChats(tokenizer, source.config, template_kwargs, models_defaults)
     default_prompt = MODEL_WRITTEN_PROMPT_TOKENS if options.prompts is None else FILE_PROMPT_TOKENS
     settings = CorpusSettings(
         tap_layers=drafter.target_layer_ids,
@@ -51,7 +57,8 @@ def plan_corpus(
         seed=options.seed,
         answer_temperatures=((0.0, options.greedy_share), (1.0, 1 - options.greedy_share)),
         window_tokens=stored.get("window_tokens") if stored else _window_tokens(options, drafter),
-        template_kwargs=options.default_chat_template_kwargs,
+        template_kwargs=template_kwargs,
+        generation_config=models_defaults,
     )
     longest = settings.longest_prompt(source.config)
     if options.prompts is None:
@@ -63,6 +70,20 @@ def plan_corpus(
         file = prompt_file.read_prompt_file(options.prompts, chats, longest, options.seed, report_progress)
     needed_tokens = max(MODEL_WRITTEN_PROMPT_TOKENS, file.longest_prompt(settings.max_answer))
     return replace(settings, needed_prompt=needed_tokens), file
+
+
+def _choose_template_kwargs(options: TrainOptions, stored: Mapping[str, Any]) -> str:
+    """Return the template's switches, which a resumed run keeps. Raises UserError if the user asks for others."""
+    given = options.default_chat_template_kwargs
+    if not stored:
+        return given
+    began_with = str(stored.get("template_kwargs", "{}"))
+    if json.loads(given) not in ({}, json.loads(began_with)):
+        raise UserError(
+            f"{options.output} was begun with --default-chat-template-kwargs {began_with}: leave the option out, "
+            f"or use another --output with --initial {options.output / 'checkpoint'}"
+        )
+    return began_with
 
 
 def _default_answer_tokens(options: TrainOptions, chats: ServedChats) -> int:

@@ -9,6 +9,7 @@ It differs from what llama.cpp's converter writes in two ways that decide whethe
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Mapping
 from contextlib import closing
 from pathlib import Path
@@ -27,8 +28,8 @@ from dspark.models.config import read_json
 from dspark.models.engines.packed.quantize import rows_in
 from dspark.models.files.stored_tensor import from_floats
 from dspark.native.step_library import BLOCK
+from dspark.process.shared_files import replacing
 from dspark.targets.outline import SourceOutline, TargetOutline, path_of
-from dspark.training.whole_files import replacing
 
 
 def write(
@@ -39,7 +40,12 @@ def write(
     `weights` has the checkpoint's names. An embedding or LM head that is not among them is borrowed from the target.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
-    with replacing(path) as partial, closing(gguf.GGUFWriter(partial, PREFIX.removesuffix("."))) as writer:
+    # The folder is the user's, where any fixed name may be taken.
+    temporary = path.with_name(f"{path.name}.{uuid.uuid4().hex[:8]}.partial")
+    with (
+        replacing(path, temporary, fsync=True),
+        closing(gguf.GGUFWriter(temporary, PREFIX.removesuffix("."))) as writer,
+    ):
         writer.add_name(f"DSpark drafter for {target.name}")
         writer.add_file_type(gguf.LlamaFileType.MOSTLY_Q8_0)
         writer.add_quantization_version(gguf.GGML_QUANT_VERSION)

@@ -10,6 +10,7 @@ vocabulary get a bias from one more rank of the Markov head that no sampling ove
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -45,6 +46,9 @@ def check(config: DrafterConfig, output: Path) -> None:
         raise UserError(f"{output} exists already: name a new file")
     if output.exists() and (output.is_file() or any(output.iterdir())):
         raise UserError(f"{output} is not empty: export into a new directory")
+    existing_parent = next(parent for parent in output.absolute().parents if parent.exists())
+    if not output.exists() and not (existing_parent.is_dir() and os.access(existing_parent, os.W_OK)):
+        raise UserError(f"{output} cannot be written, as {existing_parent} is no writable folder: name another place")
     config.check_trainable("the export")
     if not is_gguf(output):
         config.check_plain("the export to a directory", "export it to a name that ends in .gguf")

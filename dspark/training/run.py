@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -72,6 +73,8 @@ from dspark.training.trainer import (
 )
 
 REPORT_EVERY_S = 10.0
+SHIPPED_NAME = Path("shipped")
+"""The value of `--initial` that names the drafter which ships for the target, unless a folder has that name."""
 
 
 def train(options: TrainOptions) -> None:
@@ -123,16 +126,24 @@ class _Run:
         if options.quantization != quantize.NONE and (reason := _packed_obstacle(source, options)):
             self.say(f"warning: --quantization {options.quantization} has no effect, because {reason}")
         self._initial = _initial_checkpoint(options, source)
+        if advice := _advise_on_start(options, source):
+            self.say(advice)
         self._kept_phrases = kept_phrases.choose(self._initial, options.phrases, self.say)
         self._config = _planned_config(options, source, self._initial)
         if options.export is not None:
             portable.check(self._config, options.export)
+            run_folder.check_export(options.output, options.export)
         self._writing, self._scripts = self._plan_corpus()
         check_prompts(options.output / "corpus", self._scripts)
         job = _remaining_job(options, source, self._config, self._writing, self._scripts)
         self._writing = replace(self._writing, rows=_say_estimate(options, source, job, self.say))
-        # The model card's command then has the limits that applied.
-        self._options = replace(options, max_prompt=self._writing.max_prompt, max_answer=self._writing.max_answer)
+        # The model card's command then has the limits and switches that applied.
+        self._options = replace(
+            options,
+            max_prompt=self._writing.max_prompt,
+            max_answer=self._writing.max_answer,
+            default_chat_template_kwargs=self._writing.template_kwargs,
+        )
         self.stop_signals: list[int] = []
         self._writer: CorpusWriter | None = None
 
@@ -174,16 +185,23 @@ class _Run:
         checkpoint = options.output / "checkpoint"
         if (fitted := self._phrases(trainer)) is not None:
             size = self._publish(trainer, fitted)
-        if options.export is not None:
-            portable.export(checkpoint, open_outline(options.target), options.export)
-            self.say(
-                f"for {'llama.cpp' if portable.is_gguf(options.export) else 'vLLM and DeepSpec'}: {options.export}"
-            )
+        try:
+            self._export(checkpoint)
+        finally:  # the checkpoint is finished even if its export fails
+            self._say_how_to_use(trainer, checkpoint, size)
+
+    def _export(self, checkpoint: Path) -> None:
+        if (output := self._options.export) is not None:
+            portable.export(checkpoint, open_outline(self._options.target), output)
+            self.say(f"for {'llama.cpp' if portable.is_gguf(output) else 'vLLM and DeepSpec'}: {output}")
+
+    def _say_how_to_use(self, trainer: Trainer, checkpoint: Path, size_bytes: int) -> None:
+        options = self._options
         try:
             report = f"report: {write_report(options.output / 'report.html', trainer.state.log, trainer.config)}"
         except UserError as error:  # the drafter is finished without its plots
             report = str(error)
-        self.say(f"checkpoint: {checkpoint} ({size / 1e6:.1f} MB); {report}")
+        self.say(f"checkpoint: {checkpoint} ({size_bytes / 1e6:.1f} MB); {report}")
         speculative = json.dumps({"method": "dspark", "model": str(checkpoint)})
         self.say(f"serve it: {shlex.join(['dspark', 'serve', options.target, '--speculative-config', speculative])}")
         self.say(f"measure it: {comparison_command(options)}")
@@ -467,6 +485,21 @@ def corpus_line(now: CorpusProgress, before: CorpusProgress, options: TrainOptio
     return f"{line}, {rate:.0f}/s, {duration(max(0, options.tokens - now.answer_tokens) / rate)} left"
 
 
+def _advise_on_start(options: TrainOptions, source: TargetSource) -> str | None:
+    """Return a warning if a new run passes over a better starting point."""
+    if stored_taps(options.output / "corpus") is not None:
+        return None
+    if options.initial_target == options.target and not options.taps:
+        return (
+            "warning: --initial-target fits the drafter's input anew, which loses acceptance if the target stays the "
+            f"same: give only --initial {options.initial or SHIPPED_NAME}"
+        )
+    is_new_drafter = options.initial is None and options.initial_target is None
+    if is_new_drafter and options.prompts is not None and model_fingerprint(source) in SHIPPED:
+        return f"a trained drafter ships for this target: --initial {SHIPPED_NAME} tunes it, instead of a new one"
+    return None
+
+
 def _initial_checkpoint(options: TrainOptions, source: TargetSource) -> DrafterCheckpoint | None:
     """The checkpoint that a training goes on from. Raises UserError when it was made for another target."""
     directory = options.initial
@@ -474,9 +507,10 @@ def _initial_checkpoint(options: TrainOptions, source: TargetSource) -> DrafterC
     if options.initial_target is not None:
         its_target = open_target(options.initial_target)
         transfer.check_tokenizers(its_target, source)
-        directory = directory or shipped_drafter(options.initial_target, "--initial run/checkpoint")
-    if directory is None:
+    elif directory is None:
         return None
+    if directory is None or (directory == SHIPPED_NAME and not directory.exists()):
+        directory = shipped_drafter(options.initial_target or options.target, "--initial run/checkpoint")
     checkpoint = DrafterCheckpoint(hub.locate_drafter(directory, from_json).download())
     checkpoint.config.check_trainable("--initial")
     try:

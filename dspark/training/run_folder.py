@@ -28,6 +28,12 @@ def check(output: Path) -> None:
         refuse_to_overwrite("--output", output, [*_WRITTEN_FILES, *shards[:1]])
 
 
+def check_export(output: Path, export: Path) -> None:
+    """Raise UserError if the run's own files would be in the way of its export."""
+    if any((output / name).resolve().is_relative_to(export.resolve()) for name in _WRITTEN_FILES):
+        raise UserError(f"--export {export}: the run writes its own files there: name another place")
+
+
 def mark(output: Path) -> None:
     """Create the folder, and mark it as that of a run. Raises UserError."""
     try:

@@ -6,6 +6,7 @@ Only the temperature is the corpus's own, and its samples are not truncated by `
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from dataclasses import replace
 
 import numpy as np
@@ -24,7 +25,7 @@ from dspark_spark.engine.sequence import first_edits
 from dspark_spark.engine.text import TextStream
 from dspark_spark.http.chat_jobs import ChatJobs
 from dspark_spark.monitoring.finish_reasons import FINISH_LENGTH
-from dspark_spark.requests.defaults import SamplingDefaults
+from dspark_spark.requests.defaults import read_defaults
 from dspark_spark.requests.sampling_parameters import engine_requests, sampling_params, truncate_prompt
 from dspark_spark.requests.structured import constraint_of
 
@@ -107,13 +108,24 @@ class _Grammars:
 
 
 class ServedChats:
-    """Prepares requests for one target. `template_kwargs` is the server's `--default-chat-template-kwargs`."""
+    """Prepares requests for one target.
 
-    def __init__(self, tokenizer: ChatTokenizer, target: DecoderConfig, template_kwargs: str = "{}") -> None:
+    `template_kwargs` is the server's `--default-chat-template-kwargs`. `generation_config` holds the model's own
+    defaults, such as a penalty, for the parameters that a request leaves out. Raises UserError if they are invalid.
+    """
+
+    def __init__(
+        self,
+        tokenizer: ChatTokenizer,
+        target: DecoderConfig,
+        template_kwargs: str = "{}",
+        generation_config: Mapping[str, object] | None = None,
+    ) -> None:
         chat_format = detect_chat_format(tokenizer, None, template_kwargs, _NO_REASONING_BUDGET)
         self.tokenizer = tokenizer
         self.can_reason = chat_format.reasoning_parser is not None
         self._target = target
+        self._defaults = read_defaults(generation_config or {}, "the target's generation config")
         self._jobs = ChatJobs(
             _Grammars(tokenizer, target), tokenizer, chat_format.adapter, chat_format.reasoning_parser
         )
@@ -122,7 +134,7 @@ class ServedChats:
         """Return the request's prompt, without compiling its grammar. Raises ApiError."""
         fields, conversation = request.parse()
         context = self._target.max_context
-        params = sampling_params(fields, self.tokenizer, SamplingDefaults(), context)
+        params = sampling_params(fields, self.tokenizer, self._defaults, context)
         prompt = self._jobs.render(fields, conversation, params, constraint_of(fields))
         return truncate_prompt(prompt, fields, params, context).ids
 
@@ -130,7 +142,7 @@ class ServedChats:
         """Return the request's answer before its first token. Raises ApiError and GrammarError."""
         fields, conversation = request.parse()
         context = self._target.max_context
-        params = sampling_params(fields, self.tokenizer, SamplingDefaults(), context)
+        params = sampling_params(fields, self.tokenizer, self._defaults, context)
         job = asyncio.run(self._jobs.build(fields, conversation, params, constraint_of(fields)))
         # The corpus has its own temperatures, which a request's acceptance mode might not allow.
         fields = fields.model_copy(update={"dspark_lane": None})

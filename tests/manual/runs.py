@@ -290,7 +290,7 @@ def restarts(terminal, command):
 
 def trains(terminal, command):
     a_request_log(terminal)
-    initial = " --initial tiny/drafter" if "--initial-target" in command else ""
+    initial = " --initial tiny/drafter" if "--initial" in command else ""
     terminal.run(command, f"--tokens 1000 --blocks 400 --draft-vocab 192 --rows 8 --threads 1{initial}")
     run = terminal.folder / value_of(command, "--output")
     assert (run / "checkpoint" / "model.safetensors").is_file()

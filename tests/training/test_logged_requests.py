@@ -15,6 +15,7 @@ from starlette.testclient import TestClient
 
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
 from dspark.drafters.draft_window import Window
+from dspark.errors import UserError
 from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
@@ -22,7 +23,7 @@ from dspark.random_models.tiny_pair import CHAT_TEMPLATE, PACKABLE_SIZES, drafte
 from dspark.targets.source import open_target
 from dspark.training import corpus_plan, run
 from dspark.training.api_requests import CHAT, MESSAGES, RESPONSES, find_request
-from dspark.training.corpus import CorpusWriter, read_progress, stored_settings
+from dspark.training.corpus import CorpusWriter, read_progress, stored_settings, stored_taps
 from dspark.training.dataset import Corpus, make_batch
 from dspark.training.prompt_file import read_prompt_file
 from dspark.training.report import write_report
@@ -317,6 +318,33 @@ def test_the_default_switches_of_the_template_apply_unless_a_request_has_its_own
     answers = write_corpus(source, tmp_path, records, 60, max_answer=8, template_kwargs='{"enable_thinking": false}')
     prompts = {source.tokenizer().decode(answer.tokens[: answer.answer_start].tolist()) for answer in answers}
     assert prompts == {"Weather?<think>", *(f"Q{n}<think></think>" for n in range(3))}
+
+
+def test_a_resumed_run_keeps_its_switches_of_the_template(source, tmp_path, capsys):
+    switches = '{"enable_thinking": false}'
+    options = replace(options_for(source.path, tmp_path / "run"), tokens=30, blocks=320, rows=2, max_answer=8)
+    options = replace(options, prompts=write_log(tmp_path, questions(12)))
+    run.train(replace(options, default_chat_template_kwargs=switches))
+    capsys.readouterr()
+    run.train(replace(options, tokens=60))
+    assert stored_settings(options.output / "corpus")["template_kwargs"] == switches
+    assert "enable_thinking" in capsys.readouterr().err.splitlines()[-1]
+    with pytest.raises(UserError, match=r"was begun with .*false.*leave the option out"):
+        run.train(replace(options, default_chat_template_kwargs='{"enable_thinking": true}'))
+
+
+def test_the_models_own_penalty_and_limit_apply_as_in_a_server(tmp_path):
+    def write_answers(name, generation_config, **fields):
+        target = write_model(tmp_path / name / "target")
+        (target / "generation_config.json").write_text(json.dumps(generation_config))
+        options = replace(options_for(target, tmp_path / name / "run"), greedy_share=1, rows=4, tokens=80, blocks=320)
+        run.train(replace(options, prompts=write_log(tmp_path / name, questions(ignore_eos=True, **fields))))
+        corpus = Corpus(options.output / "corpus", stored_taps(options.output / "corpus"), no_head)
+        return sorted(answer.tokens.tolist() for answer in (*corpus.held_out, *corpus.training))
+
+    by_default = write_answers("default", {"repetition_penalty": 2.0, "max_new_tokens": 20})
+    assert by_default == write_answers("asked", {}, repetition_penalty=2.0, max_tokens=20)
+    assert by_default != write_answers("none", {}, max_tokens=20)
 
 
 def test_fewer_answers_are_written_at_once_where_the_memory_is_short(written, tmp_path, monkeypatch, capsys):

@@ -3,6 +3,7 @@
 import json
 import shutil
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -139,7 +140,10 @@ def test_a_published_drafter_with_a_window_is_tuned_resumed_and_served(options, 
 
 
 def test_a_tuned_drafter_swaps_into_a_running_verifier(options, target, shipped, tmp_path):
-    checkpoint = train(options, initial_target=str(target))
+    checkpoint = train(options, initial=Path("shipped"), learning_rate=1e-6)
+    before, after = (load_file(folder / "model.safetensors") for folder in (shipped, checkpoint))
+    assert after.keys() == before.keys()
+    torch.testing.assert_close(after["fc.weight"], before["fc.weight"].bfloat16(), rtol=0.01, atol=1e-5)
     assert drafter_config.read(checkpoint).target_layer_ids == TAPS
     assert drafter_config.read(checkpoint).reach == 64
     assert text_of_phrases(checkpoint) == SHIPPED_TEXT
@@ -149,8 +153,36 @@ def test_a_tuned_drafter_swaps_into_a_running_verifier(options, target, shipped,
     assert answer.last.stats.accepted >= 5
 
 
-def test_a_new_drafter_gets_the_taps_of_the_shipped_one(options, shipped):
+def test_a_folder_named_shipped_stays_what_it_was(options, target, shipped, tmp_path, monkeypatch):
+    tiny_pair.write_drafter(tmp_path / "mine" / "shipped", target, target_layer_ids=(1,))
+    monkeypatch.chdir(tmp_path / "mine")
+    assert drafter_config.read(train(options, initial=Path("shipped"))).target_layer_ids == (1,)
+
+
+def test_moving_a_drafter_to_its_own_target_keeps_its_taps_and_warns(options, target, shipped, capsys):
+    checkpoint = train(options, initial_target=str(target))
+    assert "give only --initial shipped" in capsys.readouterr().err
+    assert drafter_config.read(checkpoint).target_layer_ids == TAPS
+    assert text_of_phrases(checkpoint) == SHIPPED_TEXT
+
+
+@pytest.mark.parametrize("export", ["run", "run/checkpoint", "prompts.txt/drafter.gguf"])
+def test_an_export_that_cannot_succeed_is_refused_before_the_run(options, tmp_path, export):
+    with pytest.raises(UserError, match="name another place"):
+        train(options, export=tmp_path / export)
+    assert not options.output.exists()
+
+
+def test_an_export_leaves_the_files_beside_it_alone(options, tmp_path):
+    (tmp_path / "drafter.gguf.partial").write_text("mine")
+    train(options, export=tmp_path / "drafter.gguf")
+    assert sorted(file.name for file in tmp_path.glob("drafter*")) == ["drafter.gguf", "drafter.gguf.partial"]
+    assert (tmp_path / "drafter.gguf.partial").read_text() == "mine"
+
+
+def test_a_new_drafter_gets_the_taps_of_the_shipped_one(options, shipped, capsys):
     checkpoint = train(options)
+    assert "--initial shipped tunes it" in capsys.readouterr().err
     assert drafter_config.read(checkpoint).target_layer_ids == TAPS
     assert text_of_phrases(checkpoint) is None
 

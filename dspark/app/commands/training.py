@@ -101,7 +101,11 @@ class Training:
         ),
     ] = 0.6
     initial: Annotated[
-        Path | None, typer.Option(help="A drafter checkpoint to start from. Its shape, taps and vocabulary are kept.")
+        Path | None,
+        typer.Option(
+            help="A drafter checkpoint to start from, or 'shipped' for the one that ships for the target. Its shape, "
+            "taps and vocabulary are kept."
+        ),
     ] = None
     initial_target: Annotated[
         str | None,
