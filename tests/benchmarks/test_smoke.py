@@ -20,6 +20,7 @@ from dspark.models.files.gguf_source import embedded_gguf
 from dspark.random_models import random_gguf
 from dspark.random_models.published_sizes import MODELS
 from dspark.targets.source import open_target
+from dspark.training.request_file import read_request_file
 from tests.benchmarks import bench_engines
 from tests.embeddings.models import compute_bert, token_ids, write_bert
 from tests.router.routers import private_network
@@ -281,6 +282,26 @@ def test_ternary_speed(run_here):
 def test_ternary_memory(run_here):
     private_gb, file_gb = read_figures(run_here("ternary", "memory", ALL_LAYERS=4), "# GB; the file in PQ2_0: # GB")
     assert private_gb > file_gb > 0
+
+
+def test_training_log(run_here, tmp_path):
+    run_here("training", "log", tmp_path / "log.jsonl", "--requests=30")
+    file = read_request_file(tmp_path / "log.jsonl", "--prompts")
+    assert len(file.held_out) + len(file.others) == 30
+
+
+def test_training_random_layers(packed_pair, tmp_path):
+    sizes = ["--tokens=1000", "--blocks=320", "--max-answer=24", "--draft-vocab=96", "--no-phrases", "--threads=1"]
+    run_program("training", "random-layers", "--target", packed_pair.target, "--output", tmp_path, *sizes)
+    assert "random layers" in (tmp_path / "checkpoint" / "README.md").read_text()
+
+
+def test_training_chat(run_here, packed_pair):
+    options = ["--prompts=2", "--max-tokens=24", "--", "--threads=1", "--fixed-depth", "--draft-deadline-ms=60000"]
+    output = run_here("training", "chat", packed_pair.target, packed_pair.drafter, *options)
+    with_drafts, ratio = read_figures(output, ": acceptance length #, over the first #")
+    assert with_drafts > ratio == 1
+    assert read_figures(output, "^no drafts: acceptance length #") == [1]
 
 
 def test_ucx_proxy(run_here):
