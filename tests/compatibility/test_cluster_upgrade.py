@@ -35,6 +35,7 @@ class Cluster(User):
         super().__init__(home, pair=None)
         self.file = home / "test.yaml"
         self.old = Environment(home / "old", tree)
+        self.old.limit_to_avx2()
         self.set_python(self.old.python)
 
     def set_python(self, python):

@@ -147,6 +147,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Tests("compatibility-wire", "tests/compatibility/test_released_wire.py", 12, markers=EVERY_TEST),
         Tests("compatibility-stored", "tests/compatibility", 8, (LLAMA_CPP, *ROUTER), markers=EVERY_TEST),
         Tests("compatibility-upgrade", "tests/compatibility/test_cluster_upgrade.py", 10, (*ROUTER, GCC)),
+        Tests("compatibility-0.8.0", "tests/compatibility/test_beside_0_8_0.py", 5, (*ROUTER, GCC)),
         Tests("compatibility-router", "tests/compatibility/test_router_restart.py", 6, (*SEVERAL_HOSTS, SSH, GCC)),
     ],
     "Serving": [
@@ -193,6 +194,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Tests("slow-parallel", "tests/parallel", 6),
         Tests("stages-bits", "tests/parallel/test_pipeline_bits.py", 2, markers=EVERY_TEST),
         Tests("stages-paired", "tests/e2e/test_paired_stages.py", 3, NAMESPACES, markers=EVERY_TEST),
+        Tests("stages-evening", "tests/e2e/test_evening.py", 8, NAMESPACES),
     ],
     "Child servers and several models": [
         Tests("child-servers", "tests/children", 12, ROUTER, markers=EVERY_TEST),
@@ -318,6 +320,8 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
     ],
     "Tools and remaining tests": [
         Tests("slow-operating", "tests/operating", 2, (needs.programs("promtool"),)),
+        Tests("slow-training", "tests/training", 10),
+        Tests("slow-benchmark-scripts", "tests/benchmarks", 2, ROUTER),
         Tests("slow-bench", "tests/lab/bench", 10),
         Tests("slow-lab", "tests/lab", 8, is_isolated=True),
         # This one takes every marked test that no other line names.
