@@ -60,6 +60,9 @@ def plan_corpus(
         template_kwargs=template_kwargs,
         generation_config=models_defaults,
     )
+    # A run of an earlier release has no window, and needs one if the user has raised its limits.
+    if settings.window_tokens is None and settings.longest_text(source.config) > MAX_WINDOW_TOKENS:
+        settings = replace(settings, window_tokens=MAX_WINDOW_TOKENS)
     longest = settings.longest_prompt(source.config)
     if options.prompts is None:
         return settings, ModelWritten(nouns(tokenizer.decode([token]) for token in range(source.config.vocab_size)))
