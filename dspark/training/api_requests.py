@@ -1,13 +1,17 @@
 """Recognises a logged request of one of the three chat APIs, and reads it with the server's own parser.
 
-A log seldom says to which route a body was sent, so its fields decide. What changes no answer, such as the model's name
-or the user's id, is dropped. Two requests that ask the same are therefore equal.
+Where a log does not say to which route a body was sent, its fields decide. What changes no answer, such as the model's
+name or the user's id, is dropped. Two requests that ask the same are therefore equal.
+
+Many logs append the answer to its request, so what the assistant says at the end is dropped. It is kept only where the
+server is known to continue it: with `continue_final_message`, or where the log names Anthropic's API.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -45,6 +49,11 @@ _SAMPLING_FIELDS = {
 }
 _WRAPPER_FIELDS = ("body", "params", "request")
 """Where the batch files of OpenAI and of Anthropic, and the logs of proxies, have the body."""
+_ROUTE_FIELDS = ("url", "path", "endpoint", "route", "uri")
+_API_ROUTE = re.compile(r"^/|/v\d+/")
+_OTHER_API_FIELDS = ("encoding_format", "dimensions", "input_type", "voice", "speed")
+"""The fields of embedding and speech requests, which have an `input` as those of the Responses API do."""
+_OTHER_API_MODEL = re.compile(r"embed(?!ded)|moderation|\btts\b", re.IGNORECASE)
 _ANTHROPIC_FIELDS = ("system", "stop_sequences", "output_config", "output_format")
 _ANTHROPIC_BLOCKS = ("tool_use", "tool_result")
 _UNLIMITED_TOKENS = 2**30
@@ -94,17 +103,18 @@ def find_request(record: Any, line: int) -> ApiRequest | None:
     wrapper = next((name for name in _WRAPPER_FIELDS if isinstance(record.get(name), dict)), None)
     if wrapper and not any(record.get(name) for name in (*CONVERSATION_FIELDS, "input")):
         body = record[wrapper]
-        path = _stated_path(record["url"]) if record.get("url") else _guess_path(body)
     elif _is_request(record):
         body = record
-        path = _guess_path(body)
     else:
         return None
+    stated_path = _stated_path(record, body)
+    path = stated_path or _guess_path(body)
     kept = {name: value for name, value in body.items() if name in _KNOWN_FIELDS[path] and name not in _DROPPED_FIELDS}
-    if path != RESPONSES and isinstance(messages := kept.get("messages"), list):
-        # Anthropic's API requires `max_tokens`, and continues a last message of the assistant.
-        continues = "max_tokens" in kept if path == MESSAGES else kept.get("continue_final_message")
-        kept["messages"] = messages if continues else _without_logged_answer(messages)
+    history_field = "input" if path == RESPONSES else "messages"
+    if isinstance(history := kept.get(history_field), list):
+        asks_to_continue = path != RESPONSES and body.get("continue_final_message")
+        is_prefill = asks_to_continue or (stated_path == MESSAGES and not _ends_with_call(history))
+        kept[history_field] = history if is_prefill else _without_logged_answer(history)
         if path == CHAT and body.get("system"):
             kept["messages"] = [{"role": "system", "content": body["system"]}, *kept["messages"]]
     if path == MESSAGES:
@@ -127,16 +137,29 @@ def _is_request(record: Mapping[str, Any]) -> bool:
     return _has_openai_tools(record) or _has_anthropic_tools(record)
 
 
-def _stated_path(url: object) -> str:
-    route = str(url).partition("?")[0].rstrip("/")
+def _stated_path(record: Mapping[str, Any], body: Mapping[str, Any]) -> str | None:
+    """Return the route that the log names, if it names one. Raises ValueError if that is no chat API's."""
+    urls = [record[name] for name in _ROUTE_FIELDS if isinstance(record.get(name), str)]
+    routes = [route for url in urls if (route := url.partition("?")[0].rstrip("/"))]
     for path in _KNOWN_FIELDS:
-        if route.endswith(path.removeprefix("/v1")):
+        if any(route.endswith(path.removeprefix("/v1")) for route in routes):
             return path
-    raise ValueError(f"it is a request to {clip(route)}: only {', '.join(_KNOWN_FIELDS)} are read")
+    has_messages = body.get("messages") is not None
+    # Beside messages, a URL may also say where a data set has found them.
+    if other_routes := [route for route in routes if _API_ROUTE.search(route) or not has_messages]:
+        raise ValueError(f"it is a request to {clip(other_routes[0])}: only {', '.join(_KNOWN_FIELDS)} are read")
+    is_anthropic_batch = "custom_id" in record and body is record.get("params")
+    return MESSAGES if is_anthropic_batch and has_messages and not _has_openai_tools(body) else None
 
 
 def _guess_path(body: Mapping[str, Any]) -> str:
+    """Return the route that the body's fields suggest. Raises ValueError if that is no chat API's."""
     if body.get("messages") is None and "input" in body:
+        signs = [f'the field "{name}"' for name in _OTHER_API_FIELDS if body.get(name) is not None]
+        if isinstance(model := body.get("model"), str) and _OTHER_API_MODEL.search(model):
+            signs.append(f"the model {clip(model)}")
+        if signs:
+            raise ValueError(f'{signs[0]} shows that it is no chat request: if it is one, add "url": "{RESPONSES}"')
         return RESPONSES
     if _has_openai_tools(body):
         return CHAT
@@ -160,8 +183,21 @@ def _objects(items: object) -> Iterator[dict[str, Any]]:
     return (item for item in (items if isinstance(items, list) else ()) if isinstance(item, dict))
 
 
-def _without_logged_answer(messages: list[Any]) -> list[Any]:
-    end = len(messages)
-    while end and isinstance(messages[end - 1], dict) and messages[end - 1].get("role") == "assistant":
+def _ends_with_call(messages: list[Any]) -> bool:
+    blocks = (block for message in _objects(messages[-1:]) for block in _objects(message.get("content")))
+    return any(block.get("type") == "tool_use" for block in blocks)
+
+
+def _without_logged_answer(history: list[Any]) -> list[Any]:
+    end = len(history)
+    while end and _is_from_assistant(history[end - 1]):
         end -= 1
-    return messages[:end]
+    return history[:end]
+
+
+def _is_from_assistant(item: Any) -> bool:
+    if not isinstance(item, dict):
+        return False
+    # In the Responses API, reasoning and calls are items without a role.
+    kind = str(item.get("type"))
+    return item.get("role") == "assistant" or kind in ("reasoning", "thinking") or kind.endswith("_call")

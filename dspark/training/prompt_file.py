@@ -13,7 +13,7 @@ from dspark.errors import UserError
 from dspark.models.text.tokenizer import ChatTemplateError, ChatTokenizer
 from dspark.training.api_requests import ApiRequest
 from dspark.training.conversations import Prompt, message, read_conversation
-from dspark.training.request_file import Entry, Findings, first_request, read_file_records, read_request_file
+from dspark.training.request_file import Entry, Findings, first_request, read_records_as_in_0_8, read_request_file
 from dspark.training.scripts import HOLD_EVERY, Request, Script, is_held_out
 from dspark.training.served_answers import ServedChats
 from dspark_spark.requests.errors import ApiError, ContextOverflowError
@@ -146,9 +146,7 @@ def _encode(entry: Entry, chats: ServedChats, findings: Findings) -> tuple[int, 
 def read_as_in_0_8(path: Path, tokenizer: ChatTokenizer, max_prompt: int, seed: int) -> PromptFile:
     """Read a file as releases up to 0.8.0 did, so that their runs resume with the same prompts. Raises UserError."""
     prompt_tokens: dict[Entry, int] = {}
-    for line, record in read_file_records(path, OPTION):
-        if isinstance(record, json.JSONDecodeError):
-            raise UserError(f"{OPTION} {path}: line {line}: no valid JSON: {record.msg}")
+    for line, record in read_records_as_in_0_8(path, OPTION):
         try:
             prompt = read_conversation(record, line)
             if prompt.turns and len(prompt.system) + len(prompt.turns[0]) <= max_prompt * tokenizer.max_token_bytes:

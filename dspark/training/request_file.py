@@ -10,19 +10,18 @@ trained on the file, with whatever options, on requests that it has not seen.
 from __future__ import annotations
 
 import json
-import math
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeAlias
 
 from dspark.errors import UserError
 from dspark.training.api_requests import ApiRequest, find_request
-from dspark.training.conversations import Prompt, plain_line_ends, read_conversation
-from dspark.training.json_records import read_records
-from dspark.training.scripts import HOLD_BELOW, HOLD_EVERY
+from dspark.training.conversations import CONVERSATION_FIELDS, Prompt, plain_line_ends, read_conversation
+from dspark.training.json_records import BAD_BYTE, BrokenRecord, describe_error, read_records, read_valid_records
+from dspark.training.request_split import Question, choose_held_out
 from dspark_proto.transports.text_file import TextFileError, decode
 from dspark_spark.requests.errors import ApiError
 
@@ -36,16 +35,22 @@ CUT_AT_TOOL = "cut at a tool message"
 _JSON_FILES = (".json", ".jsonl", ".ndjson")
 _OTHER_FILES = (".csv", ".tsv", ".xlsx", ".parquet", ".arrow", ".gz", ".zst", ".zip")
 _JSON_START = re.compile(r'\s*(\{\s*"|\[\s*[{\["])')
+_RECORD_FIELD = re.compile(rf'"({"|".join((*CONVERSATION_FIELDS, "input", "role", "from"))})"\s*:')
+_ESCAPED_BYTE = re.compile("[\udc80-\udcff]")
 
 Entry: TypeAlias = Prompt | ApiRequest
 
 
 @dataclass
 class Findings:
-    """What was left out of a file or changed: `counts` by reason, and `problems` with their lines."""
+    """What was left out of a file or changed: `counts` by reason, and `problems` with their lines.
+
+    `warnings` are about the file as a whole.
+    """
 
     counts: Counter[str] = field(default_factory=Counter)
     problems: list[tuple[int, str]] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
 
     def add(self, reason: str, line: int, problem: object) -> None:
         self.counts[reason] += 1
@@ -55,20 +60,29 @@ class Findings:
         return "".join(f"; {count:,} {reason}" for reason, count in self.counts.items())
 
     def describe_problems(self) -> list[str]:
-        """Return a line for each of the first problems, and one that counts the rest."""
+        """Return a line for each of the first problems, one that counts the rest, and the warnings."""
         ordered = sorted(self.problems)
         lines = [f"line {line}: {problem}" for line, problem in ordered[:MAX_NAMED_LINES]]
         if rest := ordered[MAX_NAMED_LINES:]:
             lines.append(f"and {len(rest):,} more, from line {rest[0][0]} to line {rest[-1][0]}")
-        return lines
+        return [*lines, *self.warnings]
 
 
 @dataclass(frozen=True, slots=True)
 class RequestFile:
-    """The distinct entries of a file. No entry of `others` begins with the same request as one of `held_out`."""
+    """The distinct entries of a file. They are in a random order, and `request_split.py` has divided them."""
 
     held_out: list[Entry]
     others: list[Entry]
+    record_count: int
+    findings: Findings
+
+
+@dataclass(frozen=True, slots=True)
+class _Reading:
+    """The distinct entries of some records, each with its question, in the order of their digests."""
+
+    entries: list[tuple[Entry, Question]]
     record_count: int
     findings: Findings
 
@@ -77,60 +91,123 @@ def first_request(entry: Entry) -> ApiRequest:
     return entry if isinstance(entry, ApiRequest) else ApiRequest.of_messages(entry.opening(), entry.line)
 
 
+def distinct_first_requests(entries: Iterable[Entry]) -> list[ApiRequest]:
+    """Return the entries' first requests, and only one of those with the same text, whatever their options."""
+    requests: dict[Question, ApiRequest] = {}
+    for entry in entries:
+        messages = entry.opening() if isinstance(entry, Prompt) else entry.parse()[1].messages
+        requests.setdefault(Question.of_messages(messages), first_request(entry))
+    return list(requests.values())
+
+
 def read_request_file(path: Path, option: str) -> RequestFile:
     """Read the file that `option` names. Raises UserError if it cannot be read at all."""
+    text, encoding_error = _read_text(path, option)
+    try:
+        reading = _read_entries(read_records(text)) if _is_json(path, text) else _read_log(text)
+    except json.JSONDecodeError as error:
+        raise _refusal(path, option, error) from None
+    if encoding_error and not (reading and reading.entries):
+        raise encoding_error
+    reading = reading or _read_plain_text(text)
+    held_indices, warning = choose_held_out([question for _, question in reading.entries])
+    if warning:
+        reading.findings.warnings.append(warning)
+    return RequestFile(
+        held_out=[entry for index, (entry, _) in enumerate(reading.entries) if index in held_indices],
+        others=[entry for index, (entry, _) in enumerate(reading.entries) if index not in held_indices],
+        record_count=reading.record_count,
+        findings=reading.findings,
+    )
+
+
+def read_records_as_in_0_8(path: Path, option: str) -> Iterator[tuple[int, Any]]:
+    """Yield the line and the value of each record, as releases up to 0.8.0 found them. Raises UserError at any flaw."""
+    text, encoding_error = _read_text(path, option)
+    if encoding_error:
+        raise encoding_error
+    try:
+        yield from read_valid_records(text) if _is_json(path, text) else _split_lines(text)
+    except json.JSONDecodeError as error:
+        raise _refusal(path, option, error) from None
+
+
+def _read_text(path: Path, option: str) -> tuple[str, UserError | None]:
+    """Return the file's text. If it is not all UTF-8, the text has BAD_BYTE there, and comes with that error."""
+    if path.suffix.lower() in _OTHER_FILES:
+        raise UserError(f"{option} {path}: {path.suffix} is not read: save it as lines of text, JSON or JSON Lines")
+    try:
+        raw = path.read_bytes()
+    except OSError as error:
+        raise UserError(f"{option} {path}: {error.strerror}") from None
+    try:
+        return plain_line_ends(decode(raw, path)), None
+    except TextFileError as error:
+        text = _ESCAPED_BYTE.sub(BAD_BYTE, raw.decode(errors="surrogateescape")).replace("\ufeff", "")
+        return plain_line_ends(text), UserError(f"{option} {error}")
+
+
+def _is_json(path: Path, text: str) -> bool:
+    return path.suffix.lower() in _JSON_FILES or _JSON_START.match(text) is not None
+
+
+def _refusal(path: Path, option: str, error: json.JSONDecodeError) -> UserError:
+    return UserError(f"{option} {path}: line {error.lineno}: {describe_error(error)}")
+
+
+def _split_lines(text: str) -> Iterator[tuple[int, str]]:
+    return ((number, line) for number, line in enumerate(text.split("\n"), 1) if line.strip())
+
+
+def _read_log(text: str) -> _Reading | None:
+    """Read JSON Lines that begin with something else, such as a banner. Return None if most lines are no records."""
+    if not _RECORD_FIELD.search(text):
+        return None
+    try:
+        reading = _read_entries(read_records(text))
+    except json.JSONDecodeError:
+        return None
+    unreadable_count = reading.findings.counts[UNREADABLE]
+    return reading if len(reading.entries) >= 2 and unreadable_count <= reading.record_count / 2 else None
+
+
+def _read_plain_text(text: str) -> _Reading:
+    reading = _read_entries(_split_lines(text))
+    if record_lines := [number for number, line in _split_lines(text) if _RECORD_FIELD.search(line)]:
+        reading.findings.warnings.append(
+            f"each line is read as a user's text, though {len(record_lines):,} seem to hold JSON records "
+            f"(first in line {record_lines[0]}): to read those, save each alone on a line of a .jsonl file"
+        )
+    return reading
+
+
+def _read_entries(records: Iterable[tuple[int, Any]]) -> _Reading:
     findings = Findings()
-    entries: dict[tuple[bytes, tuple[str, ...]], Entry] = {}
+    entries: dict[tuple[bytes, tuple[str, ...]], tuple[Entry, Question]] = {}
     record_count = 0
-    for line, record in read_file_records(path, option):
+    for line, record in records:
         record_count += 1
-        if (entry := _read_entry(record, line, findings)) is None:
+        if (found := _read_entry(record, line, findings)) is None:
             continue
+        entry, _ = found
         key = (first_request(entry).question_digest(), entry.turns[1:] if isinstance(entry, Prompt) else ())
         if key in entries:
             findings.counts[REPEATED] += 1
         else:
-            entries[key] = entry
+            entries[key] = found
     # The order of the digests is random, and the same in every run.
-    ordered = sorted(entries)
-    questions = list(dict.fromkeys(question for question, _ in ordered))
-    held_questions = set(questions[: math.ceil(min(len(questions), HOLD_BELOW) / HOLD_EVERY)])
-    return RequestFile(
-        held_out=[entries[key] for key in ordered if key[0] in held_questions],
-        others=[entries[key] for key in ordered if key[0] not in held_questions],
-        record_count=record_count,
-        findings=findings,
-    )
+    return _Reading([entries[key] for key in sorted(entries)], record_count, findings)
 
 
-def read_file_records(path: Path, option: str) -> Iterator[tuple[int, Any]]:
-    """Yield the line and the value of each record, as `read_records` does. A line of plain text is a string."""
-    if path.suffix.lower() in _OTHER_FILES:
-        raise UserError(f"{option} {path}: {path.suffix} is not read: save it as lines of text, JSON or JSON Lines")
-    try:
-        text = plain_line_ends(decode(path.read_bytes(), path))
-    except OSError as error:
-        raise UserError(f"{option} {path}: {error.strerror}") from None
-    except TextFileError as error:
-        raise UserError(f"{option} {error}") from None
-    if path.suffix.lower() not in _JSON_FILES and not _JSON_START.match(text):
-        yield from ((number, line) for number, line in enumerate(text.split("\n"), 1) if line.strip())
-        return
-    try:
-        yield from read_records(text)
-    except json.JSONDecodeError as error:
-        raise UserError(f"{option} {path}: line {error.lineno}: no valid JSON: {error.msg}") from None
-
-
-def _read_entry(record: Any, line: int, findings: Findings) -> Entry | None:
-    if isinstance(record, json.JSONDecodeError):
-        findings.add(UNREADABLE, line, f"no valid JSON: {record.msg}")
+def _read_entry(record: Any, line: int, findings: Findings) -> tuple[Entry, Question] | None:
+    if isinstance(record, BrokenRecord):
+        findings.add(UNREADABLE, line, record.problem)
         return None
     refusal = None
     try:
         if (request := find_request(record, line)) is not None:
-            request.parse()
-            return request
+            _, conversation = request.parse()
+            return request, Question.of_messages(conversation.messages)
     except (ApiError, ValueError, RecursionError) as error:
         refusal = error
     try:
@@ -145,4 +222,4 @@ def _read_entry(record: Any, line: int, findings: Findings) -> Entry | None:
         findings.add(READ_AS_TEXT, line, refusal)
     if prompt.is_cut:
         findings.counts[CUT_AT_TOOL] += 1
-    return prompt
+    return prompt, Question.of_texts(prompt.system, prompt.turns)

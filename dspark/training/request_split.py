@@ -1,0 +1,121 @@
+"""Chooses which requests of a file are held out: about a tenth, in whole conversations.
+
+A request is known by its text alone, so its API, its options and the spelling of its JSON do not count. Requests with
+the same first turn form a conversation. Where too many share it, as the tasks of an agent may, their next turn divides
+them, and so on. Of one long conversation, this leaves the last turns.
+
+Invariant: no other request repeats or continues a held-out one, unless no other choice is left.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+from typing import Any
+
+from dspark.training.scripts import HOLD_BELOW, HOLD_EVERY
+
+MAX_HELD_OUT = HOLD_BELOW // HOLD_EVERY
+_MAX_HELD_OUT_SHARE = 0.2
+"""How much of a file may be held out so that conversations stay whole."""
+_DIGEST_BYTES = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    """Digests of what a request asks. Each of `turns` covers what the user and the tools have said up to that turn.
+
+    The system prompt stands apart, because it may change within a conversation, as with the time of day.
+    """
+
+    turns: tuple[bytes, ...]
+    system: bytes
+
+    @staticmethod
+    def of_texts(system: str, turns: Iterable[str]) -> Question:
+        digests: list[bytes] = []
+        for turn in turns:
+            digests.append(_digest(turn, digests[-1] if digests else b""))
+        return Question(tuple(digests), _digest(system, digests[-1] if digests else b""))
+
+    @staticmethod
+    def of_messages(messages: Sequence[Mapping[str, Any]]) -> Question:
+        """Read the messages of a parsed request. A turn is all that stands between two answers."""
+        system = "".join(one["content"] for one in messages if one["role"] == "system")
+        dialogue = (one for one in messages if one["role"] != "system")
+        runs = groupby(dialogue, lambda one: one["role"] == "assistant")
+        turns = ["".join(one["content"] for one in run) for is_answer, run in runs if not is_answer]
+        return Question.of_texts(system, turns)
+
+
+@dataclass(frozen=True, slots=True)
+class _Group:
+    """Requests that are held out together or not at all. With `is_part`, others have the same first turn."""
+
+    digest: bytes
+    indices: list[int]
+    is_part: bool
+
+
+def choose_held_out(questions: Sequence[Question]) -> tuple[set[int], str | None]:
+    """Return the indices of the held-out questions, and a warning if they are no whole conversations."""
+    if len(questions) < 2:
+        return set(range(len(questions))), None
+    wanted_count = min(MAX_HELD_OUT, math.ceil(len(questions) / HOLD_EVERY))
+    max_count = min(MAX_HELD_OUT, max(wanted_count, int(len(questions) * _MAX_HELD_OUT_SHARE)))
+    # The order of the digests is random, and the same in every run.
+    groups = sorted(_find_groups(questions, max_count), key=lambda group: group.digest)
+    chosen: list[_Group] = []
+    count = 0
+    for group in groups:
+        if count < wanted_count and count + len(group.indices) <= max_count:
+            chosen.append(group)
+            count += len(group.indices)
+    if not chosen:
+        smallest = min(groups, key=lambda group: len(group.indices))
+        if len(smallest.indices) > min(MAX_HELD_OUT, len(questions) - 1):
+            warning = "the held-out requests have the same text as others, so figures on them are too good"
+            return set(smallest.indices[:wanted_count]), warning
+        chosen = [smallest]
+    return {index for group in chosen for index in group.indices}, _describe_parts(chosen, questions)
+
+
+def _find_groups(questions: Sequence[Question], max_count: int) -> Iterator[_Group]:
+    """Yield the largest groups that begin alike and have at most `max_count` requests, or that nothing divides.
+
+    A request that a larger group continues is in no group, and so is never held out.
+    """
+    pending = [(0, list(range(len(questions))))]
+    while pending:
+        turn, indices = pending.pop()
+        continuing = [index for index in indices if turn < len(questions[index].turns)]
+        branches = defaultdict(list)
+        for index in continuing or indices:
+            # Some applications put their data into the system prompt, and always ask the same.
+            digest = questions[index].turns[turn] if continuing else questions[index].system
+            branches[digest].append(index)
+        for digest, branch in branches.items():
+            if continuing and len(branch) > max_count:
+                pending.append((turn + 1, branch))
+            else:
+                yield _Group(digest, branch, is_part=len(questions[branch[0]].turns) > 1 and turn > 0)
+
+
+def _describe_parts(chosen: Sequence[_Group], questions: Sequence[Question]) -> str | None:
+    part_count = sum(len(group.indices) for group in chosen if group.is_part)
+    if not part_count:
+        return None
+    longest = max((question.turns for question in questions), key=len)
+    if all(question.turns == longest[: len(question.turns)] for question in questions):
+        return "the file is a single conversation, so its last turns are held out, and figures hold only for it"
+    return f"{part_count} of the held-out requests share their first turns with others, which are too many to hold out"
+
+
+def _digest(text: str, earlier: bytes) -> bytes:
+    # The APIs join the parts of a message with different white space.
+    words = "".join(text.split()).encode(errors="replace")
+    return hashlib.sha256(earlier + words).digest()[:_DIGEST_BYTES]
