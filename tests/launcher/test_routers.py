@@ -7,7 +7,7 @@ import pytest
 from dspark.app.launcher import inspection, offers, relay_secret, starting, systemd
 from dspark.app.launcher.kubernetes import manifests
 from dspark.app.launcher.kubernetes import plan as kubernetes_plan
-from dspark.app.router import takeover
+from dspark.app.router import program, takeover
 from dspark.errors import UserError
 from tests.launcher.conftest import read
 from tests.launcher.simulation import simulated
@@ -141,6 +141,7 @@ def test_units_read_a_private_secret_that_a_second_generation_keeps(user, tmp_pa
     assert "--tls-key=/run/dspark-test-router/tls-key" in units
     (stop,) = [line for line in units.splitlines() if line.startswith("ExecStop=-")]
     assert stop.endswith(f" -m {takeover.MODULE} /run/dspark-test-router")
+    assert f"Environment={program.UNIT_FLUSHES_VARIABLE}=1" in units
     assert relay_secret.VARIABLE not in units
 
 

@@ -29,6 +29,8 @@ MIN_VERSION = (2, 4)
 """The first release that can read JSON."""
 DEADLOCKING_VERSIONS = ("2.4.0", "2.4.1")
 """These hang when a server's limit changes while a request is queued. So they get no reports of slots, and no queue."""
+UNIT_FLUSHES_VARIABLE = "_DSPARK_UNIT_FLUSHES_QUEUE"
+"""A systemd unit sets this if it gives the router's queue to the replicas before it stops the router."""
 REMEDY = "install HAProxy 2.4 or newer, with `apt install haproxy`, `dnf install haproxy` or `brew install haproxy`"
 _AGENT_MODULE = "dspark.app.launcher.agent"
 _SYSTEM_FOLDERS = ("/usr/local/sbin", "/usr/sbin")
@@ -111,6 +113,16 @@ def _is_started_by_agent() -> bool:
     return False
 
 
+def _may_queue(version: str, folder: Path) -> bool:
+    """Return whether requests may wait in this router. A unit that 0.8.0 wrote would lose them when it stops."""
+    is_generated_unit = os.environ.get("RUNTIME_DIRECTORY") == str(folder)
+    if is_generated_unit and UNIT_FLUSHES_VARIABLE not in os.environ:
+        remedy = "write the units again with `dspark launch --systemd`"
+        print(f"warning: under this old unit, the router does not route by load: {remedy}", file=sys.stderr, flush=True)
+        return False
+    return version not in DEADLOCKING_VERSIONS
+
+
 def _prepare(given: argparse.Namespace, settings: RouterSettings) -> tuple[list[str], config.Process]:
     """Enter the router's folder and write its files. Raises UserError or OSError.
 
@@ -141,7 +153,7 @@ def _prepare(given: argparse.Namespace, settings: RouterSettings) -> tuple[list[
         version=(int(major), int(minor)),
         max_connections=limits.connections_for(_max_open_files()),
         max_queued=limits.queue_places_for(_max_open_files()),
-        reporting_seats=0 if version in DEADLOCKING_VERSIONS else limits.reporting_seats_for(_max_open_files()),
+        reporting_seats=limits.reporting_seats_for(_max_open_files()) if _may_queue(version, given.folder) else 0,
         listener_fd=held_port.take(given.host, given.port),
         is_launched=_is_started_by_agent(),
     )
