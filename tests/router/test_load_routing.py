@@ -45,6 +45,7 @@ class Cluster:
         self.engines = []
         self.metrics = []
         self.ledgers = []
+        self.servers = []
         self.urls = []
         self.ends = {}
         for count in slots:
@@ -54,7 +55,8 @@ class Cluster:
             self.metrics.append(Metrics(num_speculative_tokens=3))
             app = build_app(self.engines[-1], tokenizer, self.metrics[-1], endpoint)
             self.ledgers.append(app.state.slot_ledger)
-            port, _ = stack.enter_context(serve_in_thread(app))
+            port, server = stack.enter_context(serve_in_thread(app))
+            self.servers.append(server)
             self.urls.append(f"http://127.0.0.1:{port}")
         self.port = free_port()
         command = wrap_command(haproxy_command(folder, self.port, self.urls[:seated], router))
@@ -460,6 +462,69 @@ def test_the_last_replicas_get_the_queue_before_they_are_withdrawn(start):
     for connection in waiting.values():
         assert b'"text":"a"' in connection.getresponse().read()
     assert Counter(map(cluster.find, waiting)) == {0: 2, 1: 2}
+
+
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("heir_slots", [1, None], ids=["by load", "an heir that reports no slots"])
+def test_a_turn_that_waits_at_a_withdrawn_replica_moves_to_another(start, monkeypatch, stream, heir_slots):
+    monkeypatch.setattr(SlotLedger, "estimate_prefill_s", lambda *_: 3600)
+    cluster = start(1, heir_slots, seated=1)
+    cluster.begin_conversation()
+    cluster.run("a")
+    turn = cluster.send("turn 2", SESSION, stream=stream)
+    assert wait_until(lambda: cluster.ledgers[0].count_held(), PATIENCE_S)
+    cluster.seat(1)
+    assert cluster.await_start("turn 2") == 1
+    cluster.ends["turn 2"].set()
+    assert b'"text":"a"' in turn.getresponse().read()
+
+
+def test_a_dequeued_request_leaves_a_withdrawn_replica_that_asks_for_keys(start):
+    cluster = start(1, 1, api_key=["one"], allowed_host=["127.0.0.1"])
+    key = {"x-api-key": "one"}
+    names = {cluster.run(name, key): name for name in "ab"}
+    cluster.queue("c", key)
+    cluster.run("direct", key, int(cluster.urls[0].rpartition(":")[2]))
+    cluster.ends[names[0]].set()
+    assert wait_until(lambda: cluster.count_held() == [1, 0], PATIENCE_S)
+    cluster.seat(1)
+    assert wait_until(lambda: cluster.count_held()[0] == 0, PATIENCE_S)
+    cluster.ends[names[1]].set()
+    assert cluster.await_start("c") == 1
+
+
+@pytest.mark.parametrize("change", ["all are withdrawn", "the other is down", "it changes its seat"])
+def test_a_turn_stays_with_its_replica_unless_another_takes_over(start, monkeypatch, change):
+    monkeypatch.setattr(SlotLedger, "estimate_prefill_s", lambda *_: 3600)
+    cluster = start(1, 1)
+    home = cluster.begin_conversation()
+    other = 1 - home
+    names = {cluster.run(name): name for name in "ab"}
+    turn = cluster.send("turn 2", SESSION)
+    assert wait_until(lambda: cluster.count_held()[home], PATIENCE_S)
+    if change == "all are withdrawn":
+        cluster.seat()
+    elif change == "the other is down":
+        cluster.engines[other].alive = False
+        assert wait_until(lambda: cluster.read_statistics(f"slot{other + 1}")["status"].startswith("DOWN"), PATIENCE_S)
+        cluster.seat(other)
+    else:
+        control.set_replicas(str(cluster.folder), [(2, cluster.urls[home]), (other, cluster.urls[other])])
+    assert cluster.count_held()[home] == 1
+    cluster.ends[names[home]].set()
+    cluster.ends["turn 2"].set()
+    assert turn.getresponse().status == 200
+    assert cluster.find("turn 2") == home
+
+
+def test_a_turn_enters_the_engine_when_its_replica_closes_its_port(start):
+    cluster = start(1)
+    cluster.begin_conversation()
+    cluster.run("a")
+    cluster.send("turn 2", SESSION, stream=True)
+    assert wait_until(lambda: cluster.count_held() == [1], PATIENCE_S)
+    cluster.servers[0].should_exit = True
+    cluster.await_start("turn 2")  # from there, the relay moves a stream to any other replica
 
 
 def test_a_replaced_router_gives_its_queue_to_the_replicas_so_that_no_younger_request_overtakes_it(start, monkeypatch):

@@ -65,6 +65,8 @@ _TEMPLATE = """\
 global
     stats socket unix@{control_socket} mode 600 level admin
     stats socket unix@{process_socket} mode 600 level admin expose-fd listeners
+    # This is how the control socket tells the router's id.
+    node {router_id}
     # A second router on this port must fail, and not silently take half of the clients.
     noreuseport
     # Well above the endpoint's limit, so that clients cannot starve the private frontend.
@@ -176,7 +178,7 @@ backend {slots_backend}
     http-check send meth GET uri /ready hdr {router_header} {router_state}
     http-check expect status 200,404
     default-server {health_check} fall 2 weight {unreported_weight} maxconn 1
-    default-server agent-check agent-inter {agent_interval_ms}ms agent-send "{probe}"
+    default-server agent-check agent-inter {agent_interval_ms}ms
 {slots_rules}
 
 backend {waiting_backend}
@@ -291,13 +293,14 @@ def render(
     replica_rules = [
         *_forwarding_rules(),
         *routing.replicas_rules(),
-        *seats.server_lines(BACKEND, replicas, dns_names, family),
+        *seats.server_lines(BACKEND, router_id, replicas, dns_names, family),
     ]
     # The limits count connections, so a connection must not carry many requests at once, as it does with HTTP/2.
     tls = f" ssl crt {CERTIFICATE_LINK} ssl-min-ver TLSv1.2 alpn http/1.1" if settings.tls_certificate else ""
     endpoint = _address(host, port) if process.listener_fd is None else f"fd@{process.listener_fd}"
     idle_hops = process.max_connections // 16  # they count as connections of the private frontend
     text = _TEMPLATE.format(
+        router_id=router_id,
         control_socket=CONTROL_SOCKET,
         process_socket=PROCESS_SOCKET.format(pid=process.pid),
         replicas_socket=REPLICAS_SOCKET,
@@ -324,7 +327,7 @@ def render(
         replica_rules=_indent(replica_rules),
     )
     taken_seats = {} if process.is_launched else replicas
-    slots = seats.server_lines(seats.SLOTS_BACKEND, taken_seats, dns_names, family, process.reporting_seats)
+    slots = seats.server_lines(seats.SLOTS_BACKEND, router_id, taken_seats, dns_names, family, process.reporting_seats)
     text += _render_queue(router_id, slots)
     text += limits.COUNTER_SECTIONS
     if settings.relay_socket:
@@ -361,7 +364,6 @@ def _render_queue(router_id: str, servers: Iterable[str]) -> str:
         health_check=_HEALTH_CHECK,
         unreported_weight=load_protocol.UNREPORTED_WEIGHT,
         agent_interval_ms=AGENT_INTERVAL_MS,
-        probe=load_protocol.format_probe(router_id).encode("unicode_escape").decode(),
         max_hand_backs=routing.MAX_HAND_BACKS,
         hand_back_status=load_protocol.HAND_BACK_STATUS,
         slots_rules=_indent([*_forwarding_rules(), *routing.slots_rules(router_id), *servers]),

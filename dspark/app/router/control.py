@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import csv
 import math
+import re
 import socket
 import tempfile
 from collections.abc import Iterable
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TypedDict
 from urllib.parse import urlsplit
@@ -21,11 +23,13 @@ from urllib.parse import urlsplit
 from dspark.app.router.config import CONTROL_SOCKET
 from dspark.app.router.seats import BACKEND, SEATS, SLOTS_BACKEND, seat_name, slot_name
 from dspark_proto.transports.endpoint import Address
-from dspark_spark.requests.load_protocol import UNREPORTED_WEIGHT
+from dspark_spark.requests.load_protocol import UNREPORTED_WEIGHT, format_withdrawal
 
 TIMEOUT_S = 8.0
+_NOTICE_TIMEOUT_S = 1.0
+"""A replica that is slower than this still reads its notice of withdrawal, since that has been sent."""
 _MAX_SOCKET_PATH_BYTES = 100
-_COLUMNS = ("# pxname", "svname", "status", "addr", "scur", "qcur", "agent_status")
+_COLUMNS = ("# pxname", "svname", "status", "addr", "scur", "qcur", "weight", "agent_status")
 _NO_LIMIT = 1_000_000
 """HAProxy takes a `maxconn` of 0 for no limit, but then gives that server nothing from its queue."""
 
@@ -42,8 +46,8 @@ class SeatStatus(TypedDict):
 def set_replicas(folder: str, replicas: Iterable[tuple[int, str]]) -> list[SeatStatus]:
     """Send new requests to exactly these pairs of seat and URL, and return the seats in use. Raises OSError.
 
-    Open requests are never disturbed, and a seat is reported for as long as it has any. The call changes only what
-    differs, so it can be repeated as a health check.
+    Running requests are never disturbed, and a seat is reported for as long as it has any. Those that only wait at a
+    withdrawn replica move to the others. The call changes only what differs, so it can be repeated as a health check.
     """
     wanted = dict(replicas)
     servers = read_servers(folder)
@@ -53,7 +57,9 @@ def set_replicas(folder: str, replicas: Iterable[tuple[int, str]]) -> list[SeatS
     ]
     if commands:
         ask(folder, ";".join(commands))
+        servers_before = servers
         servers = read_servers(folder)
+        _notify_withdrawn(folder, servers_before, servers)
     statuses = [_describe_seat(seat, pair) for seat, pair in servers.items()]
     return [status for status in statuses if status["seat"] in wanted or status["open_requests"]]
 
@@ -73,6 +79,40 @@ def flush_queue(servers: dict[int, list[dict[str, str]]]) -> list[str]:
         limit = _NO_LIMIT if server is takers[-1] else max(1, int(server["scur"]) + share)
         commands += [f"set server {name} weight 1", f"set maxconn server {name} {limit}"]
     return commands
+
+
+def _notify_withdrawn(
+    folder: str, before: dict[int, list[dict[str, str]]], after: dict[int, list[dict[str, str]]]
+) -> None:
+    """Tell the replicas that have just left the router to hand back the requests they hold, if another can take those.
+
+    A replica that has only changed its seat has not left. One that reports no slots holds no requests.
+    """
+    remaining = {pair[0]["addr"] for pair in after.values() if not pair[0]["status"].startswith("MAINT")}
+    holding = {pair[0]["addr"] for pair in before.values() if pair[0]["status"].startswith("UP") and _reports(pair)}
+    withdrawn = holding - remaining
+    has_taker = any(all(server["status"].startswith(("UP", "DRAIN")) for server in pair) for pair in after.values())
+    if withdrawn and has_taker and (router_id := re.search(r"^node: (\w+)$", ask(folder, "show info"), re.MULTILINE)):
+        notice = format_withdrawal(router_id[1])
+        with ThreadPoolExecutor(len(withdrawn)) as senders:  # one that hangs must not delay the others
+            for address in withdrawn:
+                senders.submit(_send_notice, address, notice)
+
+
+def _reports(pair: list[dict[str, str]]) -> bool:
+    """Return whether a seat's replica reports its slots."""
+    return any(server["# pxname"] == SLOTS_BACKEND and server["weight"] != str(UNREPORTED_WEIGHT) for server in pair)
+
+
+def _send_notice(address: str, notice: bytes) -> None:
+    """Send a request to HOST:PORT, and wait for the answer, so that the replica has read it before it is stopped."""
+    parts = urlsplit(f"//{address}")
+    with (
+        suppress(OSError),  # the replica has ended, or keeps its requests
+        socket.create_connection((parts.hostname, parts.port or 80), _NOTICE_TIMEOUT_S) as connection,
+    ):
+        connection.sendall(notice)
+        connection.recv(1)
 
 
 def _describe_seat(seat: int, servers: list[dict[str, str]]) -> SeatStatus:

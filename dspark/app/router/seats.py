@@ -13,7 +13,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 
-from dspark_spark.requests.load_protocol import UNREPORTED_WEIGHT
+from dspark_spark.requests.load_protocol import UNREPORTED_WEIGHT, Probe, format_probe
 
 SEATS = 256
 """The largest number of replicas behind one router."""
@@ -39,7 +39,12 @@ def slot_name(seat: int) -> str:
 
 
 def server_lines(
-    backend: str, replicas: Mapping[int, str], dns_names: Sequence[str], family: str, reporting_seats: int = SEATS
+    backend: str,
+    router_id: str,
+    replicas: Mapping[int, str],
+    dns_names: Sequence[str],
+    family: str,
+    reporting_seats: int = SEATS,
 ) -> Iterator[str]:
     """Yield a backend's servers. `replicas` has the HOST:PORT in each taken seat.
 
@@ -59,7 +64,9 @@ def server_lines(
         if backend == SLOTS_BACKEND:
             name = slot_name(seat)
             if seat < reporting_seats:
+                probe = format_probe(Probe(router_id, seat)).encode("unicode_escape").decode()
                 options += f" agent-port {address.rpartition(':')[2]}"
+                options += f' agent-send "{probe}"'
             else:
                 options += f" no-check no-agent-check observe none track {BACKEND}/{seat_name(seat)}"
         yield f"server {name} {address} id {seat + 1}{options}{_UNACKNOWLEDGED_DATA_LIMIT}"

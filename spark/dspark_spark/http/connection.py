@@ -23,8 +23,8 @@ from dspark_spark.requests.errors import ApiError, bad_request, unavailable
 
 logger = logging.getLogger(__name__)
 
-AnswerProbe = Callable[[str], Awaitable[bytes]]
-"""Takes a router's id, and returns the line for its agent check."""
+AnswerProbe = Callable[[load_protocol.Probe], Awaitable[bytes]]
+"""Takes a router's probe, and returns the line for its agent check."""
 
 
 def _default_max_connections() -> int:
@@ -105,12 +105,12 @@ class LimitedConnection(HttpToolsProtocol):
         """Return whether this connection is a router's probe, and begin to answer a new one."""
         answer_probe = self._answer_probe
         self._answer_probe = None
-        if answer_probe is not None and (router_id := load_protocol.parse_probe(data)):
-            self._probe_task = self.loop.create_task(self._send_capacity(answer_probe, router_id))
+        if answer_probe is not None and (probe := load_protocol.parse_probe(data)):
+            self._probe_task = self.loop.create_task(self._send_capacity(answer_probe, probe))
         return self._probe_task is not None
 
-    async def _send_capacity(self, answer_probe: AnswerProbe, router_id: str) -> None:
-        answer = await answer_probe(router_id)
+    async def _send_capacity(self, answer_probe: AnswerProbe, probe: load_protocol.Probe) -> None:
+        answer = await answer_probe(probe)
         if not self.transport.is_closing():
             self.transport.write(answer)
             self.transport.close()

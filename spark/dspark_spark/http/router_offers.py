@@ -17,7 +17,8 @@ The request has passed all checks by then. See `dspark_spark.requests.load_proto
 - **A stream** waits outside the engine only while the relay keeps its connection alive, for which that first gets the
   stream's headers. Without the relay it stays, and a later turn is held only briefly.
 
-A waiting request whose router has fallen silent enters the engine's queue, since that router may be stopping.
+A waiting request is handed back at once when its router withdraws this replica in favour of others. It enters the
+engine's queue if its router has only fallen silent, or this replica's port has closed, since all may be stopping.
 """
 
 from __future__ import annotations
@@ -109,6 +110,8 @@ class LoadIntake:
         elif header := headers.get(load_protocol.DEQUEUED_HEADER):
             sender = RouterState(header[:32].decode("latin-1"))  # without numbers, since it has passed the limits
             offer = Offer(OfferKind.DEQUEUED, sender, 0, headers.get(load_protocol.HEAD_HEADER))
+        elif header := headers.get(load_protocol.WITHDRAWN_HEADER):
+            self._ledger.record_withdrawal(header[:32].decode("latin-1"))
         if scope.get("method") != "POST":
             await self._app(scope, receive, send)
             return
@@ -237,8 +240,14 @@ async def wait_for_slot(
         if not claim.is_next and not (is_turn and _has_others_first(offer, state)):
             ledger.reserve_slot(claim, is_urgent=is_resend)
         slots_ahead = ledger.count_slots_ahead(claim) if claim.is_next else ledger.slots
+        has_slot = slots_ahead < ledger.slots
+        # The notice also covers requests that are still being checked. It expires, since the replica may be used again.
+        is_withdrawn = now_s - router.withdrawn_at_s < ROUTER_SILENCE_S
+        if is_withdrawn and not has_slot and not is_resend:  # a resend leaves in its own time
+            return False
         silence_s = now_s - router.heard_at_s
-        if slots_ahead < ledger.slots or silence_s > ROUTER_SILENCE_S or now_s >= must_enter_at_s:
+        is_cut_off = silence_s > ROUTER_SILENCE_S or (ledger.is_port_closed and not is_resend)
+        if has_slot or is_cut_off or now_s >= must_enter_at_s:
             claim.is_running = True
             return True
 

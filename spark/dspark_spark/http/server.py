@@ -99,6 +99,8 @@ class EndpointServer(uvicorn.Server):
             server.close()
         for listener in sockets or ():
             listener.close()
+        if self.ledger is not None:
+            self.ledger.record_closed_port()
         if await self._becomes_idle():  # uvicorn would wait 0.1 s even then
             return
         if self.server_state.tasks and not self.force_exit:

@@ -13,6 +13,7 @@ It changes only on the server's event loop.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
@@ -21,7 +22,7 @@ from dataclasses import dataclass, field
 
 from dspark_spark.http.generation import CHOICES_AT_ONCE, Generation
 from dspark_spark.requests import load_protocol
-from dspark_spark.requests.load_protocol import RouterState
+from dspark_spark.requests.load_protocol import Probe, RouterState
 
 ROUTER_SILENCE_S = 3.0
 """The time without a health check after which a router counts as gone."""
@@ -74,7 +75,10 @@ class KnownRouter:
     state: RouterState = field(default_factory=RouterState)
     heard_at_s: float = 0.0
     """When `state` arrived."""
-    last_answer: bytes = b""
+    withdrawn_at_s: float = -math.inf
+    """When it has last said that other replicas take this one's requests."""
+    last_answers: dict[int, bytes] = field(default_factory=dict)
+    """The capacity that each of its seats has last been told."""
 
 
 class SlotLedger:
@@ -96,6 +100,7 @@ class SlotLedger:
         self.clock = clock
         self.claims: list[Claim] = []
         """The open requests, in the order in which they get slots."""
+        self.is_port_closed = False
         self._is_kv_pool_full = is_kv_pool_full
         self._routers: OrderedDict[str, KnownRouter] = OrderedDict()
         self._waiters: set[asyncio.Event] = set()
@@ -173,6 +178,15 @@ class SlotLedger:
         router.heard_at_s = self.clock()
         self.announce_change()
 
+    def record_withdrawal(self, router_id: str) -> None:
+        self.find_router(router_id).withdrawn_at_s = self.clock()
+        self.announce_change()
+
+    def record_closed_port(self) -> None:
+        """Record that no router can tell this replica anything more."""
+        self.is_port_closed = True
+        self.announce_change()
+
     def describe_capacity(self, router_id: str) -> bytes:
         """Return the weight and the limit that a router should give this replica now."""
         counted_requests = sum(claim.router_id == router_id for claim in self.claims)
@@ -187,13 +201,14 @@ class SlotLedger:
         weight = 1 if self._is_kv_pool_full() else max(1, max_requests - preemptible_slots)
         return load_protocol.format_capacity(weight, max_requests)
 
-    async def answer_probe(self, router_id: str) -> bytes:
-        """Return the capacity as soon as it differs from what the router has last been told, or after a while."""
-        router = self.find_router(router_id)
+    async def answer_probe(self, probe: Probe) -> bytes:
+        """Return the capacity as soon as it differs from what that seat has last been told, or after a while."""
+        router = self.find_router(probe.router_id)
+        last_answer = router.last_answers.get(probe.seat)
         deadline_s = self.clock() + load_protocol.PROBE_HOLD_S
-        while (answer := self.describe_capacity(router_id)) == router.last_answer and self.clock() < deadline_s:
+        while (answer := self.describe_capacity(probe.router_id)) == last_answer and self.clock() < deadline_s:
             await self.wait_for_change(_POLL_S if self.claims else deadline_s - self.clock())
-        router.last_answer = answer
+        router.last_answers[probe.seat] = answer
         return answer
 
     async def wait_for_routers_to_stop(self) -> None:

@@ -14,6 +14,10 @@ the limits and the request, so that every error comes at once. It then runs the 
 **The replica has the last word on its slots.** HAProxy has no limit of 0, and learns of a lower limit late. So a
 request from the queue may find the replica full. It has `DEQUEUED_HEADER`, so the replica may hand it back again.
 
+**A withdrawn replica gets no more health checks,** and cannot know whether its router has any other replica. So
+whoever withdraws it sends it a *notice of withdrawal* if another one is up, and it then hands back the requests that
+it holds. Without a notice it keeps them, which is the safe side: a router without replicas would fail them.
+
 **A stream must not wait in silence,** or read timeouts would end it. So the relay sends `HEAD_HEADER`. In place of
 handing the stream back or holding it, the replica first answers with `HEAD_STATUS` and the headers that the stream
 would have. The relay sends the request again, and keeps the client's connection alive while it waits. A stream that
@@ -49,6 +53,8 @@ SLOT_HEADER = HEADER_PREFIX + b"-slot"
 """Has the id of the router that counts this request against the replica's `maxconn`."""
 DEQUEUED_HEADER = HEADER_PREFIX + b"-dequeued"
 """Has the id of the router that sends this request after its offer, and that would queue it again."""
+WITHDRAWN_HEADER = HEADER_PREFIX + b"-withdrawn"
+"""Makes a request a notice of withdrawal. It has the id of the router, which no client knows."""
 HAND_BACK_STATUS = 425
 """Too Early, which HAProxy can retry, and which no other answer of a replica has."""
 HEAD_HEADER = HEADER_PREFIX + b"-head"
@@ -65,7 +71,7 @@ PROBE_HOLD_S = 1.0
 UNREPORTED_WEIGHT = 100
 """The weight of a replica that has answered no probe. A percentage of it is thus an absolute weight."""
 _MAX_WEIGHT = 256
-_PROBE = re.compile(rb"OPTIONS /dspark-load/(\w{1,32}) HTTP/1\.1\r\n")
+_PROBE = re.compile(rb"OPTIONS /dspark-load/(\w{1,32})/([0-9]{1,3}) HTTP/1\.1\r\n")
 
 
 class OfferKind(StrEnum):
@@ -123,14 +129,27 @@ def parse_count(text: str) -> int:
     return int(text) if re.fullmatch(r"[0-9]{1,18}", text) else 0
 
 
-def format_probe(router_id: str) -> str:
-    return f"OPTIONS /dspark-load/{router_id} HTTP/1.1\r\n"
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """Who asks for a replica's capacity. A seat that the replica has left goes on asking, beside its present one."""
+
+    router_id: str
+    seat: int
 
 
-def parse_probe(data: bytes) -> str | None:
-    """Return the router's id, if the first bytes of a connection are a probe."""
-    probe = _PROBE.fullmatch(data)
-    return probe[1].decode() if probe else None
+def format_probe(probe: Probe) -> str:
+    return f"OPTIONS /dspark-load/{probe.router_id}/{probe.seat} HTTP/1.1\r\n"
+
+
+def parse_probe(data: bytes) -> Probe | None:
+    """Return the probe that the first bytes of a connection are, if they are one."""
+    match = _PROBE.fullmatch(data)
+    return Probe(match[1].decode(), int(match[2])) if match else None
+
+
+def format_withdrawal(router_id: str) -> bytes:
+    """Return the whole request of a notice of withdrawal. Like a health check, it needs no key and no host name."""
+    return b"GET /ready HTTP/1.0\r\n%s: %s\r\n\r\n" % (WITHDRAWN_HEADER, router_id.encode())
 
 
 def format_capacity(weight: int, max_requests: int) -> bytes:

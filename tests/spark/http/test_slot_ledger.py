@@ -9,7 +9,7 @@ import pytest
 from dspark_spark.http.router_offers import Offer, wait_for_slot
 from dspark_spark.http.slot_ledger import ROUTER_SILENCE_S, SlotLedger
 from dspark_spark.requests import load_protocol
-from dspark_spark.requests.load_protocol import OfferKind, RouterState
+from dspark_spark.requests.load_protocol import OfferKind, Probe, RouterState
 
 
 def make_ledger(slots, is_kv_pool_full=False):
@@ -55,8 +55,36 @@ def test_the_time_of_a_prompt_follows_the_earlier_ones():
 def test_any_bytes_are_a_state_and_only_a_whole_probe_is_one():
     header = b"id=a replicas=2 moved=- waiting=" + b"9" * 5000 + b" \xff=1 free_slots=\xb2"
     assert RouterState.parse(header) == RouterState("a", replicas=2)
-    probe = load_protocol.format_probe("a").encode()
-    assert [load_protocol.parse_probe(data) for data in (probe, probe + b"\r\n", probe[:-1])] == ["a", None, None]
+    probe = Probe("a", 255)
+    line = load_protocol.format_probe(probe).encode()
+    assert [load_protocol.parse_probe(data) for data in (line, line + b"\r\n", line[:-1])] == [probe, None, None]
+
+
+async def test_a_seat_that_a_replica_has_left_takes_no_news_from_its_present_seat():
+    ledger, _ = make_ledger(2)
+    probes = [Probe("a", 0), Probe("a", 1)]
+    async with asyncio.timeout(60):  # the ledger's clock stands still, so only news ends a probe
+        assert [await ledger.answer_probe(probe) for probe in probes] == [b"2% maxconn:2\n"] * 2
+        with ledger.open_claim("b"):
+            assert [await ledger.answer_probe(probe) for probe in probes] == [b"1% maxconn:1\n"] * 2
+
+
+@pytest.mark.parametrize(("router_id", "age_s"), [("b", 0), ("a", ROUTER_SILENCE_S)], ids=["another's", "an old one"])
+async def test_only_a_recent_notice_of_its_own_router_hands_a_turn_back(router_id, age_s):
+    ledger, clock = make_ledger(1)
+    state = RouterState("a", replicas=1)
+    ledger.record_withdrawal(router_id)
+    clock.now_s += age_s
+    ledger.record_state(state)
+    offer = Offer(OfferKind.LATER_TURN, state, 0)
+    with ledger.open_claim("a"), ledger.open_claim(None) as claim, ledger.open_claim(None) as late_claim:
+        holding = asyncio.create_task(wait_for_slot(ledger, claim, offer, 10))
+        await asyncio.sleep(0)
+        assert not holding.done()
+        ledger.record_withdrawal("a")
+        ledger.record_closed_port()
+        assert not await asyncio.wait_for(holding, 60)
+        assert not await wait_for_slot(ledger, late_claim, offer, 10)
 
 
 @pytest.mark.parametrize(
