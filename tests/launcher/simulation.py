@@ -13,6 +13,7 @@ from dspark.app.launcher import control, probes, starting, state
 from dspark.app.launcher.agent_session import PROTOCOL
 from dspark.app.launcher.backends import Backend
 from dspark.app.launcher.supervisor import Supervisor
+from dspark.app.serving.ports import INHERITED_PORT_VARIABLE
 from tests.launcher.conftest import PATIENT, read
 
 TWO_HOSTS = {
@@ -98,7 +99,10 @@ class Host:
         (self.folder / "keys").write_text("\n".join(keys))
 
     def role_at(self, port):
-        return next((role for role in self.roles if role.is_alive and role.is_listening and role.port == port), None)
+        listening = [role for role in self.roles if role.is_alive and role.is_listening]
+        owners = [role for role in listening if role.port == port]
+        heirs = [role for role in listening if role.env.get(INHERITED_PORT_VARIABLE) == str(port)]
+        return next(iter([*owners, *heirs]), None)
 
     @property
     def group(self):

@@ -7,6 +7,7 @@ import pytest
 
 from dspark.app.launcher import systemd
 from dspark.app.launcher.kubernetes import manifests
+from dspark.app.router.relay.metrics_paths import TARGETS_FILE
 from dspark.app.serving.common_kv import VARIABLE, Advice, KvSettings
 from tests.launcher.conftest import PATIENT, read
 from tests.launcher.simulation import TWO_HOSTS, simulated
@@ -250,9 +251,45 @@ async def test_a_successor_ends_in_its_predecessors_seat_and_is_never_without_on
     assert len(machines[0].verifiers) == 4
     assert "stops before its successor starts" not in cluster.log
     assert [replicas[f"main-{number}"]["seat"] for number in (0, 1)] == [0, 1]
-    assert cluster.a.seats == {number: replicas[f"main-{number}"]["address"] for number in (0, 1)}
+    successors = machines[0].verifiers[2:]
+    assert cluster.a.seats == {seat: f"http://127.0.0.1:{role.port}" for seat, role in enumerate(successors)}
     assert min(len(set(seats.values())) for seats in cluster.a.seat_history) == 2
     assert cluster.a.conversation_moves == [(2, 0), (2, 1)]
+
+
+@pytest.mark.parametrize("port", [{}, {"port": 0}], ids=["no port", "port 0"])
+@simulated
+async def test_a_replica_keeps_its_port_through_successors_and_crashes(cluster, machines, port):
+    a = machines[0]
+    a.free_bytes = 4 * GIB
+    groups = {"one": {"ranks": ["a"], **port}}
+    await cluster.launch(groups=groups)
+    first_port = a.verifiers[0].port
+    address = f"http://127.0.0.1:{first_port}"
+    for change in (lambda: cluster.begin("restart", "one"), lambda: cluster.apply(groups=groups, slots=5)):
+        assert await change() == ""
+        assert cluster.folder.record()["replicas"]["one"]["address"] == address
+        assert cluster.a.role_at(first_port) is a.verifiers[-1]
+    assert "stops before its successor starts" not in cluster.log
+    assert await cluster.begin("plan") == ""
+    assert "plan: nothing to change" in cluster.log
+    cluster.a.group.end()
+    await cluster.until(lambda: cluster.a.seats == {0: address})
+    assert (len(a.verifiers), a.verifiers[-1].port) == (4, first_port)
+
+
+@simulated
+async def test_prometheus_does_not_take_a_successor_for_its_draining_predecessor(cluster, machines):
+    machines[0].free_bytes = 4 * GIB
+    await cluster.launch(groups=ONE_GROUP)
+    cluster.a.drained.clear()
+    restarting = cluster.begin("restart", "one")
+    await cluster.until(lambda: machines[0].verifiers[0].stop_graces_s)
+    targets_file = cluster.folder.path / TARGETS_FILE
+    expected = [[f"127.0.0.1:{machines[0].verifiers[1].port}"]]
+    await cluster.until(lambda: [group["targets"] for group in json.loads(targets_file.read_text())] == expected)
+    cluster.a.drained.set()
+    assert await restarting == ""
 
 
 @simulated

@@ -95,6 +95,7 @@ def test_one_url_serves_through_scaling_upgrades_and_failures(user):
     launcher = user.launch(**fields(user))
     wait_until(lambda: f"\nready: {URL}\n" in user.output(), PATIENCE_S)
     first = user.process("main")
+    first_address = user.replica()["address"]
     worker = user.process("pool-0")
 
     assert "plan: add main-1" in apply("--dry-run", replicas=2)
@@ -119,6 +120,8 @@ def test_one_url_serves_through_scaling_upgrades_and_failures(user):
         apply(replicas=1, slots=3)
     assert gone(removed)
     assert "--slots 3" in " ".join(user.process("main").cmdline())
+    assert user.replica()["address"] == first_address
+    assert complete(first_address) == complete(URL)
     assert user.process("pool-0") == worker
     assert "nothing to change" in apply(replicas=1, slots=3)
 

@@ -2,7 +2,7 @@
 
 The list has the format of Prometheus's `file_sd_configs` and `http_sd_configs`. It is kept in the cluster's folder, and
 in that of each router with a `metrics_port`, whose relay serves it. A role that has failed stays listed, so that its
-series `up` shows that.
+series `up` shows that. One that is being stopped does not, since it has closed its port, which a successor may have.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def format_targets(shared: Shared) -> str:
     groups = [
         {"targets": [address], "labels": {"cluster": shared.folder.name, "replica": runner.name, **labels}}
         for runner in shared.runners
-        if runner.state != "stopped"
+        if runner.state not in ("stopping", "stopped")
         for address, labels in _list_endpoints(runner)
     ]
     return json.dumps(groups, indent=2) + "\n"

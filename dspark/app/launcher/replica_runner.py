@@ -76,7 +76,9 @@ class ReplicaRunner:
         listed: whether it is offered new work: a worker by the groups' workers files, and a group by the router.
         seat: this group's seat at the router, or None if it is not behind one.
         vacating_seat: its previous seat, which it keeps until the routers use the new one.
-        is_admitted: whether its present processes may use that seat. If `likeness` objects, `objection` says why.
+        routed_address: the URL with which its present processes were started, and which the routers use. It is
+            `address`, unless they were started beside a predecessor.
+        is_admitted: whether its present processes may use its seat. If `likeness` objects, `objection` says why.
         admitted_profile: its profile when it was last admitted, which outlasts its processes.
         withdrawn_s: the monotonic time since which its requests have been draining, if they are.
         engine: what a group reported about itself and its workers at the last health check.
@@ -89,6 +91,7 @@ class ReplicaRunner:
         self.pools = replica.service.pools
         self.seat: int | None = None
         self.vacating_seat: int | None = None
+        self.routed_address = ""
         self.is_admitted = False
         self.admitted_profile: Profile | None = None
         self.objection = ""
@@ -227,6 +230,7 @@ class ReplicaRunner:
         for role in self.roles:
             with suppress(OSError):
                 shared.folder.rotate(role)
+        self.routed_address = self.address
         await asyncio.gather(*(one.link.start(one, self._command(rank)) for rank, one in enumerate(self._processes)))
         if replica.service.kind != LENDER:  # it has no port; its group is not ready without it
             await self._while_alive(self._become_ready())

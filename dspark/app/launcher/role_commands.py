@@ -26,6 +26,7 @@ from dspark.app.options.settings.endpoint import SHUTDOWN_TIMEOUT_VARIABLE
 from dspark.app.router import program
 from dspark.app.router.settings import RouterSettings
 from dspark.app.serving import host_share
+from dspark.app.serving.ports import INHERITED_PORT_VARIABLE
 from dspark.errors import UserError
 from dspark.process import nvidia
 from dspark.startup.capacity import WORKER_SLOTS
@@ -72,6 +73,7 @@ class Layout:
 
     `gpu_indices` overrides `Cluster.gpu_index`, by replica and rank. It lets replicas keep their GPUs while the cluster
     is scaled. A replica that starts beside its predecessor alternates `uses_spare_files`, to have its own workers file.
+    It starts on spare `ports`, and also listens on `inherited_port` once its predecessor has closed that.
     """
 
     cluster: Cluster
@@ -79,6 +81,7 @@ class Layout:
     ports: dict[str, dict[str, int]] = field(default_factory=dict)
     gpu_indices: dict[tuple[str, int], int] = field(default_factory=dict)
     uses_spare_files: bool = False
+    inherited_port: int | None = None
 
     def gpu_index(self, replica: Replica, rank: int) -> int:
         return self.gpu_indices.get((replica.name, rank), self.cluster.gpu_index(replica, rank))
@@ -170,10 +173,12 @@ class Layout:
         return Command(words, {**env, **service.env, **host.env})
 
     def _endpoint_variables(self, service: Service) -> dict[str, str]:
-        """Return the variables that tell a group's HTTP server how long to drain, and which proxy to believe."""
+        """Return the variables that tell a group's HTTP server its drain's time, any further port, and its proxies."""
         variables = {}
         if service.kind == SPARK:
             variables[SHUTDOWN_TIMEOUT_VARIABLE] = str(self.cluster.deadlines.stop_s)
+        if self.inherited_port is not None:
+            variables[INHERITED_PORT_VARIABLE] = str(self.inherited_port)
         router = self.cluster.router
         if router and service.name in router.routes_to and self.cluster.backend != "kubernetes":
             # uvicorn takes a client's address from X-Forwarded-For only if one of these has sent it.

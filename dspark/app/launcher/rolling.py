@@ -5,7 +5,7 @@ Invariants:
 - Nothing changes before the file is valid, and the hosts have passed their preflight.
 - Capacity is added before any is taken away, and only one replica is replaced at a time.
 - Where `successors` finds room, a replica is stopped only after its successor gets requests.
-- That successor then moves to its predecessor's seat, since users know a replica by that number.
+- That successor then takes its predecessor's port and seat, since users know a replica by those.
 - A replica that does not come up gets its old settings back, or is removed if it is new. The rollout stops there.
 - An abort treats the replica in hand in the same way. It never shortens a drain.
 - No serving replica is stopped while another one of its endpoint or pool has gone down since the rollout began.
@@ -321,7 +321,11 @@ class Rollout:
             old.rename(name)
             raise UserError(f"{name} goes on with its old process and settings, because {error}") from None
         self._expected_up.add(new)
-        await self._remove(old)
+        try:
+            await self._remove(old)
+        finally:  # even if their host is lost, since it then starts anew
+            successors.inherit_ports(new, self._layout)
+        self._shared.say(f"{name} has taken over at {new.address}")
         assert old.seat is not None
         await membership.change_seat(self._shared, new, old.seat)
         return ""

@@ -41,7 +41,8 @@ class Seats:
     def wanted(self) -> dict[int, str]:
         """The URL that each taken seat should have."""
         routed = [one for one in self._shared.runners if one.is_routed]
-        return {seat: one.address for one in routed for seat in (one.seat, one.vacating_seat) if seat is not None}
+        urls = {seat: one.routed_address for one in routed for seat in (one.seat, one.vacating_seat)}
+        return {seat: url for seat, url in urls.items() if seat is not None}
 
     def is_up(self, group: ReplicaRunner) -> bool:
         return group.seat in self.statuses and self.statuses[group.seat]["is_up"]
@@ -167,7 +168,8 @@ class RouterRunner(ReplicaRunner):
             if not self.is_serving and any(other.is_serving for other in find_routers(self._shared)):
                 return  # it gets all seats when it starts again, and must not hold up the others
             if time.monotonic() > deadline:
-                raise UserError(f"{self.name} does not reach {group.name} at {group.address}: see `dspark logs router`")
+                url = group.routed_address
+                raise UserError(f"{self.name} does not reach {group.name} at {url}: see `dspark logs router`")
             await asyncio.sleep(POLL_S)
 
     async def wait_until_idle(self, group: ReplicaRunner, timeout_s: float) -> None:

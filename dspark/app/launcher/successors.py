@@ -3,6 +3,9 @@
 The endpoint then keeps its capacity during a rollout, and even a single replica is replaced without an outage. A
 successor needs a seat at the router, free ports, and RAM for a second copy of the replica on each of its hosts.
 A replica on a GPU has none, because it has planned for all of that GPU's VRAM.
+
+A replica keeps its port across restarts. So a successor starts on a spare port, and also listens on its predecessor's
+as soon as that is closed. The routers go on using the spare one, and any later restart has only the inherited one.
 """
 
 from __future__ import annotations
@@ -73,7 +76,7 @@ async def measure_room(shared: Shared, preflight: Preflight, replica: Replica, p
 
 
 async def lay_out(shared: Shared, layout: Layout, replica: Replica, predecessor: ReplicaRunner) -> Layout:
-    """Return a layout in which `replica` has other ports and another workers file than its predecessor.
+    """Return a layout in which `replica` has spare ports and another workers file than its predecessor.
 
     Raises UserError if its host cannot reserve the ports.
     """
@@ -84,8 +87,17 @@ async def lay_out(shared: Shared, layout: Layout, replica: Replica, predecessor:
         given_address = replica.service.option("--host") if key == "port" else None
         ports[key] = await link.hold(given_address or layout.sites[host].address, 0, True)
     await link.call("hand_over")
-    uses_spare_files = not predecessor.layout.uses_spare_files
-    return replace(layout, ports=layout.ports | {replica.name: ports}, uses_spare_files=uses_spare_files)
+    return replace(
+        layout,
+        ports=layout.ports | {replica.name: ports},
+        uses_spare_files=not predecessor.layout.uses_spare_files,
+        inherited_port=layout.ports[replica.name]["port"],
+    )
+
+
+def inherit_ports(successor: ReplicaRunner, layout: Layout) -> None:
+    """Give a successor the ports that its replica has in `layout`, after its predecessor has ended."""
+    successor.layout = replace(successor.layout, ports=layout.ports, inherited_port=None)
 
 
 def _list_processes(runners: Sequence[ReplicaRunner], host: str) -> dict[str, list[int]]:

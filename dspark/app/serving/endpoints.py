@@ -403,6 +403,7 @@ def listen(
                 is_alive=is_alive,
                 on_signal=on_signal,
                 interruption=endpoint.interruption,
+                inherited_port=ports.read_inherited_port(),
                 limits=ConnectionLimits(endpoint.http.client_timeout),
             )
     except OSError as error:

@@ -14,6 +14,8 @@ from dspark.process import host_names
 
 Address = tuple[int, tuple[Any, ...]]
 """An address family, and an address as `socket` takes it."""
+INHERITED_PORT_VARIABLE = "DSPARK_INHERITED_PORT"
+"""The launcher sets this for a replica that starts beside its predecessor, and is to take over that one's port."""
 _LOOPBACK_BY_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 _PROBE_TIMEOUT_S = 1.0
 
@@ -47,6 +49,12 @@ def allow_restart(sockets: list[socket.socket]) -> None:
 def number(sockets: list[socket.socket]) -> int:
     """The port that they hold."""
     return int(sockets[0].getsockname()[1])
+
+
+def read_inherited_port() -> int | None:
+    """Return the further port on which this server is to listen once it is free, if there is one."""
+    text = os.environ.get(INHERITED_PORT_VARIABLE, "")
+    return int(text) if text.isdecimal() else None
 
 
 def port_in_use(host: str, port: object) -> UserError:

@@ -39,6 +39,7 @@ HANG_UP_S = 2.0
 """How long requests that have lost their client may take to end; what still runs then is cancelled."""
 IDLE_POLL_S = 0.001
 IDLE_POLLS = 10
+INHERITED_PORT_POLL_S = 0.05
 
 
 def always() -> bool:
@@ -66,13 +67,30 @@ class EndpointServer(uvicorn.Server):
         self.interruption: threading.Event | None = None
         """The event by which a parent ends the drain. If there is one, a second signal does not."""
         self.ledger: SlotLedger | None = None
+        self.inherited_port: int | None = None
+        """A further port, on which it listens as soon as its predecessor has closed it."""
         self._ticking: asyncio.Task[None] | None = None
+        self._inheriting: asyncio.Task[None] | None = None
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         """Open the port, then say which one (port 0 in the configuration means any free one)."""
         await super().startup(sockets)
         if self.started and self._on_listening is not None:
             self._on_listening(self.port)
+        if self.started and self.inherited_port is not None:
+            self._inheriting = asyncio.create_task(self._listen_when_free(self.inherited_port))
+
+    async def _listen_when_free(self, port: int) -> None:
+        """Wait until nobody else listens on `port`, and then serve there too, on the same addresses."""
+        ips = [listener.getsockname()[0] for server in self.servers for listener in server.sockets]
+        protocol_class = cast(Callable[..., asyncio.Protocol], self.config.http_protocol_class)
+        connect = partial(protocol_class, config=self.config, server_state=self.server_state, app_state={})
+        while True:
+            with contextlib.suppress(OSError):
+                server = await asyncio.get_running_loop().create_server(connect, ips, port, backlog=self.config.backlog)
+                self.servers.append(server)
+                return
+            await asyncio.sleep(INHERITED_PORT_POLL_S)
 
     async def main_loop(self) -> None:
         """Run uvicorn's loop as a task that a signal cancels, because by itself it notices one only after 0.1 s."""
@@ -95,6 +113,8 @@ class EndpointServer(uvicorn.Server):
         if self.ledger is not None and self.interruption is not None and self._is_alive():
             # systemd signals a parent and its replicas at once, and the parent's router must still hand its queue over.
             await self.ledger.wait_for_routers_to_stop()
+        if self._inheriting is not None:
+            self._inheriting.cancel()
         for server in self.servers:
             server.close()
         for listener in sockets or ():
@@ -215,6 +235,7 @@ def serve(
     limits: ConnectionLimits | None = None,
     on_signal: Callable[[], None] = lambda: None,
     interruption: threading.Event | None = None,
+    inherited_port: int | None = None,
 ) -> None:
     """Serve until a signal arrives or `is_alive` returns False. `on_listening` receives the port.
 
@@ -231,5 +252,6 @@ def serve(
     server = make_server(app, host, port, on_listening=begin, drain_s=drain_s, is_alive=is_alive, limits=limits)
     server.on_signal = on_signal
     server.interruption = interruption
+    server.inherited_port = inherited_port
     with watch:
         server.run(sockets)
