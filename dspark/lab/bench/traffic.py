@@ -37,7 +37,7 @@ from dspark.lab.bench.traffic_report import TARGET_ALONE, TODAY
 from dspark.lab.chaos.endpoint_view import Metrics
 from dspark.process import http_client
 from dspark.training.api_requests import RESPONSES, ApiRequest
-from dspark.training.request_file import Entry, Findings, first_request, read_request_file
+from dspark.training.request_file import Findings, distinct_first_requests, read_request_file
 
 OPTION = "--requests"
 EARLIER_PER_MEASURED = 6
@@ -104,8 +104,8 @@ def run(options: TrafficOptions, log: Callable[[str], None]) -> dict[str, Any]:
         if (option := word.partition("=")[0].replace("_", "-")) in _REMEMBERING_OPTIONS:
             raise UserError(f"--serve-args {option}: leave it out, since each drafter is measured with and without it")
     file = read_request_file(options.file, OPTION)
-    measured = _first_requests(file.held_out)[: options.prompts]
-    earlier = _first_requests(file.others)[: EARLIER_PER_MEASURED * options.prompts]
+    measured = distinct_first_requests(file.held_out)[: options.prompts]
+    earlier = distinct_first_requests(file.others)[: EARLIER_PER_MEASURED * options.prompts]
     summary = f"{len(measured):,} of {file.record_count:,} requests are measured{file.findings.describe_counts()}"
     if not earlier:
         shortage = f"{OPTION} {options.file}: at least two different requests are needed, since one is held out"
@@ -129,10 +129,6 @@ def run(options: TrafficOptions, log: Callable[[str], None]) -> dict[str, Any]:
         "refused": comparison.refusals.describe_problems(),
         "other_programs_cores": runner.record.others.used,
     }
-
-
-def _first_requests(entries: Sequence[Entry]) -> list[ApiRequest]:
-    return list(dict.fromkeys(map(first_request, entries)))
 
 
 def _list_choices(options: TrafficOptions) -> list[_Choice]:
