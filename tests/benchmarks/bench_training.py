@@ -3,6 +3,7 @@
     python -m tests.benchmarks.bench_training log FILE [--requests N]
     python -m tests.benchmarks.bench_training random-layers OPTIONS_OF_DSPARK_TRAIN...
     python -m tests.benchmarks.bench_training chat TARGET DRAFTER... [--llama-server PROGRAM] [-- OPTIONS_OF_SERVE...]
+    python -m tests.benchmarks.bench_training held-out FILE TARGET DRAFTER... [-- OPTIONS_OF_SERVE...]
 
 `log` writes the requests of `support_log`, for `dspark train --prompts` and `dspark bench spec --requests`.
 
@@ -13,6 +14,9 @@ copied. That compares the two kinds of first weights on one target.
 temperature 0. It prints the acceptance lengths, their ratios to the first drafter's, and the speeds. With
 `--llama-server`, that program serves the drafters that are GGUF files. It always drafts a whole block, so give dspark
 `--fixed-depth` beside it.
+
+`held-out` counts the acceptance lengths on all held-out requests of a log, with whole blocks of drafts. Nothing is
+timed, so unlike `dspark bench spec --requests` it needs no idle machine.
 """
 
 import argparse
@@ -20,6 +24,7 @@ import json
 import os
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -34,9 +39,12 @@ from dspark.lab.bench.record import pooled, pooled_ratio
 from dspark.lab.bench.runner import Arm, BenchRunner, order_arms
 from dspark.lab.bench.streamed_completions import call
 from dspark.training.held_out import PROMPTS
+from dspark.training.request_file import first_request, read_request_file
 from tests.benchmarks.support_log import write_log
 
 CAPACITY = Capacity(slots=1, context=1024)
+LOG_CAPACITY = Capacity(slots=2, context=2048)
+UNTIMED = ("--fixed-depth", "--draft-deadline-ms", "60000", "--enable-prefix-caching")
 LLAMA_MODE = "draft-dspark --spec-draft-n-max 5 --spec-draft-p-min 0"
 ANSWER_TIMEOUT_S = 600
 
@@ -59,10 +67,14 @@ class TimedAnswer:
 
 def ask(arm, prompt_ids, max_tokens):
     body = {"prompt": prompt_ids, "temperature": 0, "max_tokens": max_tokens, "cache_prompt": False, **arm.fields}
+    return send(arm.server, "/v1/completions", body)
+
+
+def send(server, path, body):
     began_s = time.perf_counter()
-    reply = call(arm.server.url, "/v1/completions", body, ANSWER_TIMEOUT_S)
+    reply = call(server.url, path, body, ANSWER_TIMEOUT_S)
     seconds = time.perf_counter() - began_s
-    if isinstance(arm.server, LlamaServer):
+    if isinstance(server, LlamaServer):
         accepted_drafts = reply["timings"].get("draft_n_accepted", 0)
     else:
         accepted_drafts = reply["speculation"]["accepted"]
@@ -92,12 +104,31 @@ def compare_in_chat(options, serve_options):
                 with runner.cores_watched(arm.server):
                     answers[arm.name].append(ask(arm, prompt_ids, options.max_tokens))
         print(f"other programs used {runner.record.others.used} cores")
-    first_lengths = [answer.tokens_per_step for answer in answers[arms[0].name]]
     for name, its_answers in answers.items():
-        lengths = [answer.tokens_per_step for answer in its_answers]
-        ratio, error = pooled_ratio(lengths, first_lengths)
         speed = pooled([answer.tokens_per_second for answer in its_answers])
-        print(f"{name}: acceptance length {pooled(lengths)}, over the first {ratio} ± {error}, {speed} tokens/s")
+        print(f"{name}: {describe_acceptance(its_answers, answers[arms[0].name])}, {speed} tokens/s")
+
+
+def compare_on_held_out(options, serve_options):
+    requests = [first_request(entry) for entry in read_request_file(options.file, "FILE").held_out]
+    answers = {}
+    with BenchRunner(lambda line: print(line, file=sys.stderr)) as runner:
+        for drafter in options.drafters:
+            speculative = json.dumps({"model": drafter})
+            server = DsparkServer(drafter, options.target, speculative, LOG_CAPACITY, [*UNTIMED, *serve_options])
+            runner.start(server)
+            with ThreadPoolExecutor(LOG_CAPACITY.slots) as clients:
+                pending = [clients.submit(send, server, request.path, request.body()) for request in requests]
+                answers[drafter] = [one.result() for one in pending]
+            runner.stop(server)
+    for drafter, its_answers in answers.items():
+        print(f"{drafter}: {len(requests)} requests, {describe_acceptance(its_answers, answers[options.drafters[0]])}")
+
+
+def describe_acceptance(answers, first_answers):
+    lengths = [answer.tokens_per_step for answer in answers]
+    ratio, error = pooled_ratio(lengths, [answer.tokens_per_step for answer in first_answers])
+    return f"acceptance length {pooled(lengths)}, over the first {ratio} ± {error}"
 
 
 def train_from_random_layers(train_options):
@@ -128,6 +159,10 @@ def main():
     chat.add_argument("--llama-server")
     chat.add_argument("--prompts", type=int, default=24)
     chat.add_argument("--max-tokens", type=int, default=96)
+    held_out = commands.add_parser("held-out")
+    held_out.add_argument("file", type=Path)
+    held_out.add_argument("target")
+    held_out.add_argument("drafters", nargs="+")
 
     words = sys.argv[1:]
     if words[:1] == ["random-layers"]:
@@ -137,8 +172,10 @@ def main():
     options = parser.parse_args(words[:separator])
     if options.command == "log":
         write_log(options.file, options.requests)
-    else:
+    elif options.command == "chat":
         compare_in_chat(options, words[separator + 1 :])
+    else:
+        compare_on_held_out(options, words[separator + 1 :])
 
 
 if __name__ == "__main__":

@@ -304,6 +304,16 @@ def test_training_chat(run_here, packed_pair):
     assert read_figures(output, "^no drafts: acceptance length #") == [1]
 
 
+def test_training_held_out(run_here, packed_pair, tmp_path):
+    request = {"model": "m", "temperature": 0, "max_tokens": 24}
+    lines = [json.dumps({**request, "messages": [{"role": "user", "content": f"Say {n}."}]}) for n in range(20)]
+    (tmp_path / "log.jsonl").write_text("\n".join(lines))
+    output = run_here("training", "held-out", tmp_path / "log.jsonl", packed_pair.target, packed_pair.drafter)
+    request_count, acceptance_length = read_figures(output, ": # requests, acceptance length #")
+    assert request_count == 2
+    assert acceptance_length > 1
+
+
 def test_ucx_proxy(run_here):
     output = run_here("ucx_proxy", "--rounds=4", CASES=wire.CASES[:1], WARM_UP_ROUNDS=1)
     direct_ms, _ = read_figures(output, r"\| 1 \| # \| # \(")
