@@ -33,6 +33,7 @@ from dspark.lab.bench.cases import TARGET_ONLY, WARM_UP_TOKENS
 from dspark.lab.bench.peer_servers import NO_DRAFTS, Capacity, DsparkServer, download_models
 from dspark.lab.bench.record import pooled, pooled_ratio
 from dspark.lab.bench.runner import Arm, BenchRunner, order_arms
+from dspark.lab.bench.streamed_completions import call
 from dspark.lab.bench.traffic_report import TARGET_ALONE, TODAY
 from dspark.lab.chaos.endpoint_view import Metrics
 from dspark.process import http_client
@@ -162,6 +163,7 @@ class _Comparison:
         self._earlier = earlier
         self._log = log
         self._refused: set[ApiRequest] = set()
+        self._default_max_tokens: int | None = None
 
     def measure(self, choice: _Choice) -> dict[str, Any]:
         """Start the choice's server, and return its figures. Raises UserError."""
@@ -176,6 +178,7 @@ class _Comparison:
         drafting = Arm("drafts", server, {"cache_salt": uuid.uuid4().hex})
         alone = Arm(TARGET_ALONE, server, {"cache_salt": uuid.uuid4().hex, **TARGET_ONLY})
         self._runner.start(server)
+        self._inspect(server)
         remembered_count = self._answer_earlier(drafting) if choice.remembers else 0
         for arm in (drafting, alone):
             self._send(arm, self._earlier[0], WARM_UP_TOKENS)
@@ -189,6 +192,17 @@ class _Comparison:
         self._runner.stop(server)
         command = options.serve_command(choice.speculative, choice.remembers)
         return {**self._summarize(pairs), "remembered": remembered_count, "command": command}
+
+    def _inspect(self, server: DsparkServer) -> None:
+        """Read the server's default limit. Raises UserError if `dspark serve` has fallen back to another model."""
+        properties = call(server.url, "/props")
+        if not self._options.served_name and (served := properties["model_alias"]) != DEFAULT_TARGET:
+            raise UserError(
+                f"with these options, `dspark serve` runs {served} instead of {DEFAULT_TARGET}: check "
+                "--speculative-config and --serve-args, or name a GGUF as --target"
+            )
+        limit = properties["default_generation_settings"]["params"]["n_predict"]
+        self._default_max_tokens = limit if limit > 0 else None
 
     def _summarize(self, pairs: Sequence[tuple[_Timing, _Timing]]) -> dict[str, Any]:
         drafted = [(one.tokens, one.seconds) for one, _ in pairs]
@@ -242,7 +256,7 @@ class _Comparison:
         """Send a request and wait for its answer. Return False if the server refuses it. Raises UserError."""
         if request in self._refused:
             return False
-        body = {**_limited_body(request, max_tokens), **arm.fields}
+        body = {**_limited_body(request, max_tokens, self._default_max_tokens), **arm.fields}
         try:
             with http_client.request(arm.server.url + request.path, body, timeout_s=ANSWER_TIMEOUT_S) as response:
                 answer = response.read()
@@ -256,10 +270,10 @@ class _Comparison:
         return response.status == 200
 
 
-def _limited_body(request: ApiRequest, max_tokens: int) -> dict[str, Any]:
-    """Return the request's body, with a limit of `max_tokens` unless it has a lower one."""
+def _limited_body(request: ApiRequest, max_tokens: int, default_max_tokens: int | None) -> dict[str, Any]:
+    """Return the request's body, with a limit of `max_tokens` unless it would be served with a lower one."""
     fields, _ = request.parse()
-    limit = min(max_tokens, fields.asked_tokens() or max_tokens)
+    limit = min(max_tokens, fields.asked_tokens() or default_max_tokens or max_tokens)
     body = {name: value for name, value in request.body().items() if name not in _LIMIT_FIELDS}
     if fields.min_tokens:
         body["min_tokens"] = min(fields.min_tokens, limit)

@@ -102,6 +102,31 @@ def test_a_wrong_file_or_drafter_is_refused_before_a_server_starts(packed_pair, 
             traffic.run(replace(options, arguments=arguments), print)
 
 
+def test_a_server_that_falls_back_to_another_model_is_not_measured(tmp_path, monkeypatch):
+    monkeypatch.setattr(traffic.BenchRunner, "start", lambda self, server: None)
+    monkeypatch.setattr(traffic, "call", lambda url, path: {"model_alias": "smollm2-135m-instruct"})
+    with pytest.raises(UserError, match="runs smollm2-135m-instruct instead of"):
+        traffic.run(traffic.TrafficOptions(DEFAULT_TARGET, write_log(tmp_path, 5), "{}", (), 2, 8, 0, ()), print)
+
+
+def test_an_answer_ends_at_the_servers_own_default_limit(packed_pair, tmp_path, monkeypatch):
+    log = tmp_path / "log.jsonl"
+    log.write_text("\n".join(json.dumps({"input": f"Say {number}.", "model": "m"}) for number in range(5)))
+    limits = []
+    limited_body = traffic._limited_body
+
+    def record(*arguments):
+        body = limited_body(*arguments)
+        limits.append(body["max_output_tokens"])
+        return body | {"ignore_eos": True}
+
+    monkeypatch.setattr(traffic, "_limited_body", record)
+    monkeypatch.setattr(traffic, "_list_choices", lambda options: [traffic._Choice(TODAY, "{}", remembers=False)])
+    arguments = ["--threads", "1", "--override-generation-config", '{"max_new_tokens": 5}']
+    traffic.run(traffic.TrafficOptions(str(packed_pair.target), log, "{}", (), 1, 64, 256, arguments), print)
+    assert set(limits) == {5}
+
+
 def test_the_default_model_keeps_the_settings_that_it_has_without_a_name(tmp_path, monkeypatch):
     def check_command(self, server):
         assert "--target" not in server.child.command
