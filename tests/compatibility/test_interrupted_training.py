@@ -89,13 +89,15 @@ def read_texts(run):
     return {tuple(answer.tokens[: answer.answer_start + MAX_ANSWER_TOKENS].tolist()) for answer in answers}
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory):
+@pytest.fixture(scope="module", params=["a log", "model-written instructions"])
+def released(request, tmp_path_factory):
     """The run's options, and a folder with the release's finished `run` and a copy of it after each interruption."""
     tree = unpack_release(tmp_path_factory.mktemp("release"), RELEASE)
     folder = tmp_path_factory.mktemp("runs")
     target = write_target(folder / "target", seed=2, scale=0.06, max_position_embeddings=8192)
-    words = ["--target", target, "--prompts", write_log(folder / "requests.jsonl"), *OPTIONS.split()]
+    words = ["--target", target, *OPTIONS.split()]
+    if request.param == "a log":
+        words += ["--prompts", write_log(folder / "requests.jsonl")]
     for stage, interruption in INTERRUPTIONS.items():
         train(tree, words, folder / "run", ("-c", INTERRUPTED_PROGRAM.format(**interruption)), 128 + signal.SIGINT)
         shutil.copytree(folder / "run", folder / stage)

@@ -54,7 +54,7 @@ SLOT_HEADER = HEADER_PREFIX + b"-slot"
 DEQUEUED_HEADER = HEADER_PREFIX + b"-dequeued"
 """Has the id of the router that sends this request after its offer, and that would queue it again."""
 WITHDRAWN_HEADER = HEADER_PREFIX + b"-withdrawn"
-"""Makes a request a notice of withdrawal. It has the id of the router, which no client knows."""
+"""Makes a request a notice of withdrawal. It has the id of the router, which strips it from clients' requests."""
 HAND_BACK_STATUS = 425
 """Too Early, which HAProxy can retry, and which no other answer of a replica has."""
 HEAD_HEADER = HEADER_PREFIX + b"-head"
