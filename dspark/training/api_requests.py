@@ -51,6 +51,8 @@ _WRAPPER_FIELDS = ("body", "params", "request")
 """Where the batch files of OpenAI and of Anthropic, and the logs of proxies, have the body."""
 _ROUTE_FIELDS = ("url", "path", "endpoint", "route", "uri")
 _API_ROUTE = re.compile(r"^/|/v\d+/")
+_VERSIONED_ROUTE = re.compile(r"(^| )/v\d+/")
+_TOKEN_ID_FIELDS = ("logit_bias", "stop_token_ids", "allowed_token_ids")
 _OTHER_API_FIELDS = ("encoding_format", "dimensions", "input_type", "voice", "speed")
 """The fields of embedding and speech requests, which have an `input` as those of the Responses API do."""
 _OTHER_API_MODEL = re.compile(r"embed(?!ded)|moderation|\btts\b", re.IGNORECASE)
@@ -74,6 +76,11 @@ class ApiRequest:
     def body(self) -> dict[str, Any]:
         """Return the body as the server decodes it. Raises ApiError."""
         return json_object(self.body_json)
+
+    def without_token_ids(self) -> ApiRequest:
+        """Return the request without the fields that name tokens by their ids."""
+        body = {name: value for name, value in self.body().items() if name not in _TOKEN_ID_FIELDS}
+        return ApiRequest(self.path, _encode(body), self.line)
 
     def question_digest(self) -> bytes:
         """Return a digest of what is asked, however its answer is sampled and however long it may be."""
@@ -106,6 +113,8 @@ def find_request(record: Any, line: int) -> ApiRequest | None:
     elif _is_request(record):
         body = record
     else:
+        if any(_VERSIONED_ROUTE.search(str(record.get(name))) for name in _ROUTE_FIELDS):
+            _stated_path(record, record)  # for its error, which names the line
         return None
     stated_path = _stated_path(record, body)
     path = stated_path or _guess_path(body)

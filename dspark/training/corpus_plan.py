@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -22,6 +23,7 @@ from dspark.training.options import TrainOptions
 from dspark.training.scripts import Scripts
 from dspark.training.served_answers import ServedChats
 from dspark.training.topics import nouns
+from dspark_spark.requests.defaults import read_defaults
 
 MODEL_WRITTEN_PROMPT_TOKENS = 1024
 FILE_PROMPT_TOKENS = 32_768
@@ -33,6 +35,8 @@ NEW_WINDOW_TOKENS = 1024
 """The largest draft context window of a new drafter. A step's time and memory grow with it."""
 MAX_WINDOW_TOKENS = 4096
 """The largest window in which the trainer can run a drafter."""
+_PENALTY_NAMES = ("repetition_penalty", "presence_penalty", "frequency_penalty")
+_LIMIT_NAMES = ("max_new_tokens", "max_tokens")
 
 
 def plan_corpus(
@@ -46,7 +50,7 @@ def plan_corpus(
     directory = options.output / "corpus"
     stored = stored_settings(directory)
     template_kwargs = _choose_template_kwargs(options, stored)
-    models_defaults = dict(generation_config(AUTO, options.target))
+    models_defaults = _choose_models_defaults(options, stored)
     chats = ServedChats(tokenizer, source.config, template_kwargs, models_defaults)
     default_prompt = MODEL_WRITTEN_PROMPT_TOKENS if options.prompts is None else FILE_PROMPT_TOKENS
     settings = CorpusSettings(
@@ -87,6 +91,17 @@ def _choose_template_kwargs(options: TrainOptions, stored: Mapping[str, Any]) ->
             f"or use another --output with --initial {options.output / 'checkpoint'}"
         )
     return began_with
+
+
+def _choose_models_defaults(options: TrainOptions, stored: Mapping[str, Any]) -> dict[str, object]:
+    """Return the target's default penalties and limit, which a resumed run keeps. `--max-answer` wins."""
+    config = stored.get("generation_config", {}) if stored else generation_config(AUTO, options.target)
+    defaults: dict[str, object] = {}
+    for name in _PENALTY_NAMES if options.max_answer else (*_PENALTY_NAMES, *_LIMIT_NAMES):
+        with suppress(KeyError, UserError):  # no server runs with an invalid one either
+            read_defaults({name: config[name]}, name)
+            defaults[name] = config[name]
+    return defaults
 
 
 def _default_answer_tokens(options: TrainOptions, chats: ServedChats) -> int:

@@ -17,6 +17,7 @@ BAD_BYTE = "\0"
 _SPACE = re.compile(r"\s*")
 _LIST_OVER_LINES = re.compile(r"\s*\[[ \t]*\n")
 _INDENTED_RECORD = r"^[{\[][ \t]*(?:\n(?:[ \t].*)?$)*(?:\n[}\]].*)?$"
+_INDENTED_OPENING = re.compile(r'^\{[ \t]*\n[ \t]+"', re.MULTILINE)
 _PIECE = re.compile(rf"{_INDENTED_RECORD}|^.+", re.MULTILINE)
 
 
@@ -36,11 +37,18 @@ def read_records(text: str) -> Iterator[tuple[int, Any]]:
         yield from read_valid_records(text)
         return
     pieces = ((found.start(), found[0]) for found in _PIECE.finditer(text))
+    has_indented_records = _INDENTED_OPENING.search(text) is not None
+    is_in_broken_record = False
     for first_line, piece in _with_lines(text, pieces):
+        # The remaining lines of an indented record may be valid JSON, such as a string of one of its lists.
+        if is_in_broken_record and not piece.startswith(("{", "[")):
+            continue
+        is_in_broken_record = False
         try:
             records = list(read_valid_records(piece.rstrip()))
         except json.JSONDecodeError as error:
             records = [(error.lineno, BrokenRecord(describe_error(error)))]
+            is_in_broken_record = has_indented_records
         for line, record in records:
             yield first_line + line - 1, record
 

@@ -98,7 +98,10 @@ def read_prompt_file(
     long_lines = []
     shared_tokens = 0
     recent: deque[tuple[int, ...]] = deque(maxlen=_COMPARED_PROMPTS)
-    everything = [*file.held_out, *file.others]
+    held_entries = [_without_foreign_ids(entry, chats, findings) for entry in file.held_out]
+    other_entries = [_without_foreign_ids(entry, chats, findings) for entry in file.others]
+    everything = [*held_entries, *other_entries]
+    prompt_hashes = set()
     for done, entry in enumerate(everything):
         report_progress(done, len(everything))
         if (prompt := _encode(entry, chats, findings)) is None:
@@ -109,14 +112,17 @@ def read_prompt_file(
         prompt_tokens[entry] = len(prompt)
         shared_tokens += max((_common_prefix_length(prompt, earlier) for earlier in recent), default=0)
         recent.append(prompt)
+        prompt_hashes.add(hash((prompt, entry.turns[1:] if isinstance(entry, Prompt) else ())))
     if long_lines:
         reason = f"longer than {max_prompt} tokens (--max-prompt; first in line {min(long_lines)})"
         findings.counts[reason] = len(long_lines)
-    entries = [entry for entry in file.others if entry in prompt_tokens]
+    if len(prompt_tokens) > 1 and len(prompt_hashes) == 1:
+        raise UserError(f"{OPTION} {path}: all its requests have the same prompt: at least two are needed")
+    entries = [entry for entry in other_entries if entry in prompt_tokens]
     Random(seed).shuffle(entries)
     # Held-out entries come early, so that the held-out set is soon fixed and a run's figures can be compared.
     held_out = set()
-    for number, entry in enumerate(entry for entry in file.held_out if entry in prompt_tokens):
+    for number, entry in enumerate(entry for entry in held_entries if entry in prompt_tokens):
         index = min(number * HOLD_EVERY, len(entries))
         entries.insert(index, entry)
         held_out.add(index)
@@ -130,6 +136,20 @@ def read_prompt_file(
 def _common_prefix_length(one: tuple[int, ...], other: tuple[int, ...]) -> int:
     differences = (index for index, (a, b) in enumerate(zip(one, other, strict=False)) if a != b)
     return next(differences, min(len(one), len(other)))
+
+
+def _without_foreign_ids(entry: Entry, chats: ServedChats, findings: Findings) -> Entry:
+    """Drop a request's token ids if the target refuses it with them. A log may come from another model."""
+    if not isinstance(entry, ApiRequest) or (plain := entry.without_token_ids()) == entry:
+        return entry
+    try:
+        chats.encode_prompt(entry)
+    except ContextOverflowError:
+        return entry
+    except ApiError as error:
+        findings.add("read without their token ids", entry.line, error)
+        return plain
+    return entry
 
 
 def _encode(entry: Entry, chats: ServedChats, findings: Findings) -> tuple[int, ...] | None:

@@ -40,7 +40,7 @@ class Question:
         digests: list[bytes] = []
         for turn in turns:
             digests.append(_digest(turn, digests[-1] if digests else b""))
-        return Question(tuple(digests), _digest(system, digests[-1] if digests else b""))
+        return Question(tuple(digests), _digest(system, digests[0] if digests else b""))
 
     @staticmethod
     def of_messages(messages: Sequence[Mapping[str, Any]]) -> Question:
@@ -94,15 +94,19 @@ def _find_groups(questions: Sequence[Question], max_count: int) -> Iterator[_Gro
         turn, indices = pending.pop()
         continuing = [index for index in indices if turn < len(questions[index].turns)]
         branches = defaultdict(list)
-        for index in continuing or indices:
-            # Some applications put their data into the system prompt, and always ask the same.
-            digest = questions[index].turns[turn] if continuing else questions[index].system
-            branches[digest].append(index)
+        if len(continuing) < len(indices) / 2:
+            # Some applications put their data into the system prompt, and always ask the same, with few follow-ups.
+            for index in indices:
+                branches[questions[index].system].append(index)
+            yield from (_Group(digest, branch, is_part=turn > 1) for digest, branch in branches.items())
+            continue
+        for index in continuing:
+            branches[questions[index].turns[turn]].append(index)
         for digest, branch in branches.items():
-            if continuing and len(branch) > max_count:
+            if len(branch) > max_count:
                 pending.append((turn + 1, branch))
             else:
-                yield _Group(digest, branch, is_part=len(questions[branch[0]].turns) > 1 and turn > 0)
+                yield _Group(digest, branch, is_part=turn > 0)
 
 
 def _describe_parts(chosen: Sequence[_Group], questions: Sequence[Question]) -> str | None:

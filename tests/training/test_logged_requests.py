@@ -347,6 +347,32 @@ def test_the_models_own_penalty_and_limit_apply_as_in_a_server(tmp_path):
     assert by_default != write_answers("none", {}, max_tokens=20)
 
 
+def test_the_users_limit_wins_and_what_training_does_not_use_may_be_invalid(tmp_path):
+    target = write_model(tmp_path / "target")
+    config = {"temperature": 3.0, "presence_penalty": 9, "repetition_penalty": 1.1, "max_new_tokens": 10}
+    (target / "generation_config.json").write_text(json.dumps(config))
+    source = open_target(str(target))
+    options = options_for(target, tmp_path / "run")
+    assert plan(source, options)[0].generation_config == {"repetition_penalty": 1.1, "max_new_tokens": 10}
+    assert plan(source, replace(options, max_answer=64))[0].generation_config == {"repetition_penalty": 1.1}
+    (options.output / "corpus").mkdir(parents=True)
+    (options.output / "corpus" / "corpus.json").write_text(json.dumps({"settings": {"max_answer": 192}}))
+    assert plan(source, options)[0].generation_config == {}, "a run of an earlier release had none"
+
+
+def test_the_token_ids_of_another_model_are_dropped_and_named(source, tmp_path):
+    log = write_log(tmp_path, questions(logit_bias={"50256": -100}))
+    file = read_prompt_file(log, ServedChats(source.tokenizer(), source.config), 100, 1)
+    assert file.report[0] == "4 of 4 prompts are used; 4 read without their token ids"
+    assert "logit_bias" not in next(file.script(0, Random())).body()
+
+
+def test_one_prompt_with_many_options_is_refused_before_any_answer(source, tmp_path):
+    log = write_log(tmp_path, [{"model": "m", "messages": [QUESTION], "stop": str(number)} for number in range(20)])
+    with pytest.raises(UserError, match="the same prompt"):
+        read_prompt_file(log, ServedChats(source.tokenizer(), source.config), 100, 1)
+
+
 def test_fewer_answers_are_written_at_once_where_the_memory_is_short(written, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(run, "free_memory", lambda device: 2_500_000)
     options = replace(options_for(written.target, tmp_path), tokens=100, blocks=320)

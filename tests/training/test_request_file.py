@@ -100,6 +100,16 @@ def test_the_system_prompt_divides_requests_that_all_ask_the_same(tmp_path):
     assert file.findings.describe_problems() == []
 
 
+def test_a_follow_up_stays_with_its_system_prompt(tmp_path):
+    records = [chat(["Summarise it."], f"Document {number}")[0] for number in range(50)]
+    follow_ups = [{**one, "messages": [*one["messages"], ANSWER, QUESTION]} for one in records[:40]]
+    file = read(tmp_path, [*records, *follow_ups])
+    held_lines = lines_of(file.held_out)
+    assert len(held_lines) >= 9
+    assert [line + 50 for line in held_lines if line <= 40] == [line for line in held_lines if line > 50]
+    assert file.findings.describe_problems() == []
+
+
 @pytest.mark.parametrize(("turn_count", "held_lines"), [(2, [2]), (20, [17, 18, 19, 20])])
 def test_of_a_single_conversation_the_last_turns_are_held_out(tmp_path, turn_count, held_lines):
     file = read(tmp_path, chat(["Go on."] * turn_count))
@@ -144,6 +154,20 @@ def test_a_broken_record_among_indented_ones_counts_once(tmp_path):
     file = read(tmp_path, [first, second.removesuffix("\n  ]\n}"), third])
     assert used_lines(file) == [1, 9]
     assert [line for line, _ in file.findings.problems] == [8]
+
+
+def test_no_line_of_a_broken_indented_record_becomes_a_prompt(tmp_path):
+    text = "\n".join(json.dumps(ask(f"Question {number}", stop=["END"]), indent=2) for number in range(4))
+    for broken in (text[30:], text.replace("Question 2", "Question\n2")):
+        file = read(tmp_path, [broken])
+        assert len(used_lines(file)) == 3
+        assert file.findings.describe_counts() == "; 1 unreadable"
+
+
+def test_a_prompt_for_another_route_is_read_as_in_earlier_releases_and_named(tmp_path):
+    file = read(tmp_path, [{"url": "/v1/images/generations", "prompt": "a cat"}])
+    assert used_lines(file) == [1]
+    assert "line 1: it is a request to /v1/images/generations" in file.findings.describe_problems()[0]
 
 
 def test_json_lines_in_utf_16_are_refused_with_the_remedy(tmp_path):
