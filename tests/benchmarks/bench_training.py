@@ -52,13 +52,13 @@ ANSWER_TIMEOUT_S = 600
 @dataclass(frozen=True)
 class TimedAnswer:
     tokens: int
-    accepted_drafts: int
+    decode_steps: int
     seconds: float
 
     @property
     def tokens_per_step(self):
         """Return the numerator and the denominator of the acceptance length. The prefill gives the first token."""
-        return self.tokens - 1, self.tokens - 1 - self.accepted_drafts
+        return self.tokens - 1, self.decode_steps
 
     @property
     def tokens_per_second(self):
@@ -74,11 +74,12 @@ def send(server, path, body):
     began_s = time.perf_counter()
     reply = call(server.url, path, body, ANSWER_TIMEOUT_S)
     seconds = time.perf_counter() - began_s
+    tokens = reply["usage"]["completion_tokens"]
     if isinstance(server, LlamaServer):
-        accepted_drafts = reply["timings"].get("draft_n_accepted", 0)
-    else:
-        accepted_drafts = reply["speculation"]["accepted"]
-    return TimedAnswer(reply["usage"]["completion_tokens"], accepted_drafts, seconds)
+        decode_steps = tokens - 1 - reply["timings"].get("draft_n_accepted", 0)
+    else:  # a step may also yield tokens that a grammar forces, which are no accepted drafts
+        decode_steps = reply["speculation"]["rounds"] + reply["speculation"]["target_only_steps"]
+    return TimedAnswer(tokens, decode_steps, seconds)
 
 
 def make_server(options, drafter, serve_options):
