@@ -41,6 +41,7 @@ def test_every_variable_of_ours_is_listed():
         "DSPARK_END_EVENT",
         "DSPARK_SETTINGS_DESCRIPTOR",
         "DSPARK_FIRST_GPU",
+        "DSPARK_INHERITED_PORT",
         "DSPARK_PARENT_LINK",
         "DSPARK_RANK",
         "DSPARK_REPLICA",
