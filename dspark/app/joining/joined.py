@@ -59,7 +59,7 @@ def run(
     With `compute`, this machine also offers to be a rank, with at most `memory_gib`. Raises UserError if the pairing
     fails or is revoked.
     """
-    cache = TaskCache(cache_gib)
+    cache = TaskCache(cache_gib, spares_parts=compute)
     with (
         exit_on_signals(),
         closing(JoinClient(store, options, cache, extra_services, compute=compute, memory_gib=memory_gib)) as client,

@@ -5,6 +5,9 @@ model loaders open it unchanged.
 
 Several processes may share the cache. A process holds a lock on the folder that it uses, and a locked folder is neither
 shared nor evicted. The modification time of the lock file records the last use.
+
+A guest that offers to compute is also asked to draft, until the host has measured it. Its drafter must not evict its
+part of the model meanwhile, or a guest whose part fills the cache would download that at every start.
 """
 
 from __future__ import annotations
@@ -31,6 +34,8 @@ MAX_FOLDERS = 16
 _FOLDER_NAME = re.compile(r"[0-9a-f]{32}-(\d{1,19})-\d+")
 """A folder's name: the digest of its files, their size in bytes, and a number that separates concurrent processes."""
 _LOCK_FILE = "lock"
+_PART_FILE = "part-of"
+"""The file that marks a folder as a part of a model, and holds that model's name."""
 _RESERVED_BYTES = PIECE_BYTES_MAX + MIN_FREE_BYTES
 """The disk space that a download needs beside its task. One piece at a time is also in a partial file."""
 _MAX_CAPACITY_BYTES = 1 << 62
@@ -49,11 +54,15 @@ class DiskSpace(NamedTuple):
 
 
 class TaskCache:
-    """The folders of all tasks, limited to `capacity_gib` in total and to `MAX_FOLDERS`."""
+    """The folders of all tasks, limited to `capacity_gib` in total and to `MAX_FOLDERS`.
 
-    def __init__(self, capacity_gib: float) -> None:
+    `spares_parts` says that this machine offers to compute, so that `spare_part` has something to protect.
+    """
+
+    def __init__(self, capacity_gib: float, *, spares_parts: bool = False) -> None:
         self.root = assets_folder("joined")
         self._capacity_gib = capacity_gib
+        self._spares_parts = spares_parts
 
     def measure_space(self) -> DiskSpace:
         """Return how large a task may be. The folders that no process uses count as free, since they can be evicted.
@@ -76,7 +85,7 @@ class TaskCache:
         """
         self.root.mkdir(parents=True, exist_ok=True)
         is_sparse = _supports_sparse_files(self.root)
-        disk_bytes = task.size if is_sparse else sum(file.size for _, file in task.files())
+        disk_bytes = _count_task_bytes(task, is_sparse=is_sparse)
         if disk_bytes > self._capacity_gib * GIB:
             because = "" if is_sparse else f", since {self.root} does not support sparse files"
             raise RefusedTaskError(
@@ -99,6 +108,28 @@ class TaskCache:
                 _create_files(folder, task)
                 yield folder
                 return
+
+    def spare_part(self, drafting: Task) -> None:
+        """Keep a drafter's download from evicting the latest part of its target. Call it before `lock_folder`.
+
+        Raises UserError if both do not fit, and OSError if the disk fails.
+        """
+        if not self._spares_parts or not self.root.is_dir():
+            return
+        parts = (folder for folder in self._list_other_folders(self.root) if _is_part_of(folder, drafting.target))
+        part = next(parts, None)
+        if part is None or _is_in_use(part):
+            return
+
+        drafter_bytes = _count_task_bytes(drafting, is_sparse=_supports_sparse_files(self.root))
+        fault = f"its {drafter_bytes / GIB:.2f} GiB do not fit beside the part of the model that this machine keeps"
+        if drafter_bytes + _folder_bytes(part) > self._capacity_gib * GIB:
+            raise RefusedTaskError(
+                f"{fault}: give `dspark join` more than --cache-gib {self._capacity_gib:g}, or leave out --compute"
+            )
+        if drafter_bytes + _count_stored_bytes(part) > self.measure_space().free_bytes:
+            raise UserError(f"{fault}: free some disk space, or leave out --compute")
+        (part / _LOCK_FILE).touch()  # now every other folder is evicted first
 
     def ensure_disk_space(self, folder: Path, extra_bytes: int) -> None:
         """Evict other folders until `folder` can grow by `extra_bytes`. Raises UserError if that is not enough."""
@@ -129,6 +160,26 @@ class TaskCache:
         """Return the folders of all other tasks, the most recently used first."""
         folders = [path for path in self.root.iterdir() if path != current and _FOLDER_NAME.fullmatch(path.name)]
         return sorted(folders, key=_last_used_s, reverse=True)
+
+
+def mark_part(folder: Path, target: str | None) -> None:
+    """Record that `folder` holds a part of the model `target`, or with None that it holds nothing worth keeping."""
+    with suppress(OSError):  # at worst, the part is downloaded again
+        if target is None:
+            (folder / _PART_FILE).unlink(missing_ok=True)
+        else:
+            (folder / _PART_FILE).write_bytes(target.encode())
+
+
+def _is_part_of(folder: Path, target: str) -> bool:
+    with suppress(OSError):
+        return (folder / _PART_FILE).read_bytes() == target.encode()
+    return False
+
+
+def _count_task_bytes(task: Task, *, is_sparse: bool) -> int:
+    """Return the disk space that a task takes after its download."""
+    return task.size if is_sparse else sum(file.size for _, file in task.files())
 
 
 def _hash_file_list(task: Task) -> str:

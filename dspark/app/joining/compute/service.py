@@ -17,7 +17,7 @@ from dspark.app.console import say
 from dspark.app.joining.compute import control, probes, rank_main, tls
 from dspark.app.joining.compute.rank_process import RankProcesses
 from dspark.app.joining.fetching import POLL_INTERVAL_S, OpenStream, TaskDownload
-from dspark.app.joining.task_cache import TaskCache
+from dspark.app.joining.task_cache import TaskCache, mark_part
 from dspark.app.joining.task_runner import model_path
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import process_setup
@@ -215,10 +215,13 @@ class _Downloads:
             lock = ExitStack()
             folder = lock.enter_context(self._cache.lock_folder(task, evicts=False))
             self._latest = _LockedTask(task, folder, lock)
+            mark_part(folder, task.target)  # before the download, since a lost link must not cost its beginning
             self._latest.is_complete = self._download(task, folder, channel)
         except control.StoppedError:
             raise
         except (UserError, OSError) as error:
+            if self._latest is not None:
+                mark_part(self._latest.folder, None)
             say(f"its part of the model cannot be fetched, because {shown(str(error))}")
             channel.send(control.Refused(task.number, str(error)))
             return

@@ -1,0 +1,98 @@
+"""A guest that offers to compute is first asked to draft. That drafter must not cost it its part of the model."""
+
+import os
+import shutil
+import socket
+from contextlib import closing
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from dspark.app.joining import joined, task_cache, task_runner
+from dspark.app.joining.compute import control, service
+from dspark.app.joining.task_cache import GIB
+from dspark.app.options.settings import ModelOptions
+from dspark.pairing.addresses import HostAddress
+from dspark.pairing.guest import Connected
+from tests.proto.join_tasks import file, heard
+
+FILE_BYTES = 1 << 16
+CONTENTS = {name: name.encode().ljust(FILE_BYTES) for name in ("part", "drafter", "other drafter")}
+TASKS = {name: heard(file("model.safetensors", content)) for name, content in CONTENTS.items()}
+
+
+class Guest:
+    """The downloads of a `dspark join` whose `limit`, the cache or the disk, has room for `file_count` files."""
+
+    def __init__(self, monkeypatch, tmp_path, limit, file_count, *, compute=True):
+        self.fetched = []
+        room_bytes = (file_count + 0.5) * FILE_BYTES
+        monkeypatch.setattr(task_cache, "assets_folder", lambda name: tmp_path)
+        monkeypatch.setattr(task_runner, "LocalWorker", mock.Mock(return_value=mock.Mock(speed_json=None)))
+
+        def measure_disk(path):
+            used_bytes = sum(one.stat().st_blocks * 512 for one in tmp_path.rglob("*.safetensors"))
+            return SimpleNamespace(
+                free=task_cache._RESERVED_BYTES + (room_bytes if limit == "disk" else GIB) - used_bytes
+            )
+
+        monkeypatch.setattr(shutil, "disk_usage", measure_disk)
+        cache_gib = room_bytes / GIB if limit == "cache" else 1
+        with mock.patch.object(joined, "JoinClient", side_effect=InterruptedError) as client, pytest.raises(OSError):
+            joined.run(None, None, None, ModelOptions(), cache_gib, {}, compute=compute)
+        self._cache = client.call_args.args[2]
+
+    def _open_stream(self, service_name, digest, offset):
+        name = next(name for name, task in TASKS.items() if task.target_files[0].pieces[0].digest == digest)
+        self.fetched.append(name)
+        own, far = socket.socketpair()
+        with far:
+            far.sendall(CONTENTS[name])
+        return own
+
+    def compute(self):
+        channel = mock.Mock(wait=lambda timeout_s: False)
+        with closing(service._Downloads(self._cache, self._open_stream)) as downloads:
+            downloads.fetch(TASKS["part"], channel)
+        assert isinstance(channel.send.call_args.args[0], control.Fetched)
+        for lock in self._cache.root.glob("*/lock"):
+            os.utime(lock, (0, 0))  # whatever follows is more recent, also on a coarse clock
+
+    def draft(self, name="drafter", **changes):
+        """Return the status at which the drafter comes to rest."""
+        task = TASKS[name].model_copy(update=changes)
+        host = Connected("desktop", HostAddress("127.0.0.1"))
+        runner = task_runner.DraftTaskRunner(task, ModelOptions(), self._cache, self._open_stream, host)
+        with closing(runner.run()) as statuses:
+            return next(status for status in statuses if status.phase in ("failed", "ready"))
+
+
+@pytest.mark.parametrize(("limit", "remedy"), [("cache", "--cache-gib"), ("disk", "free some disk space")])
+def test_a_drafter_that_does_not_fit_beside_the_part_is_refused(monkeypatch, tmp_path, limit, remedy):
+    guest = Guest(monkeypatch, tmp_path, limit, file_count=1)
+    guest.compute()
+    status = guest.draft()
+    guest.compute()
+    assert guest.fetched == ["part"]
+    assert remedy in status.reason
+
+
+@pytest.mark.parametrize("limit", ["cache", "disk"])
+def test_a_drafter_evicts_a_more_recent_drafter_before_the_part(monkeypatch, tmp_path, limit):
+    guest = Guest(monkeypatch, tmp_path, limit, file_count=2)
+    guest.compute()
+    assert guest.draft("other drafter", target="another model").phase == "ready"
+    for lock in tmp_path.glob("*/lock"):
+        os.utime(lock, (0, lock.stat().st_mtime / 2))  # into the past, in the same order
+    assert guest.draft().phase == "ready"
+    guest.compute()
+    assert guest.fetched == ["part", "other drafter", "drafter"]
+
+
+@pytest.mark.parametrize(("compute", "changes"), [(False, {}), (True, {"target": "another model"})])
+def test_a_part_gives_way_without_the_offer_to_compute_and_for_another_model(monkeypatch, tmp_path, compute, changes):
+    guest = Guest(monkeypatch, tmp_path, "cache", file_count=1, compute=compute)
+    guest.compute()
+    assert guest.draft(**changes).phase == "ready"
+    assert len(list(tmp_path.iterdir())) == 1
