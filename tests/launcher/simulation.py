@@ -58,7 +58,7 @@ class Role:
 
     @property
     def port(self):
-        return int(self.values("--port")[0])
+        return int((self.values("--port") or self.values("--http-port"))[0])
 
     def end(self):
         if self.is_alive:

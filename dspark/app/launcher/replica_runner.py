@@ -109,6 +109,8 @@ class ReplicaRunner:
         self._model_names: tuple[str, ...] | None = None
         self._keys_fingerprint: str | None = None
         self._first_advice: Advice | None = None
+        self._started_for_drafters: list[str] = []
+        self._is_loading = False
 
     @property
     def roles(self) -> dict[str, str]:
@@ -213,9 +215,18 @@ class ReplicaRunner:
         self.state = "stopped"
 
     async def write_workers(self) -> None:
+        """Write this group's workers file.
+
+        While it loads, the file has only the workers whose drafters it was started for. A rollout may have given the
+        others one that does not fit. That would end a starting verifier, whereas a running one only reports it.
+        """
         group = self.replica
-        workers = [one for one in self._shared.runners if one.listed and one.replica.service.name in self.pools]
-        text = self.layout.workers_text(group, {worker.address: worker.replica.service for worker in workers})
+        listed = [one for one in self._shared.runners if one.listed and one.replica.service.name in self.pools]
+        workers = {worker.address: worker.replica.service for worker in listed}
+        if self._is_loading:
+            expected = [None, *self._started_for_drafters]
+            workers = {address: pool for address, pool in workers.items() if pool.option("--drafter") in expected}
+        text = self.layout.workers_text(group, workers, self._started_for_drafters)
         await self._leader.call("write", path=self.layout.workers_file(group), text=text)
 
     async def _attempt(self) -> None:
@@ -225,6 +236,8 @@ class ReplicaRunner:
         self.withdrawn_s = None
         began = time.monotonic()
         if replica.service.is_group:
+            self._started_for_drafters = self.layout.drafters(replica.service)
+            self._is_loading = True
             await self.write_workers()
         self._processes = [Process(role, shared.links[host], shared.log) for role, host in self.roles.items()]
         for role in self.roles:
@@ -234,6 +247,9 @@ class ReplicaRunner:
         await asyncio.gather(*(one.link.start(one, self._command(rank)) for rank, one in enumerate(self._processes)))
         if replica.service.kind != LENDER:  # it has no port; its group is not ready without it
             await self._while_alive(self._become_ready())
+        if replica.service.is_group:
+            self._is_loading = False
+            await self.write_workers()
         self.state = "running"
         took = time.monotonic() - began
         hosts = ", ".join(replica.ranks)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import posixpath
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from dspark.app.launcher import gpus
@@ -74,6 +74,7 @@ class Layout:
     `gpu_indices` overrides `Cluster.gpu_index`, by replica and rank. It lets replicas keep their GPUs while the cluster
     is scaled. A replica that starts beside its predecessor alternates `uses_spare_files`, to have its own workers file.
     It starts on spare `ports`, and also listens on `inherited_port` once its predecessor has closed that.
+    `later_drafters` replace a group's drafters in `cluster`, after a rollout that has changed only its pools.
     """
 
     cluster: Cluster
@@ -82,6 +83,11 @@ class Layout:
     gpu_indices: dict[tuple[str, int], int] = field(default_factory=dict)
     uses_spare_files: bool = False
     inherited_port: int | None = None
+    later_drafters: tuple[str, ...] = ()
+
+    def drafters(self, group: Service) -> list[str]:
+        """Return the named drafters that a group starts for. It is configured with the first."""
+        return list(self.later_drafters) or self.cluster.drafters(group)
 
     def gpu_index(self, replica: Replica, rank: int) -> int:
         return self.gpu_indices.get((replica.name, rank), self.cluster.gpu_index(replica, rank))
@@ -109,10 +115,13 @@ class Layout:
         suffix = "spare.workers" if self.uses_spare_files else "workers"
         return f"{self.sites[group.ranks[0]].state}/{group.name}.{suffix}"
 
-    def workers_text(self, group: Replica, workers: Mapping[str, Service]) -> str:
-        """Return the text of a group's workers file. `workers` has the pool of each worker, by its address."""
+    def workers_text(self, group: Replica, workers: Mapping[str, Service], started_for: Sequence[str] = ()) -> str:
+        """Return the text of a group's workers file. `workers` has the pool of each worker, by its address.
+
+        `started_for` is what `drafters` returned when the group's present process was started.
+        """
         site = self.sites[group.ranks[0]]
-        configured = self.cluster.drafters(group.service)[:1]
+        configured = (started_for or self.drafters(group.service))[:1]
         return "".join(worker_line(address, pool, site, configured) for address, pool in workers.items())
 
     def router_folder(self, router: Replica) -> str:
@@ -243,7 +252,7 @@ class Layout:
             return {"method": "dspark", "num_speculative_tokens": 0}
         # Release 0.1 has one method, and insists on its name.
         config = ({"method": "dspark"} if site.release.startswith("0.1.") else {}) | group.speculative
-        drafters = self.cluster.drafters(group)
+        drafters = self.drafters(group)
         return config | ({"model": drafters[0]} if drafters else {})
 
     def _worker_slots(self, group: Service) -> int:
@@ -262,7 +271,7 @@ class Layout:
         options.pop("--device", None)
         link = [flag for flag in ("--workers-file", *KEY_FILES) if flag != "--api-key-file"]
         plugin: dict[str, object] = {one[2:].replace("-", "_"): options.pop(one)[0] for one in link if one in options}
-        if drafters := self.cluster.drafters(replica.service):
+        if drafters := self.drafters(replica.service):
             plugin["drafter"] = site.expanded(drafters[0])
         elif replica.service.method == "mtp":  # vLLM's `method` must name the plugin
             plugin["drafter"] = "mtp"

@@ -141,6 +141,10 @@ class Rollout:
         async with self._prepared_hosts([match.replica for match in chosen], "nothing was restarted"):
             await self._warn_of_outage(chosen)
             await self._replace(chosen)
+            restarted = {match.replica.service.name for match in chosen}
+            for match in changes.matches:
+                if match.runner.pools == match.replica.service.pools and restarted.intersection(match.runner.pools):
+                    self._renew_drafters(match)
             if has_routed:
                 await self._align()
 
@@ -405,7 +409,14 @@ class Rollout:
             runner.pools = match.replica.service.pools
             with suppress(UserError):  # a group whose host is lost writes the file when it starts again
                 await runner.write_workers()
+        self._renew_drafters(match)
         await self._update_seat(match)
+
+    def _renew_drafters(self, match: Match) -> None:
+        """Let a group that kept running start for its pools' new drafters next time. The old files may be gone then."""
+        if match.runner.pools and not match.differences:
+            drafters = tuple(self._cluster.drafters(match.replica.service))
+            match.runner.layout = replace(match.runner.layout, later_drafters=drafters)
 
     async def _update_seat(self, match: Match) -> None:
         runner = match.runner

@@ -1,0 +1,115 @@
+"""What a rollout that changes drafters or pools leaves of the groups that keep running. The hosts are simulated."""
+
+import json
+from functools import partial
+
+import pytest
+
+from tests.launcher.conftest import PATIENT
+from tests.launcher.simulation import simulated
+
+pytestmark = pytest.mark.system
+
+TAPS = {"/old": [0, 2], "/new": [0, 2], "/other-taps": [1, 3]}
+
+
+class Verifier:
+    """Makes the group on a simulated host treat its workers file as `dspark spark` does."""
+
+    def __init__(self, host):
+        self.host = host
+        self.files = {}
+        self.deleted = set()
+        self.addresses = []
+        self.error = None
+        host._write = self._write
+        host._start = partial(self._start, host._start)
+        host._look = partial(self._look, host._look)
+
+    @property
+    def drafter(self):
+        return json.loads(self.host.group.values("--speculative-config")[0])["model"]
+
+    @property
+    def lines(self):
+        return [line.split() for line in self.files[self.host.group.values("--workers-file")[0]].splitlines()]
+
+    def _read(self):
+        fits = all(TAPS[drafter] == TAPS[self.drafter] for _, *named in self.lines for drafter in named)
+        self.error = None if fits else "--workers-file: it taps target layers [1, 3]"
+        if fits:
+            self.addresses = [address for address, *_ in self.lines]
+
+    async def _write(self, path, text):
+        self.files[path] = text
+
+    async def _start(self, start, **arguments):
+        pid = await start(**arguments)
+        self.addresses = []
+        self._read()
+        if self.error or self.drafter in self.deleted:
+            self.host.group.end()
+        return pid
+
+    async def _look(self, look, **arguments):
+        status, body = await look(**arguments)
+        if status:
+            self._read()
+            workers = [{"address": address, "state": "up"} for address in self.addresses]
+            body["engine"] |= {"workers": workers, "worker_error": self.error}
+        return status, body
+
+
+def fields(drafter, pool="pool", join_s=600, **group):
+    return {
+        "router": None,
+        "secrets": {"secret_file": "secret"},
+        "deadlines": PATIENT | {"join_s": join_s},
+        "groups": {"main": {"ranks": ["a"], **group}},
+        "workers": {pool: {"hosts": ["b"], "drafter": drafter}},
+    }
+
+
+async def launch(cluster, **changes):
+    verifier = Verifier(cluster.a)
+    await cluster.launch(**fields("/old", **changes))
+    return verifier
+
+
+async def crash_group(cluster):
+    """Return the group's next process, when that is ready or has ended."""
+    crashed = cluster.a.group
+    ready_count = cluster.log.count("main is ready")
+    crashed.end()
+    await cluster.until(lambda: cluster.a.group is not crashed)
+    role = cluster.a.group
+    await cluster.until(lambda: cluster.log.count("main is ready") > ready_count or not role.is_alive)
+    return role
+
+
+@pytest.mark.parametrize(("verb", "pool"), [("apply", "pool"), ("apply", "renamed"), ("restart", "pool")])
+@simulated
+async def test_a_group_restarts_after_the_drafter_of_its_launch_was_swapped_and_deleted(cluster, verb, pool):
+    verifier = await launch(cluster)
+    first = cluster.a.group
+    cluster.write(**fields("/new", pool))
+    assert await cluster.begin(verb, "pool" if verb == "restart" else None) == ""
+    assert first.is_alive
+
+    assert await cluster.begin("restart", pool) == ""
+    assert [line[1:] for line in verifier.lines] == [["/new"]], "the running process is configured with /old"
+
+    verifier.deleted.add("/old")
+    assert (await crash_group(cluster)).is_alive
+    assert verifier.drafter == "/new"
+    assert [line[1:] for line in verifier.lines] == [[]]
+
+
+@simulated
+async def test_a_group_returns_to_its_old_settings_beside_workers_whose_drafter_no_longer_fits(cluster):
+    verifier = await launch(cluster)
+    verifier.deleted.add("/other-taps")
+    error = await cluster.apply(**fields("/other-taps", slots=2))
+    assert "main runs with its old settings again" in error
+    assert (await crash_group(cluster)).is_alive
+    await cluster.until(lambda: verifier.error)
