@@ -39,7 +39,10 @@ class Guest:
 
         monkeypatch.setattr(shutil, "disk_usage", measure_disk)
         cache_gib = room_bytes / GIB if limit == "cache" else 1
-        with mock.patch.object(joined, "JoinClient", side_effect=InterruptedError) as client, pytest.raises(OSError):
+        with (
+            mock.patch.object(joined, "JoinClient", side_effect=InterruptedError) as client,
+            pytest.raises(InterruptedError),
+        ):
             joined.run(None, None, None, ModelOptions(), cache_gib, {}, compute=compute)
         self._cache = client.call_args.args[2]
 
