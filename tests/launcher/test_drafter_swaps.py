@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 
+from dspark.app.launcher import membership
 from tests.launcher.conftest import PATIENT
 from tests.launcher.simulation import simulated
 
@@ -113,3 +114,26 @@ async def test_a_group_returns_to_its_old_settings_beside_workers_whose_drafter_
     assert "main runs with its old settings again" in error
     assert (await crash_group(cluster)).is_alive
     await cluster.until(lambda: verifier.error)
+
+
+@simulated
+async def test_a_pool_is_not_removed_for_one_that_the_group_cannot_use(cluster):
+    verifier = await launch(cluster, join_s=1)
+    (old_worker,) = cluster.b.roles
+    error = await cluster.apply(**fields("/other-taps", "renamed", join_s=1))
+    assert "main goes on with its old pools" in error
+    assert "give it the new `drafter` as well" in error
+    assert old_worker.is_alive
+    assert verifier.lines == [old_worker.values("--listen")]
+
+
+@pytest.mark.parametrize("pool", ["pool", "renamed"])
+@simulated
+async def test_a_rollout_says_why_a_group_takes_no_worker_and_can_be_aborted(cluster, monkeypatch, pool):
+    monkeypatch.setattr(membership, "EXPLAIN_AFTER_S", 0)
+    verifier = await launch(cluster)
+    rollout = cluster.apply(**fields("/other-taps", pool))
+    await cluster.until(lambda: f"for main to take {pool}-0" in cluster.log)
+    await cluster.begin("abort")
+    assert "the rollout was aborted" in await rollout
+    assert [line[1:] for line in verifier.lines] == [[]]

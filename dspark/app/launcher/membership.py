@@ -7,9 +7,11 @@ Either is first withdrawn there, and only then stopped.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Collection
 from contextlib import suppress
+from typing import Any
 
 from dspark.app.launcher import likeness
 from dspark.app.launcher.cluster import SPARK
@@ -22,6 +24,10 @@ VLLM_RELOAD_S = 3.0
 """The time in which vLLM reads its workers file twice. It has no route that lists its workers."""
 IN_FLIGHT_S = 0.5
 """The time in which the router's last requests reach a group, before that closes its port."""
+EXPLAIN_AFTER_S = 8.0
+"""The time after which a rollout says why a group has not taken a worker yet."""
+_OTHER_TAPS = "it taps target layers"
+"""What a verifier says of a drafter that only a new process of it can use."""
 _RELEASES_WITH_FIXED_DRAIN = tuple(f"0.{minor}." for minor in range(7))
 
 
@@ -80,6 +86,30 @@ async def change_seat(shared: Shared, runner: ReplicaRunner, seat: int) -> None:
     await asyncio.gather(*(router.seats.move_conversations(old_seat, seat) for router in find_routers(shared)))
 
 
+async def change_pools(shared: Shared, group: ReplicaRunner, pools: tuple[str, ...]) -> None:
+    """Give a running group other pools, and return when it has taken their running workers.
+
+    It keeps its old pools if that raises UserError, or is cancelled.
+    """
+    old_pools = group.pools
+    added_pools = set(pools) - set(old_pools)
+    deadline = time.monotonic() + group.layout.cluster.deadlines.join_s
+    try:
+        await _write_pools(group, pools)
+        for worker in [one for one in shared.runners if one.replica.service.name in added_pools]:
+            if worker.state == "running":
+                await _wait_until_taken(shared, group, worker, deadline)
+    except (UserError, asyncio.CancelledError):
+        await _write_pools(group, old_pools)
+        raise
+
+
+async def _write_pools(group: ReplicaRunner, pools: tuple[str, ...]) -> None:
+    group.pools = pools
+    with suppress(UserError):  # a group whose host is lost writes the file when it starts again
+        await group.write_workers()
+
+
 def groups_of(shared: Shared, pool: str) -> list[ReplicaRunner]:
     """Return the live groups that use a pool. A group that is down writes its workers file when it starts."""
     return [one for one in shared.runners if pool in one.pools and (one.is_serving or one.state == "starting")]
@@ -108,16 +138,32 @@ async def _tell_groups(shared: Shared, worker: ReplicaRunner, outdated: Collecti
         await asyncio.sleep(VLLM_RELOAD_S)
     deadline = time.monotonic() + worker.layout.cluster.deadlines.join_s
     for group in groups:
-        # Another task keeps `group.engine` up to date with the verifier's status.
-        while "workers" in group.engine and group not in outdated:
-            seen = {one["address"]: one for one in group.engine["workers"]}.get(worker.address, {})
-            is_late = time.monotonic() > deadline
-            if worker.listed and seen.get("state") == "up":
-                break
-            # A worker that has not drained in time is stopped all the same, since that costs only drafts.
-            if not worker.listed and (not seen or is_late):
-                break
-            if is_late:
-                why = seen.get("last_error") or group.engine.get("worker_error") or "no answer"
-                raise UserError(f"{group.name} does not take it: {why}")
+        if group in outdated:
+            continue
+        if worker.listed:
+            await _wait_until_taken(shared, group, worker, deadline)
+            continue
+        # A worker that has not drained in time is stopped all the same, since that costs only drafts.
+        while _as_seen_by(group, worker) and time.monotonic() <= deadline:
             await asyncio.sleep(POLL_S)
+
+
+async def _wait_until_taken(shared: Shared, group: ReplicaRunner, worker: ReplicaRunner, deadline: float) -> None:
+    """Return when a group drafts with a worker, or does not report its workers. Raises UserError."""
+    explain_at = time.monotonic() + EXPLAIN_AFTER_S
+    while "workers" in group.engine and (seen := _as_seen_by(group, worker)).get("state") != "up":
+        why = seen.get("last_error") or group.engine.get("worker_error") or "no answer"
+        if _OTHER_TAPS in why:
+            why += f". To replace the group {group.replica.service.name} too, give it the new `drafter` as well"
+        if time.monotonic() > deadline:
+            raise UserError(f"{group.name} does not take {worker.name}: {why}")
+        if time.monotonic() > explain_at:
+            left_s = deadline - time.monotonic()
+            shared.say(f"waiting up to {left_s:.0f} s for {group.name} to take {worker.name}: {why}")
+            explain_at = math.inf
+        await asyncio.sleep(POLL_S)
+
+
+def _as_seen_by(group: ReplicaRunner, worker: ReplicaRunner) -> dict[str, Any]:
+    """Return what a group last reported of a worker. Another task keeps `group.engine` up to date."""
+    return next((one for one in group.engine.get("workers", ()) if one["address"] == worker.address), {})

@@ -144,7 +144,7 @@ class Rollout:
             restarted = {match.replica.service.name for match in chosen}
             for match in changes.matches:
                 if match.runner.pools == match.replica.service.pools and restarted.intersection(match.runner.pools):
-                    self._renew_drafters(match)
+                    _renew_drafters(self._cluster, match)
             if has_routed:
                 await self._align()
 
@@ -406,17 +406,13 @@ class Rollout:
         cluster = replace(runner.layout.cluster, deadlines=self._cluster.deadlines, restart=self._cluster.restart)
         runner.layout = replace(runner.layout, cluster=cluster)
         if runner.pools != match.replica.service.pools:
-            runner.pools = match.replica.service.pools
-            with suppress(UserError):  # a group whose host is lost writes the file when it starts again
-                await runner.write_workers()
-        self._renew_drafters(match)
+            try:
+                changing = membership.change_pools(self._shared, runner, match.replica.service.pools)
+                await _run_unless_set(self._abort, changing)
+            except UserError as error:
+                raise UserError(f"{runner.name} goes on with its old pools, because {error}") from None
+        _renew_drafters(self._cluster, match)
         await self._update_seat(match)
-
-    def _renew_drafters(self, match: Match) -> None:
-        """Let a group that kept running start for its pools' new drafters next time. The old files may be gone then."""
-        if match.runner.pools and not match.differences:
-            drafters = tuple(self._cluster.drafters(match.replica.service))
-            match.runner.layout = replace(match.runner.layout, later_drafters=drafters)
 
     async def _update_seat(self, match: Match) -> None:
         runner = match.runner
@@ -426,6 +422,13 @@ class Rollout:
             # One that is about to be replaced gets its seat then, if it is unlike the others now.
             with suppress(UserError) if match.differences else nullcontext():
                 await membership.enter_service(self._shared, runner)
+
+
+def _renew_drafters(cluster: Cluster, match: Match) -> None:
+    """Let a group that kept running start for its pools' new drafters next time. The old files may be gone then."""
+    if match.runner.pools and not match.differences:
+        drafters = tuple(cluster.drafters(match.replica.service))
+        match.runner.layout = replace(match.runner.layout, later_drafters=drafters)
 
 
 async def _release_unused(shared: Shared, backend: Backend) -> None:
