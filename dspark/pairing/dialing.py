@@ -163,6 +163,23 @@ class Dialer:
         ]
         return await self._dial_first(destination, better, BETTER_ROUTE_WAIT_S)
 
+    async def dial_detour(
+        self, destination: Destination, discovered: Candidates, current: Connection
+    ) -> Connection | None:
+        """Return a connection over another route than that of the silent `current`, unless its own route works again.
+
+        After an outage, `current` stays silent until TCP's next retransmission, and is still worth waiting for.
+        """
+        has_same_source = networks.find_source_ip(current.address.host) == current.source_ip
+        own_route = [current.address] if has_same_source else []
+        others = [address for address in destination.list_candidates(discovered) if address not in own_route]
+        detour = await self._dial_first(destination, others, HANDSHAKE_TIMEOUT_S)
+        if detour is not None and (again := await self._dial_first(destination, own_route, HANDSHAKE_TIMEOUT_S)):
+            again.close()
+            detour.close()
+            return None
+        return detour
+
     async def _dial_first(
         self, destination: Destination, addresses: Sequence[HostAddress], timeout_s: float
     ) -> Connection | None:

@@ -32,7 +32,7 @@ from dspark.pairing.store import Pairing, Store, machine_name
 from dspark_proto.join.fields import JoinError, Part
 from dspark_proto.join.messages import MEMORY, Bye, Hello, Status, Unused
 from dspark_proto.join.pairing import Code, Party
-from dspark_proto.join.session import ByeError, RefusedTask
+from dspark_proto.join.session import SILENCE_S, ByeError, RefusedTask
 from dspark_proto.join.task import Task
 
 logger = logging.getLogger(__name__)
@@ -267,13 +267,21 @@ class _LinkClient:
             await asyncio.gather(better_route, return_exceptions=True)
 
     async def _wait_for_better_route(self, destination: Destination, current: Connection, link: Link) -> Connection:
-        """Return a connection over a better route. A lender does not move, because that would unload the model."""
+        """Return a connection over a better route. A lender does not move, because that would unload the model.
+
+        A link that computes outlasts a long silence. Any route that works is better then, as after a change of address.
+        """
 
         discovered: Candidates = {}
+
+        def is_cut_off() -> bool:
+            return link.silence_s > SILENCE_S
 
         def should_move() -> bool:
             if link.session.carries(MEMORY):
                 return False
+            if is_cut_off():
+                return True
             return destination.may_have_better_route(current) or destination.may_end_on_wifi(current, discovered)
 
         while True:
@@ -283,7 +291,8 @@ class _LinkClient:
                     continue
                 async with destination.search() as discovered:
                     while should_move():
-                        if better := await self._dialer.dial_better(destination, discovered, current):
+                        dial = self._dialer.dial_detour if is_cut_off() else self._dialer.dial_better
+                        if better := await dial(destination, discovered, current):
                             return better
                         await asyncio.sleep(BETTER_ROUTE_INTERVAL_S)
 

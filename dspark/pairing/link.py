@@ -65,6 +65,7 @@ class Link:
         self._pipes: dict[int, _Pipe] = {}
         """The pipes by stream id. That of a closed stream stays until its socket has taken the last byte."""
         self._is_broken = False
+        self._received_at_s = time.monotonic()
         self.session = Session(
             self._send, list(services), time.monotonic(), is_host=is_host, release=__version__, allowed=allowed
         )
@@ -76,12 +77,18 @@ class Link:
         round_trip_s = self.session.round_trip_s
         return None if round_trip_s is None else 1000 * round_trip_s
 
+    @property
+    def silence_s(self) -> float:
+        """The time since the peer's last frame."""
+        return time.monotonic() - self._received_at_s
+
     def receive(self, frame: Buffer) -> None:
         """Handle a frame from the peer. An error ends the link, and is not raised."""
         if self.ended.done():
             return
+        self._received_at_s = time.monotonic()
         try:
-            self._dispatch(self.session.receive(frame, time.monotonic()))
+            self._dispatch(self.session.receive(frame, self._received_at_s))
         except ByeError as error:
             self.end(error)
         except JoinError as error:

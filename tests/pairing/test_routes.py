@@ -14,7 +14,7 @@ from dspark.pairing.addresses import HostAddress
 from dspark.pairing.guest import Connected, Disconnected
 from dspark.pairing.host import Host
 from dspark.pairing.store import FOLDER_VARIABLE, fingerprint
-from dspark_proto.join.messages import MEMORY
+from dspark_proto.join.messages import COMPUTE, MEMORY
 from tests.launcher import hosts
 from tests.pairing.conftest import Joiner, echo, says_back
 from tests.support.processes import wait_until
@@ -45,8 +45,8 @@ class Two:
         address = HostAddress("0.0.0.0", port)
         return self.keep(self.desktop.submit(lambda: Host(self.machines.first, address, {}, **options)).result())
 
-    def join(self, host, given=None):
-        joiner = self.laptop.submit(Joiner, self.machines.second, host, given, {MEMORY: echo}).result()
+    def join(self, host, given=None, service=MEMORY):
+        joiner = self.laptop.submit(Joiner, self.machines.second, host, given, {service: echo}).result()
         self.keep(joiner.guest)
         return joiner
 
@@ -96,6 +96,60 @@ def test_a_guest_moves_to_a_cable_but_not_while_it_lends(two):
         time.sleep(1)
         assert says_back(lent)
     assert joiner.next(Connected).address == CABLE
+
+
+@pytest.fixture
+def computing(two, monkeypatch):
+    """Return a guest that computes over the cable, and its stream. No silence ends their link."""
+    for name in ("SILENCE_S", "COMPUTING_SILENCE_S"):
+        monkeypatch.setattr(f"dspark_proto.join.session.{name}", 3600)
+    monkeypatch.setattr(guest, "SILENCE_S", 1.5)
+    two.laptop.sh("ip link set wlan0 down")
+    host = two.serve(invite=True)
+    joiner = two.join(host.code, service=COMPUTE)
+    assert joiner.next(Connected).address == CABLE
+    wait_until(lambda: host.guests[0].services)
+    stream = two.keep(host.open(host.guests[0].key, COMPUTE))
+    assert says_back(stream)
+    return joiner, stream
+
+
+@pytest.mark.expensive
+@pytest.mark.parametrize(
+    ("machine", "change", "address"),
+    [
+        ("laptop", "ip link set eth0 down; ip link set wlan0 up", WIFI),
+        ("laptop", "ip addr flush eth0; ip addr add 10.1.0.22/24 dev eth0", CABLE),
+        ("desktop", "ip addr flush eth0; ip addr add 10.1.0.11/24 dev eth0", HostAddress("10.1.0.11")),
+    ],
+    ids=["cable", "own-address", "hosts-address"],
+)
+def test_a_guest_that_computes_does_not_wait_for_a_route_that_is_gone(two, computing, machine, change, address):
+    joiner, _ = computing
+    getattr(two, machine).sh(change)
+    assert joiner.next(Connected).address == address
+
+
+@pytest.mark.expensive
+def test_a_guest_that_computes_keeps_a_silent_link_whose_route_works(two, computing, monkeypatch):
+    _, stream = computing
+    dial_detour = dialing.Dialer.dial_detour
+    detours = []
+
+    async def note_detour(dialer, destination, discovered, current):
+        knows_wifi = WIFI in discovered
+        detour = await dial_detour(dialer, destination, discovered, current)
+        if knows_wifi:
+            detours.append(detour)
+        return detour
+
+    monkeypatch.setattr(dialing, "HANDSHAKE_TIMEOUT_S", 60)
+    monkeypatch.setattr(dialing.Dialer, "dial_detour", note_detour)
+    monkeypatch.setattr(guest, "SILENCE_S", -1)
+    two.laptop.sh("ip link set wlan0 up")
+    wait_until(lambda: detours)
+    assert detours[0] is None
+    assert says_back(stream)
 
 
 def plug_into_one_subnet(switch_side, cabled_side, number):
