@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -99,11 +99,15 @@ def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[Draft
     raw = workers_file.read(workers)
     option = f"--workers-file {path}:"
     with _named(option):
-        pool = DraftPool(maker.make(workers_file.parse(raw, path)))
+        members = _members_by_line(maker, workers_file.parse(raw, path), known={})
+        pool = DraftPool(list(members.values()))
 
     def apply(changed: Sequence[WorkerLine]) -> None:
+        nonlocal members
         with _named(option):
-            pool.set_members(maker.make(changed))
+            wanted = _members_by_line(maker, changed, known=members)
+            pool.set_members(list(wanted.values()))
+        members = wanted
         logger.info("%s %d workers", option, len(changed))
 
     def report(trouble: str | None) -> None:
@@ -141,6 +145,16 @@ def _members(maker: MemberMaker, addresses: Sequence[str]) -> list[Member]:
     if len(set(addresses)) < len(addresses):
         raise UserError("--worker: an address is there twice: name every worker once")
     return maker.make([WorkerLine(address) for address in addresses])
+
+
+def _members_by_line(
+    maker: MemberMaker, lines: Sequence[WorkerLine], known: Mapping[WorkerLine, Member]
+) -> dict[WorkerLine, Member]:
+    """Return a member for each line of a workers file, and make only those that are not `known`.
+
+    A known line's drafter may have been deleted since. Reading it again would refuse the edits that replace it.
+    """
+    return {line: known.get(line) or maker.make([line])[0] for line in lines}
 
 
 def _link_or_pool(members: Sequence[Member]) -> DraftLink | DraftPool:

@@ -247,3 +247,33 @@ def test_a_checkpoint_with_other_taps_is_refused(tiny_pair: TinyPair, tmp_path: 
     path.write_text(f"tcp://127.0.0.1:9 {other}\n")
     with pytest.raises(UserError, match=r"taps target layers \[0\].*start another verifier"):
         build_with(tiny_pair, path)
+
+
+@pytest.mark.parametrize("is_configured", [True, False])
+def test_an_edit_holds_after_the_checkpoint_of_an_unchanged_line_was_deleted(
+    tiny_pair: TinyPair, tmp_path: Path, other: Path, is_configured: bool
+) -> None:
+    old = shutil.copytree(tiny_pair.drafter, tmp_path / "v1")
+    unchanged_line = "tcp://127.0.0.1:9\n" if is_configured else f"tcp://127.0.0.1:9 {old}\n"
+    path = tmp_path / "workers"
+    path.write_text(unchanged_line)
+    spark = build_with(TinyPair(tiny_pair.target, old) if is_configured else tiny_pair, path)
+    pool = spark.engine.link
+    shutil.rmtree(old)
+
+    def edit(text: str) -> list[str]:
+        path.write_text(text)
+        spark.watch.look()
+        spark.watch.look()
+        pool.pump()
+        return [status.address for status in pool.workers]
+
+    new_line = f"tcp://127.0.0.1:10 {other}\n"
+    assert edit(new_line + unchanged_line) == ["tcp://127.0.0.1:9", "tcp://127.0.0.1:10"]
+    assert edit(new_line) == ["tcp://127.0.0.1:10"]
+    assert pool.trouble is None
+
+    # A line that returns is read again, since its directory may hold another checkpoint by then.
+    assert edit(new_line + unchanged_line) == ["tcp://127.0.0.1:10"]
+    assert str(old) in pool.trouble
+    pool.close()
