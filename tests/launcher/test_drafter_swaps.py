@@ -1,11 +1,14 @@
 """What a rollout that changes drafters or pools leaves of the groups that keep running. The hosts are simulated."""
 
 import json
+import math
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
 from dspark.app.launcher import membership
+from dspark.errors import UserError
 from tests.launcher.conftest import PATIENT
 from tests.launcher.simulation import simulated
 
@@ -137,3 +140,15 @@ async def test_a_rollout_says_why_a_group_takes_no_worker_and_can_be_aborted(clu
     await cluster.begin("abort")
     assert "the rollout was aborted" in await rollout
     assert [line[1:] for line in verifier.lines] == [[]]
+
+
+@pytest.mark.parametrize(("state", "advises_restart"), [("refused", True), ("connecting", False)])
+@simulated
+async def test_a_worker_that_refuses_a_group_may_have_newer_files_than_it(state, advises_restart):
+    worker = SimpleNamespace(name="pool-0", address="tcp://10.0.0.2:7777")
+    engine = {"workers": [{"address": worker.address, "state": state}]}
+    replica = SimpleNamespace(service=SimpleNamespace(name="main"))
+    group = SimpleNamespace(name="main-0", replica=replica, engine=engine)
+    with pytest.raises(UserError, match="main-0 does not take pool-0") as caught:
+        await membership._wait_until_taken(None, group, worker, deadline=-math.inf)
+    assert ("run `dspark restart main` first" in str(caught.value)) == advises_restart

@@ -153,8 +153,11 @@ async def _wait_until_taken(shared: Shared, group: ReplicaRunner, worker: Replic
     explain_at = time.monotonic() + EXPLAIN_AFTER_S
     while "workers" in group.engine and (seen := _as_seen_by(group, worker)).get("state") != "up":
         why = seen.get("last_error") or group.engine.get("worker_error") or "no answer"
+        service_name = group.replica.service.name
         if _OTHER_TAPS in why:
-            why += f". To replace the group {group.replica.service.name} too, give it the new `drafter` as well"
+            why += f". To replace the group {service_name} too, give it the new `drafter` as well"
+        elif seen.get("state") == "refused":  # a verifier keeps the target and the draft model that it started with
+            why += f". If you have replaced a model's files, run `dspark restart {service_name}` first"
         if time.monotonic() > deadline:
             raise UserError(f"{group.name} does not take {worker.name}: {why}")
         if time.monotonic() > explain_at:
