@@ -52,14 +52,25 @@ class Two:
 
     def announcements(self, ip):
         """Return what the laptop hears of dspark on the network in which it has this address."""
+        names = set()
+
+        def note(name, state_change, **_):
+            # A host takes a new name whenever its announcement changes, and nothing answers for the old one.
+            if state_change is zeroconf.ServiceStateChange.Removed:
+                names.discard(name)
+            else:
+                names.add(name)
+
+        def resolve(mdns):
+            infos = [mdns.get_service_info(discovery.SERVICE_TYPE, name, 500) for name in list(names)]
+            return all(infos) and infos
 
         def browse():
-            names = set()
             with zeroconf.Zeroconf([ip]) as mdns:
-                zeroconf.ServiceBrowser(mdns, discovery.SERVICE_TYPE, [lambda name, **_: names.add(name)])
+                zeroconf.ServiceBrowser(mdns, discovery.SERVICE_TYPE, [note])
                 wait_until(lambda: names)
                 time.sleep(0.3)
-                return [mdns.get_service_info(discovery.SERVICE_TYPE, name, 60000) for name in list(names)]
+                return wait_until(lambda: resolve(mdns))
 
         return self.laptop.submit(browse).result()
 
