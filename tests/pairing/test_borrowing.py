@@ -2,6 +2,7 @@
 
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -18,7 +19,7 @@ from dspark.startup import memory, spread
 from dspark.startup.memory_use import GIB
 from dspark_proto.join.messages import MEMORY
 from dspark_proto.join.task import File, Piece, Task
-from tests.pairing.conftest import run_pairings
+from tests.pairing.conftest import echo, run_pairings
 from tests.support.processes import wait_until
 
 
@@ -113,6 +114,21 @@ def test_a_broken_lender_blocks_no_other_and_a_full_or_revoked_one_is_explained(
         wait_until(lambda: len(host.guests) == 1)
         with pytest.raises(servers.ServerUnreachableError, match="is revoked: run `dspark pairings --invite`"):
             servers.get_proxy("healthy")
+
+
+def test_a_missing_lender_is_explained_by_its_link(machines, monkeypatch):
+    host, lender = machines.paired(guest_services={MEMORY: echo})
+    name = host.guests[0].name
+    monkeypatch.setattr(servers, "lenders", {name: partial(borrowing._open_memory, host, name)})
+    lender.guest.close()
+    wait_until(lambda: host.guests[0].address is None)
+    with pytest.raises(servers.ServerUnreachableError, match="is away, because dspark was stopped there: run"):
+        servers.get_proxy(name)
+
+    machines.join()
+    wait_until(lambda: host.guests[0].address)
+    with pytest.raises(servers.ServerUnreachableError, match="has joined, but lends nothing: run"):
+        servers.get_proxy(name)
 
 
 def test_options_of_lending_that_cannot_be_had_name_the_remedy(tmp_path, monkeypatch):

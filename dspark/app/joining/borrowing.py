@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 POLL_INTERVAL_S = 0.2
 RETRY_INTERVAL_S = 30.0
 """The time after which the same lenders are tried again, since their owners may have freed memory."""
+_LEND_HINT = "run `dspark join --lend` there"
 
 
 def describe(
@@ -122,7 +123,7 @@ def _wait_for_lenders(host: Host, joining: Joining, shortage: str) -> Iterator[l
         lenders = [guest for guest in guests if MEMORY in guest.services]
         others = [guest for guest in guests if guest.address and MEMORY not in guest.services + guest.denied_services]
         for name in {guest.name for guest in others} - reported_names:
-            say(f"{name} has joined, but lends nothing: run `dspark join --lend` there")
+            say(_explain_missing_offer(name))
             reported_names.add(name)
         keys = [lender.key for lender in lenders]
         if len(lenders) >= max(joining.lenders, 1) and (keys != previous_keys or time.monotonic() > retry_at_s):
@@ -148,7 +149,7 @@ def _connect_lenders(lenders: list[GuestState], host: Host) -> list[GuestState]:
 
 
 def _open_memory(host: Host, name: str) -> socket.socket:
-    """Open a stream to a lender's RPC server. Raises ServerUnreachableError if this machine's owner forbids that."""
+    """Open a stream to a lender's RPC server. Raises ServerUnreachableError, with the cause, if it cannot lend now."""
     guest = next((guest for guest in host.guests if guest.name == name), None)
     if guest is None:
         raise servers.ServerUnreachableError(
@@ -159,7 +160,16 @@ def _open_memory(host: Host, name: str) -> socket.socket:
         raise servers.ServerUnreachableError(
             f"{name} may no longer lend: run `dspark pairings --allow-lend {name}`, or restart this server without it"
         )
+    if guest.address is None:
+        because = f", because {guest.disconnect_reason}" if guest.disconnect_reason else ""
+        raise servers.ServerUnreachableError(f"the lender {name} is away{because}: {_LEND_HINT}")
+    if MEMORY not in guest.services:
+        raise servers.ServerUnreachableError(_explain_missing_offer(name))
     return host.open(guest.key, MEMORY)
+
+
+def _explain_missing_offer(name: str) -> str:
+    return f"{name} has joined, but lends nothing: {_LEND_HINT}"
 
 
 def _try_lenders(
