@@ -1,7 +1,11 @@
 """A guest lends or computes only with the permission of the host's owner."""
 
+from unittest import mock
+
 import pytest
 
+from dspark.app.joining.compute.partners import Partners
+from dspark.app.joining.compute.steps import Dismiss
 from dspark.pairing.guest import Connected
 from dspark_proto.join.messages import COMPUTE, DRAFTS, MEMORY
 from dspark_proto.join.task import Task
@@ -36,6 +40,19 @@ def test_a_later_offer_is_used_only_while_the_owner_allows_it(machines, caplog, 
         run_pairings(machines.first, f"--deny-{verb}", guest.name)
         wait_until(lambda: not says_back(stream))
         assert says_back(drafts)
+
+
+def test_the_status_of_a_guest_that_may_no_longer_compute_does_not_blame_its_link(machines):
+    host, _ = machines.paired(guest_services=ALL_SERVICES)
+    (guest,) = host.guests
+    partners = Partners(mock.Mock(host=host), mock.Mock(), mock.Mock(), stops_drafting=True)
+    facts = {}
+    partners.roster.publish_in(facts)
+    run_pairings(machines.first, "--deny-compute", guest.name)
+    wait_until(lambda: host.guests[0].denied_services)
+    partners.dismiss(Dismiss(guest.key, "lost", "the link between the machines has ended"))
+    (status,) = facts["compute"]
+    assert status["note"].endswith(f"withdrawn: `dspark pairings --allow-compute {guest.name}` grants it again")
 
 
 @pytest.mark.parametrize("was_lending", [False, True])

@@ -7,6 +7,7 @@ import secrets
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, TypeAlias
 
@@ -105,8 +106,11 @@ class Partners:
         partner = self._partners.pop(dismissal.key, None)
         if partner:
             partner.close(dismissal.reason)
-        paired = (guest for guest in self._guests.host.guests if guest.key == dismissal.key)
-        if guest := partner.guest if partner else next(paired, None):
+        paired = next((guest for guest in self._guests.host.guests if guest.key == dismissal.key), None)
+        if paired and COMPUTE in paired.denied_services:  # its stream has then ended as if its link had
+            remedy = f"`dspark pairings --allow-compute {paired.name}` grants it again"
+            dismissal = replace(dismissal, reason=f"its permission was withdrawn: {remedy}")
+        if guest := partner.guest if partner else paired:
             self.roster.report_dismissal(guest, dismissal)
 
     # Measuring.
