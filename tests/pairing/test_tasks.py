@@ -8,6 +8,7 @@ import threading
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -24,13 +25,14 @@ from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.mtp.stored import head_of, with_shared_matrices
 from dspark.hub import hub_api
 from dspark.models.files.weight_digests import END_BYTES
+from dspark.pairing.host import GuestState
 from dspark.process.children.restart import RestartPolicy
 from dspark.random_models import tiny_hybrid
 from dspark.startup import larger_drafters, siblings
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import SourceOutline, open_outline
 from dspark.targets.source import open_target
-from dspark_proto.join.messages import DRAFTS, PIECE, DraftSpeed
+from dspark_proto.join.messages import DRAFTS, PIECE, DraftSpeed, Status
 from dspark_spark.drafting.choice.drafter_choice import MachineReport
 from dspark_spark.drafting.choice.gain_meter import Reading
 from dspark_spark.drafting.choice.throughput import Estimate, Workload
@@ -529,3 +531,12 @@ def test_a_guest_says_why_it_is_not_used(two, offer_larger, sibling_pair, monkey
     report_until(two, guests, MachineReport(Reading(), True, "it is slow"), lambda machine: lines)
     report_until(two, guests, MachineReport(Reading()), lambda machine: len(lines) > 1)
     assert lines == ["this drafter is not used, because it is slow", "this drafter is in use"]
+
+
+@pytest.mark.parametrize("phase", ["idle", "fetching", "failed"])
+def test_a_guest_without_a_worker_is_not_told_how_its_earlier_one_fared(phase):
+    guest = GuestState("laptop", b"key", "127.0.0.1", status=Status(task=5, phase=phase))
+    host = mock.Mock(guests=[guest], task=mock.Mock(number=5))
+    (machine,) = DraftingGuests(host, None, mock.Mock(companion_method=None, larger_models=[]))()
+    machine.on_report(MachineReport(Reading(), True, "it is slow"))
+    host.tell_unused.assert_not_called()

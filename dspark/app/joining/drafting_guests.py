@@ -67,7 +67,7 @@ class DraftingGuests:
             self._log_failure(guest, error)
         status = WorkerStatus(guest.name, "connecting", 0, error, note=note, round_trip_ms=round_trip_ms)
         endpoint = self._endpoint_for(guest.key, DRAFTS) if phase == "ready" else None
-        on_report = partial(self._on_report, guest)
+        on_report = partial(self._on_report, guest, has_worker=endpoint is not None)
         machine = PairedMachine(status, endpoint, joined_for_speed=COMPUTE in guest.services, on_report=on_report)
         return replace(machine, drafter=substitute.drafter, model=substitute.quality) if substitute else machine
 
@@ -80,8 +80,10 @@ class DraftingGuests:
         extra = logs.event("guest_failed", guest=guest.name)
         logger.warning("%s cannot draft: %s%s", guest.name, reason, remedy, extra=extra)
 
-    def _on_report(self, guest: GuestState, report: MachineReport) -> None:
+    def _on_report(self, guest: GuestState, report: MachineReport, *, has_worker: bool) -> None:
         self._model_choices[guest.key].update(guest, report)
+        if not has_worker:  # the report is about an earlier worker, and would hide why this guest has none
+            return
         if report.rejection_reason and guest.key not in self._told_unused:
             self._told_unused.add(guest.key)
             self._host.tell_unused(guest.key, report.rejection_reason)
