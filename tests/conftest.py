@@ -9,6 +9,7 @@ import gc
 import json
 import os
 import shutil
+import signal
 import sys
 import threading
 from collections.abc import Iterator
@@ -40,6 +41,9 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 # A test's own `make` must not inherit the options of the one that runs the tests, such as `make -j 3` in `make ci`.
 for name in ("MAKEFLAGS", "MFLAGS", "MAKELEVEL", "MAKEOVERRIDES"):
     os.environ.pop(name, None)
+# A script's `&` starts a command with SIGINT ignored. Every child would inherit that, and miss a test's Ctrl-C.
+if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.fixture(scope="session", autouse=True)
