@@ -26,7 +26,7 @@ IN_FLIGHT_S = 0.5
 """The time in which the router's last requests reach a group, before that closes its port."""
 EXPLAIN_AFTER_S = 8.0
 """The time after which a rollout says why a group has not taken a worker yet."""
-_OTHER_TAPS = "it taps target layers"
+OTHER_TAPS = "it taps target layers"
 """What a verifier says of a drafter that only a new process of it can use."""
 _RELEASES_WITH_FIXED_DRAIN = tuple(f"0.{minor}." for minor in range(7))
 
@@ -154,7 +154,7 @@ async def _wait_until_taken(shared: Shared, group: ReplicaRunner, worker: Replic
     while "workers" in group.engine and (seen := _as_seen_by(group, worker)).get("state") != "up":
         why = seen.get("last_error") or group.engine.get("worker_error") or "no answer"
         service_name = group.replica.service.name
-        if _OTHER_TAPS in why:
+        if OTHER_TAPS in why:
             why += f". To replace the group {service_name} too, give it the new `drafter` as well"
         elif seen.get("state") == "refused":  # a verifier keeps the target and the draft model that it started with
             why += f". If you have replaced a model's files, run `dspark restart {service_name}` first"
