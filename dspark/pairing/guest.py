@@ -40,6 +40,11 @@ logger = logging.getLogger(__name__)
 POLL_INTERVAL_S = 0.5
 BETTER_ROUTE_INTERVAL_S = 3.0
 """The time between two attempts to move a link to a better route."""
+HAND_OVER_S = 60.0
+"""The longest time for which a guest computes on before it leaves its link, so that the host can take over the caches.
+
+systemd kills a unit 90 s after its SIGTERM.
+"""
 REVOKE_TIMEOUT_S = 5.0
 """How long `tell_revoked` tries to reach the host."""
 FIRST_LINK_TIMEOUT_S = 15.0
@@ -73,9 +78,19 @@ class Disconnected:
     reason: str
 
 
+@dataclass(frozen=True, slots=True)
+class Moving:
+    """The event that a guest that computes has found a better route to the host `name`.
+
+    A move ends all streams, so it waits until the owner has stopped computing, but at most for `HAND_OVER_S`.
+    """
+
+    name: str
+
+
 HostChoice = Code | Pairing | list[Pairing]
 """The host to join: the one that has a code, a paired one, or whichever of several answers first."""
-Event = Connected | Disconnected | Task | RefusedTask | Unused | UserError
+Event = Connected | Disconnected | Moving | Task | RefusedTask | Unused | UserError
 """What a guest reports to its owner. A UserError means that the guest has given up."""
 
 
@@ -274,13 +289,10 @@ class _LinkClient:
 
         discovered: Candidates = {}
 
-        def is_cut_off() -> bool:
-            return link.silence_s > SILENCE_S
-
         def should_move() -> bool:
             if link.session.carries(MEMORY):
                 return False
-            if is_cut_off():
+            if _is_cut_off(link):
                 return True
             return destination.may_have_better_route(current) or destination.may_end_on_wifi(current, discovered)
 
@@ -291,10 +303,25 @@ class _LinkClient:
                     continue
                 async with destination.search() as discovered:
                     while should_move():
-                        dial = self._dialer.dial_detour if is_cut_off() else self._dialer.dial_better
-                        if better := await dial(destination, discovered, current):
+                        if better := await self._dial_next_route(destination, discovered, current, link):
                             return better
                         await asyncio.sleep(BETTER_ROUTE_INTERVAL_S)
+
+    async def _dial_next_route(
+        self, destination: Destination, discovered: Candidates, current: Connection, link: Link
+    ) -> Connection | None:
+        """Return the connection to move to, if any. A guest that computes first lets the host take over its caches."""
+        if _is_cut_off(link):
+            return await self._dialer.dial_detour(destination, discovered, current)
+        better = await self._dialer.dial_better(destination, discovered, current)
+        if better is None or not self.is_computing:
+            return better
+        better.close()  # the host would not wait for its HELLO as long as a hand-over may take
+        self._on_event(Moving(destination.name))
+        deadline_s = time.monotonic() + HAND_OVER_S
+        while self.is_computing and not _is_cut_off(link) and time.monotonic() < deadline_s:
+            await asyncio.sleep(POLL_INTERVAL_S)
+        return await self._dialer.dial_better(destination, discovered, current)
 
     def _on_hello(self, destination: Destination, address: HostAddress, hello: Hello) -> None:
         """Store the pairing and the host's addresses. The HELLO shows that the host has stored its side."""
@@ -364,6 +391,10 @@ class _LinkClient:
         if reason != self._disconnect_reasons.get(destination.host.key):
             self._disconnect_reasons[destination.host.key] = reason
             self._on_event(Disconnected(destination.name, reason))
+
+
+def _is_cut_off(link: Link) -> bool:
+    return link.silence_s > SILENCE_S
 
 
 def tell_revoked(store: Store, host: Pairing) -> bool:

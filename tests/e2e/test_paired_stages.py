@@ -18,14 +18,17 @@ GREEDY = {"prompt": list(range(5, 45)), "temperature": 0, "ignore_eos": True, "m
 SEEDED = GREEDY | {"temperature": 0.8, "seed": 7}
 
 
+def make_hosts(stack):
+    try:
+        return TwoHosts(stack)
+    except NoNamespacesError as error:
+        pytest.skip(str(error))
+
+
 @pytest.fixture
 def household(tmp_path):
     with ExitStack() as stack:
-        try:
-            made = Household(tmp_path, stack, TwoHosts(stack))
-        except NoNamespacesError as error:
-            pytest.skip(str(error))
-        yield made
+        yield Household(tmp_path, stack, make_hosts(stack))
 
 
 @pytest.mark.parametrize("names", [NAMES[:2], pytest.param(NAMES, marks=pytest.mark.slow)], ids=len)
@@ -58,6 +61,35 @@ def test_streams_keep_their_text_while_guests_are_killed_and_frozen(household, t
         household.wait_for_stages("bob", "cy")
         assert household.answer(GREEDY) == alone[0]
     assert not any("Traceback" in household.log(name) for name in ("server", *names))
+
+
+def test_a_guests_move_to_a_better_route_keeps_the_cached_chats(tmp_path):
+    target = write_target(
+        tmp_path / "target", scale=0.04, head_dim=32, num_hidden_layers=8, max_position_embeddings=512
+    )
+    question = GREEDY | {"prompt": list(range(5, 200)), "max_tokens": 8}
+    with ExitStack() as stack:
+        hosts = make_hosts(stack)
+        household = Household(tmp_path, stack, hosts)
+        # The guest prefers the address that it is given, and finds the other one by mDNS.
+        preferred_address = f"{hosts.first.address}/24 dev cable"
+        hosts.first.run(f"ip address del {preferred_address}")
+        hosts.first.run("ip address add 10.77.0.11/24 dev cable")
+        household.pair("ann")
+        household.serve(target, "--drafter", write_drafter(tmp_path / "drafter", target))
+        household.server.wait_ready(DEADLINE_S)
+        household.join("ann")
+        household.wait_for_stages("ann")
+        text = household.answer(question)
+
+        hosts.first.run(f"ip address add {preferred_address}")
+        household.wait_for(lambda: f"at {hosts.first.address}:" in household.log("ann"))
+        household.wait_for(lambda: household.log("ann").count("computing layers") >= 2)
+        household.wait_for_stages("ann")
+        answer = household.http.post("/v1/completions", json=question).json()
+        assert answer["choices"][0]["text"] == text
+        assert answer["usage"]["prompt_tokens_details"]["cached_tokens"] >= len(question["prompt"]) - 16
+        assert "not computing" not in household.log("ann")
 
 
 @pytest.mark.slow

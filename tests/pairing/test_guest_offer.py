@@ -120,7 +120,7 @@ def test_a_guest_whose_caches_nobody_wants_leaves_at_once(negotiate):
     partner.call_on_stop(reasons.append)
     assert 0 not in list(guest.leave())
     wait_until(lambda: reasons)
-    assert reasons == [control.GUEST_STOPPED]
+    assert reasons == [control.GUEST_LEAVES]
 
 
 def test_a_guest_waits_for_a_bounded_time_and_only_if_it_computes(negotiate, monkeypatch):

@@ -25,7 +25,7 @@ from dspark.app.options.settings import ModelOptions
 from dspark.errors import UserError
 from dspark.pairing import permissions
 from dspark.pairing.addresses import HostAddress
-from dspark.pairing.guest import Connected, Disconnected, Event, Guest, HostChoice
+from dspark.pairing.guest import Connected, Disconnected, Event, Guest, HostChoice, Moving
 from dspark.pairing.link import Service
 from dspark.pairing.store import Store
 from dspark.process import live_line
@@ -182,6 +182,9 @@ class JoinClient:
                 _report_connection(event)
             case Disconnected():
                 say(f"waiting for {event.name}: {event.reason}")
+            case Moving() if self._compute is not None:
+                say(f"handing the cached chats over to {event.name}, to move to a better route")
+                self._compute.announce_departure()
             case Task():
                 self._switch_task(event)
             case Unused() if event.reason or (self._runner is not None and self._runner.task.target_files):

@@ -48,6 +48,7 @@ MAX_GUESTS = 7
 """The most guests that are pipeline stages at once."""
 ANSWER_TIMEOUT_S = 120.0
 GUEST_STOPPED = "`dspark join` was stopped"
+GUEST_LEAVES = "its `dspark join` was stopped, or moves to a better route"
 _UNLIMITED_BYTES = 1 << 62
 _MAX_MESSAGE_BYTES = 2 << 20
 _LENGTH = struct.Struct("<I")
@@ -196,7 +197,7 @@ class Start(Message, frozen=True):
 
 
 class Leaving(Message, frozen=True):
-    """The guest's user has stopped it. Its process computes until the host sends `Stop`, or for `within_s` at most."""
+    """The guest will end its link. Its process computes until the host sends `Stop`, or for `within_s` at most."""
 
     within_s: Seconds
 

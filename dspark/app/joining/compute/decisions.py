@@ -27,6 +27,7 @@ from dataclasses import dataclass, replace
 
 from dspark.app.joining.compute import explanations
 from dspark.app.joining.compute.backoffs import Backoffs
+from dspark.app.joining.compute.control import GUEST_LEAVES
 from dspark.app.joining.compute.gains import MIN_TURN_GAIN, Gain
 from dspark.app.joining.compute.layouts import Layout, LayoutPlanner, Machine, RankLayout, StageLayout
 from dspark.app.joining.compute.steps import (
@@ -513,7 +514,7 @@ def _list_keys(layout: Layout | None) -> list[bytes]:
 
 def _bid_farewell(key: bytes) -> Dismiss:
     """Return the dismissal of a guest that leaves in good order."""
-    return Dismiss(key, "lost", "`dspark join` was stopped", is_news=False)
+    return Dismiss(key, "lost", GUEST_LEAVES, is_news=False)
 
 
 def _decline(backoffs: Backoffs, now_s: float, key: bytes, reason: str, *, is_hopeless: bool = False) -> Dismiss:

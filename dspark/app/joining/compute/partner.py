@@ -206,6 +206,6 @@ class Partner:
 
     def _report_departure(self, listener: Callable[[], None] | None) -> None:
         if listener is None:
-            self.stop(control.GUEST_STOPPED)
+            self.stop(control.GUEST_LEAVES)
         else:
             listener()

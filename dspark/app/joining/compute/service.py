@@ -24,7 +24,7 @@ from dspark.app.serving import process_setup
 from dspark.errors import UserError
 from dspark.hub import download
 from dspark.models.engines.packed.engine import PackedEngine
-from dspark.pairing.guest import Connected
+from dspark.pairing.guest import HAND_OVER_S, Connected
 from dspark.startup import memory
 from dspark.startup.memory_use import GIB
 from dspark_proto.join.fields import JoinError, shown
@@ -32,8 +32,6 @@ from dspark_proto.join.messages import Open, decode
 from dspark_proto.join.task import Task
 
 PROGRESS_INTERVAL_S = 0.5
-HAND_OVER_S = 60.0
-"""The longest time for which a guest that was stopped computes on. systemd kills a unit 90 s after its SIGTERM."""
 _MAX_NEGOTIATIONS = 2
 """The number of streams that a host may have open: the current one, and one that is still being cleaned up."""
 
@@ -63,6 +61,7 @@ class ComputeService:
         self._lock = threading.Lock()
         self._processes = RankProcesses()
         self._is_closed = False
+        self._departing_channels: list[control.Channel] = []
         self.is_rank_running = False
 
     @property
@@ -84,6 +83,12 @@ class ComputeService:
         self._negotiations = {**running, thread: channel}
         return link_end
 
+    def announce_departure(self) -> None:
+        """Ask the host to take over the caches, and then to end the negotiation. A later one is accepted again."""
+        self._departing_channels = list(self._negotiations.values())
+        for channel in self._departing_channels:
+            channel.notify(control.Leaving(HAND_OVER_S))
+
     def leave(self) -> Iterator[float]:
         """Announce this machine's departure, and compute on until the host has taken over the caches.
 
@@ -93,8 +98,7 @@ class ComputeService:
         self._is_closed = True
         if not self.is_computing:
             return
-        for channel in self._negotiations.values():
-            channel.notify(control.Leaving(HAND_OVER_S))
+        self.announce_departure()
         deadline_s = time.monotonic() + HAND_OVER_S
         remaining_s = HAND_OVER_S
         while remaining_s:
@@ -116,7 +120,7 @@ class ComputeService:
                 self._negotiate(channel)
             except (UserError, OSError, JoinError) as error:
                 channel.stop(str(error))
-                if not self._is_closed:
+                if not self._is_closed and channel not in self._departing_channels:
                     say(f"not computing, because {shown(str(error))}")
             finally:
                 self.is_rank_running = False
