@@ -41,6 +41,7 @@ from tests.compatibility import (
     meanings,
     moved_stream,
     real_prefixes,
+    router_metrics,
     stored_prefixes,
     stored_state,
     surface,
@@ -128,6 +129,8 @@ all-models: yes
 models-dir: models
 models-max: 2
 sleep-idle-seconds: 900
+pooling: mean
+auto-truncate: yes
 models:
   org/Tiny:Q4_K_M: {quantization: int8, served-model-name: [assistant], temp: 0.2}
   coder: {target: coder.gguf, drafter: coder-small.gguf, max-context: 32768}
@@ -144,9 +147,10 @@ flash-attn: on
 DRAFT_MODEL = "n-gpu-layers-draft: auto\ncpu-moe-draft: yes\ncache-type-k-draft: q4_0\ncache-type-v-draft: f32\n"
 DRAFTING = "copy: off\nremember-answers: yes\nanswers-folder: answers\nkv-cache-tokens: 512\n"
 OTHER_MACHINES = "invite: yes\ncompute: stages\nworkers: 0\nworker: [tcp://127.0.0.1:7777]\n"
+GUEST = "threads: 1\ncache-gib: 5\nmemory-gib: 6\nlend: yes\nlend-cache-gib: 9\nsecret-file: link.secret\n"
 CONFIGS = {
     "serve": MACHINE + ENDPOINT + LLAMA_CPP + DRAFT_MODEL + DRAFTING + OTHER_MACHINES + SERVE_ONLY,
-    "join": LLAMA_CPP + "threads: 1\ncache-gib: 5\nlend: yes\nlend-cache-gib: 9\nsecret-file: link.secret\n",
+    "join": LLAMA_CPP + GUEST,
     "spark": MACHINE + ENDPOINT + "worker: [tcp://127.0.0.1:7777, tcp://127.0.0.1:7778]\nsecret-file: link.secret\n",
     "worker": MACHINE
     + DRAFTING
@@ -161,7 +165,7 @@ CLUSTER = {
     "max_context": 128,
     "deadlines": {"health_s": 120, "step_s": 120},
     "restart": {"attempts": 2, "within_s": 60},
-    "router": {"port": 8000},
+    "router": {"port": 8000, "metrics_port": router_metrics.PORT},
     "groups": {"main": {"port": 0, "fixed_depth": True, "draft_deadline_ms": 60_000}},
     "workers": {"pool": {"http_port": 18473}},
 }
@@ -234,6 +238,7 @@ def write_files():
     Path("tiny.yaml").write_text(yaml.safe_dump(CLUSTER))
     shutil.copy(ROOT / "docs" / "reference" / "drafting-client.md", "drafting-client.txt")
     write_runs()
+    dspark("export", "run/checkpoint", "drafter.gguf", "--target", "target")
     dspark("outline", "target", "outline", "--digest-whole-files")
     Path("facts.json").write_text(dspark("conformance", "facts", "--target", "target", "--drafter", "run/checkpoint"))
 
@@ -290,6 +295,7 @@ def launched():
         worker = f"http://127.0.0.1:{CLUSTER['workers']['pool']['http_port']}"
         for role, address, routes in (("spark", url, ROUTES), ("worker", worker, WORKER_ROUTES)):
             found[role] = answered(address, routes, has_remote_worker=role == "spark")
+        found["router"] = router_metrics.describe()
         # The router's configuration is large, and only HAProxy reads it.
         shutil.copytree("live", "state", ignore=shutil.ignore_patterns("router.cfg", "*.sock", "router-*", ".*.new"))
         found["launcher"] = meanings.launcher_view(Path("state").absolute())

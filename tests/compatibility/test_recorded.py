@@ -40,6 +40,7 @@ from tests.compatibility import (
     everyday_state,
     meanings,
     moved_stream,
+    router_metrics,
     stored_prefixes,
     stored_state,
     surface,
@@ -432,3 +433,29 @@ class TestAfter96fce268:
 
     def test_a_guest_that_was_a_pipeline_stage_finds_its_pieces_again(self, recorded):
         assert stored_state.describe_stage_download(recorded.folder / "head") == recorded.offered["stage_download"]
+
+
+@pytest.mark.parametrize("recorded", [RECORDED[commit] for commit in RELEASES[8:]], ids=RELEASES[8:])
+class TestAfterC302d9f0:
+    __test__ = bool(RELEASES[8:])  # without a recording, pytest would report these as skipped
+
+    def test_an_exported_gguf_drafts(self, recorded):
+        drafting = ("--drafter", recorded.folder / "drafter.gguf", "--fixed-depth", "--draft-deadline-ms", "60000")
+        with started(ROOT, "serve", recorded.pair.target, *MACHINE, "--port", "0", *drafting) as url:
+            body = meanings.BODIES["/v1/completions"]
+            answer = httpx.post(f"{url}/v1/completions", json=body, timeout=120, trust_env=False).json()
+        assert answer["speculation"]["accepted"] > 0
+
+    def test_a_router_keeps_its_metrics_and_the_labels_of_its_scrape_targets(self, recorded, tmp_path, monkeypatch):
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+        command = [sys.executable, "-m", "dspark.cli"]
+        with private_network():
+            subprocess.run([*command, "launch", "tiny.yaml", "--detach"], cwd=recorded.folder, check=True)
+            try:
+                today = router_metrics.describe()
+            finally:
+                subprocess.run([*command, "stop"], check=True)
+        released = recorded.offered["router"]
+        assert released["relay_metrics"]
+        assert set(released["relay_metrics"]) - set(today["relay_metrics"]) == set()
+        assert known_part(today["labels_by_role"], released["labels_by_role"]) == released["labels_by_role"]
