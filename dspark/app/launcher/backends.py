@@ -70,7 +70,9 @@ class ProcessChannel:
     async def _start_lifeline(self) -> None:
         if self._input.is_closing():
             return  # the process has failed at once, and `read` says why
-        agent_stdin = os.dup(self._input.get_extra_info("pipe").fileno())
+        # Ray's actors run on uvloop, which connects a child by sockets.
+        connection = self._input.get_extra_info("pipe") or self._input.get_extra_info("socket")
+        agent_stdin = os.dup(connection.fileno())
         try:
             self._lifeline = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-I", "-S", lifeline.__file__),
