@@ -16,7 +16,8 @@ from dspark_spark.chat.image_templates import ImageSupport
 from dspark_spark.chat.media import ONLY_TEXT_MODEL, MediaReader
 from dspark_spark.chat.messages import PlainMessage, merge_adjacent, plain_messages, require_field
 from dspark_spark.chat.order_check import adapt_to_order, shorten_dropped_reasoning
-from dspark_spark.chat.tools.selection import Toolbox, ToolSelection
+from dspark_spark.chat.tools.schema_rendering import simplify_tools
+from dspark_spark.chat.tools.selection import Toolbox, ToolDefinition, ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import SamplingParams
 from dspark_spark.requests.chat_fields import Message, TemplateFields, ToolChoice
@@ -43,6 +44,10 @@ _ATTRIBUTION = re.compile(r"x-anthropic-billing-header:(?: ?[\w-]++=[^;\s]*+;?)+
 
 Its changing values would defeat prefix caching.
 """
+
+
+class _TemplateRefusedError(Exception):
+    """The chat template has raised an error."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,6 +173,22 @@ class Conversation:
         for name in RESERVED_VARIABLES & self.variables.keys():
             raise bad_request(f"chat_template_kwargs: the server sets {name}; remove it", "chat_template_kwargs")
         listed_tools = self.selection.listed if self.selection else ()
+        refusals: list[str] = []
+        for tools in simplify_tools(listed_tools) if adapter.lists_tools else [listed_tools]:
+            try:
+                return self._render_with_tools(tools, tokenizer, adapter, max_context, truncated_side)
+            except _TemplateRefusedError as error:
+                refusals.append(str(error))
+        raise bad_request(f"{self.param}: the chat template refuses them: {clip(refusals[0])}", self.param)
+
+    def _render_with_tools(
+        self,
+        listed_tools: Sequence[ToolDefinition],
+        tokenizer: ChatTokenizer,
+        adapter: TemplateAdapter,
+        max_context: int,
+        truncated_side: TruncationSide | None,
+    ) -> Prompt:
         may_answer = not (self.selection and self.selection.required)
         messages = _without_attribution(self.messages)
         messages, variables = adapter.for_template(messages, listed_tools, self.answer_schema if may_answer else None)
@@ -186,8 +207,8 @@ class Conversation:
             messages = _truncate_texts(messages, budget_bytes, truncated_side)
         try:
             prompt = self._encode(tokenizer, adapter, messages, variables)
-        except ValueError as error:
-            raise bad_request(f"{self.param}: the chat template refuses them: {clip(str(error))}", self.param) from None
+        except (ValueError, RecursionError) as error:  # Hermes's template recurses for ever on a list of types
+            raise _TemplateRefusedError(error) from None
         not_empty(prompt.ids, self.param)
         return prompt
 

@@ -99,3 +99,27 @@ def test_a_malformed_schema_is_passed_on_and_left_unchanged(hidden, value):
         before = copy.deepcopy(schema)
         assert rewrite_schema(ToolDefinition("f", "", schema), hidden).parameters["title"] == "t"
         assert schema == before
+
+
+FRAGILE = (
+    "{% macro endless() %}{{ endless() }}{% endmacro %}"
+    "{% for t in tools or () %}{{ t.function.name }} {{ t.function.description }}\n"
+    "{% for k, v in t.function.parameters.properties.items() %}{{ k }}: {{ v.type }}"
+    "{{ ' = ' + v.default if v.default is defined }}{{ endless() if v.type == ['integer', 'string'] }};{% endfor %}"
+    "{% endfor %}" + TEMPLATES["glm"].replace("{{ tools | tojson }}", "")
+)
+"""It fails as published ones do: Seed-OSS's without `properties`, Apertus's on a default, and Hermes's on two types."""
+
+
+@pytest.mark.parametrize(
+    ("schema", "is_in_description"),
+    [
+        ({"type": "object"}, False),
+        ({"type": "object", "properties": {"n": {"enum": [1, 2], "default": 1}}}, True),
+        ({"type": "object", "properties": {"n": {"type": ["integer", "string"]}}}, True),
+    ],
+)
+def test_a_schema_on_which_the_template_fails_still_reaches_the_prompt(model_of, schema, is_in_description):
+    prompt = prompt_of(model_of(FRAGILE), "chat/completions", schema)
+    assert "ship" in prompt
+    assert (json.dumps(schema, separators=(",", ":")) in prompt) == is_in_description

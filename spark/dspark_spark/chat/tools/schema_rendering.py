@@ -7,7 +7,7 @@ function's description as JSON. The grammar keeps using the client's original sc
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -72,8 +72,33 @@ def rewrite_schema(tool: ToolDefinition, hidden: frozenset[str]) -> ToolDefiniti
     details = {key: value for key, value in details.items() if value != {}}
     if details and inliner.has_references:
         details |= {key: schema[key] for key in _DEFINITIONS if key in schema}
+    return _with_details(replace(tool, parameters=schema), details)
+
+
+def simplify_tools(tools: Sequence[ToolDefinition]) -> Iterator[Sequence[ToolDefinition]]:
+    """Yield the tools, and then simpler forms of them for a template that fails on their schemas.
+
+    Such templates expect `properties`, or a certain type of a keyword's value. The last form has no schemas at all,
+    because they stand in the descriptions.
+    """
+    yield tools
+    completed = [_with_properties(tool) for tool in tools]
+    if completed != list(tools):
+        yield completed
+    if any(tool.parameters for tool in tools):
+        yield [_with_details(replace(tool, parameters={}), tool.parameters or {}) for tool in tools]
+
+
+def _with_properties(tool: ToolDefinition) -> ToolDefinition:
+    if not tool.parameters or "properties" in tool.parameters:
+        return tool
+    return replace(tool, parameters={**tool.parameters, "properties": {}})
+
+
+def _with_details(tool: ToolDefinition, details: Mapping[str, Any]) -> ToolDefinition:
+    """Append a schema, or a part of one, to the tool's description."""
     text = _DETAILS + json.dumps(details, ensure_ascii=False, separators=(",", ":")) if details else ""
-    return replace(tool, parameters=schema, description=" ".join(filter(None, (tool.description, text))))
+    return replace(tool, description=" ".join(filter(None, (tool.description, text))))
 
 
 def _without_description(schema: Any) -> Any:
