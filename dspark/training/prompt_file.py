@@ -11,9 +11,19 @@ from random import Random
 
 from dspark.errors import UserError
 from dspark.models.text.tokenizer import ChatTemplateError, ChatTokenizer
+from dspark.sampling.grammar import GrammarError
+from dspark.sampling.logit_edits import PolicyError
 from dspark.training.api_requests import ApiRequest
 from dspark.training.conversations import Prompt, message, read_conversation
-from dspark.training.request_file import Entry, Findings, first_request, read_records_as_in_0_8, read_request_file
+from dspark.training.request_file import (
+    Entry,
+    Findings,
+    first_request,
+    question_of,
+    read_records_as_in_0_8,
+    read_request_file,
+)
+from dspark.training.request_split import choose_held_out
 from dspark.training.scripts import HOLD_EVERY, Request, Script, is_held_out
 from dspark.training.served_answers import ServedChats
 from dspark_spark.requests.errors import ApiError, ContextOverflowError
@@ -21,10 +31,15 @@ from dspark_spark.requests.errors import ApiError, ContextOverflowError
 OPTION = "--prompts"
 DIGEST_PREFIX = "requests:"
 """The start of a file's digest. Releases up to 0.8.0 wrote none, and read every record as a conversation."""
+_REFUSED = "refused for this target"
 _TURN_MARKUP_TOKENS = 64
 """A bound on what a chat template adds to a question and its answer."""
 _COMPARED_PROMPTS = 8
 """The number of earlier prompts in which the estimate of a run's time looks for a prompt's prefix."""
+
+
+class TooFewPromptsError(UserError):
+    """A file has fewer than two prompts that the target can answer."""
 
 
 class PromptFile:
@@ -47,7 +62,7 @@ class PromptFile:
         if len(entries) < 2:
             summary, *problems = report
             shortage = f"{OPTION} {path}: {summary}: at least two are needed, since one is held out"
-            raise UserError("\n".join([shortage, *problems]))
+            raise TooFewPromptsError("\n".join([shortage, *problems]))
         self._entries = entries
         self._prompt_tokens = prompt_tokens
         self._held_out = held_out
@@ -117,12 +132,16 @@ def read_prompt_file(
         reason = f"longer than {max_prompt} tokens (--max-prompt; first in line {min(long_lines)})"
         findings.counts[reason] = len(long_lines)
     if len(prompt_tokens) > 1 and len(prompt_hashes) == 1:
-        raise UserError(f"{OPTION} {path}: all its requests have the same prompt: at least two are needed")
+        raise TooFewPromptsError(f"{OPTION} {path}: all its requests have the same prompt: at least two are needed")
+    _drop_if_all_are_refused(prompt_tokens, chats, findings)
     entries = [entry for entry in other_entries if entry in prompt_tokens]
+    held_entries = [entry for entry in held_entries if entry in prompt_tokens]
+    if not held_entries and len(entries) >= 2:
+        held_entries, entries = _hold_out_others(entries, findings)
     Random(seed).shuffle(entries)
     # Held-out entries come early, so that the held-out set is soon fixed and a run's figures can be compared.
     held_out = set()
-    for number, entry in enumerate(entry for entry in held_entries if entry in prompt_tokens):
+    for number, entry in enumerate(held_entries):
         index = min(number * HOLD_EVERY, len(entries))
         entries.insert(index, entry)
         held_out.add(index)
@@ -131,6 +150,35 @@ def read_prompt_file(
     report = [summary, *findings.describe_problems()]
     digest = DIGEST_PREFIX + _digest(entries)
     return PromptFile(path, entries, lengths, held_out, digest, report, shared_tokens / max(1, len(entries)))
+
+
+def _drop_if_all_are_refused(prompt_tokens: dict[Entry, int], chats: ServedChats, findings: Findings) -> None:
+    """Remove the entries whose grammars the target refuses, if fewer than two would be left.
+
+    Compiling every grammar would take long, so otherwise each refusal shows when its answer is due.
+    """
+    refusals: dict[Entry, Exception] = {}
+    for checked_count, entry in enumerate(prompt_tokens, 1):
+        try:
+            chats.begin_answer(first_request(entry), max_tokens=1)
+        except (ApiError, GrammarError, PolicyError) as error:
+            refusals[entry] = error
+        if checked_count - len(refusals) >= 2:
+            return
+    for entry, refusal in refusals.items():
+        del prompt_tokens[entry]
+        findings.add(_REFUSED, entry.line, refusal)
+
+
+def _hold_out_others(entries: list[Entry], findings: Findings) -> tuple[list[Entry], list[Entry]]:
+    """Divide the usable entries into held-out ones and the rest, because none of the file's own choice is usable."""
+    held_indices, _ = choose_held_out([question_of(entry) for entry in entries])
+    findings.warnings.append(
+        "none of the file's held-out requests is used, so this run holds out others, "
+        "which `dspark bench spec --requests` does not know"
+    )
+    held_entries = [entry for index, entry in enumerate(entries) if index in held_indices]
+    return held_entries, [entry for index, entry in enumerate(entries) if index not in held_indices]
 
 
 def _common_prefix_length(one: tuple[int, ...], other: tuple[int, ...]) -> int:
@@ -159,12 +207,27 @@ def _encode(entry: Entry, chats: ServedChats, findings: Findings) -> tuple[int, 
     except ContextOverflowError:
         findings.add("longer than the target's context", entry.line, "it is longer than the target's context")
     except ApiError as error:
-        findings.add("refused for this target", entry.line, error)
+        findings.add(_REFUSED, entry.line, error)
     return None
 
 
+def read_conversations_instead(
+    path: Path, tokenizer: ChatTokenizer, max_prompt: int, seed: int, shortage: TooFewPromptsError
+) -> PromptFile:
+    """Read a file whose requests are of no use as plain conversations, or raise its `shortage` if that fails too.
+
+    An export of chats looks like a log, but each of its records would be a single request with a long history.
+    """
+    try:
+        file = read_as_in_0_8(path, tokenizer, max_prompt, seed)
+    except UserError:
+        raise shortage from None
+    file.report += ["too few of them can be answered as requests:", *str(shortage).splitlines()]
+    return file
+
+
 def read_as_in_0_8(path: Path, tokenizer: ChatTokenizer, max_prompt: int, seed: int) -> PromptFile:
-    """Read a file as releases up to 0.8.0 did, so that their runs resume with the same prompts. Raises UserError."""
+    """Read every record as a conversation, as releases up to 0.8.0 did, so that their runs resume. Raises UserError."""
     prompt_tokens: dict[Entry, int] = {}
     for line, record in read_records_as_in_0_8(path, OPTION):
         try:
@@ -175,10 +238,7 @@ def read_as_in_0_8(path: Path, tokenizer: ChatTokenizer, max_prompt: int, seed: 
             raise UserError(f"{OPTION} {path}: line {line}: {error}") from None
     entries = [entry for entry, tokens in prompt_tokens.items() if tokens <= max_prompt]
     Random(seed).shuffle(entries)
-    summary = (
-        f"{len(entries):,} prompts are used; an earlier release began this run, so they are read as plain "
-        "conversations, without tools or formats"
-    )
+    summary = f"{len(entries):,} prompts are used; this run reads them as plain conversations, without tools or formats"
     lengths = [prompt_tokens[entry] for entry in entries]
     held_out = set(filter(is_held_out, range(len(entries))))
     return PromptFile(path, entries, lengths, held_out, _digest(entries), [summary])

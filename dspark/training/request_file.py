@@ -91,6 +91,13 @@ def first_request(entry: Entry) -> ApiRequest:
     return entry if isinstance(entry, ApiRequest) else ApiRequest.of_messages(entry.opening(), entry.line)
 
 
+def question_of(entry: Entry) -> Question:
+    if isinstance(entry, Prompt):
+        return Question.of_texts(entry.system, entry.turns)
+    _, conversation = entry.parse()
+    return Question.of_messages(conversation.messages)
+
+
 def distinct_first_requests(entries: Iterable[Entry]) -> list[ApiRequest]:
     """Return the entries' first requests, and only one of those with the same text, whatever their options."""
     requests: dict[Question, ApiRequest] = {}
@@ -206,8 +213,7 @@ def _read_entry(record: Any, line: int, findings: Findings) -> tuple[Entry, Ques
     refusal = None
     try:
         if (request := find_request(record, line)) is not None:
-            _, conversation = request.parse()
-            return request, Question.of_messages(conversation.messages)
+            return request, question_of(request)
     except (ApiError, ValueError, RecursionError) as error:
         refusal = error
     try:
@@ -222,4 +228,4 @@ def _read_entry(record: Any, line: int, findings: Findings) -> tuple[Entry, Ques
         findings.add(READ_AS_TEXT, line, refusal)
     if prompt.is_cut:
         findings.counts[CUT_AT_TOOL] += 1
-    return prompt, Question.of_texts(prompt.system, prompt.turns)
+    return prompt, question_of(prompt)

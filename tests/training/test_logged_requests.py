@@ -373,6 +373,32 @@ def test_one_prompt_with_many_options_is_refused_before_any_answer(source, tmp_p
         read_prompt_file(log, ServedChats(source.tokenizer(), source.config), 100, 1)
 
 
+@pytest.mark.parametrize(
+    ("earlier_answer", "fields"), [("x" * 3000, {}), ("x", {"structured_outputs": {"regex": "("}})], ids=["long", "bad"]
+)
+def test_records_that_are_useless_as_requests_are_read_as_conversations(source, tmp_path, earlier_answer, fields):
+    records = questions(**fields)
+    for record in records:
+        record["messages"] += [{"role": "assistant", "content": earlier_answer}, {"role": "user", "content": "Why?"}]
+    _, file = plan(source, replace(options_for(tmp_path, tmp_path / "run"), prompts=write_log(tmp_path, records)))
+    assert file.report[0].startswith("4 prompts are used; this run reads them as plain conversations")
+    assert "0 of 4 prompts are used" in file.report[2]
+    assert len(next(file.script(1, Random())).messages) == 1
+
+
+def test_other_requests_are_held_out_if_the_last_turns_of_a_log_are_too_long(source, tmp_path):
+    messages = []
+    records = []
+    for number in range(20):
+        messages.append({"role": "user", "content": f"Step {number}." if number < 12 else "x" * 300})
+        records.append({"model": "m", "messages": list(messages)})
+        messages.append({"role": "assistant", "content": "Done."})
+    file = read_prompt_file(write_log(tmp_path, records), ServedChats(source.tokenizer(), source.config), 400, 1)
+    held_lines = {next(file.script(number, Random())).line for number in range(12) if file.is_held_out(number)}
+    assert held_lines == {11, 12}
+    assert any("holds out others" in line for line in file.report)
+
+
 def test_fewer_answers_are_written_at_once_where_the_memory_is_short(written, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(run, "free_memory", lambda device: 2_500_000)
     options = replace(options_for(written.target, tmp_path), tokens=100, blocks=320)
@@ -400,7 +426,7 @@ def test_a_run_that_0_8_0_began_on_a_log_goes_on_with_its_prompts_and_limits(wri
     log = write_log(tmp_path, questions(12, tools=[{"function": FUNCTION}]))
     more_tokens = state["progress"]["answer_tokens"] + 50
     run.train(replace(options, prompts=log, tokens=more_tokens, blocks=640))
-    assert "12 prompts are used; an earlier release began this run" in capsys.readouterr().err
+    assert "12 prompts are used; this run reads them as plain conversations" in capsys.readouterr().err
     assert read_progress(options.output / "corpus").answer_tokens >= more_tokens
     settings = stored_settings(options.output / "corpus")
     assert (settings["max_prompt"], settings["max_answer"], settings["window_tokens"]) == (1024, 192, None)
