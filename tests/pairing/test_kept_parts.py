@@ -1,20 +1,24 @@
 """A guest that offers to compute is first asked to draft. That drafter must not cost it its part of the model."""
 
+import itertools
 import os
 import shutil
 import socket
 from contextlib import closing
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
+from dspark import __version__
 from dspark.app.joining import joined, task_cache, task_runner
 from dspark.app.joining.compute import control, service
 from dspark.app.joining.task_cache import GIB
 from dspark.app.options.settings import ModelOptions
 from dspark.pairing.addresses import HostAddress
-from dspark.pairing.guest import Connected
+from dspark.pairing.guest import Connected, Disconnected
+from dspark_proto.join.messages import COMPUTE, Status
 from tests.proto.join_tasks import file, heard
 
 FILE_BYTES = 1 << 16
@@ -99,3 +103,51 @@ def test_a_part_gives_way_without_the_offer_to_compute_and_for_another_model(mon
     guest.compute()
     assert guest.draft(**changes).phase == "ready"
     assert len(list(tmp_path.iterdir())) == 1
+
+
+@pytest.fixture
+def client(monkeypatch):
+    """A `dspark join --compute` with a clock that the test sets, whose drafter fails while its part is spared."""
+    cache = SimpleNamespace(spares_parts=True)
+
+    def make_runner(task, *_, **__):
+        def run():
+            yield from itertools.repeat(Status(task=task.number, phase="failed" if cache.spares_parts else "ready"))
+
+        return mock.Mock(task=task, run=run)
+
+    monkeypatch.setattr(joined, "DraftTaskRunner", make_runner)
+    monkeypatch.setattr(joined, "Guest", mock.Mock())
+    monkeypatch.setattr(joined, "time", mock.Mock())
+    monkeypatch.setattr(service, "ComputeService", mock.Mock())
+    made = joined.JoinClient(mock.Mock(), ModelOptions(), cache, compute=True)
+    made._compute.is_negotiating = False
+    made._compute.is_rank_running = False
+    return made
+
+
+def find_phase(client, now_s, *events):
+    joined.time.monotonic.return_value = now_s
+    for event in events:
+        client._events.put(event)
+    client.step()
+    return client.status.phase
+
+
+HOST = Connected("desktop", HostAddress("127.0.0.1"), release=__version__)
+
+
+def test_a_part_gives_way_once_the_connected_server_has_not_wanted_it_for_a_while(client):
+    assert find_phase(client, 0, HOST, TASKS["drafter"]) == "failed"
+    assert find_phase(client, 1000, Disconnected("desktop", "it was stopped")) == "failed"
+    assert find_phase(client, 2000, HOST) == "failed"
+    client._compute.is_negotiating = True
+    assert find_phase(client, 3000) == "failed"
+    client._compute.is_negotiating = False
+    assert find_phase(client, 3000 + task_cache.SPARE_PART_S - 1) == "failed"
+    assert find_phase(client, 3000 + task_cache.SPARE_PART_S) == "ready"
+
+
+@pytest.mark.parametrize("obstacle", [{"release": "0.8.0"}, {"denied_services": (COMPUTE,)}])
+def test_a_part_gives_way_at_once_if_the_guest_may_not_compute(client, obstacle):
+    assert find_phase(client, 0, replace(HOST, **obstacle), TASKS["drafter"]) == "ready"

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from dspark import __version__
 from dspark.app.console import say
 from dspark.app.joining.fetching import POLL_INTERVAL_S
-from dspark.app.joining.task_cache import TaskCache
+from dspark.app.joining.task_cache import SPARE_PART_S, TaskCache
 from dspark.app.joining.task_runner import DraftTaskRunner
 from dspark.app.options.settings import ModelOptions
 from dspark.errors import UserError
@@ -102,6 +102,8 @@ class JoinClient:
         self._compute: ComputeService | None = None
         self._shares_cores = False
         self._departure_line = ""
+        self._is_connected = False
+        self._part_wanted_at_s = -math.inf
         if compute:
             from dspark.app.joining.compute import service
 
@@ -119,6 +121,7 @@ class JoinClient:
                 is_idle = self._runner_steps is None
                 self._handle_event(get_within(self._events, POLL_INTERVAL_S if is_idle else 0))
         self._follow_rank()
+        self._spare_part_while_wanted()
         self.guest.set_computing(self._compute is not None and self._compute.is_computing)
         if self._runner_steps is not None:
             self._report_status(self._hand_over(next(self._runner_steps)))
@@ -179,8 +182,11 @@ class JoinClient:
                 raise event
             case Connected():
                 self._host = event
+                self._is_connected = True
+                self._part_wanted_at_s = time.monotonic()
                 _report_connection(event)
             case Disconnected():
+                self._is_connected = False
                 say(f"waiting for {event.name}: {event.reason}")
             case Moving() if self._compute is not None:
                 say(f"handing the cached chats over to {event.name}, to move to a better route")
@@ -201,6 +207,24 @@ class JoinClient:
         if self._compute is None or self._compute.is_rank_running == self._shares_cores:
             return
         self._shares_cores = not self._shares_cores
+        self._restart_task()
+
+    def _spare_part_while_wanted(self) -> None:
+        """Let the drafter evict this machine's part of the model once the host has shown that it has no use for it."""
+        if self._compute is None or self._host is None:
+            return
+        now_s = time.monotonic()
+        may_compute = self._host.release == __version__ and COMPUTE not in self._host.denied_services
+        if not may_compute:
+            self._part_wanted_at_s = -math.inf
+        elif self._compute.is_negotiating or not self._is_connected:
+            self._part_wanted_at_s = now_s
+        was_spared = self._cache.spares_parts
+        self._cache.spares_parts = now_s < self._part_wanted_at_s + SPARE_PART_S
+        if was_spared and not self._cache.spares_parts and self.status.phase == "failed":
+            self._restart_task()
+
+    def _restart_task(self) -> None:
         if self._runner is not None and self._runner.task.target_files:
             task = self._runner.task
             self._runner = None

@@ -69,6 +69,11 @@ class ComputeService:
         """Whether a process holds a part of the model. `is_rank_running` also stays true between two of them."""
         return self._processes.is_computing
 
+    @property
+    def is_negotiating(self) -> bool:
+        """Whether the host measures this machine, has it download a part, or has it compute."""
+        return any(thread.is_alive() for thread in self._negotiations)
+
     def connect(self, request: Open) -> socket.socket:
         """Start a negotiation, and return the link's end of its stream. Raises OSError to refuse it."""
         if self._is_closed:
