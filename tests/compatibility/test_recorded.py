@@ -66,8 +66,11 @@ class Release:
 
 RECORDED = {commit: Release(commit) for commit in RELEASES[1:]}
 MACHINE = ("--threads", "1", "--max-context", "128")
-NOT_FROM_THE_RECORDER = {"serving.dspcap", "browser.json"}
-"""`record_wire.py` writes the first. The second has a browser's storage, and `tests/page/test_saving.py` writes it."""
+NOT_FROM_THE_RECORDER = {"serving.dspcap", "browser.json", "prefixes-by-set.zip"}
+"""`record_wire.py` writes the first. The second has a browser's storage, and `tests/page/test_saving.py` writes it.
+
+Only 0.8.0 needs the third, because its prefix files depended on the instruction set.
+"""
 
 
 def check_answers(client, released, metrics_timeout_s=30):
