@@ -1,6 +1,7 @@
 """The channel to an agent."""
 
 import asyncio
+import os
 
 import pytest
 
@@ -27,3 +28,16 @@ def test_calls_and_the_lifeline_reach_an_agent_on_either_event_loop(library):
 
     line = pytest.importorskip(library).run(asyncio.wait_for(echo_until_alive(), 60))
     assert line.replace(lifeline.ALIVE, b"") == b"call\n"
+
+
+@pytest.mark.parametrize("library", ["asyncio", "uvloop"])
+def test_an_agent_that_does_not_read_blocks_no_write(library):
+    async def find_out_whether_writes_block():
+        channel = await ProcessChannel.start(["cat"])
+        try:
+            connection = channel._input.get_extra_info("pipe") or channel._input.get_extra_info("socket")
+            return os.get_blocking(connection.fileno())
+        finally:
+            await channel.close()
+
+    assert not pytest.importorskip(library).run(find_out_whether_writes_block())

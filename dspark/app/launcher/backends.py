@@ -81,6 +81,7 @@ class ProcessChannel:
                 stderr=asyncio.subprocess.DEVNULL,
                 start_new_session=True,
             )
+            os.set_blocking(agent_stdin, False)  # uvloop makes a child's output blocking, and with it our own end
         finally:
             os.close(agent_stdin)
 
