@@ -47,6 +47,7 @@ _SAMPLING_FIELDS = {
     *("temperature", "top_p", "top_k", "min_p", "seed"),
     *("max_tokens", "max_completion_tokens", "max_output_tokens"),
 }
+_TEXT_FIELDS = ("messages", "input", "system", "instructions")
 _WRAPPER_FIELDS = ("body", "params", "request")
 """Where the batch files of OpenAI and of Anthropic, and the logs of proxies, have the body."""
 _ROUTE_FIELDS = ("url", "path", "endpoint", "route", "uri")
@@ -86,6 +87,12 @@ class ApiRequest:
         """Return a digest of what is asked, however its answer is sampled and however long it may be."""
         asked = {name: value for name, value in self.body().items() if name not in _SAMPLING_FIELDS}
         return hashlib.sha256(json.dumps([self.path, asked], sort_keys=True).encode()).digest()
+
+    def options_digest(self) -> bytes:
+        """Return a digest of the tools, the format and the other options that can constrain the answer."""
+        ignored_fields = {*_SAMPLING_FIELDS, *_TEXT_FIELDS}
+        options = {name: value for name, value in self.body().items() if name not in ignored_fields}
+        return hashlib.sha256(json.dumps([self.path, options], sort_keys=True).encode()).digest()
 
     def parse(self) -> tuple[GenerationFields, Conversation]:
         """Read the request as a server for text does. Raises ApiError."""

@@ -74,10 +74,7 @@ def plan_corpus(
     if digest and not digest.startswith(prompt_file.DIGEST_PREFIX):
         file = prompt_file.read_as_in_0_8(options.prompts, tokenizer, longest, options.seed)
     else:
-        try:
-            file = prompt_file.read_prompt_file(options.prompts, chats, longest, options.seed, report_progress)
-        except prompt_file.TooFewPromptsError as shortage:
-            file = prompt_file.read_conversations_instead(options.prompts, tokenizer, longest, options.seed, shortage)
+        file = prompt_file.read_prompt_file(options.prompts, chats, longest, options.seed, report_progress)
     needed_tokens = max(MODEL_WRITTEN_PROMPT_TOKENS, file.longest_prompt(settings.max_answer))
     return replace(settings, needed_prompt=needed_tokens), file
 

@@ -204,7 +204,8 @@ class _Run:
         self.say(f"checkpoint: {checkpoint} ({size_bytes / 1e6:.1f} MB); {report}")
         speculative = json.dumps({"method": "dspark", "model": str(checkpoint)})
         self.say(f"serve it: {shlex.join(['dspark', 'serve', options.target, '--speculative-config', speculative])}")
-        self.say(f"measure it: {comparison_command(options)}")
+        has_requests = isinstance(self._scripts, PromptFile) and self._scripts.holds_out_requests
+        self.say(f"measure it: {comparison_command(options, options.prompts if has_requests else None)}")
 
     def _stop_if_asked(self, save: Callable[[], None]) -> None:
         if self.stop_signals:
@@ -335,14 +336,14 @@ class _Run:
         )
 
 
-def comparison_command(options: TrainOptions) -> str:
-    """Return the command that measures the run's drafter as it is served, on prompts that it has not seen."""
+def comparison_command(options: TrainOptions, requests: Path | None) -> str:
+    """Return the command that measures the run's drafter as served, on held-out `requests` or the usual prompts."""
     checkpoint = str(options.output / "checkpoint")
     words = ["dspark", "bench", "spec", "--target", options.target]
-    if options.prompts is None:
+    if requests is None:
         words += ["--speculative-config", json.dumps({"model": checkpoint})]
     else:
-        words += ["--requests", str(options.prompts), "--drafter", checkpoint]
+        words += ["--requests", str(requests), "--drafter", checkpoint]
     if options.device != "cpu":
         words += ["--device", options.device]
     if options.quantization != quantize.NONE:

@@ -21,7 +21,7 @@ from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.random_models.tiny_pair import CHAT_TEMPLATE, PACKABLE_SIZES, drafter_config, write_target
 from dspark.targets.source import open_target
-from dspark.training import corpus_plan, run
+from dspark.training import corpus_plan, prompt_file, run
 from dspark.training.api_requests import CHAT, MESSAGES, RESPONSES, find_request
 from dspark.training.corpus import CorpusWriter, read_progress, stored_settings, stored_taps
 from dspark.training.dataset import Corpus, make_batch
@@ -214,8 +214,11 @@ def test_a_request_whose_grammar_fails_is_named_and_costs_only_itself(source, tm
     dead_end = questions(1, guided_regex="ab", allowed_token_ids=[64], **plain)
     warnings = []
     write_corpus(source, tmp_path, [*questions(), *no_grammar, *dead_end], 100, warnings.append, max_answer=8)
-    assert sorted(warning[:7] for warning in warnings) == ["line 5:", "line 6:"]
-    assert read_progress(tmp_path / "corpus").refused == 2
+    assert [warning[:7] for warning in warnings] == ["line 6:"]
+    assert read_progress(tmp_path / "corpus").refused == 1
+    report = read_log(source, tmp_path, [*questions(), *no_grammar]).report
+    assert report[0] == "4 of 5 prompts are used; 1 refused for this target"
+    assert report[1].startswith("line 5:")
 
 
 def test_long_prompts_keep_the_taps_of_the_window_and_train_on_what_is_served(source, tmp_path, monkeypatch):
@@ -373,17 +376,30 @@ def test_one_prompt_with_many_options_is_refused_before_any_answer(source, tmp_p
         read_prompt_file(log, ServedChats(source.tokenizer(), source.config), 100, 1)
 
 
+def read_log(source, folder, records, max_prompt=400):
+    return read_prompt_file(write_log(folder, records), ServedChats(source.tokenizer(), source.config), max_prompt, 1)
+
+
+def list_held_out(file):
+    return [next(file.script(number, Random())) for number in range(file.distinct) if file.is_held_out(number)]
+
+
+@pytest.mark.parametrize("usable_count", [0, 2])
 @pytest.mark.parametrize(
-    ("earlier_answer", "fields"), [("x" * 3000, {}), ("x", {"structured_outputs": {"regex": "("}})], ids=["long", "bad"]
+    ("earlier_answer", "fields"),
+    [("x" * 3000, {}), ("x" * 500, {}), ("x", {"structured_outputs": {"regex": "("}})],
+    ids=["beyond-the-context", "beyond-the-limit", "bad-grammar"],
 )
-def test_records_that_are_useless_as_requests_are_read_as_conversations(source, tmp_path, earlier_answer, fields):
-    records = questions(**fields)
-    for record in records:
+def test_records_that_are_useless_as_requests_are_read_as_conversations(
+    source, tmp_path, earlier_answer, fields, usable_count
+):
+    records = questions(10)
+    for record in records[usable_count:]:
+        record |= fields
         record["messages"] += [{"role": "assistant", "content": earlier_answer}, {"role": "user", "content": "Why?"}]
-    _, file = plan(source, replace(options_for(tmp_path, tmp_path / "run"), prompts=write_log(tmp_path, records)))
-    assert file.report[0].startswith("4 prompts are used; this run reads them as plain conversations")
-    assert "0 of 4 prompts are used" in file.report[2]
-    assert len(next(file.script(1, Random())).messages) == 1
+    file = read_log(source, tmp_path, records)
+    assert file.report[0].startswith(f"10 of 10 prompts are used; {10 - usable_count} read as plain conversations")
+    assert len(list_held_out(file)) == 1
 
 
 def test_other_requests_are_held_out_if_the_last_turns_of_a_log_are_too_long(source, tmp_path):
@@ -393,10 +409,22 @@ def test_other_requests_are_held_out_if_the_last_turns_of_a_log_are_too_long(sou
         messages.append({"role": "user", "content": f"Step {number}." if number < 12 else "x" * 300})
         records.append({"model": "m", "messages": list(messages)})
         messages.append({"role": "assistant", "content": "Done."})
-    file = read_prompt_file(write_log(tmp_path, records), ServedChats(source.tokenizer(), source.config), 400, 1)
-    held_lines = {next(file.script(number, Random())).line for number in range(12) if file.is_held_out(number)}
-    assert held_lines == {11, 12}
+    file = read_log(source, tmp_path, records)
+    assert file.report[0].startswith("12 of 20 prompts are used")
+    assert {request.line for request in list_held_out(file)} == {11, 12}
     assert any("holds out others" in line for line in file.report)
+    assert not file.holds_out_requests
+
+
+@pytest.mark.parametrize("unusable_side", ["held_out", "others"])
+def test_a_run_has_prompts_on_both_sides_whichever_are_unusable(source, tmp_path, monkeypatch, unusable_side):
+    records = [{"input": f"Q{number}"} for number in range(20)]
+    usual = read_request_file(write_log(tmp_path, records), "--prompts")
+    too_long = json.dumps({"input": "x" * 500}).encode()
+    unusable = [replace(entry, body_json=too_long) for entry in getattr(usual, unusable_side)]
+    monkeypatch.setattr(prompt_file, "read_request_file", lambda *_: replace(usual, **{unusable_side: unusable}))
+    file = read_log(source, tmp_path, records)
+    assert 0 < len(list_held_out(file)) < file.distinct
 
 
 def test_fewer_answers_are_written_at_once_where_the_memory_is_short(written, tmp_path, monkeypatch, capsys):
@@ -426,7 +454,7 @@ def test_a_run_that_0_8_0_began_on_a_log_goes_on_with_its_prompts_and_limits(wri
     log = write_log(tmp_path, questions(12, tools=[{"function": FUNCTION}]))
     more_tokens = state["progress"]["answer_tokens"] + 50
     run.train(replace(options, prompts=log, tokens=more_tokens, blocks=640))
-    assert "12 prompts are used; this run reads them as plain conversations" in capsys.readouterr().err
+    assert "12 prompts are used; an earlier release began this run" in capsys.readouterr().err
     assert read_progress(options.output / "corpus").answer_tokens >= more_tokens
     settings = stored_settings(options.output / "corpus")
     assert (settings["max_prompt"], settings["max_answer"], settings["window_tokens"]) == (1024, 192, None)

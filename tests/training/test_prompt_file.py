@@ -160,7 +160,7 @@ def test_what_is_left_out_is_counted(tmp_path, written):
         "1 longer than 100 tokens (--max-prompt; first in line 2)",
         "line 5: the user says nothing",
         "line 6: it is longer than the target's context",
-        "none of the file's held-out requests is used, so this run holds out others, "
+        "too few prompts are used for the file's usual held-out ones, so this run holds out others, "
         "which `dspark bench spec --requests` does not know",
     ]
     for content in ("", "[]", '["a", "a"]'):

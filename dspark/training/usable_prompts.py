@@ -1,0 +1,161 @@
+"""Finds the entries of a file that a target can answer, and notes in the file's findings why the others are left out.
+
+An export of chats looks like a log, but each of its records is then one request with a long history. So a request that
+is too long, or that the target refuses, is read as a plain conversation instead. That is not done if it continues a
+usable request, as the late turns of a real log do: their conversation is in use already.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from dspark.sampling.grammar import GrammarError
+from dspark.sampling.logit_edits import PolicyError
+from dspark.training.api_requests import ApiRequest
+from dspark.training.conversations import Prompt, read_conversation
+from dspark.training.request_file import Entry, RequestFile, first_request, question_of
+from dspark.training.request_split import choose_held_out
+from dspark.training.served_answers import ServedChats
+from dspark_spark.requests.errors import ApiError, ContextOverflowError
+
+_READ_AS_CONVERSATIONS = "read as plain conversations, because they are too long or refused as requests"
+_COMPARED_PROMPTS = 8
+"""The number of earlier prompts in which the estimate of a run's time looks for a prompt's prefix."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Obstacle:
+    """Why an entry has no answer. `reason` counts it in the findings, and is None for a prompt beyond --max-prompt."""
+
+    reason: str | None
+    problem: object
+
+
+class UsablePrompts:
+    """The `held_out` entries of a file and its `others`, as far as they have answers.
+
+    `prompt_tokens` is the length of each one's first prompt. `shared_tokens` is the sum of the prefixes that they share
+    with other prompts. `holds_out_requests` says that `dspark bench spec --requests` can measure some held-out entry.
+    """
+
+    def __init__(
+        self, file: RequestFile, chats: ServedChats, max_prompt: int, report_progress: Callable[[int, int], None]
+    ) -> None:
+        self.prompt_tokens: dict[Entry, int] = {}
+        self.shared_tokens = 0
+        self._findings = file.findings
+        self._chats = chats
+        self._max_prompt = max_prompt
+        self._recent_prompts: deque[tuple[int, ...]] = deque(maxlen=_COMPARED_PROMPTS)
+        self._prompt_hashes: set[int] = set()
+        self._accepted_options: set[bytes] = set()
+
+        held_entries = [self._without_foreign_ids(entry) for entry in file.held_out]
+        other_entries = [self._without_foreign_ids(entry) for entry in file.others]
+        entries = [*held_entries, *other_entries]
+        obstacles: dict[Entry, _Obstacle] = {}
+        for done_count, entry in enumerate(entries):
+            report_progress(done_count, len(entries))
+            if obstacle := self._admit(entry):
+                obstacles[entry] = obstacle
+        self.holds_out_requests = any(entry not in obstacles for entry in held_entries)
+
+        conversations = self._admit_conversations(obstacles)
+        self._note_left_out({entry: one for entry, one in obstacles.items() if entry not in conversations})
+
+        def list_usable(candidates: list[Entry]) -> list[Entry]:
+            kept = (entry for entry in candidates if entry not in obstacles or entry in conversations)
+            return [conversations.get(entry, entry) for entry in kept]
+
+        self.held_out = list_usable(held_entries)
+        self.others = list_usable(other_entries)
+        if len(self.prompt_tokens) >= 2 and not (self.held_out and self.others):
+            self._divide_anew()
+
+    @property
+    def are_all_alike(self) -> bool:
+        """Whether several entries are usable, but differ only in options that do not reach the prompt."""
+        return len(self.prompt_tokens) > 1 and len(self._prompt_hashes) == 1
+
+    def _without_foreign_ids(self, entry: Entry) -> Entry:
+        """Drop a request's token ids if the target refuses it with them. A log may come from another model."""
+        if not isinstance(entry, ApiRequest) or (plain := entry.without_token_ids()) == entry:
+            return entry
+        try:
+            self._chats.encode_prompt(entry)
+        except ContextOverflowError:
+            return entry
+        except ApiError as error:
+            self._findings.add("read without their token ids", entry.line, error)
+            return plain
+        return entry
+
+    def _admit(self, entry: Entry) -> _Obstacle | None:
+        """Count an entry among the usable ones, or return why it is none."""
+        request = first_request(entry)
+        try:
+            prompt = self._chats.encode_prompt(request)
+            if len(prompt) > self._max_prompt:
+                return _Obstacle(None, f"it is longer than {self._max_prompt} tokens")
+            # Compiling a grammar is expensive, and most requests of a log have the same one.
+            if (options := request.options_digest()) not in self._accepted_options:
+                self._chats.begin_answer(request, max_tokens=1)
+                self._accepted_options.add(options)
+        except ContextOverflowError:
+            return _Obstacle("longer than the target's context", "it is longer than the target's context")
+        except (ApiError, GrammarError, PolicyError) as error:
+            return _Obstacle("refused for this target", str(error))
+        self.prompt_tokens[entry] = len(prompt)
+        self.shared_tokens += max((_common_prefix_length(prompt, one) for one in self._recent_prompts), default=0)
+        self._recent_prompts.append(prompt)
+        self._prompt_hashes.add(hash((prompt, entry.turns[1:] if isinstance(entry, Prompt) else ())))
+        return None
+
+    def _admit_conversations(self, obstacles: dict[Entry, _Obstacle]) -> dict[Entry, Prompt]:
+        """Admit the conversations of the unusable requests, and return them by their requests."""
+        requests = [entry for entry in obstacles if isinstance(entry, ApiRequest)]
+        answered_turns: set[bytes] = set()
+        if requests and len(self.prompt_tokens) >= 2:  # with fewer, a run needs every conversation
+            answered_turns = {turn for entry in self.prompt_tokens for turn in question_of(entry).turns[-1:]}
+        conversations: dict[Entry, Prompt] = {}
+        for request in requests:
+            if not answered_turns.isdisjoint(question_of(request).turns):
+                continue
+            try:
+                conversation = read_conversation(request.body(), request.line)
+            except ValueError:
+                continue
+            if conversation.turns and conversation not in self.prompt_tokens and self._admit(conversation) is None:
+                conversations[request] = conversation
+                self._findings.add(_READ_AS_CONVERSATIONS, request.line, obstacles[request].problem)
+        return conversations
+
+    def _note_left_out(self, obstacles: dict[Entry, _Obstacle]) -> None:
+        long_lines = []
+        for entry, obstacle in obstacles.items():
+            if obstacle.reason is None:
+                long_lines.append(entry.line)
+            else:
+                self._findings.add(obstacle.reason, entry.line, obstacle.problem)
+        if long_lines:
+            reason = f"longer than {self._max_prompt} tokens (--max-prompt; first in line {min(long_lines)})"
+            self._findings.counts[reason] = len(long_lines)
+
+    def _divide_anew(self) -> None:
+        """Choose the held-out entries among the usable ones, which the file's own choice has all put on one side."""
+        entries = [*self.held_out, *self.others]
+        held_indices, _ = choose_held_out([question_of(entry) for entry in entries])
+        self.held_out = [entry for index, entry in enumerate(entries) if index in held_indices]
+        self.others = [entry for index, entry in enumerate(entries) if index not in held_indices]
+        self.holds_out_requests = False
+        self._findings.warnings.append(
+            "too few prompts are used for the file's usual held-out ones, so this run holds out others, "
+            "which `dspark bench spec --requests` does not know"
+        )
+
+
+def _common_prefix_length(one: tuple[int, ...], other: tuple[int, ...]) -> int:
+    differences = (index for index, (a, b) in enumerate(zip(one, other, strict=False)) if a != b)
+    return next(differences, min(len(one), len(other)))
