@@ -12,6 +12,7 @@ from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.writer import GrammarBuilder, JsonWriter, refused
 
 _WRITERS = {"json": JsonWriter, "gemma": GemmaWriter, "python": PythonCallWriter}
+_ONLY_IN_JSON = ("format", "patternProperties", "propertyNames")
 
 
 def schema_rules(schemas: Sequence[Schema]) -> tuple[str, list[str]]:
@@ -26,7 +27,10 @@ def schema_rules(schemas: Sequence[Schema]) -> tuple[str, list[str]]:
             shapes, unenforced_paths = read_shapes(schema)
             writer = _WRITERS[schema.notation] if isinstance(schema.notation, str) else XmlWriter
             start = writer(grammar, schema, shapes, unenforced_paths).rule(shapes.root)
-            if schema.strict and (paths := refused(unenforced_paths)):
+            paths = refused(unenforced_paths)
+            if schema.tolerates_notation:
+                paths = [path for path in paths if not path or path[-1] not in _ONLY_IN_JSON]
+            if schema.strict and paths:
                 raise ValueError(f"no grammar can hold {dotted(paths[0])[1:]}; remove it, or send strict: false")
         except ValueError as error:
             raise ValueError(f"{schema.name}: {error}" if schema.name else str(error)) from None

@@ -39,6 +39,8 @@ class Schema:
     """The notation in which the model writes a call's arguments."""
     special: tuple[tuple[str, int], ...] = ()
     """The special tokens of that notation, each with its id."""
+    tolerates_notation: bool = False
+    """Whether even a `strict` schema may have the keywords that only its notation keeps from being enforced."""
 
     @classmethod
     def from_fields(cls, fields: list[Any]) -> Schema:

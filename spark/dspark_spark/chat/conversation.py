@@ -6,6 +6,7 @@ import json
 import re
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -16,9 +17,8 @@ from dspark_spark.chat.image_templates import ImageSupport
 from dspark_spark.chat.media import ONLY_TEXT_MODEL, MediaReader
 from dspark_spark.chat.messages import PlainMessage, merge_adjacent, plain_messages, require_field
 from dspark_spark.chat.order_check import adapt_to_order, shorten_dropped_reasoning
-from dspark_spark.chat.tools.schema_rendering import simplify_tools
 from dspark_spark.chat.tools.selection import Toolbox, ToolDefinition, ToolSelection
-from dspark_spark.chat.tools.template_adapter import TemplateAdapter
+from dspark_spark.chat.tools.template_adapter import TemplateAdapter, simplify_tools
 from dspark_spark.engine.api import SamplingParams
 from dspark_spark.requests.chat_fields import Message, TemplateFields, ToolChoice
 from dspark_spark.requests.errors import ContextOverflowError, bad_request, clip
@@ -173,13 +173,14 @@ class Conversation:
         for name in RESERVED_VARIABLES & self.variables.keys():
             raise bad_request(f"chat_template_kwargs: the server sets {name}; remove it", "chat_template_kwargs")
         listed_tools = self.selection.listed if self.selection else ()
-        refusals: list[str] = []
-        for tools in simplify_tools(listed_tools) if adapter.lists_tools else [listed_tools]:
-            try:
+        try:
+            return self._render_with_tools(listed_tools, tokenizer, adapter, max_context, truncated_side)
+        except _TemplateRefusedError as error:
+            refusal = str(error)
+        if adapter.lists_tools and (tools := simplify_tools(tokenizer, adapter, listed_tools)) != list(listed_tools):
+            with suppress(_TemplateRefusedError):
                 return self._render_with_tools(tools, tokenizer, adapter, max_context, truncated_side)
-            except _TemplateRefusedError as error:
-                refusals.append(str(error))
-        raise bad_request(f"{self.param}: the chat template refuses them: {clip(refusals[0])}", self.param)
+        raise bad_request(f"{self.param}: the chat template refuses them: {clip(refusal)}", self.param)
 
     def _render_with_tools(
         self,

@@ -120,6 +120,11 @@ FRAGILE = (
     ],
 )
 def test_a_schema_on_which_the_template_fails_still_reaches_the_prompt(model_of, schema, is_in_description):
-    prompt = prompt_of(model_of(FRAGILE), "chat/completions", schema)
-    assert "ship" in prompt
+    model = model_of(FRAGILE)
+    functions = [{"name": "ship", "parameters": schema}, {"name": "plain", "parameters": Address.model_json_schema()}]
+    model.says("</think></s>")
+    model.post("/v1/chat/completions", {"messages": USER, "tools": [{"function": one} for one in functions]})
+    prompt = model.prompt
+    assert prompt.startswith("ship ")
+    assert "\npostcode: string;" in prompt
     assert (json.dumps(schema, separators=(",", ":")) in prompt) == is_in_description

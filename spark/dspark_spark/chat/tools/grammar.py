@@ -100,8 +100,17 @@ def _arguments(adapter: TemplateAdapter, tool: ToolDefinition) -> Schema:
     if schema.get("properties") == {} and not _PROPERTY_KEYWORDS & schema.keys():
         schema.setdefault("additionalProperties", False)
     special = tuple(adapter.special.items())
+    notation = adapter.call_format.notation
+    # Up to 0.8.0, such a model wrote its calls as JSON, so clients could send these keywords with `strict`.
+    tolerates_notation = adapter.call_format.name == "derived" and notation != "json"
     return Schema(
-        path, schema_text(schema), tool.strict, arguments=True, notation=adapter.call_format.notation, special=special
+        path,
+        schema_text(schema),
+        tool.strict,
+        arguments=True,
+        notation=notation,
+        special=special,
+        tolerates_notation=tolerates_notation,
     )
 
 

@@ -7,7 +7,7 @@ function's description as JSON. The grammar keeps using the client's original sc
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -75,24 +75,17 @@ def rewrite_schema(tool: ToolDefinition, hidden: frozenset[str]) -> ToolDefiniti
     return _with_details(replace(tool, parameters=schema), details)
 
 
-def simplify_tools(tools: Sequence[ToolDefinition]) -> Iterator[Sequence[ToolDefinition]]:
-    """Yield the tools, and then simpler forms of them for a template that fails on their schemas.
+def simplify_tool(tool: ToolDefinition, is_rendered: Callable[[ToolDefinition], bool]) -> ToolDefinition:
+    """Return the first form of a tool that a template renders without an error, or the tool itself if there is none.
 
-    Such templates expect `properties`, or a certain type of a keyword's value. The last form has no schemas at all,
-    because they stand in the descriptions.
+    Some templates expect `properties`, or a certain type of a keyword's value. The last form has no schema at all,
+    because that stands in its description.
     """
-    yield tools
-    completed = [_with_properties(tool) for tool in tools]
-    if completed != list(tools):
-        yield completed
-    if any(tool.parameters for tool in tools):
-        yield [_with_details(replace(tool, parameters={}), tool.parameters or {}) for tool in tools]
-
-
-def _with_properties(tool: ToolDefinition) -> ToolDefinition:
-    if not tool.parameters or "properties" in tool.parameters:
+    if not tool.parameters:
         return tool
-    return replace(tool, parameters={**tool.parameters, "properties": {}})
+    with_properties = replace(tool, parameters={"properties": {}} | tool.parameters)
+    without_schema = _with_details(replace(tool, parameters=None), tool.parameters)
+    return next(filter(is_rendered, (tool, with_properties, without_schema)), tool)
 
 
 def _with_details(tool: ToolDefinition, details: Mapping[str, Any]) -> ToolDefinition:

@@ -27,7 +27,7 @@ from dspark_spark.chat.message_order import RETURNED, SAMPLE_FUNCTION, OrderFix,
 from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, lines, merge_adjacent
 from dspark_spark.chat.reasoning_switches import ReasoningSwitches, probe_switches, without_switches
 from dspark_spark.chat.tools.formats import FORMATS, GRANITE, HARMONY, HERMES, QWEN3_CODER, QWEN4, ToolCallFormat
-from dspark_spark.chat.tools.schema_rendering import probe_hidden_features, rewrite_schema
+from dspark_spark.chat.tools.schema_rendering import probe_hidden_features, rewrite_schema, simplify_tool
 from dspark_spark.chat.tools.selection import ToolDefinition
 from dspark_spark.requests.tokenizer import APPENDED, ChatTokenizer, spelled
 
@@ -193,6 +193,18 @@ def _probe_order_fixes(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> li
         return rendered(tokenizer, *messages, **adapter.probe_variables, **variables)
 
     return [find_order_fixes(partial(prompt_of, functions)) for functions in ((), (ToolDefinition(SAMPLE_FUNCTION),))]
+
+
+def simplify_tools(
+    tokenizer: ChatTokenizer, adapter: TemplateAdapter, tools: Sequence[ToolDefinition]
+) -> list[ToolDefinition]:
+    """Return the tools, with a simpler form of each one on which the template fails."""
+
+    def is_rendered(tool: ToolDefinition) -> bool:
+        messages, variables = adapter.for_template([_QUESTION], [tool])
+        return bool(rendered(tokenizer, *messages, **adapter.probe_variables, **variables))
+
+    return [simplify_tool(tool, is_rendered) for tool in tools]
 
 
 def rendered(tokenizer: ChatTokenizer, /, *messages: PlainMessage, **variables: Any) -> str:
