@@ -283,7 +283,7 @@ def state():
 before = state()
 import dspark
 imported = {name for name in sys.modules if name.startswith("dspark")}
-assert imported == {"dspark", "dspark.process", "dspark.process.addons"}
+assert imported == {"dspark", "dspark.process", "dspark.process.addons", "dspark.process.user_folders"}
 llm = dspark.LLM(sys.argv[1], drafter=sys.argv[2], threads=1, max_model_len=128)
 if os.fork() == 0:
     sys.exit()
