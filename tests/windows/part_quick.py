@@ -20,6 +20,7 @@ LEFT_OUT = {
     "by_its_pointer": "the same",
     "gits_sha256_format": "the same",
     "sigkill_in_mid_stream": "without fork it takes minutes",
+    "a_second_socket_could_bind_beside_it": "Windows has no SO_REUSEPORT, with which it imitates macOS",
 }
 IMPORT_ALL = """
 import importlib, sys
