@@ -18,6 +18,8 @@ from tests.spark.chat.orders import as_chat, as_message, as_response, pieces, pr
 
 FOLDER = os.environ.get("DSPARK_TEST_TEMPLATES")
 PUBLISHED = sorted(Path(FOLDER).glob("*.jinja")) if FOLDER else []
+NEED_OWN_VARIABLES = ("-tts", "translate", "command-r-plus-tool_use", "firefunction")
+"""Parts of the names of the templates that refuse every ordinary chat."""
 THIRD_SYSTEM = "m.role == 'system' and (loop.index > 2 or messages[0].role != 'system')"
 BLIND_SPOTS = [
     THIRD_SYSTEM,
@@ -138,6 +140,5 @@ def test_a_published_template_loses_no_message(file):
             check_request(model, letters, api, tools)
         except ApiError:  # the client is told, so nothing is lost in silence
             refused.append(letters)
-    if len(refused) == len(requests):
-        pytest.skip("the template needs variables of its own")
+    assert len(refused) < len(requests) or any(part in file.stem for part in NEED_OWN_VARIABLES)
     print(f"{file.stem} refuses {len(refused)} of {len(requests)} orders: {sorted(refused, key=len)[:3]}")
