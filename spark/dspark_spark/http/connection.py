@@ -15,11 +15,11 @@ from typing import Any
 
 import httptools
 import msgspec
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from dspark import system
 from dspark_spark.requests import load_protocol
 from dspark_spark.requests.errors import ApiError, bad_request, unavailable
+from dspark_spark.requests.optional_host import OptionalHostConnection
 
 logger = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ class ConnectionLimits:
     max_connections: int = field(default_factory=_default_max_connections)
 
 
-class LimitedConnection(HttpToolsProtocol):
+class LimitedConnection(OptionalHostConnection):
     """uvicorn's connection with `ConnectionLimits`; its refusals have OpenAI's shape too."""
 
     def __init__(self, limits: ConnectionLimits, answer_probe: AnswerProbe | None = None, **arguments: Any) -> None:
@@ -86,8 +86,9 @@ class LimitedConnection(HttpToolsProtocol):
             self._probe_task.cancel()
         super().connection_lost(exc)
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         """The parser collects a header of any length before it reports it, so it gets no more than a head may have."""
+        data = bytes(data)
         if self._take_probe(data):
             return
         while data and not self.transport.is_closing():

@@ -39,6 +39,11 @@ def refusal(connection):
     return answer.status, json.loads(answer.read())["error"]["code"]
 
 
+def test_a_request_without_a_host_header_is_served(endpoint):
+    with connect(endpoint, b"GET /health HTTP/1.1\r\n\r\n") as connection:
+        assert connection.recv(100).startswith(b"HTTP/1.1 200")
+
+
 @pytest.fixture
 def keys(tmp_path):
     path = tmp_path / "keys"

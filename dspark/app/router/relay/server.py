@@ -26,6 +26,7 @@ from dspark.app.router.relay.relayed_request import RelayedRequest
 from dspark.process import event_loop_watch, garbage, logs, progress, streams
 from dspark.process.children import link
 from dspark_spark.requests import relay_protocol
+from dspark_spark.requests.optional_host import OptionalHostConnection
 
 _WANTED_OPEN_FILES = 4 * limits.MAX_CONNECTIONS
 """A stream takes two file descriptors, and a third while it moves."""
@@ -62,7 +63,7 @@ def make_server(relay: Relay) -> uvicorn.Server:
     """Return the relay's HTTP server. The router has applied all limits on clients."""
     settings = uvicorn.Config(
         RelayApp(relay),
-        http="httptools",
+        http=OptionalHostConnection,
         loop=system.EVENT_LOOP,
         ws="none",
         lifespan="off",
