@@ -490,6 +490,12 @@ def test_a_client_that_has_stalled_must_pass_its_limits_again(rig, monkeypatch):
         assert "error" in read_events(rig.stream(CHAT, body, Turn(rig.app, 2), *[Turn(limited)] * 9999))[-1]
 
 
+def test_the_relay_takes_a_request_without_a_host_header(rig):
+    with socket.create_connection(("127.0.0.1", rig.client.base_url.port), timeout=60) as connection:
+        connection.sendall(b"GET /health HTTP/1.1\r\n\r\n")
+        assert connection.recv(100).startswith(b"HTTP/1.1 200")
+
+
 def test_repeated_headers_pass_unchanged_in_both_directions(rig):
     seen = []
 
