@@ -6,7 +6,7 @@ the expected reason, and healed only once that replica answers requests again.
 The stall comes after a few tokens, because a tiny model's streams are too short to be hit otherwise.
 
 - `kill_replica` sends SIGKILL. The relay's reason is "has gone".
-- `drain_replica` sends SIGTERM, and the drain runs out. The reason is "has failed".
+- `drain_replica` sends SIGTERM, and the drain runs out. The reason is "has handed it back".
 - `freeze_replica` sends SIGSTOP, and the launcher kills the replica after 45 s. The reason is "is silent".
 - `pause_replica` sends SIGSTOP, and SIGCONT after the streams have moved. The reason is "is silent".
 
@@ -95,7 +95,7 @@ class DrainReplica(ReplicaLoss):
 
     kind = "drain_replica"
     sent = signal.SIGTERM
-    reason = "has failed"
+    reason = "has handed it back"
 
 
 class FreezeReplica(ReplicaLoss):
