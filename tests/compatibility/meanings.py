@@ -126,6 +126,7 @@ def launcher_view(state: Path):
 
     with (state / "dspark" / "tiny" / "launcher.lock").open("a+b") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # as its launcher does while it lives
+        (state / "dspark" / "tiny" / "run.json").touch()  # it also renews its record, or it would count as paused
         return {"status": json.loads(printed("status", "--json")), "logs": printed("logs", "pool").splitlines()}
 
 
