@@ -30,7 +30,7 @@ class _RawWriter(JsonWriter):
         """Return the terminals that a string must all match. The string cannot contain its delimiter `end`."""
         kept = [f"~({_ANY} {_text(end)} {_ANY})", _ANY]
         for path, condition in conditions:
-            body = terminals.raw_condition(condition)
+            body = terminals.raw_condition(condition, enforces_formats=self._schema.replaces_json)
             if body is not None and not terminals.problem(f'({" & ".join([*kept, body])}) "\\""'):
                 kept.append(body)
             elif condition:

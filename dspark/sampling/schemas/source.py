@@ -39,8 +39,11 @@ class Schema:
     """The notation in which the model writes a call's arguments."""
     special: tuple[tuple[str, int], ...] = ()
     """The special tokens of that notation, each with its id."""
-    tolerates_notation: bool = False
-    """Whether even a `strict` schema may have the keywords that only its notation keeps from being enforced."""
+    replaces_json: bool = False
+    """Whether the notation replaces calls in JSON, on whose keywords clients may rely.
+
+    Formats are then enforced, and even a `strict` schema may have the rules on keys that only JSON can enforce.
+    """
 
     @classmethod
     def from_fields(cls, fields: list[Any]) -> Schema:

@@ -9,6 +9,8 @@ from decimal import Decimal
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any
 
+from dspark.sampling.schemas.string_formats import FORMAT_PATTERNS
+
 if TYPE_CHECKING:  # every server imports this module, but only a request with a schema needs the library
     from llguidance import LLTokenizer
 
@@ -87,13 +89,18 @@ def key_with(pattern: str) -> str:
     return regex(f'"{_containing(pattern, ".*")}"')
 
 
-def raw_condition(condition: Mapping[str, Any]) -> str | None:
+def raw_condition(condition: Mapping[str, Any], *, enforces_formats: bool) -> str | None:
     """Return the terminal of a `string_keyword` for a string without quotes and escapes.
 
-    Return None for a format, because llguidance has formats only for JSON strings.
+    Return None if there is nothing to enforce.
     """
-    if not condition or "format" in condition:
+    if not condition or ("format" in condition and not enforces_formats):
         return None
+    if "format" in condition:
+        format_terminal = regex(FORMAT_PATTERNS[condition["format"]])
+        rest = {keyword: value for keyword, value in condition.items() if keyword != "format"}
+        rest_terminal = raw_condition(rest, enforces_formats=False)
+        return f"{format_terminal} & {rest_terminal}" if rest_terminal else format_terminal
     if "pattern" in condition:
         return regex(_containing(condition["pattern"], "(?s:.*)"))
     return f"/(?s:.{{{condition.get('minLength', 0)},{condition.get('maxLength', '')}}})/"

@@ -216,11 +216,11 @@ def test_a_journal_names_the_markers_that_only_the_derivation_finds(
     assert (seen != [options_of_earlier_releases]) == is_derived
 
 
-@pytest.mark.parametrize(("name", "is_enforced"), [("tags", False), ("numbered calls", True)])
-def test_a_strict_tool_with_a_string_format_is_served_as_when_all_calls_were_json(model_of, name, is_enforced):
+@pytest.mark.parametrize("name", ["tags", "numbered calls"])
+def test_a_strict_tool_with_a_string_format_is_served_as_when_all_calls_were_json(model_of, name):
     model = model_of(make_template(*MARKUP[name]), relay_secret=SECRET)
     model.says(write_turn(model, "", "No.", []), 999)
     parameters = {"type": "object", "properties": {"day": {"type": "string", "format": "date"}}}
     response = model.endpoint.chat(tools=[{"function": {"name": "book", "strict": True, "parameters": parameters}}])
     assert response.status_code == 200, response.text
-    assert ("day.format" not in response.headers.get("x-dspark-ignored-params", "")) == is_enforced
+    assert "day.format" not in response.headers.get("x-dspark-ignored-params", "")

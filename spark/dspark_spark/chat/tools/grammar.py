@@ -101,8 +101,8 @@ def _arguments(adapter: TemplateAdapter, tool: ToolDefinition) -> Schema:
         schema.setdefault("additionalProperties", False)
     special = tuple(adapter.special.items())
     notation = adapter.call_format.notation
-    # Up to 0.8.0, such a model wrote its calls as JSON, so clients could send these keywords with `strict`.
-    tolerates_notation = adapter.call_format.name == "derived" and notation != "json"
+    # Up to 0.8.0, such a model wrote its calls as JSON.
+    replaces_json = adapter.call_format.name == "derived" and notation != "json"
     return Schema(
         path,
         schema_text(schema),
@@ -110,7 +110,7 @@ def _arguments(adapter: TemplateAdapter, tool: ToolDefinition) -> Schema:
         arguments=True,
         notation=notation,
         special=special,
-        tolerates_notation=tolerates_notation,
+        replaces_json=replaces_json,
     )
 
 
