@@ -1,4 +1,4 @@
-"""The base of dspark's HTTP connections, which serves requests without a `Host` header."""
+"""The base of dspark's HTTP connections, which serves requests with any number of `Host` headers."""
 
 from __future__ import annotations
 
@@ -6,15 +6,14 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 
 class OptionalHostConnection(HttpToolsProtocol):
-    """uvicorn's connection, without the demand for a `Host` header that uvicorn 0.59 has added.
+    """uvicorn's connection, without the demand for exactly one `Host` header that uvicorn 0.59 has added.
 
-    Scripts that write their own requests often leave that header out, and every release of dspark has served them.
+    Scripts that write their own requests leave that header out or repeat it, and every release has served them.
     """
 
     def on_headers_complete(self) -> None:
-        if any(name == b"host" for name, _ in self.headers):
-            super().on_headers_complete()
-            return
-        self.headers.append((b"host", b""))
+        received_headers = list(self.headers)
+        other_headers = [(name, value) for name, value in received_headers if name != b"host"]
+        self.headers[:] = [*other_headers, (b"host", b"")]
         super().on_headers_complete()
-        self.headers.pop()  # the application starts later, and must see the request as it came
+        self.headers[:] = received_headers  # the application starts later, and must see the request as it came

@@ -39,8 +39,10 @@ def refusal(connection):
     return answer.status, json.loads(answer.read())["error"]["code"]
 
 
-def test_a_request_without_a_host_header_is_served(endpoint):
-    with connect(endpoint, b"GET /health HTTP/1.1\r\n\r\n") as connection:
+@pytest.mark.parametrize("header_count", [0, 2])
+def test_a_request_is_served_with_any_number_of_host_headers(endpoint, header_count):
+    headers = b"Host: localhost\r\n" * header_count
+    with connect(endpoint, b"GET /health HTTP/1.1\r\n" + headers + b"\r\n") as connection:
         assert connection.recv(100).startswith(b"HTTP/1.1 200")
 
 
