@@ -8,12 +8,12 @@ usable request, as the late turns of a real log do: their conversation is in use
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logit_edits import PolicyError
-from dspark.training.api_requests import ApiRequest
+from dspark.training.api_requests import RESPONSES, ApiRequest
 from dspark.training.conversations import Prompt, read_conversation
 from dspark.training.request_file import Entry, RequestFile, first_request, question_of
 from dspark.training.request_split import choose_held_out
@@ -116,15 +116,16 @@ class UsablePrompts:
     def _admit_conversations(self, obstacles: dict[Entry, _Obstacle]) -> dict[Entry, Prompt]:
         """Admit the conversations of the unusable requests, and return them by their requests."""
         requests = [entry for entry in obstacles if isinstance(entry, ApiRequest)]
-        answered_turns: set[bytes] = set()
+        continuations: set[ApiRequest] = set()
         if requests and len(self.prompt_tokens) >= 2:  # with fewer, a run needs every conversation
-            answered_turns = {turn for entry in self.prompt_tokens for turn in question_of(entry).turns[-1:]}
+            continuations = _find_continuations(self.prompt_tokens, requests)
         conversations: dict[Entry, Prompt] = {}
         for request in requests:
-            if not answered_turns.isdisjoint(question_of(request).turns):
+            if request in continuations:
                 continue
+            record = {"messages": list(request.parse()[1].messages)} if request.path == RESPONSES else request.body()
             try:
-                conversation = read_conversation(request.body(), request.line)
+                conversation = read_conversation(record, request.line)
             except ValueError:
                 continue
             if conversation.turns and conversation not in self.prompt_tokens and self._admit(conversation) is None:
@@ -154,6 +155,27 @@ class UsablePrompts:
             "too few prompts are used for the file's usual held-out ones, so this run holds out others, "
             "which `dspark bench spec --requests` does not know"
         )
+
+
+def _find_continuations(usable: Iterable[Entry], requests: list[ApiRequest]) -> set[ApiRequest]:
+    """Return the requests that repeat a usable entry, or go on from one turn by turn.
+
+    An entry accounts for a single line of later turns, since unrelated chats may all open with the same greeting.
+    """
+    known_questions = {question_of(entry) for entry in usable}
+    open_turns = {turn for question in known_questions for turn in question.turns[-1:]}
+    questions = {request: question_of(request) for request in requests}
+    continuations = set()
+    for request, question in sorted(questions.items(), key=lambda item: len(item[1].turns)):
+        if question not in known_questions:
+            continued_turn = next((turn for turn in reversed(question.turns[:-1]) if turn in open_turns), None)
+            if continued_turn is None:
+                continue
+            open_turns.remove(continued_turn)
+            open_turns.add(question.turns[-1])
+            known_questions.add(question)
+        continuations.add(request)
+    return continuations
 
 
 def _common_prefix_length(one: tuple[int, ...], other: tuple[int, ...]) -> int:

@@ -402,6 +402,20 @@ def test_records_that_are_useless_as_requests_are_read_as_conversations(
     assert len(list_held_out(file)) == 1
 
 
+@pytest.mark.parametrize("history_field", ["messages", "input"])
+@pytest.mark.parametrize("differing_part", ["system prompt", "last turn"])
+def test_a_short_chat_stands_for_one_long_chat_with_its_opening(source, tmp_path, history_field, differing_part):
+    greeting = {"role": "user", "content": "Hi"}
+    histories = [[greeting], [{"role": "user", "content": "Hello"}]]
+    for number in range(8):
+        texts = {"system prompt": "Be brief.", "last turn": "Why?"} | {differing_part: f"Topic {number}"}
+        system = {"role": "system", "content": texts["system prompt"]}
+        long_answer = {"role": "assistant", "content": "x" * 500}
+        histories.append([system, greeting, long_answer, {"role": "user", "content": texts["last turn"]}])
+    file = read_log(source, tmp_path, [{"model": "m", history_field: history} for history in histories])
+    assert file.report[0].startswith("9 of 10 prompts are used; 7 read as plain conversations")
+
+
 def test_other_requests_are_held_out_if_the_last_turns_of_a_log_are_too_long(source, tmp_path):
     messages = []
     records = []
