@@ -8,39 +8,11 @@ import numpy as np
 import pytest
 
 from dspark.sampling.grammar import GrammarError, GrammarSpec
-from dspark.sampling.guidance import GrammarCompiler
 from dspark.sampling.schemas.source import Schema, schema_text
-from dspark.sampling.schemas.tags import Tags
-from dspark.sampling.schemas.xml_values import LOOKS, parameter_kinds
+from dspark.sampling.schemas.xml_values import parameter_kinds
 from dspark_spark.chat.tools.arguments import GemmaReader, PythonReader, XmlReader
-from dspark_spark.chat.tools.formats import MUSE, QWEN3_CODER
+from tests.sampling.notation_vocabulary import COMPILER, END, PIECES, QUOTE, TAGS
 
-DSML = "\uff5cDSML\uff5c"
-TYPED = (('true">', ("string",)), ('false">', tuple(LOOKS)))
-TAGS = {
-    "xml": QWEN3_CODER.tags,
-    "glm": Tags("<arg_key>", "</arg_key>", "</arg_value>", "</tool_call>", "\n<arg_value>"),
-    "dsml": Tags(f'<{DSML}parameter name="', '" string="', f"</{DSML}parameter>", f"</{DSML}invoke>", "", TYPED),
-    "atem": MUSE.tags,
-    "cdata": Tags("<k=", ">", "</k>", "</f>", has_python_values=True, has_cdata=True),
-}
-END, QUOTE = 256, 257
-ENDS = [text.encode() for tags in TAGS.values() for text in (tags.key_end, tags.value_end, tags.end, DSML)]
-WORDS = [b"\n</parameter>\n", b"\n</parameter", b"null", b"True", b"12", b'<|"|', b">\n", b"<![CDATA[", b"]]>", *ENDS]
-PIECES = [*(bytes([byte]) for byte in range(256)), b"", b"", *WORDS]
-
-
-class Vocabulary:
-    eos_ids = (END,)
-
-    def encode(self, text):
-        return list(text.encode())
-
-    def decode_bytes(self, ids):
-        return b"".join(PIECES[token] for token in ids)
-
-
-COMPILER = GrammarCompiler(Vocabulary(), len(PIECES))
 LIKED = {*b"\"']}):/=", QUOTE, *range(QUOTE + 1, len(PIECES))}
 TEXT, WHOLE = {"type": "string"}, {"type": "integer"}
 VALUES = [

@@ -11,7 +11,7 @@ import pytest
 from dspark.sampling.grammar import GrammarSpec
 from dspark.sampling.schemas.source import Schema, schema_text
 from dspark.sampling.schemas.string_formats import FORMAT_PATTERNS
-from tests.sampling.test_notations import COMPILER, END, TAGS
+from tests.sampling.notation_vocabulary import COMPILER, END, TAGS
 
 
 def compile_format(name, notation="glm", replaces_json=True):
