@@ -138,7 +138,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
     "Fuzzing": [
         Check("fuzz-wire", f'{DSPARK} fuzz --frames 1000000 --out "$OUT"', 2),
         fuzzer("fuzz-model-files", "tests.damaged_files.campaign --seed 1 --cases 10000", 4, GCC),
-        fuzzer("fuzz-image-input", "tests.fuzzing.image_input --seed 1 --cases 10000", 2),
+        fuzzer("fuzz-image-input", "tests.fuzzing.image_input --seed 1 --cases 10000", 2, LLAMA_CPP),
         fuzzer("fuzz-rank-frames", "tests.fuzzing.rank_frames --seed 1 --cases 5000", 2),
         fuzzer("fuzz-rank-sanitized", "tests.fuzzing.rank_frames --seed 2 --cases 1000 --sanitize", 2, GCC),
     ],
