@@ -95,6 +95,9 @@ EMULATION __m512i emulated_set1_epi16(short value) { return BY_HALVES(int, _mm25
 
 EMULATION __m256i emulated_cvtps_ph(__m512 v, int rounding)
 {
+    /* AVX2's instruction takes the mode as a constant, so only this one is emulated. */
+    if (rounding != _MM_FROUND_TO_NEAREST_INT)
+        __builtin_trap();
     const wide all = {.floats = v};
     return _mm256_set_m128i(_mm256_cvtps_ph(all.float_halves[1], _MM_FROUND_TO_NEAREST_INT),
                             _mm256_cvtps_ph(all.float_halves[0], _MM_FROUND_TO_NEAREST_INT));
