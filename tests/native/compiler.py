@@ -43,9 +43,14 @@ def compiled(folder: Path, *options: str, sources: Sequence[Path] | None = None)
     return target
 
 
+def list_step_flags():
+    """Return the package's flags for the packed pass, with every warning as an error."""
+    return [*extension("dspark.native._step")["extra-compile-args"], "-Werror", "-fPIC", f"-I{NATIVE / 'step'}"]
+
+
 def build_step(folder, *compiler, level="-O2", unoptimised=(), step=NATIVE / "step"):
     """Build the packed pass as a shared library. The sets in `unoptimised` are for linking only, and take no time."""
-    flags = [*extension("dspark.native._step")["extra-compile-args"], "-Werror", "-fPIC", f"-I{NATIVE / 'step'}"]
+    flags = list_step_flags()
     for source in step.rglob("*.c"):
         is_unoptimised = source.stem.removeprefix("step_") in unoptimised
         speed = ["-O0", "-Dalways_inline=unused", "-w"] if is_unoptimised else [level]

@@ -13,8 +13,8 @@ from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.families import FAMILIES
 from dspark.native.step_library import STEP, usable_instructions
 from dspark.random_models.hashed_networks import FAMILY_FIELDS
-from tests.native import arm, bit_matrix
-from tests.native.compiler import ROOT, build_step, check_known_bits
+from tests.native import arm, bit_matrix, emulated_avx512
+from tests.native.compiler import ROOT, build_step, check_known_bits, list_step_flags
 
 pytestmark = pytest.mark.skipif(not usable_instructions(), reason="no compiled pass")
 NO_FORCED_INLINING = "-Dalways_inline=unused"
@@ -88,6 +88,17 @@ def test_emulated_vnni(tmp_path):
     compiler += [] if has_avx512 else ["-DNO_AVX512"]
     library = build_step(tmp_path, *compiler, NO_FORCED_INLINING, level="-O1", unoptimised=("plain", "avx2", "avx512"))
     assert check_known_bits(library, "--doctor", *wanted) == wanted
+
+
+@pytest.mark.system
+@pytest.mark.skipif("avx2" not in usable_instructions(), reason="needs AVX2")
+@pytest.mark.parametrize("source", emulated_avx512.EMULATED_SOURCES)
+def test_the_emulation_of_avx512_still_fits_the_kernels(tmp_path, source):
+    """Only the release check runs this emulation, so a kernel's new instruction would break it unnoticed."""
+    step = emulated_avx512.copy_sources(tmp_path)
+    command = ["gcc", "-D_GNU_SOURCE=", *list_step_flags(), "-fsyntax-only", step / source]
+    checked = subprocess.run(command, capture_output=True, text=True)
+    assert checked.returncode == 0, checked.stderr
 
 
 @pytest.mark.system

@@ -5,7 +5,6 @@ among drafts, with every format of weights and of the KV cache, which `step_chec
 the part that CI can afford.
 """
 
-import re
 import shutil
 import subprocess
 import zipfile
@@ -15,7 +14,7 @@ import pytest
 
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.native.step_library import usable_instructions
-from tests.native import arm
+from tests.native import arm, emulated_avx512
 from tests.native.compiler import NATIVE, ROOT, build_step, check_known_bits, digests
 from tests.support.unlike_processors import ask_greedy_and_seeded, serving
 
@@ -91,24 +90,8 @@ def test_avx_vnni(tmp_path):
     check_on_x86(library, {"avx2", "avx_vnni"})
 
 
-WITHOUT_AVX512 = [
-    ("isa/step_avx512.c", r",avx512\w+", ""),
-    ("isa/step_vnni.c", r",avx512\w+", ""),
-    ("simd/x86.h", r"_mm512_", "emulated_"),
-    ("simd/x86.h", r'__asm__ volatile\(""[ :]+"\+?v"\(v\)\)', "(void)(v)"),  # no register holds 512 bits
-    ("step.c", r"x86_features\(\)", "x86_features() | X86_AVX512 | X86_VNNI"),
-]
-"""Replacements by which the code for AVX-512 calls `emulated_avx512.h`: a file, a pattern, and its substitute."""
-
-
 @pytest.mark.skipif("avx2" not in usable_instructions(), reason="needs AVX2")
 def test_avx512_on_avx2(tmp_path):
-    step = shutil.copytree(NATIVE / "step", tmp_path / "step")
-    for name, pattern, substitute in WITHOUT_AVX512:
-        text, count = re.subn(pattern, substitute, (step / name).read_text())
-        assert count, f"{name} no longer has {pattern}"
-        (step / name).write_text(text)
-    for name in ("isa/step_avx512.c", "isa/step_vnni.c"):
-        (step / name).write_text(f'#include "{HERE / "emulated_avx512.h"}"\n{(step / name).read_text()}')
+    step = emulated_avx512.copy_sources(tmp_path)
     library = build_step(tmp_path, "gcc", "-D_GNU_SOURCE=", "-DNO_AVX_VNNI", step=step, level="-O1")
     check_on_x86(library, {"avx2", "avx512", "avx512_vnni"})
