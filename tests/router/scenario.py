@@ -40,6 +40,7 @@ TURNS = 6
 STREAMS = 16
 MIN_REQUESTS = 1000
 LONG_STREAM_S = 60
+SPEED_PROBE_TOKENS = 500
 
 
 class Operator(User):
@@ -186,6 +187,17 @@ def make_sender(client, topics, max_tokens, rng):
     return send
 
 
+def choose_long_tokens(client, max_tokens):
+    """Return the length of an answer that takes an idle replica about `LONG_STREAM_S`, or `max_tokens` if that is less.
+
+    A draining replica waits for its streams. With a fixed length, they would outlast its deadline on a slow machine.
+    """
+    probe = stream_chat(client, URL, APIS[0], [user_message("Write about time.")], SPEED_PROBE_TOKENS)
+    assert probe.is_complete
+    tokens_per_s = SPEED_PROBE_TOKENS / (probe.ended_at - probe.first_text_at)
+    return min(max_tokens, round(tokens_per_s * LONG_STREAM_S))
+
+
 def count_running_requests(operator, role):
     page = operator.client.get(f"{operator.replica(role)['url']}/metrics").raise_for_status().text
     return float(re.search(r"^dspark:num_requests_running\S* (\S+)", page, re.M)[1])
@@ -210,7 +222,9 @@ def chaos(operator, options, rng):
         short = make_sender(operator.client, TOPICS, 16, rng)
         # A short answer spends so much of its time in prefill that a kill may find none that has begun.
         medium = make_sender(operator.client, TOPICS, 64, rng)
-        long = make_sender(operator.client, TOPICS[:1], options.long_tokens, rng)
+        long_tokens = choose_long_tokens(operator.client, options.long_tokens)
+        report("tokens of a long stream", long_tokens)
+        long = make_sender(operator.client, TOPICS[:1], long_tokens, rng)
     with operator.cluster(replicas=2, workers=1):
         around_replica, lost_with_replica = kill_under_load(operator, "main-0", [medium] * 6)
         moves = state.Folder("test").log("router").read_text().count(" has moved")
@@ -249,7 +263,7 @@ def main():
     parser.add_argument("parts", nargs="*", default=list(parts), metavar="PART")
     parser.add_argument("--target", default="embedded", help="a model that is on this machine already")
     parser.add_argument("--quantization", default="none")
-    parser.add_argument("--long-tokens", type=int, default=7000, help="the length of the long streams")
+    parser.add_argument("--long-tokens", type=int, default=7000, help="the greatest length of the long streams")
     options = parser.parse_args()
     if unknown := set(options.parts) - set(parts):
         parser.error(f"no part is named {unknown.pop()}")
