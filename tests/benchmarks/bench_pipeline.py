@@ -259,11 +259,25 @@ ROWS = {
 """The rows in their order. An announced gain covers all earlier rows of its kind too."""
 
 
+def count_repetitions(row, options):
+    """Return how often a row is measured."""
+    return options.chats if row.streams == 1 else options.repetitions
+
+
+def choose_questions(options):
+    """Return a question for the warm-up and for each stream. None repeats, or a drafter could know its answer."""
+    rows = [row for name, row in ROWS.items() if name in options.rows]
+    question_count = 1 + sum(row.streams * count_repetitions(row, options) for row in rows)
+    if question_count > len(QUESTIONS):
+        sys.exit(f"this needs {question_count} of {len(QUESTIONS)} questions: give fewer --rows or --repetitions")
+    return Random(0).sample(QUESTIONS, len(QUESTIONS))[:question_count]
+
+
 def measure_row(name, servers, questions, options):
     """Return each server's tokens per second in each repetition."""
     row = ROWS[name]
     speeds = defaultdict(list)
-    for repetition in range(options.chats if row.streams == 1 else options.repetitions):
+    for repetition in range(count_repetitions(row, options)):
         asked = [next(questions) for _ in range(row.streams)]
         texts = {}
         for arm in Random(f"{name} {repetition}").sample(list(servers), len(servers)):
@@ -279,6 +293,7 @@ def measure_row(name, servers, questions, options):
 
 
 def run_real(testbed, options):
+    questions = iter(choose_questions(options))
     cores = sorted(os.sched_getaffinity(0))[:2]
     words = ["--target", options.target, "--slots", 16, "--max-context", options.prompt_tokens + 512]
     words += ["--prefix-cache-gib", 0, *options.serve_options]
@@ -293,7 +308,6 @@ def run_real(testbed, options):
         else:
             servers[name] = testbed.serve_nodes(1, words, core=cores[0])
     base = next(iter(servers))
-    questions = iter(Random(0).sample(QUESTIONS, len(QUESTIONS)))  # no drafter may know an answer
     warm_up = [next(questions)]
     for server in servers.values():  # the depth planners learn their times
         time_chats(server, warm_up, options.chat_tokens)

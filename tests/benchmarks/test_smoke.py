@@ -189,6 +189,11 @@ def test_pipeline(packed_pair):
         assert read_figures(output, rf"^{row} .* stages +# \(.* busy .* busy ")
 
 
+def test_pipeline_refuses_too_many_streams_before_it_starts_a_server(run_here):
+    with private_network(), pytest.raises(SystemExit, match=r"needs 161 of \d+ questions"):
+        run_here("pipeline", "real", "no-such-target", "--rows", "16-streams", "--repetitions=10")
+
+
 def test_plugin_prefill(run_here):
     figures = json.loads(run_here("plugin_prefill", "--tokens=200", CHUNK=64, WIDTH=64))
     assert "growth_mib" in figures
