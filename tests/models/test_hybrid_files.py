@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from dspark.app.doctor import model_doctor
+from dspark.app.serving import cores
 from dspark.drafters.mtp import mtp_tensors
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.shares import check_ranks
@@ -130,9 +131,13 @@ def test_queries_without_a_gate_are_refused(tmp_path):
         dict(open_target(str(tmp_path)).stored())
 
 
-def test_the_doctor_finds_the_files_sound_and_says_what_a_slot_takes(directory):
+@pytest.mark.parametrize(("has_fast_bf16", "token_kib"), [(False, 0.5), (True, 0.2)])
+def test_the_doctor_finds_the_files_sound_and_says_what_a_slot_takes(directory, monkeypatch, has_fast_bf16, token_kib):
+    """On torch, the KV cache is in bf16 if the processor multiplies that natively, and otherwise in fp32."""
+    monkeypatch.setattr(cores, "fast_bf16", lambda: has_fast_bf16)
     report = model_doctor.examine(str(directory), engine="torch")
-    assert (report.findings, report.choices["cache"]) == ([], "0.5 KiB a token, and 0.1 MiB a slot for its state")
+    assert report.findings == []
+    assert report.choices["cache"] == f"{token_kib} KiB a token, and 0.1 MiB a slot for its state"
 
 
 def test_more_ranks_than_key_heads_are_refused():
