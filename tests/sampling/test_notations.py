@@ -40,10 +40,15 @@ SCHEMAS = [
 every_notation = pytest.mark.parametrize("notation", ["gemma", "python", *TAGS])
 
 
-def compiled(document, notation, strict=True):
-    special = (('<|"|>', QUOTE),)
+def compiled(document, notation, strict=True, replaces_json=False):
     schema = Schema(
-        "s", schema_text({"type": "object"} | document), strict, True, None, TAGS.get(notation, notation), special
+        "s",
+        schema_text({"type": "object"} | document),
+        strict,
+        arguments=True,
+        notation=TAGS.get(notation, notation),
+        special=(('<|"|>', QUOTE),),
+        replaces_json=replaces_json,
     )
     return schema, COMPILER.compile(GrammarSpec("lark", "start: schema_0", schemas=(schema,)))
 
@@ -74,6 +79,14 @@ def read(schema, text, width):
     return result
 
 
+def accepts(grammar, text):
+    for token in text.encode():
+        if not grammar.allowed()[token]:
+            return False
+        grammar = grammar.after(token)
+    return bool(grammar.allowed()[END])
+
+
 @pytest.mark.expensive_except("0-*", "1-*")
 @every_notation
 @pytest.mark.parametrize("document", SCHEMAS, ids=range(len(SCHEMAS)))
@@ -94,17 +107,70 @@ def test_what_holds_only_for_json_is_named(notation):
         compiled(document, notation)
 
 
+KEY_RULES = {
+    "one pattern": {"patternProperties": {"^x_[0-9]$": WHOLE}, "additionalProperties": False},
+    "a listed key beside patterns": {
+        "properties": {"a": WHOLE},
+        "patternProperties": {"^a.?$": WHOLE, "^b$|^.c$": {"type": "boolean"}},
+    },
+    "patterns that overlap": {"patternProperties": {"^[ab]$": WHOLE, "^[bc]$": {"type": "boolean"}}},
+    "keys that match no pattern": {"patternProperties": {"^[^b]": WHOLE}, "additionalProperties": {"const": True}},
+    "a pattern of names": {"propertyNames": {"pattern": "^[a-z]{3}$"}, "additionalProperties": WHOLE},
+    "a length of names": {"propertyNames": {"minLength": 2, "maxLength": 3}, "additionalProperties": WHOLE},
+    "a format of names": {"propertyNames": {"format": "ipv4"}, "additionalProperties": WHOLE},
+    "a list of names": {"propertyNames": {"enum": ["x", "y"]}, "additionalProperties": WHOLE},
+    "a union of names": {
+        "propertyNames": {"anyOf": [{"const": "id"}, {"pattern": "^_[0-9]$"}]},
+        "additionalProperties": WHOLE,
+    },
+}
+
+
+@pytest.mark.expensive_except("one pattern-*", "*-python", "*-xml")
+@pytest.mark.parametrize("notation", ["python", *TAGS])
+@pytest.mark.parametrize("rules", KEY_RULES)
+def test_rules_on_keys_hold_in_a_notation_that_replaces_json(rules, notation):
+    document = KEY_RULES[rules] | {"minProperties": 1}
+    schema, grammar = compiled(document, notation, replaces_json=True)
+    validator = jsonschema.Draft202012Validator(document, format_checker=jsonschema.FormatChecker())
+    draw = random.Random(0)
+    for _ in range(10):
+        text = written(grammar, draw)
+        assert list(validator.iter_errors(json.loads(read(schema, text, 5)))) == [], text
+    assert grammar.unenforced == ()
+
+
+def test_each_class_of_keys_takes_its_own_values():
+    document = {"patternProperties": {"^n_": WHOLE, "^is_": {"type": "boolean"}}, "additionalProperties": TEXT}
+    _, grammar = compiled(document, "python", replaces_json=True)
+    assert accepts(grammar, "(n_rows=3, is_open=True, title='a')")
+    assert not accepts(grammar, "(n_rows=True)")
+    assert not accepts(grammar, "(is_open='a')")
+    assert not accepts(grammar, "(title=3)")
+
+
+def test_a_python_call_quotes_a_key_that_is_no_word():
+    document = {"patternProperties": {"^[a-z]+:[a-z]+$": WHOLE}, "additionalProperties": False}
+    schema, grammar = compiled(document, "python", replaces_json=True)
+    assert accepts(grammar, '("app:port"=80)')
+    assert not accepts(grammar, "(port=80)")
+    assert json.loads(read(schema, '("app:port"=80)', 5)) == {"app:port": 80}
+
+
+@pytest.mark.parametrize("pattern", ["^a>b$", "^(?!a)"], ids=["the end of the tag", "a look-ahead"])
+def test_a_strict_tool_whose_keys_xml_cannot_restrict_is_served_and_named(pattern):
+    document = {"patternProperties": {pattern: WHOLE}, "minProperties": 1}
+    _, grammar = compiled(document, "xml", replaces_json=True)
+    assert grammar.unenforced == ("s.patternProperties",)
+    assert accepts(grammar, "<parameter=b>\n1\n</parameter>\n</function>")
+
+
 def test_a_string_of_xml_cannot_pass_for_a_value_that_the_schema_forbids():
     either = {"anyOf": [TEXT, WHOLE | {"minimum": 20}, {"type": "array", "minItems": 1}]}
     _, start = compiled({"properties": {"x": either}}, "xml")
 
     def allows(value):
-        grammar = start
-        for token in f"<parameter=x>\n{value}\n</parameter>\n</function>".encode():
-            if not grammar.allowed()[token]:
-                return False
-            grammar = grammar.after(token)
-        return True
+        return accepts(start, f"<parameter=x>\n{value}\n</parameter>\n</function>")
 
     assert [value for value in ("12", "12a", "21", "[]", "[1]") if allows(value)] == ["12a", "21", "[1]"]
 

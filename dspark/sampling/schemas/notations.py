@@ -11,6 +11,7 @@ from dspark.sampling.schemas import terminals, xml_values
 from dspark.sampling.schemas.parts import Path
 from dspark.sampling.schemas.pieces import BREAKS, Pieces, as_lark, until_token
 from dspark.sampling.schemas.python_values import PythonWriter
+from dspark.sampling.schemas.raw_keys import restrict_key
 from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.tags import CDATA_END, CDATA_START
@@ -37,14 +38,26 @@ class _RawWriter(JsonWriter):
                 self.unenforced.append(path)
         return kept
 
-    def _other_key(self, shape: Object, pattern: str) -> str:
-        """Return a terminal for any unlisted key. Rules on keys assume JSON's quoting, so they are not enforced."""
-        self.unenforced += shape.key_rules
-        taken = f" & ~({' | '.join(map(_text, shape.listed))})" if shape.listed else ""
-        return f"(/{pattern}/{taken})"
+    def _unlisted(self, shape: Object, key_pattern: str) -> list[tuple[str, Node]]:
+        """Return the terminal of the keys and the node of the values, for each class of unlisted properties.
 
-    def _other_values(self, shape: Object) -> list[Node]:
-        return [value for key, value in shape.others if self._shapes.possible >= {key, value}]
+        `key_pattern` matches the keys that the notation can spell. The schema's rules on keys are enforced if the
+        notation replaces JSON, and can spell a key of every class.
+        """
+        pairs = [pair for pair in shape.others if self._shapes.possible.issuperset(pair)]
+        taken = f" & ~({' | '.join(map(_text, shape.listed))})" if shape.listed else ""
+        any_key = f"(/{key_pattern}/{taken})"
+        if self._schema.replaces_json and shape.key_rules:
+            restricted = [
+                (terminal, value)
+                for key, value in pairs
+                if (terminal := restrict_key(any_key, key, self._shapes, self.unenforced))
+            ]
+            if len(restricted) == len(pairs):
+                return restricted
+        if pairs:
+            self.unenforced += shape.key_rules
+        return [(any_key, value) for _, value in pairs]
 
 
 class GemmaWriter(_RawWriter):
@@ -79,10 +92,11 @@ class GemmaWriter(_RawWriter):
         return {name: f"{key} {self._name(listed[name])}" for name, key in keys.items()}
 
     def _others(self, shape: Object) -> list[str]:
-        def key() -> str:
-            return self._grammar.terminal(f'{self._other_key(shape, GEMMA_WORD)} ":"')
-
-        return [f"{key()} {self._name(value)}" for value in self._other_values(shape)]
+        members = []
+        for key, value in self._unlisted(shape, GEMMA_WORD):
+            key_with_colon = self._grammar.terminal(f'{key} ":"')
+            members.append(f"{key_with_colon} {self._name(value)}")
+        return members
 
 
 class XmlWriter(_RawWriter):
@@ -117,12 +131,12 @@ class XmlWriter(_RawWriter):
         }
 
     def _others(self, shape: Object) -> list[str]:
-        def key() -> str:
-            name = self._with_end(self._other_key(shape, rf"[^\x{{{ord(tags.key_end[0]):x}}}\n]+"), tags.key_end)
-            return f"{self._key_start} {name}"
-
-        tags = self._tags
-        return [f"{key()} {self._value(value, self._kinds.others)}" for value in self._other_values(shape)]
+        key_end = self._tags.key_end
+        key_pattern = rf"[^\x{{{ord(key_end[0]):x}}}\n]+"
+        return [
+            f"{self._key_start} {self._with_end(key, key_end)} {self._value(value, self._kinds.others)}"
+            for key, value in self._unlisted(shape, key_pattern)
+        ]
 
     def _with_end(self, body: str, end: str) -> str:
         letters, rest = until_token(end, self._special)

@@ -54,17 +54,26 @@ class Node:
     unenforced: list[Path] = field(default_factory=list)
 
 
+@dataclass(frozen=True, slots=True)
+class KeyPatterns:
+    """The patterns of `patternProperties` that a class of keys matches, and those that it must not match."""
+
+    matched: list[str]
+    unmatched: list[str]
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class Scalar:
     """A string, number, boolean or null. `terminal` matches its JSON text, and may be an inline schema.
 
-    Other notations need what the terminal was made from: an enum's `values`, or a string's `conditions` with their
-    paths. A number has neither.
+    Other notations need what the terminal was made from: an enum's `values`, a string's `conditions` with their
+    paths, or the `patterns` of an unlisted key. A number has none of them.
     """
 
     terminal: str
     values: list[Any] | None = None
     conditions: list[tuple[Path, dict[str, Any]]] | None = None
+    patterns: KeyPatterns | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -271,7 +280,8 @@ class Shapes:
         """Keys that match one pattern and no other, and those that match none. A kind without any key is left out."""
         for pattern in (*patterns, *([None] if is_open else [])):
             pattern_key = None if pattern is None else patterns[pattern]
-            taken = [key for key in patterns.values() if key and key != pattern_key]
+            rivals = {other: key for other, key in patterns.items() if key and key != pattern_key}
+            taken = list(rivals.values())
             taken += map(terminals.literal, listed)
             conditions = [terminals.PLAIN_KEY if patterns else terminals.ANY_KEY]
             if pattern_key:
@@ -280,7 +290,8 @@ class Shapes:
                 conditions.append(f"~({' | '.join(taken)})")
             key = " & ".join(conditions)
             if not patterns or not problem(key):
-                self._keys.append(Node([Scalar(key)]))
+                matched = [pattern] if pattern is not None and pattern_key else []
+                self._keys.append(Node([Scalar(key, patterns=KeyPatterns(matched, list(rivals)))]))
                 yield self._keys[-1], self._value(parts, None, set() if pattern is None else {pattern})
 
     def _value(self, parts: Parts, name: str | None, matched: set[str]) -> Node:

@@ -42,7 +42,7 @@ class Schema:
     replaces_json: bool = False
     """Whether the notation replaces calls in JSON, on whose keywords clients may rely.
 
-    Formats are then enforced, and even a `strict` schema may have the rules on keys that only JSON can enforce.
+    Formats and the rules on keys are then enforced. Even a `strict` schema may have an unenforceable rule on keys.
     """
 
     @classmethod

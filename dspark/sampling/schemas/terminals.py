@@ -89,6 +89,11 @@ def key_with(pattern: str) -> str:
     return regex(f'"{_containing(pattern, ".*")}"')
 
 
+def raw_text_with(pattern: str) -> str:
+    """Return a terminal for the texts without quotes and escapes that contain a match of `pattern`."""
+    return regex(_containing(pattern, "(?s:.*)"))
+
+
 def raw_condition(condition: Mapping[str, Any], *, enforces_formats: bool) -> str | None:
     """Return the terminal of a `string_keyword` for a string without quotes and escapes.
 
@@ -102,7 +107,7 @@ def raw_condition(condition: Mapping[str, Any], *, enforces_formats: bool) -> st
         rest_terminal = raw_condition(rest, enforces_formats=False)
         return f"{format_terminal} & {rest_terminal}" if rest_terminal else format_terminal
     if "pattern" in condition:
-        return regex(_containing(condition["pattern"], "(?s:.*)"))
+        return raw_text_with(condition["pattern"])
     return f"/(?s:.{{{condition.get('minLength', 0)},{condition.get('maxLength', '')}}})/"
 
 

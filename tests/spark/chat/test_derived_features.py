@@ -217,10 +217,19 @@ def test_a_journal_names_the_markers_that_only_the_derivation_finds(
 
 
 @pytest.mark.parametrize("name", ["tags", "numbered calls"])
-def test_a_strict_tool_with_a_string_format_is_served_as_when_all_calls_were_json(model_of, name):
+@pytest.mark.parametrize(
+    "keywords",
+    [
+        {"properties": {"day": {"type": "string", "format": "date"}}},
+        {"patternProperties": {"^x_[0-9]$": {"type": "integer"}}},
+        {"propertyNames": {"pattern": "^[a-z]+$"}},
+    ],
+    ids=["format", "patternProperties", "propertyNames"],
+)
+def test_a_strict_tool_is_enforced_as_when_all_calls_were_json(model_of, keywords, name):
     model = model_of(make_template(*MARKUP[name]), relay_secret=SECRET)
     model.says(write_turn(model, "", "No.", []), 999)
-    parameters = {"type": "object", "properties": {"day": {"type": "string", "format": "date"}}}
+    parameters = {"type": "object"} | keywords
     response = model.endpoint.chat(tools=[{"function": {"name": "book", "strict": True, "parameters": parameters}}])
     assert response.status_code == 200, response.text
-    assert "day.format" not in response.headers.get("x-dspark-ignored-params", "")
+    assert "parameters" not in response.headers.get("x-dspark-ignored-params", "")
