@@ -419,6 +419,8 @@ def test_a_wait_in_the_routers_queue_is_no_loss_and_keeps_the_client_alive(rig):
             await send(message)
             if message.get("body"):
                 answering.cancel()
+                # Without a wait here, an answer that the engine has already finished would be sent whole.
+                await asyncio.Event().wait()
 
         answering = asyncio.create_task(rig.app(scope, receive, send_head_and_origin))
         await asyncio.wait([answering])
