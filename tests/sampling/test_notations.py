@@ -115,6 +115,18 @@ KEY_RULES = {
     },
     "patterns that overlap": {"patternProperties": {"^[ab]$": WHOLE, "^[bc]$": {"type": "boolean"}}},
     "keys that match no pattern": {"patternProperties": {"^[^b]": WHOLE}, "additionalProperties": {"const": True}},
+    "strings beside any value": {"patternProperties": {"^[^b]": TEXT | {"maxLength": 2}}, "additionalProperties": True},
+    "strings that look like the numbers of another class": {
+        "patternProperties": {"^a$": {"enum": ["1", "2"]}, "^b$": TEXT | {"pattern": "^[1-9]{5}$"}, "^c$": WHOLE},
+        "additionalProperties": False,
+    },
+    "a class that some tags cannot enclose": {
+        "patternProperties": {"^[a-c]$": WHOLE, "^<x>$": {"type": "boolean"}},
+        "additionalProperties": False,
+    },
+    "a union of objects": {
+        "anyOf": [{"patternProperties": {pattern: WHOLE}, "additionalProperties": False} for pattern in ("^a.$", "^b$")]
+    },
     "a pattern of names": {"propertyNames": {"pattern": "^[a-z]{3}$"}, "additionalProperties": WHOLE},
     "a length of names": {"propertyNames": {"minLength": 2, "maxLength": 3}, "additionalProperties": WHOLE},
     "a format of names": {"propertyNames": {"format": "ipv4"}, "additionalProperties": WHOLE},
@@ -157,12 +169,56 @@ def test_a_python_call_quotes_a_key_that_is_no_word():
     assert json.loads(read(schema, '("app:port"=80)', 5)) == {"app:port": 80}
 
 
-@pytest.mark.parametrize("pattern", ["^a>b$", "^(?!a)"], ids=["the end of the tag", "a look-ahead"])
-def test_a_strict_tool_whose_keys_xml_cannot_restrict_is_served_and_named(pattern):
-    document = {"patternProperties": {pattern: WHOLE}, "minProperties": 1}
+@pytest.mark.parametrize(
+    ("notation", "call"), [("xml", "<parameter={}>\n1\n</parameter>\n</function>"), ("python", "({}=1)")]
+)
+@pytest.mark.parametrize(
+    ("patterns", "key"),
+    [
+        (["width", "height", "depth", "color", "size", "name"], "the_width_in_m"),
+        ([f"k{index}_" for index in range(10)], "a_k1_b"),
+        ([f"_k{index}$" for index in range(30)], "a_k1"),
+    ],
+    ids=["six words", "ten infixes", "thirty suffixes"],
+)
+def test_many_patterns_stay_within_the_lexers_limits(patterns, key, notation, call):
+    document = {"patternProperties": dict.fromkeys(patterns, WHOLE)}
+    _, grammar = compiled(document, notation, replaces_json=True)
+    assert accepts(grammar, call.format(key))
+    assert not accepts(grammar, call.format("other"))
+
+
+@pytest.mark.parametrize(
+    ("document", "named"),
+    [
+        ({"patternProperties": {"^a>b$": WHOLE}}, "s.patternProperties"),
+        ({"patternProperties": {"^(?!a)": WHOLE}}, "s.patternProperties"),
+        ({"patternProperties": {"^(?!a)": TEXT, "^b": WHOLE}, "additionalProperties": True}, "s.patternProperties"),
+        ({"propertyNames": {"pattern": "^(?!a)"}}, "s.propertyNames"),
+        (
+            {"anyOf": [{"patternProperties": {"^b": WHOLE}}, {"properties": {"b": TEXT}}]},
+            "s.anyOf[0].patternProperties",
+        ),
+    ],
+    ids=[
+        "the end of the tag",
+        "a look-ahead",
+        "a look-ahead beside a pattern",
+        "a look-ahead in the names",
+        "a union with two types for a name",
+    ],
+)
+def test_a_strict_tool_whose_keys_xml_cannot_restrict_is_served_and_named(document, named):
     _, grammar = compiled(document, "xml", replaces_json=True)
-    assert grammar.unenforced == ("s.patternProperties",)
+    assert grammar.unenforced == (named,)
     assert accepts(grammar, "<parameter=b>\n1\n</parameter>\n</function>")
+
+
+def test_a_parameter_of_xml_never_lacks_its_value():
+    document = {"patternProperties": {"^a$": {"const": "1"}, "^b$": WHOLE}}
+    _, grammar = compiled(document, "xml", strict=False)
+    assert accepts(grammar, "<parameter=b>\n1\n</parameter>\n</function>")
+    assert not accepts(grammar, "<parameter=a>\n</function>")
 
 
 def test_a_string_of_xml_cannot_pass_for_a_value_that_the_schema_forbids():

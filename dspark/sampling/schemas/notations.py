@@ -11,7 +11,7 @@ from dspark.sampling.schemas import terminals, xml_values
 from dspark.sampling.schemas.parts import Path
 from dspark.sampling.schemas.pieces import BREAKS, Pieces, as_lark, until_token
 from dspark.sampling.schemas.python_values import PythonWriter
-from dspark.sampling.schemas.raw_keys import restrict_key
+from dspark.sampling.schemas.raw_keys import any_unlisted_key
 from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.tags import CDATA_END, CDATA_START
@@ -38,26 +38,13 @@ class _RawWriter(JsonWriter):
                 self.unenforced.append(path)
         return kept
 
-    def _unlisted(self, shape: Object, key_pattern: str) -> list[tuple[str, Node]]:
-        """Return the terminal of the keys and the node of the values, for each class of unlisted properties.
+    def _other_key(self, shape: Object, pattern: str) -> str:
+        """Return a terminal for any unlisted key, and report the object's rules on keys as unenforced."""
+        self.unenforced += shape.key_rules
+        return any_unlisted_key(pattern, shape)
 
-        `key_pattern` matches the keys that the notation can spell. The schema's rules on keys are enforced if the
-        notation replaces JSON, and can spell a key of every class.
-        """
-        pairs = [pair for pair in shape.others if self._shapes.possible.issuperset(pair)]
-        taken = f" & ~({' | '.join(map(_text, shape.listed))})" if shape.listed else ""
-        any_key = f"(/{key_pattern}/{taken})"
-        if self._schema.replaces_json and shape.key_rules:
-            restricted = [
-                (terminal, value)
-                for key, value in pairs
-                if (terminal := restrict_key(any_key, key, self._shapes, self.unenforced))
-            ]
-            if len(restricted) == len(pairs):
-                return restricted
-        if pairs:
-            self.unenforced += shape.key_rules
-        return [(any_key, value) for _, value in pairs]
+    def _other_values(self, shape: Object) -> list[Node]:
+        return [value for _, value in self._shapes.unlisted(shape)]
 
 
 class GemmaWriter(_RawWriter):
@@ -92,11 +79,10 @@ class GemmaWriter(_RawWriter):
         return {name: f"{key} {self._name(listed[name])}" for name, key in keys.items()}
 
     def _others(self, shape: Object) -> list[str]:
-        members = []
-        for key, value in self._unlisted(shape, GEMMA_WORD):
-            key_with_colon = self._grammar.terminal(f'{key} ":"')
-            members.append(f"{key_with_colon} {self._name(value)}")
-        return members
+        def key() -> str:
+            return self._grammar.terminal(f'{self._other_key(shape, GEMMA_WORD)} ":"')
+
+        return [f"{key()} {self._name(value)}" for value in self._other_values(shape)]
 
 
 class XmlWriter(_RawWriter):
@@ -115,7 +101,7 @@ class XmlWriter(_RawWriter):
         self._key_start = self._frame((BREAKS, self._tags.key_start))
         container_writer = PythonWriter if self._tags.has_python_values else JsonWriter
         self._json = container_writer(grammar, schema, shapes, unenforced)
-        self._kinds = xml_values.kinds_in(shapes)
+        self._kinds = xml_values.kinds_in(schema, shapes)
 
     def _frame(self, pieces: Pieces) -> str:
         return self._grammar.rule([as_lark(pieces, self._special)]) if pieces else ""
@@ -131,25 +117,30 @@ class XmlWriter(_RawWriter):
         }
 
     def _others(self, shape: Object) -> list[str]:
-        key_end = self._tags.key_end
-        key_pattern = rf"[^\x{{{ord(key_end[0]):x}}}\n]+"
-        return [
-            f"{self._key_start} {self._with_end(key, key_end)} {self._value(value, self._kinds.others)}"
-            for key, value in self._unlisted(shape, key_pattern)
-        ]
+        tags = self._tags
+        classes = xml_values.restricted_parameters(self._schema, self._shapes, shape)
+        if classes is None:
+            classes = [(self._other_key(shape, tags.key_pattern), value) for value in self._other_values(shape)]
+        members = []
+        for key, value in classes:
+            key_rule = self._with_end(key, tags.key_end)
+            if value_rule := self._value(value, self._kinds.by_key.get(key, self._kinds.others)):
+                members.append(f"{self._key_start} {key_rule} {value_rule}")
+        return members
 
     def _with_end(self, body: str, end: str) -> str:
         letters, rest = until_token(end, self._special)
         return f"{self._grammar.terminal(f'({body}) {as_lark((letters,), {})}')} {as_lark((rest,), self._special)}"
 
     def _value(self, node: Node, kinds: frozenset[str]) -> str:
+        """Return the rule for a parameter's value, or "" if all its texts would be parsed as another type."""
         texts = []
         for one in self._shapes.unions(node, self._options):
             self.unenforced += one.unenforced
             for option, (start, read_as) in product(self._options(one), self._tags.starts(kinds)):
                 if not isinstance(option, Node) and (text := self._option_rule(option, read_as)):
                     texts.append(f"{self._frame(start)} {text}")
-        return self._grammar.rule(texts)
+        return self._grammar.rule(texts) if texts else ""
 
     def _option_rule(self, option: Scalar | Array | Object, kinds: frozenset[str]) -> str:
         """Return the rule for a value with its end tag, or "" if all its texts would be parsed as another type."""

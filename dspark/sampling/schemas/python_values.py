@@ -12,7 +12,7 @@ import re
 from dspark.sampling.schemas import terminals
 from dspark.sampling.schemas.parts import Path
 from dspark.sampling.schemas.pieces import GAP, as_lark
-from dspark.sampling.schemas.raw_keys import restrict_key
+from dspark.sampling.schemas.raw_keys import any_unlisted_key, restrict_keys
 from dspark.sampling.schemas.shapes import Node, Object, Scalar, Shapes
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.writer import GrammarBuilder, JsonWriter
@@ -69,22 +69,18 @@ class PythonCallWriter(JsonWriter):
         return {name: f"{_text(keys[name] + '=')} {self._values.rule(node)}" for name, node in listed.items()}
 
     def _others(self, shape: Object) -> list[str]:
-        pairs = [pair for pair in shape.others if self._shapes.possible.issuperset(pair)]
-        any_word = f"(/{PYTHON_WORD}/{_excluding(list(shape.listed))})"
+        pairs = self._shapes.unlisted(shape)
         if self._schema.replaces_json and shape.key_rules:
-            return [f"{self._restricted_key(any_word, key)} {self._values.rule(value)}" for key, value in pairs]
+            words = restrict_keys(PYTHON_WORD, shape, self._shapes)
+            if words is not None:
+                return [f"{self._restricted_key(key, words)} {self._values.rule(value)}" for key, value in pairs]
         self.unenforced += shape.key_rules
+        any_word = any_unlisted_key(PYTHON_WORD, shape)
         return [f"{self._keyword(any_word)} {self._values.rule(value)}" for _, value in pairs]
 
-    def _restricted_key(self, any_word: str, key: Node) -> str:
-        """Return a rule for the keys that the node `key` allows, each with its equals sign.
-
-        Such a key may be quoted as in JSON, because the schema may ask for one that is no word.
-        """
-        options = [f'{self._name(key)} "="']
-        if word := restrict_key(any_word, key, self._shapes, self.unenforced):
-            options.append(self._keyword(word))
-        return self._grammar.rule(options)
+    def _restricted_key(self, key: Node, words: dict[Node, str]) -> str:
+        """Return the rule for a class of keys with the equals sign. If none of them is a word, they are quoted."""
+        return self._keyword(words[key]) if key in words else f'{self._name(key)} "="'
 
     def _keyword(self, word: str) -> str:
         return self._grammar.terminal(f'{word} "="')

@@ -161,6 +161,10 @@ class Shapes:
         for one in self.unions(node):
             yield from (option for option in filter(self.is_possible, one.options) if not isinstance(option, Node))
 
+    def unlisted(self, shape: Object) -> list[tuple[Node, Node]]:
+        """Return the key and the value of each satisfiable class of an object's unlisted properties."""
+        return [pair for pair in shape.others if self.possible.issuperset(pair)]
+
     def unions(self, node: Node, options: Callable[[Node], list[Option]] = lambda node: node.options) -> list[Node]:
         """The node, and those that its `options` lead to without a container between them."""
         found = [node]
@@ -280,8 +284,8 @@ class Shapes:
         """Keys that match one pattern and no other, and those that match none. A kind without any key is left out."""
         for pattern in (*patterns, *([None] if is_open else [])):
             pattern_key = None if pattern is None else patterns[pattern]
-            rivals = {other: key for other, key in patterns.items() if key and key != pattern_key}
-            taken = list(rivals.values())
+            unmatched = [other for other, key in patterns.items() if key != pattern_key]
+            taken = [key for key in patterns.values() if key and key != pattern_key]
             taken += map(terminals.literal, listed)
             conditions = [terminals.PLAIN_KEY if patterns else terminals.ANY_KEY]
             if pattern_key:
@@ -290,8 +294,8 @@ class Shapes:
                 conditions.append(f"~({' | '.join(taken)})")
             key = " & ".join(conditions)
             if not patterns or not problem(key):
-                matched = [pattern] if pattern is not None and pattern_key else []
-                self._keys.append(Node([Scalar(key, patterns=KeyPatterns(matched, list(rivals)))]))
+                matched = [] if pattern is None else [pattern]
+                self._keys.append(Node([Scalar(key, patterns=KeyPatterns(matched, unmatched))]))
                 yield self._keys[-1], self._value(parts, None, set() if pattern is None else {pattern})
 
     def _value(self, parts: Parts, name: str | None, matched: set[str]) -> Node:

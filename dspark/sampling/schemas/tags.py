@@ -35,6 +35,11 @@ class Tags:
         starts = (start for start, _ in self.typed_starts)
         return self.key_start, self.key_end, self.value_start, *starts, self.value_end, self.end
 
+    @property
+    def key_pattern(self) -> str:
+        """A regular expression for the keys that these tags can enclose."""
+        return rf"[^\x{{{ord(self.key_end[0]):x}}}\n]+"
+
     def starts(self, kinds: frozenset[str]) -> list[tuple[Pieces, frozenset[str]]]:
         """Return the ways in which a value of these kinds may begin, each with the kinds that it can then have."""
         if self.typed_starts:

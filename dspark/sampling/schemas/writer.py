@@ -103,7 +103,7 @@ class JsonWriter:
         }
 
     def _others(self, shape: Object) -> list[str]:
-        pairs = (pair for pair in shape.others if self._shapes.possible.issuperset(pair))
+        pairs = self._shapes.unlisted(shape)
         return [f"{self._name(key)} {self._punctuation[':']} {self._name(value)}" for key, value in pairs]
 
     def _empty_object(self) -> str:

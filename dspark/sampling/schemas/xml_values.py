@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 
+from dspark.sampling.schemas.raw_keys import matches_key, restrict_keys
 from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes, read_shapes
 from dspark.sampling.schemas.source import Schema
 
@@ -28,29 +29,77 @@ _KINDS = {type(None): "null", bool: "boolean", str: "string"}
 
 @dataclass(frozen=True, slots=True)
 class ParameterKinds:
-    """The JSON types that each parameter of a function may have. `others` applies to unlisted parameters."""
+    """The JSON types that each parameter of a function may have.
+
+    An unlisted parameter has those of the terminal in `by_key` that matches its name, or else `others`.
+    """
 
     listed: Mapping[str, frozenset[str]]
     others: frozenset[str] = ALL_KINDS
+    by_key: Mapping[str, frozenset[str]] = field(default_factory=dict)
 
     def of(self, name: str) -> frozenset[str]:
-        return self.listed.get(name, self.others)
+        if name in self.listed:
+            return self.listed[name]
+        return next((kinds for terminal, kinds in self.by_key.items() if matches_key(terminal, name)), self.others)
 
 
 @lru_cache(maxsize=256)
 def parameter_kinds(schema: Schema) -> ParameterKinds:
     """Return the types of a tool's parameters. The schema must have been compiled already, which bounds this work."""
-    return kinds_in(read_shapes(schema)[0])
+    return kinds_in(schema, read_shapes(schema)[0])
 
 
-def kinds_in(shapes: Shapes) -> ParameterKinds:
-    def kinds(nodes: list[Node]) -> frozenset[str]:
-        return frozenset(kind for node in nodes for option in shapes.leaves(node) for kind in kinds_of(option))
-
-    forms = [option for option in shapes.leaves(shapes.root) if isinstance(option, Object)]
+def kinds_in(schema: Schema, shapes: Shapes) -> ParameterKinds:
+    forms = _forms(shapes)
     names = {name for form in forms for name in form.listed}
-    listed = {name: kinds([form.listed[name] for form in forms if name in form.listed]) for name in names}
-    return ParameterKinds(listed, kinds([value for form in forms for _, value in form.others]))
+    listed = {name: _kinds(shapes, [form.listed[name] for form in forms if name in form.listed]) for name in names}
+    others = _kinds(shapes, [value for form in forms for _, value in form.others])
+    by_key = {
+        terminal: kinds
+        for form in forms
+        for terminal, value in restricted_parameters(schema, shapes, form) or ()
+        if (kinds := _kinds(shapes, [value])) != others
+    }
+    return ParameterKinds(listed, others, by_key)
+
+
+def restricted_parameters(schema: Schema, shapes: Shapes, form: Object) -> list[tuple[str, Node]] | None:
+    """Return the terminal of the names and the node of the values, for each class of a form's unlisted parameters.
+
+    Return None if the form's rules on keys are not enforced. The grammar and the parser both follow this decision.
+    """
+    if isinstance(schema.notation, str) or not (schema.replaces_json and form.key_rules):
+        return None
+    pairs = shapes.unlisted(form)
+    if not pairs:
+        return []
+    if _forms_disagree_on_kinds(shapes, form):
+        return None
+    keys = restrict_keys(schema.notation.key_pattern, form, shapes)
+    return [(keys[key], value) for key, value in pairs if key in keys] if keys else None
+
+
+def _forms_disagree_on_kinds(shapes: Shapes, form: Object) -> bool:
+    """Return whether another form of a union may give other types to a parameter that `form` does not list.
+
+    The parser sees only a parameter's name, and cannot tell to which form it belongs.
+    """
+    forms = _forms(shapes)
+    if len(forms) == 1:
+        return False
+    values = [value for one in forms for _, value in one.others]
+    values += [value for one in forms for name, value in one.listed.items() if name not in form.listed]
+    return len({_kinds(shapes, [value]) for value in values if value in shapes.possible}) > 1
+
+
+def _forms(shapes: Shapes) -> list[Object]:
+    """Return the objects that a tool's arguments may be. There are several if its schema is a union."""
+    return [option for option in shapes.leaves(shapes.root) if isinstance(option, Object)]
+
+
+def _kinds(shapes: Shapes, nodes: list[Node]) -> frozenset[str]:
+    return frozenset(kind for node in nodes for option in shapes.leaves(node) for kind in kinds_of(option))
 
 
 def kinds_of(option: Scalar | Array | Object) -> list[str]:
