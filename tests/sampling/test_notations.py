@@ -214,11 +214,28 @@ def test_a_strict_tool_whose_keys_xml_cannot_restrict_is_served_and_named(docume
     assert accepts(grammar, "<parameter=b>\n1\n</parameter>\n</function>")
 
 
-def test_a_parameter_of_xml_never_lacks_its_value():
-    document = {"patternProperties": {"^a$": {"const": "1"}, "^b$": WHOLE}}
+@pytest.mark.parametrize(
+    "document",
+    [
+        {"patternProperties": {"^a$": {"const": "1"}, "^b$": WHOLE}, "minProperties": 1},
+        {"anyOf": [{"properties": {"a": value}, "required": ["a"]} for value in ({"const": "1"}, WHOLE)]},
+        {"anyOf": [{"additionalProperties": value, "minProperties": 1} for value in ({"const": "1"}, WHOLE)]},
+    ],
+    ids=["patterns", "listed", "unlisted"],
+)
+def test_a_parameter_of_xml_never_lacks_its_value(document):
     _, grammar = compiled(document, "xml", strict=False)
-    assert accepts(grammar, "<parameter=b>\n1\n</parameter>\n</function>")
+    assert accepts(grammar, "<parameter=a>\n1\n</parameter>\n</function>")
     assert not accepts(grammar, "<parameter=a>\n</function>")
+    assert not accepts(grammar, "</function>")
+    assert not accepts(grammar, "")
+
+
+@pytest.mark.parametrize("name", ["a", "a\x7f", "a名", "a" * 10_000], ids=["short", "control", "CJK", "long"])
+def test_any_name_gets_the_types_of_its_pattern(name):
+    schema, _ = compiled({"patternProperties": {"^a": TEXT, "^b": WHOLE}}, "xml", replaces_json=True)
+    call = f"<parameter={name}>\n1\n</parameter>\n<parameter=b>\n1\n</parameter>\n</function>"
+    assert json.loads(read(schema, call, len(call))) == {name: "1", "b": 1}
 
 
 def test_a_string_of_xml_cannot_pass_for_a_value_that_the_schema_forbids():

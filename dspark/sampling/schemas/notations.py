@@ -124,8 +124,8 @@ class XmlWriter(_RawWriter):
         members = []
         for key, value in classes:
             key_rule = self._with_end(key, tags.key_end)
-            if value_rule := self._value(value, self._kinds.by_key.get(key, self._kinds.others)):
-                members.append(f"{self._key_start} {key_rule} {value_rule}")
+            value_rule = self._value(value, self._kinds.by_key.get(key, self._kinds.others))
+            members.append(f"{self._key_start} {key_rule} {value_rule}")
         return members
 
     def _with_end(self, body: str, end: str) -> str:
@@ -133,14 +133,22 @@ class XmlWriter(_RawWriter):
         return f"{self._grammar.terminal(f'({body}) {as_lark((letters,), {})}')} {as_lark((rest,), self._special)}"
 
     def _value(self, node: Node, kinds: frozenset[str]) -> str:
-        """Return the rule for a parameter's value, or "" if all its texts would be parsed as another type."""
+        """Return the rule for a parameter's value, which the parser reads as one of `kinds`.
+
+        A text that would be read as another type is left out, unless the value has no other text: without any, the
+        parameter would lack its end tag.
+        """
+        texts = self._value_texts(node, kinds)
+        return self._grammar.rule(texts or self._value_texts(node, xml_values.kinds_of_nodes(self._shapes, [node])))
+
+    def _value_texts(self, node: Node, kinds: frozenset[str]) -> list[str]:
         texts = []
         for one in self._shapes.unions(node, self._options):
             self.unenforced += one.unenforced
             for option, (start, read_as) in product(self._options(one), self._tags.starts(kinds)):
                 if not isinstance(option, Node) and (text := self._option_rule(option, read_as)):
                     texts.append(f"{self._frame(start)} {text}")
-        return self._grammar.rule(texts) if texts else ""
+        return texts
 
     def _option_rule(self, option: Scalar | Array | Object, kinds: frozenset[str]) -> str:
         """Return the rule for a value with its end tag, or "" if all its texts would be parsed as another type."""

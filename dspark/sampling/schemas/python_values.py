@@ -79,8 +79,8 @@ class PythonCallWriter(JsonWriter):
         return [f"{self._keyword(any_word)} {self._values.rule(value)}" for _, value in pairs]
 
     def _restricted_key(self, key: Node, words: dict[Node, str]) -> str:
-        """Return the rule for a class of keys with the equals sign. If none of them is a word, they are quoted."""
-        return self._keyword(words[key]) if key in words else f'{self._name(key)} "="'
+        """Return the rule for a class of keys with the equals sign. If no key can be a word, keys are quoted."""
+        return self._keyword(words[key]) if words else f'{self._name(key)} "="'
 
     def _keyword(self, word: str) -> str:
         return self._grammar.terminal(f'{word} "="')

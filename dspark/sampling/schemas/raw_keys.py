@@ -18,7 +18,8 @@ def any_unlisted_key(key_pattern: str, shape: Object) -> str:
 def restrict_keys(key_pattern: str, shape: Object, shapes: Shapes) -> dict[Node, str] | None:
     """Return a terminal for each class of unlisted keys, which enforces `patternProperties` and `propertyNames`.
 
-    A class is left out if none of its keys matches `key_pattern`. Return None if llguidance cannot enforce the rules.
+    `key_pattern` matches the keys that the notation can spell. The result is empty if the rules allow none of those,
+    and None if llguidance cannot enforce the rules.
     """
     any_key = any_unlisted_key(key_pattern, shape)
     restricted = {}
@@ -26,22 +27,14 @@ def restrict_keys(key_pattern: str, shape: Object, shapes: Shapes) -> dict[Node,
         if any(node.unenforced for node in shapes.unions(key)):
             return None
         options = [" & ".join([any_key, *_conditions(one)]) for one in shapes.leaves(key) if isinstance(one, Scalar)]
-        if possible := [option for option in options if _problem(option) != terminals.IMPOSSIBLE]:
-            restricted[key] = f"({' | '.join(possible)})"
-    # The lexer follows all classes at once, so they must be within its limits together.
-    if restricted and _problem(" | ".join(restricted.values())):
-        return None
-    return restricted
-
-
-def matches_key(terminal: str, name: str) -> bool:
-    """Return whether a terminal of `restrict_keys` matches `name`. Python's `re` would read some patterns otherwise."""
-    return not _problem(f"{terminal} & {_one_of([name])}")
-
-
-def _problem(terminal: str) -> str:
-    """Return why a key's terminal is unusable. The suffix stands for the delimiter that follows every key."""
-    return terminals.problem(f'({terminal}) "\\n"')
+        restricted[key] = f"({' | '.join(options)})"
+    if not restricted:
+        return {}
+    # The lexer follows all classes at once, so they are checked together. The line break stands for a key's delimiter.
+    problem = terminals.problem(f'({" | ".join(restricted.values())}) "\\n"')
+    if problem == terminals.IMPOSSIBLE:
+        return {}
+    return None if problem else restricted
 
 
 def _conditions(key: Scalar) -> list[str]:

@@ -84,11 +84,20 @@ def problem(body: str) -> str:
     return IMPOSSIBLE if "Unsatisfiable" in error or "NoExtensionBias" in error else error
 
 
+def matches(body: str, text: str) -> bool:
+    """Return whether the terminal `body` matches the whole of `text`."""
+    from llguidance import LLMatcher
+
+    matcher = LLMatcher(_bytes(), f"start: T\nT: {body}", log_level=0)
+    return matcher.consume_tokens(list(text.encode())) and matcher.is_accepting()
+
+
 def key_with(pattern: str) -> str:
     """Return a terminal for the keys that contain a match of `pattern`."""
     return regex(f'"{_containing(pattern, ".*")}"')
 
 
+@lru_cache(maxsize=4096)
 def raw_text_with(pattern: str) -> str:
     """Return a terminal for the texts without quotes and escapes that contain a match of `pattern`."""
     return regex(_containing(pattern, "(?s:.*)"))

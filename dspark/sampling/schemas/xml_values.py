@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 
-from dspark.sampling.schemas.raw_keys import matches_key, restrict_keys
+from dspark.sampling.schemas import terminals
+from dspark.sampling.schemas.raw_keys import restrict_keys
 from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes, read_shapes
 from dspark.sampling.schemas.source import Schema
 
@@ -41,7 +42,8 @@ class ParameterKinds:
     def of(self, name: str) -> frozenset[str]:
         if name in self.listed:
             return self.listed[name]
-        return next((kinds for terminal, kinds in self.by_key.items() if matches_key(terminal, name)), self.others)
+        # llguidance decides, as it does in the grammar. Python's `re` would read some patterns otherwise.
+        return next((kinds for key, kinds in self.by_key.items() if terminals.matches(key, name)), self.others)
 
 
 @lru_cache(maxsize=256)
@@ -53,13 +55,15 @@ def parameter_kinds(schema: Schema) -> ParameterKinds:
 def kinds_in(schema: Schema, shapes: Shapes) -> ParameterKinds:
     forms = _forms(shapes)
     names = {name for form in forms for name in form.listed}
-    listed = {name: _kinds(shapes, [form.listed[name] for form in forms if name in form.listed]) for name in names}
-    others = _kinds(shapes, [value for form in forms for _, value in form.others])
+    listed = {
+        name: kinds_of_nodes(shapes, [form.listed[name] for form in forms if name in form.listed]) for name in names
+    }
+    others = kinds_of_nodes(shapes, [value for form in forms for _, value in form.others])
     by_key = {
         terminal: kinds
         for form in forms
         for terminal, value in restricted_parameters(schema, shapes, form) or ()
-        if (kinds := _kinds(shapes, [value])) != others
+        if (kinds := kinds_of_nodes(shapes, [value])) != others
     }
     return ParameterKinds(listed, others, by_key)
 
@@ -77,7 +81,7 @@ def restricted_parameters(schema: Schema, shapes: Shapes, form: Object) -> list[
     if _forms_disagree_on_kinds(shapes, form):
         return None
     keys = restrict_keys(schema.notation.key_pattern, form, shapes)
-    return [(keys[key], value) for key, value in pairs if key in keys] if keys else None
+    return [(keys[key], value) for key, value in pairs] if keys else None
 
 
 def _forms_disagree_on_kinds(shapes: Shapes, form: Object) -> bool:
@@ -90,7 +94,7 @@ def _forms_disagree_on_kinds(shapes: Shapes, form: Object) -> bool:
         return False
     values = [value for one in forms for _, value in one.others]
     values += [value for one in forms for name, value in one.listed.items() if name not in form.listed]
-    return len({_kinds(shapes, [value]) for value in values if value in shapes.possible}) > 1
+    return len({kinds_of_nodes(shapes, [value]) for value in values if value in shapes.possible}) > 1
 
 
 def _forms(shapes: Shapes) -> list[Object]:
@@ -98,7 +102,8 @@ def _forms(shapes: Shapes) -> list[Object]:
     return [option for option in shapes.leaves(shapes.root) if isinstance(option, Object)]
 
 
-def _kinds(shapes: Shapes, nodes: list[Node]) -> frozenset[str]:
+def kinds_of_nodes(shapes: Shapes, nodes: list[Node]) -> frozenset[str]:
+    """Return the JSON types that any of the nodes allows."""
     return frozenset(kind for node in nodes for option in shapes.leaves(node) for kind in kinds_of(option))
 
 
