@@ -9,6 +9,7 @@ import pytest
 
 from dspark.sampling.grammar import GrammarError, GrammarSpec
 from dspark.sampling.schemas.source import Schema, schema_text
+from dspark.sampling.schemas.tags import Tags
 from dspark.sampling.schemas.xml_values import parameter_kinds
 from dspark_spark.chat.tools.arguments import GemmaReader, PythonReader, XmlReader
 from tests.sampling.notation_vocabulary import COMPILER, END, PIECES, QUOTE, TAGS
@@ -236,6 +237,25 @@ def test_any_name_gets_the_types_of_its_pattern(name):
     schema, _ = compiled({"patternProperties": {"^a": TEXT, "^b": WHOLE}}, "xml", replaces_json=True)
     call = f"<parameter={name}>\n1\n</parameter>\n<parameter=b>\n1\n</parameter>\n</function>"
     assert json.loads(read(schema, call, len(call))) == {name: "1", "b": 1}
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        {"properties": {"x": WHOLE | {"minimum": 0, "maximum": 9}}},
+        {"properties": {"x": {"anyOf": [TEXT | {"pattern": "^-1?$"}, {"const": 5}]}}},
+        {"patternProperties": {"^ab?$": WHOLE, "^ab$": WHOLE}, "additionalProperties": False},
+    ],
+    ids=["a bounded integer", "a string beside a number", "a key"],
+)
+def test_a_special_token_may_follow_a_text_that_cannot_go_on(document):
+    tags_that_end_with_a_token = Tags("<k=", '<|"|>', '<|"|>', "</f>")
+    schema, grammar = compiled(document | {"minProperties": 1}, tags_that_end_with_a_token, replaces_json=True)
+    validator = jsonschema.Draft202012Validator(document)
+    draw = random.Random(0)
+    for _ in range(20):
+        text = written(grammar, draw)
+        assert list(validator.iter_errors(json.loads(read(schema, text, 5)))) == [], text
 
 
 def test_a_string_of_xml_cannot_pass_for_a_value_that_the_schema_forbids():

@@ -121,6 +121,8 @@ class XmlWriter(_RawWriter):
         classes = xml_values.restricted_parameters(self._schema, self._shapes, shape)
         if classes is None:
             classes = [(self._other_key(shape, tags.key_pattern), value) for value in self._other_values(shape)]
+        elif classes:
+            self._allow_dead_end_before(tags.key_end)
         members = []
         for key, value in classes:
             key_rule = self._with_end(key, tags.key_end)
@@ -131,6 +133,16 @@ class XmlWriter(_RawWriter):
     def _with_end(self, body: str, end: str) -> str:
         letters, rest = until_token(end, self._special)
         return f"{self._grammar.terminal(f'({body}) {as_lark((letters,), {})}')} {as_lark((rest,), self._special)}"
+
+    def _allow_dead_end_before(self, end: str) -> None:
+        """Prepare for a terminal before the tag `end` whose negation may rule out every further character.
+
+        llguidance does not see that such a terminal has ended. If a special token must follow, it fails an assertion
+        when it tries to force that token.
+        """
+        letters, _ = until_token(end, self._special)
+        if not letters:
+            self._grammar.disable_forcing()
 
     def _value(self, node: Node, kinds: frozenset[str]) -> str:
         """Return the rule for a parameter's value, which the parser reads as one of `kinds`.
@@ -159,6 +171,8 @@ class XmlWriter(_RawWriter):
             body = self._unquoted(option, kinds)
             if body and self._tags.has_cdata:
                 body = self._with_cdata(body, option)
+            if _has_narrowing_negation(option, kinds):
+                self._allow_dead_end_before(end)
             return body and self._with_end(body, end)
         return f"{self._json.rule(Node([option]))} {as_lark((end,), self._special)}"
 
@@ -190,6 +204,13 @@ class XmlWriter(_RawWriter):
             for text in ([value] if isinstance(value, str) else _spellings(value))
             if json.loads(xml_values.as_json(text, kinds)) == value
         )
+
+
+def _has_narrowing_negation(scalar: Scalar, kinds: frozenset[str]) -> bool:
+    """Return whether this is a number with a bound, or a restricted string that must not look like another type."""
+    if scalar.conditions is not None:
+        return bool(scalar.conditions) and kinds != {"string"}
+    return scalar.values is None and "~" in scalar.terminal
 
 
 def _is_multiple(scalar: Scalar) -> bool:

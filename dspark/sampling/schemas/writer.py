@@ -43,6 +43,7 @@ class GrammarBuilder:
     def __init__(self) -> None:
         self.lines: list[str] = []
         self._count = 0
+        self._forces_bytes = True
         self._shared: dict[str, str] = {}
 
     def new_name(self) -> str:
@@ -51,6 +52,15 @@ class GrammarBuilder:
 
     def add(self, head: str, options: Sequence[str]) -> None:
         self.lines.append(f"{head}: " + "\n  | ".join(options))
+
+    def disable_forcing(self) -> None:
+        """Keep llguidance from looking ahead for bytes that are the only possible ones.
+
+        The grammar allows the same texts, but a forced text may then be cut into tokens in any way.
+        """
+        if self._forces_bytes:
+            self._forces_bytes = False
+            self.lines.append('%llguidance {"no_forcing": true}')
 
     def rule(self, options: Sequence[str]) -> str:
         if (body := "\n".join(("", *options))) not in self._shared:
