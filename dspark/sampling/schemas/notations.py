@@ -8,8 +8,9 @@ from itertools import product
 from typing import Any
 
 from dspark.sampling.schemas import terminals, xml_values
+from dspark.sampling.schemas.markup_writer import MarkupWriter
 from dspark.sampling.schemas.parts import Path
-from dspark.sampling.schemas.pieces import BREAKS, Pieces, as_lark, until_token
+from dspark.sampling.schemas.pieces import BREAKS, as_lark
 from dspark.sampling.schemas.python_values import PythonWriter
 from dspark.sampling.schemas.raw_keys import any_unlisted_key
 from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes
@@ -96,21 +97,18 @@ class XmlWriter(_RawWriter):
         super().__init__(grammar, schema, shapes, unenforced)
         assert not isinstance(schema.notation, str)
         self._tags = schema.notation
-        self._special = dict(schema.special)
-        self._punctuation = {"{": "", ",": "", "}": self._frame((BREAKS, self._tags.end))}
-        self._key_start = self._frame((BREAKS, self._tags.key_start))
+        self._markup = MarkupWriter(grammar, dict(schema.special))
+        self._punctuation = {"{": "", ",": "", "}": self._markup.frame((BREAKS, self._tags.end))}
+        self._key_start = self._markup.frame((BREAKS, self._tags.key_start))
         container_writer = PythonWriter if self._tags.has_python_values else JsonWriter
         self._json = container_writer(grammar, schema, shapes, unenforced)
         self._kinds = xml_values.kinds_in(schema, shapes)
-
-    def _frame(self, pieces: Pieces) -> str:
-        return self._grammar.rule([as_lark(pieces, self._special)]) if pieces else ""
 
     def _empty_object(self) -> str:
         return self._punctuation["}"]
 
     def _members(self, listed: dict[str, Node]) -> dict[str, str]:
-        keys = {name: as_lark((name + self._tags.key_end,), self._special) for name in listed}
+        keys = {name: self._markup.literal(name + self._tags.key_end) for name in listed}
         return {
             name: f"{self._key_start} {keys[name]} {self._value(node, self._kinds.of(name))}"
             for name, node in listed.items()
@@ -122,27 +120,13 @@ class XmlWriter(_RawWriter):
         if classes is None:
             classes = [(self._other_key(shape, tags.key_pattern), value) for value in self._other_values(shape)]
         elif classes:
-            self._allow_dead_end_before(tags.key_end)
+            self._markup.allow_dead_end_before(tags.key_end)
         members = []
         for key, value in classes:
-            key_rule = self._with_end(key, tags.key_end)
+            key_rule = self._markup.with_end(key, tags.key_end)
             value_rule = self._value(value, self._kinds.by_key.get(key, self._kinds.others))
             members.append(f"{self._key_start} {key_rule} {value_rule}")
         return members
-
-    def _with_end(self, body: str, end: str) -> str:
-        letters, rest = until_token(end, self._special)
-        return f"{self._grammar.terminal(f'({body}) {as_lark((letters,), {})}')} {as_lark((rest,), self._special)}"
-
-    def _allow_dead_end_before(self, end: str) -> None:
-        """Prepare for a terminal before the tag `end` whose negation may rule out every further character.
-
-        llguidance does not see that such a terminal has ended. If a special token must follow, it fails an assertion
-        when it tries to force that token.
-        """
-        letters, _ = until_token(end, self._special)
-        if not letters:
-            self._grammar.disable_forcing()
 
     def _value(self, node: Node, kinds: frozenset[str]) -> str:
         """Return the rule for a parameter's value, which the parser reads as one of `kinds`.
@@ -159,7 +143,7 @@ class XmlWriter(_RawWriter):
             self.unenforced += one.unenforced
             for option, (start, read_as) in product(self._options(one), self._tags.starts(kinds)):
                 if not isinstance(option, Node) and (text := self._option_rule(option, read_as)):
-                    texts.append(f"{self._frame(start)} {text}")
+                    texts.append(f"{self._markup.frame(start)} {text}")
         return texts
 
     def _option_rule(self, option: Scalar | Array | Object, kinds: frozenset[str]) -> str:
@@ -172,9 +156,9 @@ class XmlWriter(_RawWriter):
             if body and self._tags.has_cdata:
                 body = self._with_cdata(body, option)
             if _has_narrowing_negation(option, kinds):
-                self._allow_dead_end_before(end)
-            return body and self._with_end(body, end)
-        return f"{self._json.rule(Node([option]))} {as_lark((end,), self._special)}"
+                self._markup.allow_dead_end_before(end)
+            return body and self._markup.with_end(body, end)
+        return f"{self._json.rule(Node([option]))} {self._markup.literal(end)}"
 
     def _with_cdata(self, body: str, scalar: Scalar) -> str:
         """Extend a scalar's terminal by its strings in a CDATA section."""
