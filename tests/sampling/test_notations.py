@@ -153,6 +153,12 @@ def test_rules_on_keys_hold_in_a_notation_that_replaces_json(rules, notation):
     assert grammar.unenforced == ()
 
 
+def test_a_built_in_python_notation_keeps_its_answers_and_names_the_rule_on_keys():
+    _, grammar = compiled(KEY_RULES["one pattern"], "python", strict=False)
+    assert grammar.unenforced == ("s.patternProperties",)
+    assert accepts(grammar, "(other=1)")
+
+
 def test_each_class_of_keys_takes_its_own_values():
     document = {"patternProperties": {"^n_": WHOLE, "^is_": {"type": "boolean"}}, "additionalProperties": TEXT}
     _, grammar = compiled(document, "python", replaces_json=True)
@@ -196,6 +202,7 @@ def test_many_patterns_stay_within_the_lexers_limits(patterns, key, notation, ca
         ({"patternProperties": {"^(?!a)": WHOLE}}, "s.patternProperties"),
         ({"patternProperties": {"^(?!a)": TEXT, "^b": WHOLE}, "additionalProperties": True}, "s.patternProperties"),
         ({"propertyNames": {"pattern": "^(?!a)"}}, "s.propertyNames"),
+        ({"propertyNames": {"not": {"const": "a"}}}, "s.propertyNames"),
         (
             {"anyOf": [{"patternProperties": {"^b": WHOLE}}, {"properties": {"b": TEXT}}]},
             "s.anyOf[0].patternProperties",
@@ -206,6 +213,7 @@ def test_many_patterns_stay_within_the_lexers_limits(patterns, key, notation, ca
         "a look-ahead",
         "a look-ahead beside a pattern",
         "a look-ahead in the names",
+        "a negation of names",
         "a union with two types for a name",
     ],
 )
@@ -256,6 +264,14 @@ def test_a_special_token_may_follow_a_text_that_cannot_go_on(document):
     for _ in range(20):
         text = written(grammar, draw)
         assert list(validator.iter_errors(json.loads(read(schema, text, 5)))) == [], text
+
+
+def test_tags_of_plain_text_are_still_forced_after_a_bounded_number():
+    _, grammar = compiled({"properties": {"x": WHOLE | {"minimum": 0, "maximum": 9}}}, "xml")
+    for token in b"<parameter=x>\n5":
+        grammar = grammar.after(token)
+    # The test's tokenizer cuts a text into bytes, so forcing rules out the longer tokens that also spell the tag.
+    assert [PIECES[token] for token in np.flatnonzero(grammar.allowed())] == [b"\n"]
 
 
 def test_a_string_of_xml_cannot_pass_for_a_value_that_the_schema_forbids():

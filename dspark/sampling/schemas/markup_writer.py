@@ -28,11 +28,11 @@ class MarkupWriter:
         letters, rest = until_token(end, self._special)
         return f"{self._grammar.terminal(f'({body}) {as_lark((letters,), {})}')} {self.literal(rest)}"
 
-    def allow_dead_end_before(self, end: str) -> None:
-        """Prepare for a terminal before the tag `end` whose negation may rule out every further character.
+    def avoid_forcing(self, end: str) -> None:
+        """Keep llguidance from forcing the tag `end`, if that begins with a special token.
 
-        llguidance does not see that such a terminal has ended. If a special token must follow, it fails an assertion
-        when it tries to force that token.
+        Call this for a terminal before the tag whose negation may rule out every further character. llguidance does not
+        see that such a terminal has ended, and fails an assertion when it tries to force the token.
         """
         letters, _ = until_token(end, self._special)
         if not letters:

@@ -120,7 +120,7 @@ class XmlWriter(_RawWriter):
         if classes is None:
             classes = [(self._other_key(shape, tags.key_pattern), value) for value in self._other_values(shape)]
         elif classes:
-            self._markup.allow_dead_end_before(tags.key_end)
+            self._markup.avoid_forcing(tags.key_end)
         members = []
         for key, value in classes:
             key_rule = self._markup.with_end(key, tags.key_end)
@@ -156,7 +156,7 @@ class XmlWriter(_RawWriter):
             if body and self._tags.has_cdata:
                 body = self._with_cdata(body, option)
             if _has_narrowing_negation(option, kinds):
-                self._markup.allow_dead_end_before(end)
+                self._markup.avoid_forcing(end)
             return body and self._markup.with_end(body, end)
         return f"{self._json.rule(Node([option]))} {self._markup.literal(end)}"
 
@@ -194,6 +194,7 @@ def _has_narrowing_negation(scalar: Scalar, kinds: frozenset[str]) -> bool:
     """Return whether this is a number with a bound, or a restricted string that must not look like another type."""
     if scalar.conditions is not None:
         return bool(scalar.conditions) and kinds != {"string"}
+    # `terminals.number` writes a negation for any bound, and none without one.
     return scalar.values is None and "~" in scalar.terminal
 
 
