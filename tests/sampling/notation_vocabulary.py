@@ -14,6 +14,8 @@ TAGS = {
     "atem": MUSE.tags,
     "cdata": Tags("<k=", ">", "</k>", "</f>", has_python_values=True, has_cdata=True),
 }
+TAGS_WITH_TOKENS = Tags("<k=", '<|"|>', '<|"|>', "</f>")
+"""Tags in which keys and values end with a special token."""
 END, QUOTE = 256, 257
 ENDS = [text.encode() for tags in TAGS.values() for text in (tags.key_end, tags.value_end, tags.end, DSML)]
 WORDS = [b"\n</parameter>\n", b"\n</parameter", b"null", b"True", b"12", b'<|"|', b">\n", b"<![CDATA[", b"]]>", *ENDS]

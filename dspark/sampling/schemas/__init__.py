@@ -4,7 +4,8 @@ llguidance's own compiler fixes the order of properties, lets numbers and unlist
 schema whole or not at all. So objects, arrays, unions and numbers are compiled here, and strings are left to it.
 
 `rules` is the entry point. `parts` reads keywords and resolves references, `shapes` builds a graph of the allowed
-values, and `writer`, `notations` and `python_values` turn that graph into rules. Every text of the grammar satisfies
-the schema, except for the keywords that are reported as unenforced. Nothing here bounds the work on a client's schema,
-so it is first compiled in the child process of `grammar_trial`.
+values, and `writer`, `notations` and `python_values` turn that graph into rules. `xml_wrapping` finds the schemas that
+XML cannot hold parameter by parameter. Every text of the grammar satisfies the schema, except for the keywords that are
+reported as unenforced. Nothing here bounds the work on a client's schema, so it is first compiled in the child process
+of `grammar_trial`.
 """

@@ -29,11 +29,7 @@ class MarkupWriter:
         return f"{self._grammar.terminal(f'({body}) {as_lark((letters,), {})}')} {self.literal(rest)}"
 
     def avoid_forcing(self, end: str) -> None:
-        """Keep llguidance from forcing the tag `end`, if that begins with a special token.
-
-        Call this for a terminal before the tag whose negation may rule out every further character. llguidance does not
-        see that such a terminal has ended, and fails an assertion when it tries to force the token.
-        """
+        """Keep llguidance from forcing the tag `end`, if that begins with a special token."""
         letters, _ = until_token(end, self._special)
         if not letters:
             self._grammar.disable_forcing()

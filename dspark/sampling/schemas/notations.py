@@ -5,44 +5,39 @@ from __future__ import annotations
 import json
 import re
 from itertools import product
-from typing import Any
 
-from dspark.sampling.schemas import terminals, xml_values
+from dspark.sampling.schemas import xml_values
 from dspark.sampling.schemas.markup_writer import MarkupWriter
 from dspark.sampling.schemas.parts import Path
 from dspark.sampling.schemas.pieces import BREAKS, as_lark
 from dspark.sampling.schemas.python_values import PythonWriter
-from dspark.sampling.schemas.raw_keys import any_unlisted_key
+from dspark.sampling.schemas.raw_strings import ANY_TEXT, RawString, raw_string
 from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.tags import CDATA_END, CDATA_START
 from dspark.sampling.schemas.writer import GrammarBuilder, JsonWriter
-from dspark.sampling.schemas.xml_values import ALL_KINDS, LOOKS
+from dspark.sampling.schemas.xml_values import ALL_KINDS, LOOKS, WRAPPER_NAME
+from dspark.sampling.schemas.xml_wrapping import choose_parameters
 
 GEMMA_QUOTE = '<|"|>'
 GEMMA_WORD = r"[^{}\[\],:<]+"
 """A key without quotes, or a number and the like."""
-_ANY = "/(?s:.*)/"
 
 
 class _RawWriter(JsonWriter):
     """The base of the writers whose strings have no escapes."""
 
-    def _raw_string(self, conditions: list[tuple[Path, dict[str, Any]]], end: str) -> list[str]:
-        """Return the terminals that a string must all match. The string cannot contain its delimiter `end`."""
-        kept = [f"~({_ANY} {_text(end)} {_ANY})", _ANY]
-        for path, condition in conditions:
-            body = terminals.raw_condition(condition, enforces_formats=self._schema.replaces_json)
-            if body is not None and not terminals.problem(f'({" & ".join([*kept, body])}) "\\""'):
-                kept.append(body)
-            elif condition:
-                self.unenforced.append(path)
-        return kept
+    def _raw_string(self, string: Scalar, end: str) -> RawString:
+        """Return the terminal of a string that ends with `end`, and report the keywords that it does not enforce."""
+        raw = raw_string(self._schema, string, end)
+        self.unenforced += raw.unenforced
+        return raw
 
     def _other_key(self, shape: Object, pattern: str) -> str:
         """Return a terminal for any unlisted key, and report the object's rules on keys as unenforced."""
         self.unenforced += shape.key_rules
-        return any_unlisted_key(pattern, shape)
+        taken = f" & ~({' | '.join(map(_text, shape.listed))})" if shape.listed else ""
+        return f"(/{pattern}/{taken})"
 
     def _other_values(self, shape: Object) -> list[Node]:
         return [value for _, value in self._shapes.unlisted(shape)]
@@ -56,7 +51,10 @@ class GemmaWriter(_RawWriter):
 
     def _scalar(self, scalar: Scalar) -> list[str]:
         if scalar.conditions is not None:
-            return [self._quoted(" & ".join(self._raw_string(scalar.conditions, GEMMA_QUOTE)))]
+            string = self._raw_string(scalar, GEMMA_QUOTE)
+            if string.may_end_by_intersection:
+                self._grammar.disable_forcing()
+            return [self._quoted(string.terminal)]
         if scalar.values is None:
             return super()._scalar(scalar)
         strings = [_text(value) for value in scalar.values if isinstance(value, str)]
@@ -102,7 +100,12 @@ class XmlWriter(_RawWriter):
         self._key_start = self._markup.frame((BREAKS, self._tags.key_start))
         container_writer = PythonWriter if self._tags.has_python_values else JsonWriter
         self._json = container_writer(grammar, schema, shapes, unenforced)
-        self._kinds = xml_values.kinds_in(schema, shapes)
+        self._kinds = choose_parameters(schema, shapes)
+
+    def rule(self, root: Node) -> str:
+        if not self._kinds.is_wrapped:
+            return super().rule(root)
+        return self._grammar.rule([f"{self._members({WRAPPER_NAME: root})[WRAPPER_NAME]} {self._punctuation['}']}"])
 
     def _empty_object(self) -> str:
         return self._punctuation["}"]
@@ -115,56 +118,50 @@ class XmlWriter(_RawWriter):
         }
 
     def _others(self, shape: Object) -> list[str]:
-        tags = self._tags
-        classes = xml_values.restricted_parameters(self._schema, self._shapes, shape)
-        if classes is None:
-            classes = [(self._other_key(shape, tags.key_pattern), value) for value in self._other_values(shape)]
-        elif classes:
-            self._markup.avoid_forcing(tags.key_end)
-        members = []
-        for key, value in classes:
-            key_rule = self._markup.with_end(key, tags.key_end)
-            value_rule = self._value(value, self._kinds.by_key.get(key, self._kinds.others))
-            members.append(f"{self._key_start} {key_rule} {value_rule}")
-        return members
+        def key() -> str:
+            name = self._other_key(shape, self._tags.key_pattern)
+            return f"{self._key_start} {self._markup.with_end(name, self._tags.key_end)}"
+
+        return [f"{key()} {self._value(value, self._kinds.others)}" for value in self._other_values(shape)]
 
     def _value(self, node: Node, kinds: frozenset[str]) -> str:
-        """Return the rule for a parameter's value, which the parser reads as one of `kinds`.
-
-        A text that would be read as another type is left out, unless the value has no other text: without any, the
-        parameter would lack its end tag.
-        """
-        texts = self._value_texts(node, kinds)
-        return self._grammar.rule(texts or self._value_texts(node, xml_values.kinds_of_nodes(self._shapes, [node])))
-
-    def _value_texts(self, node: Node, kinds: frozenset[str]) -> list[str]:
+        """Return the rule for a parameter's value, which the parser reads as one of `kinds`."""
         texts = []
         for one in self._shapes.unions(node, self._options):
             self.unenforced += one.unenforced
             for option, (start, read_as) in product(self._options(one), self._tags.starts(kinds)):
                 if not isinstance(option, Node) and (text := self._option_rule(option, read_as)):
                     texts.append(f"{self._markup.frame(start)} {text}")
-        return texts
+        return self._grammar.rule(texts)
 
     def _option_rule(self, option: Scalar | Array | Object, kinds: frozenset[str]) -> str:
         """Return the rule for a value with its end tag, or "" if all its texts would be parsed as another type."""
         end = self._tags.value_end
         if kinds.isdisjoint(xml_values.kinds_of(option)):
             return ""
-        if isinstance(option, Scalar) and not _is_multiple(option):
+        if isinstance(option, Scalar) and not xml_values.is_multiple(option):
             body = self._unquoted(option, kinds)
             if body and self._tags.has_cdata:
                 body = self._with_cdata(body, option)
-            if _has_narrowing_negation(option, kinds):
+            if self._may_end_unnoticed(option, kinds):
                 self._markup.avoid_forcing(end)
             return body and self._markup.with_end(body, end)
         return f"{self._json.rule(Node([option]))} {self._markup.literal(end)}"
 
+    def _may_end_unnoticed(self, scalar: Scalar, kinds: frozenset[str]) -> bool:
+        """Return whether a scalar's terminal has a negation or an intersection that may rule out all further text."""
+        if scalar.conditions is None:
+            # `terminals.number` writes a negation for any bound, and none without one.
+            return scalar.values is None and "~" in scalar.terminal
+        string = raw_string(self._schema, scalar, self._tags.value_end)
+        has_further_negations = kinds != {"string"} or self._tags.has_cdata
+        return string.may_end_by_intersection or (bool(string.enforced) and has_further_negations)
+
     def _with_cdata(self, body: str, scalar: Scalar) -> str:
         """Extend a scalar's terminal by its strings in a CDATA section."""
-        plain = f"(({body}) & ~({_text(CDATA_START)} {_ANY}))"
+        plain = f"(({body}) & ~({_text(CDATA_START)} {ANY_TEXT}))"
         if scalar.conditions is not None:
-            inner = " & ".join(self._raw_string(scalar.conditions, CDATA_END))
+            inner = self._raw_string(scalar, CDATA_END).terminal
         else:
             inner = " | ".join(
                 _text(one) for one in scalar.values or () if isinstance(one, str) and CDATA_END not in one
@@ -178,7 +175,7 @@ class XmlWriter(_RawWriter):
         """
         if scalar.conditions is not None:
             others = [] if kinds == ALL_KINDS else [f"~/{LOOKS[kind]}/" for kind in sorted(kinds - {"string"})]
-            return " & ".join([*self._raw_string(scalar.conditions, self._tags.value_end), *others])
+            return " & ".join([self._raw_string(scalar, self._tags.value_end).terminal, *others])
         if scalar.values is None:
             return scalar.terminal
         return " | ".join(
@@ -188,19 +185,6 @@ class XmlWriter(_RawWriter):
             for text in ([value] if isinstance(value, str) else _spellings(value))
             if json.loads(xml_values.as_json(text, kinds)) == value
         )
-
-
-def _has_narrowing_negation(scalar: Scalar, kinds: frozenset[str]) -> bool:
-    """Return whether this is a number with a bound, or a restricted string that must not look like another type."""
-    if scalar.conditions is not None:
-        return bool(scalar.conditions) and kinds != {"string"}
-    # `terminals.number` writes a negation for any bound, and none without one.
-    return scalar.values is None and "~" in scalar.terminal
-
-
-def _is_multiple(scalar: Scalar) -> bool:
-    """Return whether this is a number with `multipleOf`. That is an inline schema, and cannot be part of a terminal."""
-    return scalar.conditions is None and scalar.terminal.startswith("%json")
 
 
 def _text(text: str) -> str:

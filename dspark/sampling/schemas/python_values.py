@@ -12,7 +12,6 @@ import re
 from dspark.sampling.schemas import terminals
 from dspark.sampling.schemas.parts import Path
 from dspark.sampling.schemas.pieces import GAP, as_lark
-from dspark.sampling.schemas.raw_keys import any_unlisted_key, restrict_keys
 from dspark.sampling.schemas.shapes import Node, Object, Scalar, Shapes
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.writer import GrammarBuilder, JsonWriter
@@ -70,20 +69,11 @@ class PythonCallWriter(JsonWriter):
 
     def _others(self, shape: Object) -> list[str]:
         pairs = self._shapes.unlisted(shape)
-        if self._schema.replaces_json and shape.key_rules:
-            words = restrict_keys(PYTHON_WORD, shape, self._shapes)
-            if words is not None:
-                return [f"{self._restricted_key(key, words)} {self._values.rule(value)}" for key, value in pairs]
-        self.unenforced += shape.key_rules
-        any_word = any_unlisted_key(PYTHON_WORD, shape)
-        return [f"{self._keyword(any_word)} {self._values.rule(value)}" for _, value in pairs]
-
-    def _restricted_key(self, key: Node, words: dict[Node, str]) -> str:
-        """Return the rule for a class of keys with the equals sign. If no key can be a word, keys are quoted."""
-        return self._keyword(words[key]) if words else f'{self._name(key)} "="'
-
-    def _keyword(self, word: str) -> str:
-        return self._grammar.terminal(f'{word} "="')
+        if shape.key_rules:
+            # The terminals that enforce the rules on keys match JSON strings, so such a key is quoted.
+            return [f'{self._name(key)} "=" {self._values.rule(value)}' for key, value in pairs]
+        word = f'(/{PYTHON_WORD}/{_excluding(list(shape.listed))}) "="'
+        return [f"{self._grammar.terminal(word)} {self._values.rule(value)}" for _, value in pairs]
 
 
 def _excluding(texts: list[str]) -> str:

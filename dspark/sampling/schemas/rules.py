@@ -12,7 +12,6 @@ from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.writer import GrammarBuilder, JsonWriter, refused
 
 _WRITERS = {"json": JsonWriter, "gemma": GemmaWriter, "python": PythonCallWriter}
-_RULES_ON_KEYS = ("patternProperties", "propertyNames")
 
 
 def schema_rules(schemas: Sequence[Schema]) -> tuple[str, list[str]]:
@@ -28,8 +27,6 @@ def schema_rules(schemas: Sequence[Schema]) -> tuple[str, list[str]]:
             writer = _WRITERS[schema.notation] if isinstance(schema.notation, str) else XmlWriter
             start = writer(grammar, schema, shapes, unenforced_paths).rule(shapes.root)
             paths = refused(unenforced_paths)
-            if schema.replaces_json:
-                paths = [path for path in paths if not path or path[-1] not in _RULES_ON_KEYS]
             if schema.strict and paths:
                 raise ValueError(f"no grammar can hold {dotted(paths[0])[1:]}; remove it, or send strict: false")
         except ValueError as error:

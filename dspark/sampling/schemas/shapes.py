@@ -46,34 +46,26 @@ class Node:
     """A union of `options`.
 
     `values` lists all allowed values if the node is an enum of scalars. `unenforced` lists the paths of its keywords
-    that the grammar ignores.
+    that the grammar ignores. `allows_any_value` says that no keyword restricts it.
     """
 
     options: list[Option] = field(default_factory=list)
     values: list[Any] | None = None
     unenforced: list[Path] = field(default_factory=list)
-
-
-@dataclass(frozen=True, slots=True)
-class KeyPatterns:
-    """The patterns of `patternProperties` that a class of keys matches, and those that it must not match."""
-
-    matched: list[str]
-    unmatched: list[str]
+    allows_any_value: bool = False
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Scalar:
     """A string, number, boolean or null. `terminal` matches its JSON text, and may be an inline schema.
 
-    Other notations need what the terminal was made from: an enum's `values`, a string's `conditions` with their
-    paths, or the `patterns` of an unlisted key. A number has none of them.
+    Other notations need what the terminal was made from: an enum's `values`, or a string's `conditions` with their
+    paths. A number has neither.
     """
 
     terminal: str
     values: list[Any] | None = None
     conditions: list[tuple[Path, dict[str, Any]]] | None = None
-    patterns: KeyPatterns | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -195,6 +187,7 @@ class Shapes:
                 return
         node.unenforced += [path for part in parts for path in part.unenforced]
         types = types_of(parts)
+        node.allows_any_value = types == set(TYPES) and all(part.keywords.keys() <= {"type"} for part in parts)
         if (values := listed_values(part.keywords for part in parts)) is not None:
             self._fill_enum(parts, [one for one in values.values() if _fits(one, types, parts)], node)
             return
@@ -284,7 +277,6 @@ class Shapes:
         """Keys that match one pattern and no other, and those that match none. A kind without any key is left out."""
         for pattern in (*patterns, *([None] if is_open else [])):
             pattern_key = None if pattern is None else patterns[pattern]
-            unmatched = [other for other, key in patterns.items() if key != pattern_key]
             taken = [key for key in patterns.values() if key and key != pattern_key]
             taken += map(terminals.literal, listed)
             conditions = [terminals.PLAIN_KEY if patterns else terminals.ANY_KEY]
@@ -294,8 +286,7 @@ class Shapes:
                 conditions.append(f"~({' | '.join(taken)})")
             key = " & ".join(conditions)
             if not patterns or not problem(key):
-                matched = [] if pattern is None else [pattern]
-                self._keys.append(Node([Scalar(key, patterns=KeyPatterns(matched, unmatched))]))
+                self._keys.append(Node([Scalar(key)]))
                 yield self._keys[-1], self._value(parts, None, set() if pattern is None else {pattern})
 
     def _value(self, parts: Parts, name: str | None, matched: set[str]) -> Node:

@@ -42,7 +42,7 @@ class Schema:
     replaces_json: bool = False
     """Whether the notation replaces calls in JSON, on whose keywords clients may rely.
 
-    Formats and the rules on keys are then enforced. Even a `strict` schema may have an unenforceable rule on keys.
+    Every keyword that JSON can enforce is then enforced.
     """
 
     @classmethod

@@ -84,23 +84,9 @@ def problem(body: str) -> str:
     return IMPOSSIBLE if "Unsatisfiable" in error or "NoExtensionBias" in error else error
 
 
-def matches(body: str, text: str) -> bool:
-    """Return whether the terminal `body` matches the whole of `text`."""
-    from llguidance import LLMatcher
-
-    matcher = LLMatcher(_bytes(), f"start: T\nT: {body}", log_level=0)
-    return matcher.consume_tokens(list(text.encode())) and matcher.is_accepting()
-
-
 def key_with(pattern: str) -> str:
     """Return a terminal for the keys that contain a match of `pattern`."""
     return regex(f'"{_containing(pattern, ".*")}"')
-
-
-@lru_cache(maxsize=4096)
-def raw_text_with(pattern: str) -> str:
-    """Return a terminal for the texts without quotes and escapes that contain a match of `pattern`."""
-    return regex(_containing(pattern, "(?s:.*)"))
 
 
 def raw_condition(condition: Mapping[str, Any], *, enforces_formats: bool) -> str | None:
@@ -116,7 +102,7 @@ def raw_condition(condition: Mapping[str, Any], *, enforces_formats: bool) -> st
         rest_terminal = raw_condition(rest, enforces_formats=False)
         return f"{format_terminal} & {rest_terminal}" if rest_terminal else format_terminal
     if "pattern" in condition:
-        return raw_text_with(condition["pattern"])
+        return regex(_containing(condition["pattern"], "(?s:.*)"))
     return f"/(?s:.{{{condition.get('minLength', 0)},{condition.get('maxLength', '')}}})/"
 
 

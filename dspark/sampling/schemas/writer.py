@@ -56,7 +56,9 @@ class GrammarBuilder:
     def disable_forcing(self) -> None:
         """Keep llguidance from looking ahead for bytes that are the only possible ones.
 
-        The grammar allows the same texts, but a forced text may then be cut into tokens in any way.
+        Call this for a terminal before a special token, if a negation or an intersection in it may rule out every
+        further character. llguidance does not see that such a terminal has ended, and fails an assertion when it tries
+        to force the token. The grammar allows the same texts, but a forced text may then be cut into tokens in any way.
         """
         if self._forces_bytes:
             self._forces_bytes = False

@@ -16,7 +16,7 @@ from dspark_spark.chat.output_parser import OutputParser, OutputSpec
 from dspark_spark.chat.reasoning import MarkerReasoningParser, RequestReasoning
 from dspark_spark.chat.tools.call_rules import call_rules, start_rules
 from dspark_spark.chat.tools.formats import ToolCallFormat
-from dspark_spark.engine.api import GrammarSpec, Schema, schema_text, xml_values
+from dspark_spark.engine.api import GrammarSpec, Schema, schema_text, xml_values, xml_wrapping
 
 _THOUGHT = "Is 1 < 2?\nI think so, caf\u00e9."
 _CONTENT = 'Well: {"a": [1]} is <b>JSON</b>.'
@@ -49,7 +49,7 @@ def are_calls_right(sampler: Sampler, layout: Layout, call_format: ToolCallForma
     special = [text for text in sampler.tokenizer.special_texts.values() if text.strip() and text in texts]
     ids = {text: token for token, text in enumerate(special, grammar_check.FIRST_SPECIAL_ID)}
     schema = Schema("", schema_text(parameters), False, True, None, call_format.notation, tuple(ids.items()))
-    kinds = dict.fromkeys(_NAMES, xml_values.parameter_kinds(schema))
+    kinds = dict.fromkeys(_NAMES, xml_wrapping.parameter_kinds(schema))
     calls = [(_NAMES[1], arguments), (_NAMES[0], {})]
     turns = [calls[:1], calls[1:]] if call_format.between is None else [calls, calls[::-1]]
     answers: list[tuple[str, str, Sequence[Call]]] = [

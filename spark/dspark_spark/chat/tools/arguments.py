@@ -184,16 +184,19 @@ class XmlReader:
 
     def _tag(self, text: str) -> ArgumentDelta | None:
         tags = self._tags
-        opening = self._opening
+        # The value of a wrapper is the whole object of the arguments, so its own name and braces are left out.
+        is_wrapped = self._parameters.is_wrapped
         if found := re.match(pieces.as_regex((pieces.BREAKS, tags.end)), text):
             self.complete = True
-            return ArgumentDelta(found.end(), "{}" if opening == "{" else "}", is_markup=True)
+            closing = "{}" if self._opening == "{" else "}"
+            return ArgumentDelta(found.end(), "" if is_wrapped else closing, is_markup=True)
         name, end, rest = text.partition(tags.key_start)[2].partition(tags.key_end)
         for start, kinds in tags.starts(self._parameters.of(name)) if end else ():
             if found := re.match(pieces.as_regex(start), rest):
+                key = "" if is_wrapped else f"{self._opening}{_string(name)}: "
                 self._kinds = kinds
                 self._opening = ", "
-                return ArgumentDelta(len(text) - len(rest) + found.end(), f"{opening}{_string(name)}: ", is_markup=True)
+                return ArgumentDelta(len(text) - len(rest) + found.end(), key, is_markup=True)
         return None
 
 

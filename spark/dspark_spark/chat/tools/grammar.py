@@ -19,6 +19,7 @@ from dspark_spark.engine.api import (
     SubstitutedToken,
     schema_text,
     xml_values,
+    xml_wrapping,
 )
 from dspark_spark.requests.errors import bad_request
 from dspark_spark.requests.structured import ANY_OBJECT, Constraint
@@ -80,7 +81,7 @@ async def parameter_kinds(adapter: TemplateAdapter, selection: ToolSelection) ->
     if adapter.call_format.tags is None:
         return {}
     return await asyncio.to_thread(
-        lambda: {tool.name: xml_values.parameter_kinds(_arguments(adapter, tool)) for tool in selection.allowed}
+        lambda: {tool.name: xml_wrapping.parameter_kinds(_arguments(adapter, tool)) for tool in selection.allowed}
     )
 
 

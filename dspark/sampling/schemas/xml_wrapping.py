@@ -1,0 +1,172 @@
+"""Decides whether XML can hold a tool's parameters one by one, or whether they must be wrapped in one object.
+
+XML has no quotes and no escapes, and its parser knows nothing of a parameter but its name. So it cannot hold every
+schema. The arguments of such a tool are written as one object, which is the value of the only parameter `arguments`:
+
+    <parameter=arguments>
+    {"kind": "zip", "value": "12345"}
+    </parameter>
+
+Inside that object everything is enforced as in a call in JSON, and the parser hands the object alone to the client.
+The grammar and the parser both follow the one decision that is made here. The prompt does not depend on it.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+
+from dspark.sampling.schemas import terminals, xml_values
+from dspark.sampling.schemas.parts import Path
+from dspark.sampling.schemas.raw_strings import raw_string
+from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes, read_shapes
+from dspark.sampling.schemas.source import Schema
+from dspark.sampling.schemas.tags import CDATA_END, CDATA_START
+from dspark.sampling.schemas.xml_values import ALL_KINDS, LOOKS, WRAPPED, ParameterKinds
+
+
+@lru_cache(maxsize=256)
+def parameter_kinds(schema: Schema) -> ParameterKinds:
+    """Return the types of a tool's parameters. The schema must have been compiled already, which bounds this work."""
+    return choose_parameters(schema, read_shapes(schema)[0])
+
+
+def choose_parameters(schema: Schema, shapes: Shapes) -> ParameterKinds:
+    """Return the types of the parameters that the schema names, or `WRAPPED` if XML cannot hold those.
+
+    A built-in notation is wrapped only if its calls would break, so that all its other answers stay as they are.
+    """
+    kinds = xml_values.kinds_in(shapes)
+    if isinstance(schema.notation, str):
+        return kinds
+    for form in xml_values.forms_of(shapes):
+        check = _FormCheck(schema, shapes, kinds, form)
+        if check.breaks_calls() or (schema.replaces_json and check.is_weaker_than_json()):
+            return WRAPPED
+    return kinds
+
+
+class _FormCheck:
+    """Examines one of the objects that a tool's arguments may be, as if each of its properties were a parameter."""
+
+    def __init__(self, schema: Schema, shapes: Shapes, kinds: ParameterKinds, form: Object) -> None:
+        assert not isinstance(schema.notation, str)
+        self._schema = schema
+        self._tags = schema.notation
+        self._shapes = shapes
+        self._kinds = kinds
+        self._form = form
+        self._names = [name for name, node in form.listed.items() if node in shapes.possible]
+        self._values = [(form.listed[name], kinds.of(name)) for name in self._names]
+        self._values += [(node, kinds.others) for _, node in shapes.unlisted(form)]
+
+    def breaks_calls(self) -> bool:
+        """Return whether a name or a listed string would end its tag early, or a value would have no text at all."""
+        if any(_ends_early(name, self._tags.key_end) for name in self._names):
+            return True
+        for node, kinds in self._values:
+            leaves = list(self._shapes.leaves(node))
+            if any(_ends_early(text, self._tags.value_end) for leaf in leaves for text in _listed_strings(leaf)):
+                return True
+            is_only_strings = all(set(xml_values.kinds_of(leaf)) == {"string"} for leaf in leaves)
+            if is_only_strings and not any(self._has_text(leaf, self._rival_kinds(kinds)) for leaf in leaves):
+                return True
+        return False
+
+    def is_weaker_than_json(self) -> bool:
+        """Return whether JSON would enforce more, or allow values that the schema asks for and XML cannot spell."""
+        if self._shapes.unlisted(self._form) and (self._form.key_rules or self._misreads_unlisted_names()):
+            return True
+        return not all(self._holds_value(node, kinds) for node, kinds in self._values)
+
+    def _misreads_unlisted_names(self) -> bool:
+        """Return whether another form of the union gives other types to a name that this form does not list."""
+        if self._tags.typed_starts:
+            return False
+        listed_elsewhere = (kinds for name, kinds in self._kinds.listed.items() if name not in self._form.listed)
+        return any(kinds != self._kinds.others for kinds in listed_elsewhere)
+
+    def _holds_value(self, node: Node, kinds: frozenset[str]) -> bool:
+        """Return whether XML holds a value that the parser reads as one of `kinds`."""
+        unions = self._shapes.unions(node)
+        scalars = [leaf for leaf in self._shapes.leaves(node) if isinstance(leaf, Scalar)]
+        rivals = self._rival_kinds(kinds)
+        if any(one.allows_any_value for one in unions):
+            rivals = frozenset()  # whatever the parser makes of a text is allowed
+        elif not self._tells_types_apart(xml_values.kinds_of_nodes(self._shapes, [node]), kinds, scalars):
+            return False
+        unenforced_in_json = {path for one in unions for path in one.unenforced}
+        return all(self._holds_strings(scalar, rivals, unenforced_in_json) for scalar in scalars)
+
+    def _tells_types_apart(self, value_kinds: frozenset[str], kinds: frozenset[str], scalars: list[Scalar]) -> bool:
+        """Return whether each of a value's types can be written, and is not read as another one of `kinds`."""
+        spelled_kinds = {kind for _, read_as in self._tags.starts(kinds) for kind in read_as}
+        if not value_kinds <= spelled_kinds:
+            return False
+        rivals = self._rival_kinds(kinds)
+        if "string" not in value_kinds or not rivals:
+            return True
+        # Beside all other types, a string may be any text, and then passes for a value that the schema forbids.
+        if rivals | {"string"} == ALL_KINDS:
+            return False
+        # The lexer stays in the string, and never reaches a number that has a lexeme of its own.
+        if any(map(xml_values.is_multiple, scalars)):
+            return False
+        # A type of another form's would take texts that this form needs as strings.
+        return rivals <= value_kinds
+
+    def _holds_strings(self, scalar: Scalar, rivals: frozenset[str], unenforced_in_json: set[Path]) -> bool:
+        """Return whether a scalar's keywords are enforced, and whether the strings that they ask for stay strings."""
+        if scalar.conditions is None:
+            is_cdata = self._tags.has_cdata and any(text.startswith(CDATA_START) for text in _listed_strings(scalar))
+            return not is_cdata and not any(_looks_like(text, rivals) for text in _listed_strings(scalar))
+        string = raw_string(self._schema, scalar, self._tags.value_end)
+        unenforced = set(string.unenforced)
+        if self._tags.has_cdata:
+            unenforced.update(raw_string(self._schema, scalar, CDATA_END).unenforced)
+        if not unenforced <= unenforced_in_json:
+            return False
+        if {"pattern", "format"}.isdisjoint(string.enforced):
+            return True
+        # Nearly every pattern of an optional string matches the word for null, and can do without it.
+        rivals -= {"null"}
+        return not rivals or _is_empty(f"{string.terminal} & ({_looks(rivals)})")
+
+    def _rival_kinds(self, kinds: frozenset[str]) -> frozenset[str]:
+        """Return the types as which the parser might read a string's text. There are none if the tags state types."""
+        read_as = next((read_as for _, read_as in self._tags.starts(kinds) if "string" in read_as), kinds)
+        return read_as - {"string"}
+
+    def _has_text(self, string: Scalar | Array | Object, rivals: frozenset[str]) -> bool:
+        """Return whether the parser reads at least one of a string's texts as a string."""
+        assert isinstance(string, Scalar)
+        if string.conditions is None:
+            return not all(_looks_like(text, rivals) for text in _listed_strings(string))
+        if not string.conditions or not rivals or rivals | {"string"} == ALL_KINDS:
+            return True
+        terminal = raw_string(self._schema, string, self._tags.value_end).terminal
+        return not _is_empty(f"{terminal} & ~({_looks(rivals)})")
+
+
+def _ends_early(text: str, end: str) -> bool:
+    """Return whether the parser finds the tag `end` before the end of `text`."""
+    return (text + end).index(end) < len(text)
+
+
+def _listed_strings(leaf: Scalar | Array | Object) -> list[str]:
+    values = leaf.values if isinstance(leaf, Scalar) else None
+    return [value for value in values or () if isinstance(value, str)]
+
+
+def _looks_like(text: str, kinds: frozenset[str]) -> bool:
+    return any(re.fullmatch(LOOKS[kind], text) for kind in kinds)
+
+
+def _looks(kinds: frozenset[str]) -> str:
+    """Return a terminal for the texts that are read as one of `kinds`."""
+    return " | ".join(f"/{LOOKS[kind]}/" for kind in sorted(kinds))
+
+
+def _is_empty(terminal: str) -> bool:
+    """Return whether no text matches a terminal. A quote stands for its delimiter, so that the empty text counts."""
+    return terminals.problem(f'({terminal}) "\\""') == terminals.IMPOSSIBLE
