@@ -33,6 +33,8 @@ CPU_SECONDS = 2.0
 _SCHEMAS_PER_FACTOR = 200
 _MAX_LIMIT_FACTOR = 32
 """The factor for 6,400 tools, at which llguidance runs out of 16-bit symbol ids."""
+_RAW_STRINGS_TIME_FACTOR = 3
+"""The factor on the time for notations without escapes, whose string keywords are each compiled up to three times."""
 _STACK_BYTES = 1 << 20
 _WALKED_TOKENS = 8
 _LIMITS = LLParserLimits(verbose_errors=False)
@@ -89,6 +91,8 @@ class GrammarTrial:
     def translated(self, kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> tuple[str, list[str]]:
         """Run the function `translated` in the child. Raises ValueError, also if the source cannot be compiled."""
         seconds = CPU_SECONDS * limit_factor(schemas)
+        if any(schema.notation not in ("json", "python") for schema in schemas):
+            seconds *= _RAW_STRINGS_TIME_FACTOR
         question = json.dumps([kind, source, list(map(astuple, schemas)), seconds]) + "\n"
         child = self._child
         if child is None or child.poll() is not None:

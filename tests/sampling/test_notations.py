@@ -22,6 +22,7 @@ VALUES = [
     {"anyOf": [TEXT, WHOLE | {"minimum": 20}, {"type": "null"}, {"const": False}]},
     {"anyOf": [TEXT, {"type": "array", "items": WHOLE, "minItems": 1}]},
     {"enum": ["a", "1", 2, "", None, True, [1], {"k": "v"}]},
+    {"enum": ["[a", [1]]},
     WHOLE | {"multipleOf": 7},
     {"type": "array", "items": {"enum": ["a", "b", 1]}, "uniqueItems": True, "minItems": 2},
     {"properties": {"a:b": TEXT, "é": {"$ref": "#/properties/x"}}, "required": ["a:b"]},
@@ -64,11 +65,12 @@ def test_what_holds_only_for_json_is_named(notation):
     "value",
     [
         WHOLE | {"minimum": 0, "maximum": 9},
-        {"anyOf": [TEXT | {"pattern": "^(a|null)$"}, {"type": "null"}]},
+        {"anyOf": [TEXT | {"pattern": "^nul(l)?$"}, {"type": "null"}]},
         TEXT | {"pattern": "^([0-9a-f]{2})+$", "maxLength": 3},
+        TEXT | {"pattern": "^[a-z][a-z-]*$", "maxLength": 3},
         TEXT | {"allOf": [{"pattern": "^ab?$"}, {"pattern": "^ac?$"}]},
     ],
-    ids=["a bounded integer", "a string beside null", "a pattern and a length", "two patterns"],
+    ids=["a bounded integer", "a string beside null", "a pattern and a length", "an open end", "two patterns"],
 )
 def test_a_special_token_may_follow_a_text_that_cannot_go_on(value, notation):
     document = {"properties": {"x": value}, "required": ["x"]}
@@ -81,12 +83,42 @@ def test_a_special_token_may_follow_a_text_that_cannot_go_on(value, notation):
 
 
 @pytest.mark.parametrize(
-    "keywords", [{}, {"pattern": "^a+$"}, {"minLength": 1, "maxLength": 9}, {"format": "date-time"}], ids=str
+    "keywords",
+    [
+        {},
+        {"pattern": "^[a-z][a-z-]*$", "maxLength": 9},
+        {"allOf": [{"maxLength": 8}, {"maxLength": 9}]},
+        {"format": "date-time"},
+    ],
+    ids=str,
 )
 def test_gemmas_keys_are_still_forced_before_a_string_that_ends_plainly(keywords):
     _, grammar = compiled({"properties": {"null": TEXT | keywords}, "required": ["null"]}, "gemma", strict=False)
     after_brace = grammar.after(ord("{"))
     assert [PIECES[token] for token in np.flatnonzero(after_brace.allowed())] == [b"n"]
+
+
+@pytest.mark.parametrize(
+    ("notation", "call"),
+    [
+        ("xml", "<parameter=x>\n{}\n</parameter>\n</function>"),
+        ("cdata", "<k=x>{}</k></f>"),
+        ("cdata", "<k=x><![CDATA[{}]]></k></f>"),
+    ],
+    ids=["xml", "beside CDATA", "in CDATA"],
+)
+@pytest.mark.parametrize(
+    "value",
+    [
+        TEXT | {"maxLength": 65536},
+        TEXT | {"pattern": "^.{1,65536}$"},
+        {"anyOf": [TEXT | {"maxLength": 65536}, {"type": "array"}, {"type": "object"}]},
+    ],
+    ids=["maxLength", "pattern", "beside containers"],
+)
+def test_a_string_can_end_far_below_its_greatest_length(value, notation, call):
+    _, grammar = compiled({"properties": {"x": value}, "required": ["x"]}, notation)
+    assert accepts(grammar, call.format("Hello world"))
 
 
 def test_tags_of_plain_text_are_still_forced_after_a_bounded_number():

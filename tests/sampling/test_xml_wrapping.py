@@ -12,6 +12,11 @@ TEXT = {"type": "string"}
 WHOLE = {"type": "integer"}
 NULL = {"type": "null"}
 FIVE_DIGITS = TEXT | {"pattern": "^[1-9][0-9]{4}$"}
+EVERY_TYPE = ["string", "number", "boolean", "null", "array", "object"]
+
+
+def any_value_with(**keywords):
+    return {"anyOf": [{"type": name} | keywords for name in EVERY_TYPE]}
 
 
 def one_parameter(value, name="a"):
@@ -19,11 +24,11 @@ def one_parameter(value, name="a"):
 
 
 def tagged_union(first_value, second_value):
-    forms = [
+    branches = [
         {"properties": {"k": {"const": tag}, "a": value}, "required": ["k", "a"]}
         for tag, value in (("x", first_value), ("y", second_value))
     ]
-    return {"anyOf": forms}
+    return {"anyOf": branches}
 
 
 def is_wrapped(document, notation, replaces_json):
@@ -41,8 +46,8 @@ BROKEN_IN_XML = {
 WEAKER_IN_XML = {
     "patternProperties": ({"patternProperties": {"^x_": TEXT, "^n_": WHOLE}}, {"x_a": "1", "n_a": 1}),
     "propertyNames": ({"propertyNames": {"pattern": "^<.>$"}}, {"<a>": "1"}),
-    "any string beside another form's number": (tagged_union(TEXT, WHOLE), {"k": "x", "a": "12"}),
-    "a name that only another form lists": (
+    "any string beside another branch's number": (tagged_union(TEXT, WHOLE), {"k": "x", "a": "12"}),
+    "a name that only another branch lists": (
         {"anyOf": [{"additionalProperties": WHOLE}, one_parameter(TEXT | {"minLength": 9})]},
         {"a": 1},
     ),
@@ -60,7 +65,8 @@ HELD_BY_XML = {
     "any parameters": {},
     "a parameter of any type": one_parameter({}),
     "an optional parameter of any type": one_parameter({"anyOf": [{}, NULL]}),
-    "every type by name": one_parameter({"type": ["string", "number", "boolean", "null", "array", "object"]}),
+    "every type by name": one_parameter({"type": EVERY_TYPE, "items": {}}),
+    "any value by recursion": one_parameter(any_value_with(items={"$ref": "#/properties/a"}, propertyNames=TEXT)),
     "an optional string with a pattern": one_parameter({"anyOf": [TEXT | {"pattern": "^[a-z]+$"}, NULL]}),
     "a string or a list of strings": one_parameter({"anyOf": [TEXT, {"type": "array", "items": TEXT}]}),
     "a word or a number": one_parameter({"anyOf": [{"const": "auto"}, WHOLE]}),
@@ -68,8 +74,8 @@ HELD_BY_XML = {
     "a pattern that JSON cannot enforce either": one_parameter(TEXT | {"pattern": "^(?!a)"}),
     "rules on the keys of a nested object": one_parameter({"patternProperties": {"^x_": WHOLE}}),
     "a list of names": {"propertyNames": {"enum": ["a", "b"]}},
-    "a union whose forms agree on types": tagged_union(FIVE_DIGITS, TEXT),
-    "a union whose forms differ in other types than strings": tagged_union({"type": "boolean"}, WHOLE),
+    "a union whose branches agree on types": tagged_union(FIVE_DIGITS, TEXT),
+    "a union whose branches differ in other types than strings": tagged_union({"type": "boolean"}, WHOLE),
 }
 
 
@@ -98,16 +104,42 @@ def test_a_built_in_notation_keeps_its_other_answers(name):
     assert not is_wrapped(WEAKER_IN_XML[name][0], "xml", replaces_json=False)
 
 
+def test_a_built_in_notation_keeps_a_bracket_that_is_no_json_beside_any_value():
+    assert not is_wrapped(tagged_union({"const": "{"}, {}), "xml", replaces_json=False)
+
+
 @pytest.mark.parametrize("notation", ["xml", "dsml", "cdata"])
 @pytest.mark.parametrize("name", HELD_BY_XML)
 def test_a_usual_tool_keeps_the_form_that_the_model_has_learned(name, notation):
     assert not is_wrapped(HELD_BY_XML[name], notation, replaces_json=True)
 
 
-@pytest.mark.parametrize("name", ["digits listed beside a number", "a name that only another form lists"])
+@pytest.mark.parametrize("name", ["digits listed beside a number", "a name that only another branch lists"])
 def test_tags_that_state_types_need_no_wrapper_to_tell_them_apart(name):
     document, _ = (BROKEN_IN_XML | WEAKER_IN_XML)[name]
     assert not is_wrapped(document, "dsml", replaces_json=True)
+
+
+@pytest.mark.parametrize(
+    "keywords",
+    [
+        {"minimum": 0},
+        {"maxLength": 9},
+        {"items": WHOLE},
+        {"prefixItems": [WHOLE]},
+        {"minItems": 1},
+        {"maxItems": 9},
+        {"uniqueItems": True},
+        {"properties": {"b": WHOLE}, "additionalProperties": True},
+        {"additionalProperties": WHOLE},
+        {"propertyNames": {"maxLength": 9}},
+        {"minProperties": 1},
+        {"maxProperties": 9},
+    ],
+    ids=json.dumps,
+)
+def test_every_type_with_one_restriction_needs_a_wrapper(keywords):
+    assert is_wrapped(one_parameter(any_value_with(**keywords)), "xml", replaces_json=True)
 
 
 def test_a_type_that_the_tags_cannot_state_needs_a_wrapper():

@@ -6,17 +6,17 @@ import json
 import re
 from itertools import product
 
-from dspark.sampling.schemas import xml_values
+from dspark.sampling.schemas import terminals, xml_values
 from dspark.sampling.schemas.markup_writer import MarkupWriter
 from dspark.sampling.schemas.parts import Path
 from dspark.sampling.schemas.pieces import BREAKS, as_lark
 from dspark.sampling.schemas.python_values import PythonWriter
-from dspark.sampling.schemas.raw_strings import ANY_TEXT, RawString, raw_string
+from dspark.sampling.schemas.raw_strings import RawString, raw_string
 from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.tags import CDATA_END, CDATA_START
 from dspark.sampling.schemas.writer import GrammarBuilder, JsonWriter
-from dspark.sampling.schemas.xml_values import ALL_KINDS, LOOKS, WRAPPER_NAME
+from dspark.sampling.schemas.xml_values import ALL_KINDS, WRAPPER_NAME
 from dspark.sampling.schemas.xml_wrapping import choose_parameters
 
 GEMMA_QUOTE = '<|"|>'
@@ -105,7 +105,9 @@ class XmlWriter(_RawWriter):
     def rule(self, root: Node) -> str:
         if not self._kinds.is_wrapped:
             return super().rule(root)
-        return self._grammar.rule([f"{self._members({WRAPPER_NAME: root})[WRAPPER_NAME]} {self._punctuation['}']}"])
+        [wrapper] = self._members({WRAPPER_NAME: root}).values()
+        end = self._punctuation["}"]
+        return self._grammar.rule([f"{wrapper} {end}"])
 
     def _empty_object(self) -> str:
         return self._punctuation["}"]
@@ -151,15 +153,14 @@ class XmlWriter(_RawWriter):
     def _may_end_unnoticed(self, scalar: Scalar, kinds: frozenset[str]) -> bool:
         """Return whether a scalar's terminal has a negation or an intersection that may rule out all further text."""
         if scalar.conditions is None:
-            # `terminals.number` writes a negation for any bound, and none without one.
-            return scalar.values is None and "~" in scalar.terminal
+            return scalar.has_bounds
         string = raw_string(self._schema, scalar, self._tags.value_end)
         has_further_negations = kinds != {"string"} or self._tags.has_cdata
         return string.may_end_by_intersection or (bool(string.enforced) and has_further_negations)
 
     def _with_cdata(self, body: str, scalar: Scalar) -> str:
         """Extend a scalar's terminal by its strings in a CDATA section."""
-        plain = f"(({body}) & ~({_text(CDATA_START)} {ANY_TEXT}))"
+        plain = f"(({body}) & ~({_text(CDATA_START)} {terminals.ANY_BYTES}))"
         if scalar.conditions is not None:
             inner = self._raw_string(scalar, CDATA_END).terminal
         else:
@@ -174,17 +175,21 @@ class XmlWriter(_RawWriter):
         A parameter that allows all types takes any text.
         """
         if scalar.conditions is not None:
-            others = [] if kinds == ALL_KINDS else [f"~/{LOOKS[kind]}/" for kind in sorted(kinds - {"string"})]
+            others = (
+                []
+                if kinds == ALL_KINDS
+                else [f"~{xml_values.look_terminal(kind)}" for kind in sorted(kinds - {"string"})]
+            )
             return " & ".join([self._raw_string(scalar, self._tags.value_end).terminal, *others])
         if scalar.values is None:
             return scalar.terminal
-        return " | ".join(
-            _text(text)
-            for value in scalar.values
-            if "string" in kinds or not isinstance(value, str)
-            for text in ([value] if isinstance(value, str) else _spellings(value))
-            if json.loads(xml_values.as_json(text, kinds)) == value
-        )
+        texts = []
+        for value in scalar.values:
+            if not isinstance(value, str):
+                texts += [word for word in _spellings(value) if json.loads(xml_values.as_json(word, kinds)) == value]
+            elif xml_values.stays_string(value, kinds):
+                texts.append(value)
+        return " | ".join(map(_text, texts))
 
 
 def _text(text: str) -> str:

@@ -3,24 +3,32 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import dataclass
+from typing import Any
 
 from dspark.sampling.schemas import terminals
 from dspark.sampling.schemas.parts import Path
 from dspark.sampling.schemas.shapes import Scalar
 from dspark.sampling.schemas.source import Schema
 
-ANY_TEXT = "/(?s:.*)/"
-_KEYWORDS_THAT_END_A_STRING = ("pattern", "format", "maxLength")
+_ANY_TEXT = "/(?s:.*)/"
+_OPEN_ENDED_PATTERN = re.compile(r"[^|]*(?<!\\)(\]|\.|\\[dwsDWS])[+*]\$")
+"""The patterns that end with a repeated class of characters, so that one more character can follow every match."""
 
 
 @dataclass(frozen=True, slots=True)
 class RawString:
-    """The `terminal` of a string, the keywords that it enforces, and the paths of those that it does not."""
+    """The `terminal` of a string, the keywords that it enforces with their values, and the paths of all others."""
 
     terminal: str
-    enforced: list[str]
+    enforced: list[tuple[str, Any]]
     unenforced: list[Path]
+
+    @property
+    def patterns(self) -> list[str]:
+        """The enforced patterns, and the names of the enforced formats."""
+        return [value for keyword, value in self.enforced if keyword in ("pattern", "format")]
 
     @property
     def may_end_by_intersection(self) -> bool:
@@ -28,20 +36,22 @@ class RawString:
 
         An example is the text `ab` under the pattern `^([a-f]{2})+$` and a `maxLength` of 3.
         """
-        ending = [keyword for keyword in self.enforced if keyword in _KEYWORDS_THAT_END_A_STRING]
-        return len(ending) > 1 and set(ending) != {"maxLength"}
+        if len(self.patterns) != 1:
+            return len(self.patterns) > 1
+        has_max_length = any(keyword == "maxLength" for keyword, _ in self.enforced)
+        return has_max_length and not _OPEN_ENDED_PATTERN.fullmatch(self.patterns[0])
 
 
 def raw_string(schema: Schema, string: Scalar, end: str) -> RawString:
     """Return the terminal of a string that cannot contain its delimiter `end`."""
-    kept = [f"~({ANY_TEXT} {json.dumps(end, ensure_ascii=False)} {ANY_TEXT})", ANY_TEXT]
-    enforced: list[str] = []
+    kept = [f"~({_ANY_TEXT} {json.dumps(end, ensure_ascii=False)} {terminals.ANY_BYTES})", _ANY_TEXT]
+    enforced: list[tuple[str, Any]] = []
     unenforced = []
     for path, condition in string.conditions or ():
         body = terminals.raw_condition(condition, enforces_formats=schema.replaces_json)
         if body is not None and not terminals.problem(f'({" & ".join([*kept, body])}) "\\""'):
             kept.append(body)
-            enforced += condition
+            enforced += condition.items()
         elif condition:
             unenforced.append(path)
     return RawString(" & ".join(kept), enforced, unenforced)

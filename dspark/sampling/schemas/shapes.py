@@ -46,13 +46,12 @@ class Node:
     """A union of `options`.
 
     `values` lists all allowed values if the node is an enum of scalars. `unenforced` lists the paths of its keywords
-    that the grammar ignores. `allows_any_value` says that no keyword restricts it.
+    that the grammar ignores.
     """
 
     options: list[Option] = field(default_factory=list)
     values: list[Any] | None = None
     unenforced: list[Path] = field(default_factory=list)
-    allows_any_value: bool = False
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -60,12 +59,13 @@ class Scalar:
     """A string, number, boolean or null. `terminal` matches its JSON text, and may be an inline schema.
 
     Other notations need what the terminal was made from: an enum's `values`, or a string's `conditions` with their
-    paths. A number has neither.
+    paths. A number has neither, and `has_bounds` says whether it has a minimum or a maximum.
     """
 
     terminal: str
     values: list[Any] | None = None
     conditions: list[tuple[Path, dict[str, Any]]] | None = None
+    has_bounds: bool = False
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -187,7 +187,6 @@ class Shapes:
                 return
         node.unenforced += [path for part in parts for path in part.unenforced]
         types = types_of(parts)
-        node.allows_any_value = types == set(TYPES) and all(part.keywords.keys() <= {"type"} for part in parts)
         if (values := listed_values(part.keywords for part in parts)) is not None:
             self._fill_enum(parts, [one for one in values.values() if _fits(one, types, parts)], node)
             return
@@ -350,6 +349,7 @@ def _scalar(kind: str, parts: Parts, unenforced: list[Path]) -> list[Scalar]:
         values: list[Any] = [None] if kind == "null" else [True, False]
         return [Scalar(terminals.one_of(values), values)]
     conditions = None
+    bounds = []
     if kind == "string":
         given = [(p, name) for name in _KEYWORDS_BY_TYPE[kind] for p in parts if name in p.keywords]
         conditions = [((*p.path, name), terminals.string_keyword(name, p.keywords[name])) for p, name in given]
@@ -366,7 +366,7 @@ def _scalar(kind: str, parts: Parts, unenforced: list[Path]) -> list[Scalar]:
             ends = {"minimum": -_LARGEST_MULTIPLE, "maximum": _LARGEST_MULTIPLE}
             multiples = _enforceable(kind, [ends, *near], steps, unenforced)
             body = multiples if "multipleOf" in multiples else body
-    return [] if problem(body) == IMPOSSIBLE else [Scalar(body, conditions=conditions)]
+    return [] if problem(body) == IMPOSSIBLE else [Scalar(body, conditions=conditions, has_bounds=bool(bounds))]
 
 
 def _enforceable(

@@ -28,6 +28,12 @@ ANY_STRING = (
 """A JSON string that may escape any whole character. llguidance's strings allow `\\u` only for control characters."""
 PLAIN_KEY = r'/"[^"\\\x00-\x1F\x7F]*"/'
 """A key without escapes, so that a pattern sees the key itself."""
+ANY_BYTES = r"(~/[^\s\S]/)"
+"""Any bytes at all, for the rest of a text that a negation rules out.
+
+The lexer sees at once that nothing is outside this terminal. With `.*`, which matches only valid UTF-8, it would try
+every character that a `maxLength` still allows, and exceed its limits.
+"""
 
 _EXACT_DIGITS = 15  # of a double: with more, a number below an exclusive bound could be read as the bound
 _FORMATS: dict[str, dict[str, Any]] = {

@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from dspark.sampling.schemas import terminals
 from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes
 
 PYTHON_WORDS = {"True": "true", "False": "false", "None": "null"}
@@ -44,16 +45,17 @@ WRAPPED = ParameterKinds({WRAPPER_NAME: frozenset({"object"})}, is_wrapped=True)
 
 
 def kinds_in(shapes: Shapes) -> ParameterKinds:
-    """Return the types of each parameter that a schema names. A name has the types of all forms that list it."""
-    forms = forms_of(shapes)
-    names = {name for form in forms for name in form.listed}
+    """Return the types of each parameter that a schema names. A name has the types of all branches that list it."""
+    branches = branches_of(shapes)
+    names = {name for branch in branches for name in branch.listed}
     listed = {
-        name: kinds_of_nodes(shapes, [form.listed[name] for form in forms if name in form.listed]) for name in names
+        name: kinds_of_nodes(shapes, [branch.listed[name] for branch in branches if name in branch.listed])
+        for name in names
     }
-    return ParameterKinds(listed, kinds_of_nodes(shapes, [value for form in forms for _, value in form.others]))
+    return ParameterKinds(listed, kinds_of_nodes(shapes, [value for branch in branches for _, value in branch.others]))
 
 
-def forms_of(shapes: Shapes) -> list[Object]:
+def branches_of(shapes: Shapes) -> list[Object]:
     """Return the objects that a tool's arguments may be. There are several if its schema is a union."""
     return [option for option in shapes.leaves(shapes.root) if isinstance(option, Object)]
 
@@ -79,6 +81,20 @@ def is_multiple(scalar: Scalar) -> bool:
 def is_string(first: str, kinds: frozenset[str]) -> bool:
     """Whether a value that begins with this character can only be a string."""
     return not any(first in _FIRST_CHARACTERS[kind] for kind in kinds - {"string"})
+
+
+def look_terminal(kind: str) -> str:
+    """Return the terminal of the texts that look like the JSON type `kind`."""
+    if kind in ("array", "object"):
+        return f'("{_FIRST_CHARACTERS[kind]}" {terminals.ANY_BYTES})'
+    return f"/{LOOKS[kind]}/"
+
+
+def stays_string(text: str, kinds: frozenset[str]) -> bool:
+    """Return whether the parser reads `text` as a string, in a parameter that may have the types `kinds`."""
+    if kinds == ALL_KINDS:
+        return bool(json.loads(as_json(text, kinds)) == text)
+    return "string" in kinds and not any(re.fullmatch(LOOKS[kind], text) for kind in kinds - {"string"})
 
 
 def as_json(text: str, kinds: frozenset[str]) -> str:

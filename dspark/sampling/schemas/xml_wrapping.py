@@ -13,16 +13,16 @@ The grammar and the parser both follow the one decision that is made here. The p
 
 from __future__ import annotations
 
-import re
 from functools import lru_cache
 
 from dspark.sampling.schemas import terminals, xml_values
+from dspark.sampling.schemas.any_value import allows_any_value
 from dspark.sampling.schemas.parts import Path
 from dspark.sampling.schemas.raw_strings import raw_string
 from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes, read_shapes
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.tags import CDATA_END, CDATA_START
-from dspark.sampling.schemas.xml_values import ALL_KINDS, LOOKS, WRAPPED, ParameterKinds
+from dspark.sampling.schemas.xml_values import ALL_KINDS, WRAPPED, ParameterKinds
 
 
 @lru_cache(maxsize=256)
@@ -39,26 +39,26 @@ def choose_parameters(schema: Schema, shapes: Shapes) -> ParameterKinds:
     kinds = xml_values.kinds_in(shapes)
     if isinstance(schema.notation, str):
         return kinds
-    for form in xml_values.forms_of(shapes):
-        check = _FormCheck(schema, shapes, kinds, form)
+    for branch in xml_values.branches_of(shapes):
+        check = _BranchCheck(schema, shapes, kinds, branch)
         if check.breaks_calls() or (schema.replaces_json and check.is_weaker_than_json()):
             return WRAPPED
     return kinds
 
 
-class _FormCheck:
+class _BranchCheck:
     """Examines one of the objects that a tool's arguments may be, as if each of its properties were a parameter."""
 
-    def __init__(self, schema: Schema, shapes: Shapes, kinds: ParameterKinds, form: Object) -> None:
+    def __init__(self, schema: Schema, shapes: Shapes, kinds: ParameterKinds, branch: Object) -> None:
         assert not isinstance(schema.notation, str)
         self._schema = schema
         self._tags = schema.notation
         self._shapes = shapes
         self._kinds = kinds
-        self._form = form
-        self._names = [name for name, node in form.listed.items() if node in shapes.possible]
-        self._values = [(form.listed[name], kinds.of(name)) for name in self._names]
-        self._values += [(node, kinds.others) for _, node in shapes.unlisted(form)]
+        self._branch = branch
+        self._names = [name for name, node in branch.listed.items() if node in shapes.possible]
+        self._values = [(branch.listed[name], kinds.of(name)) for name in self._names]
+        self._values += [(node, kinds.others) for _, node in shapes.unlisted(branch)]
 
     def breaks_calls(self) -> bool:
         """Return whether a name or a listed string would end its tag early, or a value would have no text at all."""
@@ -68,84 +68,85 @@ class _FormCheck:
             leaves = list(self._shapes.leaves(node))
             if any(_ends_early(text, self._tags.value_end) for leaf in leaves for text in _listed_strings(leaf)):
                 return True
-            is_only_strings = all(set(xml_values.kinds_of(leaf)) == {"string"} for leaf in leaves)
-            if is_only_strings and not any(self._has_text(leaf, self._rival_kinds(kinds)) for leaf in leaves):
+            strings = [leaf for leaf in leaves if isinstance(leaf, Scalar) and _is_only_strings(leaf)]
+            competing = self._competing_kinds(kinds)
+            if len(strings) == len(leaves) and not any(self._has_text(string, competing) for string in strings):
                 return True
         return False
 
     def is_weaker_than_json(self) -> bool:
         """Return whether JSON would enforce more, or allow values that the schema asks for and XML cannot spell."""
-        if self._shapes.unlisted(self._form) and (self._form.key_rules or self._misreads_unlisted_names()):
+        if self._shapes.unlisted(self._branch) and (self._branch.key_rules or self._misreads_unlisted_names()):
             return True
         return not all(self._holds_value(node, kinds) for node, kinds in self._values)
 
     def _misreads_unlisted_names(self) -> bool:
-        """Return whether another form of the union gives other types to a name that this form does not list."""
+        """Return whether another branch of the union gives other types to a name that this branch does not list."""
         if self._tags.typed_starts:
             return False
-        listed_elsewhere = (kinds for name, kinds in self._kinds.listed.items() if name not in self._form.listed)
+        listed_elsewhere = (kinds for name, kinds in self._kinds.listed.items() if name not in self._branch.listed)
         return any(kinds != self._kinds.others for kinds in listed_elsewhere)
 
     def _holds_value(self, node: Node, kinds: frozenset[str]) -> bool:
         """Return whether XML holds a value that the parser reads as one of `kinds`."""
         unions = self._shapes.unions(node)
         scalars = [leaf for leaf in self._shapes.leaves(node) if isinstance(leaf, Scalar)]
-        rivals = self._rival_kinds(kinds)
-        if any(one.allows_any_value for one in unions):
-            rivals = frozenset()  # whatever the parser makes of a text is allowed
+        competing = self._competing_kinds(kinds)
+        if allows_any_value(self._shapes, node):
+            competing = frozenset()  # whatever the parser makes of a text is allowed
         elif not self._tells_types_apart(xml_values.kinds_of_nodes(self._shapes, [node]), kinds, scalars):
             return False
         unenforced_in_json = {path for one in unions for path in one.unenforced}
-        return all(self._holds_strings(scalar, rivals, unenforced_in_json) for scalar in scalars)
+        return all(self._holds_strings(scalar, competing, unenforced_in_json) for scalar in scalars)
 
     def _tells_types_apart(self, value_kinds: frozenset[str], kinds: frozenset[str], scalars: list[Scalar]) -> bool:
         """Return whether each of a value's types can be written, and is not read as another one of `kinds`."""
         spelled_kinds = {kind for _, read_as in self._tags.starts(kinds) for kind in read_as}
         if not value_kinds <= spelled_kinds:
             return False
-        rivals = self._rival_kinds(kinds)
-        if "string" not in value_kinds or not rivals:
+        competing = self._competing_kinds(kinds)
+        if "string" not in value_kinds or not competing:
             return True
         # Beside all other types, a string may be any text, and then passes for a value that the schema forbids.
-        if rivals | {"string"} == ALL_KINDS:
+        if competing | {"string"} == ALL_KINDS:
             return False
         # The lexer stays in the string, and never reaches a number that has a lexeme of its own.
         if any(map(xml_values.is_multiple, scalars)):
             return False
-        # A type of another form's would take texts that this form needs as strings.
-        return rivals <= value_kinds
+        # A type of another branch's would take texts that this branch needs as strings.
+        return competing <= value_kinds
 
-    def _holds_strings(self, scalar: Scalar, rivals: frozenset[str], unenforced_in_json: set[Path]) -> bool:
+    def _holds_strings(self, scalar: Scalar, competing: frozenset[str], unenforced_in_json: set[Path]) -> bool:
         """Return whether a scalar's keywords are enforced, and whether the strings that they ask for stay strings."""
         if scalar.conditions is None:
-            is_cdata = self._tags.has_cdata and any(text.startswith(CDATA_START) for text in _listed_strings(scalar))
-            return not is_cdata and not any(_looks_like(text, rivals) for text in _listed_strings(scalar))
+            texts = _listed_strings(scalar)
+            is_cdata = self._tags.has_cdata and any(text.startswith(CDATA_START) for text in texts)
+            return not is_cdata and all(xml_values.stays_string(text, competing | {"string"}) for text in texts)
         string = raw_string(self._schema, scalar, self._tags.value_end)
         unenforced = set(string.unenforced)
         if self._tags.has_cdata:
             unenforced.update(raw_string(self._schema, scalar, CDATA_END).unenforced)
         if not unenforced <= unenforced_in_json:
             return False
-        if {"pattern", "format"}.isdisjoint(string.enforced):
+        if not string.patterns:
             return True
         # Nearly every pattern of an optional string matches the word for null, and can do without it.
-        rivals -= {"null"}
-        return not rivals or _is_empty(f"{string.terminal} & ({_looks(rivals)})")
+        competing -= {"null"}
+        return not competing or _is_empty(f"{string.terminal} & ({_looks(competing)})")
 
-    def _rival_kinds(self, kinds: frozenset[str]) -> frozenset[str]:
+    def _competing_kinds(self, kinds: frozenset[str]) -> frozenset[str]:
         """Return the types as which the parser might read a string's text. There are none if the tags state types."""
         read_as = next((read_as for _, read_as in self._tags.starts(kinds) if "string" in read_as), kinds)
         return read_as - {"string"}
 
-    def _has_text(self, string: Scalar | Array | Object, rivals: frozenset[str]) -> bool:
+    def _has_text(self, string: Scalar, competing: frozenset[str]) -> bool:
         """Return whether the parser reads at least one of a string's texts as a string."""
-        assert isinstance(string, Scalar)
         if string.conditions is None:
-            return not all(_looks_like(text, rivals) for text in _listed_strings(string))
-        if not string.conditions or not rivals or rivals | {"string"} == ALL_KINDS:
+            return any(xml_values.stays_string(text, competing | {"string"}) for text in _listed_strings(string))
+        if not string.conditions or not competing or competing | {"string"} == ALL_KINDS:
             return True
         terminal = raw_string(self._schema, string, self._tags.value_end).terminal
-        return not _is_empty(f"{terminal} & ~({_looks(rivals)})")
+        return not _is_empty(f"{terminal} & ~({_looks(competing)})")
 
 
 def _ends_early(text: str, end: str) -> bool:
@@ -153,18 +154,18 @@ def _ends_early(text: str, end: str) -> bool:
     return (text + end).index(end) < len(text)
 
 
+def _is_only_strings(scalar: Scalar) -> bool:
+    return set(xml_values.kinds_of(scalar)) == {"string"}
+
+
 def _listed_strings(leaf: Scalar | Array | Object) -> list[str]:
     values = leaf.values if isinstance(leaf, Scalar) else None
     return [value for value in values or () if isinstance(value, str)]
 
 
-def _looks_like(text: str, kinds: frozenset[str]) -> bool:
-    return any(re.fullmatch(LOOKS[kind], text) for kind in kinds)
-
-
 def _looks(kinds: frozenset[str]) -> str:
     """Return a terminal for the texts that are read as one of `kinds`."""
-    return " | ".join(f"/{LOOKS[kind]}/" for kind in sorted(kinds))
+    return " | ".join(map(xml_values.look_terminal, sorted(kinds)))
 
 
 def _is_empty(terminal: str) -> bool:
