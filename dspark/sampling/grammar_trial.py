@@ -71,6 +71,14 @@ def limit_factor(schemas: Sequence[Schema]) -> int:
     return min(1 + len(schemas) // _SCHEMAS_PER_FACTOR, _MAX_LIMIT_FACTOR)
 
 
+def allowed_cpu_seconds(schemas: Sequence[Schema]) -> float:
+    """Return the processor time in which a grammar with these schemas must compile."""
+    factor = limit_factor(schemas)
+    if any(schema.notation not in ("json", "python") for schema in schemas):
+        factor = min(factor * _RAW_STRINGS_TIME_FACTOR, _MAX_LIMIT_FACTOR)
+    return CPU_SECONDS * factor
+
+
 def new_matcher(tokenizer: LLTokenizer, definition: str, has_schemas: bool) -> LLMatcher:
     return LLMatcher(tokenizer, definition, log_level=0, limits=_WIDE_LIMITS if has_schemas else _LIMITS)
 
@@ -90,9 +98,7 @@ class GrammarTrial:
 
     def translated(self, kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> tuple[str, list[str]]:
         """Run the function `translated` in the child. Raises ValueError, also if the source cannot be compiled."""
-        seconds = CPU_SECONDS * limit_factor(schemas)
-        if any(schema.notation not in ("json", "python") for schema in schemas):
-            seconds *= _RAW_STRINGS_TIME_FACTOR
+        seconds = allowed_cpu_seconds(schemas)
         question = json.dumps([kind, source, list(map(astuple, schemas)), seconds]) + "\n"
         child = self._child
         if child is None or child.poll() is not None:

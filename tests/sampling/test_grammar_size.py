@@ -11,9 +11,10 @@ from dspark.sampling.schemas.source import Schema
 TOOL = Schema("tools[0]", "{}")
 
 
-def test_no_number_of_tools_holds_the_compiler_for_much_more_than_a_minute():
-    seconds = [grammar_trial.CPU_SECONDS * grammar_trial.limit_factor([TOOL] * count) for count in (1, 1000, 30_000)]
-    assert seconds == [2, 12, 64]
+@pytest.mark.parametrize(("notation", "expected_s"), [("json", [2, 12, 64]), ("gemma", [6, 36, 64])])
+def test_no_number_of_tools_holds_the_compiler_for_much_more_than_a_minute(notation, expected_s):
+    tool = Schema("tools[0]", "{}", notation=notation)
+    assert [grammar_trial.allowed_cpu_seconds([tool] * count) for count in (1, 1000, 30_000)] == expected_s
 
 
 @pytest.mark.expensive

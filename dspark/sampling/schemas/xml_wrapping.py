@@ -113,7 +113,7 @@ class _BranchCheck:
         # The lexer stays in the string, and never reaches a number that has a lexeme of its own.
         if any(map(xml_values.is_multiple, scalars)):
             return False
-        # A type of another branch's would take texts that this branch needs as strings.
+        # A type from another branch would take texts that this branch needs as strings.
         return competing <= value_kinds
 
     def _holds_strings(self, scalar: Scalar, competing: frozenset[str], unenforced_in_json: set[Path]) -> bool:
