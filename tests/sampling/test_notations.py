@@ -121,6 +121,22 @@ def test_a_string_can_end_far_below_its_greatest_length(value, notation, call):
     assert accepts(grammar, call.format("Hello world"))
 
 
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        (TEXT, "if a[b[0]]>1: c[d[0]]"),
+        (TEXT | {"pattern": "^]]>$"}, "]]>"),
+        ({"const": "<![CDATA[a]]>"}, "<![CDATA[a]]>"),
+    ],
+    ids=["free", "pattern", "listed"],
+)
+def test_a_cdata_section_ends_only_before_the_end_tag(value, text):
+    schema, grammar = compiled({"properties": {"x": value}, "required": ["x"]}, "cdata")
+    call = f"<k=x><![CDATA[{text}]]></k></f>"
+    assert accepts(grammar, call)
+    assert json.loads(read(schema, call, 1)) == {"x": text}
+
+
 def test_tags_of_plain_text_are_still_forced_after_a_bounded_number():
     _, grammar = compiled({"properties": {"x": WHOLE | {"minimum": 0, "maximum": 9}}}, "xml")
     for token in b"<parameter=x>\n5":

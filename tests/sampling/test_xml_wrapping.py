@@ -146,9 +146,3 @@ def test_a_type_that_the_tags_cannot_state_needs_a_wrapper():
     typed_starts = (('"text">', ("string",)), ('"json">', ("object",)))
     tags_without_null = Tags("<k=", " type=", "</k>", "</f>", typed_starts=typed_starts)
     assert is_wrapped(one_parameter({"type": ["string", "null"]}), tags_without_null, replaces_json=True)
-
-
-@pytest.mark.parametrize("value", [{"const": "<![CDATA[a]]>"}, TEXT | {"pattern": "^]]>$"}], ids=["listed", "pattern"])
-def test_a_string_that_a_cdata_section_cannot_hold_needs_a_wrapper(value):
-    assert is_wrapped(one_parameter(value), "cdata", replaces_json=True)
-    assert not is_wrapped(one_parameter(value), "xml", replaces_json=True)

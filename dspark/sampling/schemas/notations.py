@@ -162,11 +162,10 @@ class XmlWriter(_RawWriter):
         """Extend a scalar's terminal by its strings in a CDATA section."""
         plain = f"(({body}) & ~({_text(CDATA_START)} {terminals.ANY_BYTES}))"
         if scalar.conditions is not None:
-            inner = self._raw_string(scalar, CDATA_END).terminal
+            # Templates do not escape the end of the section, and the parser takes it as such only before the end tag.
+            inner = self._raw_string(scalar, CDATA_END + self._tags.value_end).terminal
         else:
-            inner = " | ".join(
-                _text(one) for one in scalar.values or () if isinstance(one, str) and CDATA_END not in one
-            )
+            inner = " | ".join(_text(one) for one in scalar.values or () if isinstance(one, str))
         return f"{plain} | {_text(CDATA_START)} ({inner}) {_text(CDATA_END)}" if inner else plain
 
     def _unquoted(self, scalar: Scalar, kinds: frozenset[str]) -> str:

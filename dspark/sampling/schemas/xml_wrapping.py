@@ -21,7 +21,6 @@ from dspark.sampling.schemas.parts import Path
 from dspark.sampling.schemas.raw_strings import raw_string
 from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes, read_shapes
 from dspark.sampling.schemas.source import Schema
-from dspark.sampling.schemas.tags import CDATA_END, CDATA_START
 from dspark.sampling.schemas.xml_values import ALL_KINDS, WRAPPED, ParameterKinds
 
 
@@ -119,14 +118,9 @@ class _BranchCheck:
     def _holds_strings(self, scalar: Scalar, competing: frozenset[str], unenforced_in_json: set[Path]) -> bool:
         """Return whether a scalar's keywords are enforced, and whether the strings that they ask for stay strings."""
         if scalar.conditions is None:
-            texts = _listed_strings(scalar)
-            is_cdata = self._tags.has_cdata and any(text.startswith(CDATA_START) for text in texts)
-            return not is_cdata and all(xml_values.stays_string(text, competing | {"string"}) for text in texts)
+            return all(xml_values.stays_string(text, competing | {"string"}) for text in _listed_strings(scalar))
         string = raw_string(self._schema, scalar, self._tags.value_end)
-        unenforced = set(string.unenforced)
-        if self._tags.has_cdata:
-            unenforced.update(raw_string(self._schema, scalar, CDATA_END).unenforced)
-        if not unenforced <= unenforced_in_json:
+        if not unenforced_in_json.issuperset(string.unenforced):
             return False
         if not string.patterns:
             return True
