@@ -25,6 +25,7 @@ from dspark.sampling.mask_time import MaskTime
 from dspark.sampling.schemas.source import Schema
 
 LONGEST_SOURCE = 1024 * 1024
+_LEXER_IS_FULL = "too many states"
 _CACHED_GRAMMARS = 32
 _LONGEST_MESSAGE = 400
 _ROLLS_BACK = tuple(map(int, metadata.version("llguidance").split(".")[:2])) >= (1, 9)
@@ -88,12 +89,12 @@ class GrammarCompiler:
         try:
             kind, source, schemas = source_of(spec)
             definition, unenforced = self._trial.translated(kind, source, schemas)
-            matcher = new_matcher(self._tokenizer, definition, bool(schemas))
+            matchers = _MatcherSource(self._tokenizer, definition, bool(schemas))
         except RecursionError:
             raise GrammarError("it is nested too deeply") from None
         except ValueError as error:
             raise GrammarError(_short(str(error))) from None
-        return _InitialState(matcher, self._tokenizer, self._ends, tuple(unenforced))
+        return _InitialState(matchers, self._tokenizer, self._ends, tuple(unenforced))
 
 
 def source_of(spec: GrammarSpec) -> tuple[GrammarFormat, str, tuple[Schema, ...]]:
@@ -138,13 +139,31 @@ class _TargetVocabulary(Vocabulary):
         return super().__call__(text)
 
 
+class _MatcherSource:
+    """Holds the matcher of a grammar's start, which each text copies.
+
+    All copies share one lexer, which keeps every state that any of their texts has reached. Under a `maxLength` each
+    character adds states, so long strings fill the lexer, and then every copy fails.
+    """
+
+    def __init__(self, tokenizer: LLTokenizer, definition: str, has_schemas: bool) -> None:
+        self._tokenizer = tokenizer
+        self._definition = definition
+        self._has_schemas = has_schemas
+        self.original = new_matcher(tokenizer, definition, has_schemas)
+
+    def renew(self) -> None:
+        """Give later copies an empty lexer."""
+        self.original = new_matcher(self._tokenizer, self._definition, self._has_schemas)
+
+
 class _InitialState:
-    """The state before the first token. Its matcher is only ever copied."""
+    """The state before the first token."""
 
     def __init__(
-        self, matcher: LLMatcher, tokenizer: LLTokenizer, ends: frozenset[int], unenforced: tuple[str, ...]
+        self, matchers: _MatcherSource, tokenizer: LLTokenizer, ends: frozenset[int], unenforced: tuple[str, ...]
     ) -> None:
-        self.matcher = matcher
+        self.matchers = matchers
         self.ends = ends
         self.unenforced = unenforced
         self.time = MaskTime()
@@ -152,7 +171,7 @@ class _InitialState:
         self._end_ids = list(ends)
         self.only_ends = np.zeros(tokenizer.vocab_size, np.bool_)
         self.only_ends[self._end_ids] = True
-        self._mask = self.mask_of(matcher)
+        self._mask = self.mask_of(matchers.original)
 
     def for_request(self) -> _InitialState:
         """Return a copy with its own time budget, so that one request's expensive masks do not slow down others."""
@@ -200,14 +219,32 @@ class _Cursor:
 
     def __init__(self, first: _InitialState) -> None:
         self.first = first
-        self._matcher = first.matcher.deep_copy()
+        self._restart()
+
+    def _restart(self) -> None:
+        self._matcher = self.first.matchers.original.deep_copy()
         self._at = _NO_TOKENS
 
     def mask_at(self, path: _Path) -> Mask:
+        """Return the mask after `path`. If the lexer is full, read the text again with a new one.
+
+        Reading a text takes far fewer states than its masks have taken. So only a text that fills a new lexer fails.
+        """
+        try:
+            return self._compute_mask(path)
+        except GrammarError:
+            if _LEXER_IS_FULL not in self._matcher.get_error():
+                raise
+        # Each of the texts that have filled it takes a lexer of its own, or they might fill the next one at once.
+        self.first.matchers.renew()
+        self._restart()
+        return self._compute_mask(path)
+
+    def _compute_mask(self, path: _Path) -> Mask:
         back, tokens = _path_difference(self._at, path)
         # A matcher stays failed, also where only a rejected draft led it beyond its limits. Some cannot roll back.
         if self._matcher.is_error() or (back and not (_ROLLS_BACK and self._matcher.rollback(back))):
-            self._matcher = self.first.matcher.deep_copy()
+            self._restart()
             _, tokens = _path_difference(_NO_TOKENS, path)
         self._matcher.consume_tokens(tokens)
         self._at = path
