@@ -65,12 +65,12 @@ def test_what_holds_only_for_json_is_named(notation):
     "value",
     [
         WHOLE | {"minimum": 0, "maximum": 9},
-        {"anyOf": [TEXT | {"pattern": "^nul(l)?$"}, {"type": "null"}]},
+        {"anyOf": [TEXT | {"pattern": "^-1?$"}, {"const": 5}]},
         TEXT | {"pattern": "^([0-9a-f]{2})+$", "maxLength": 3},
         TEXT | {"pattern": "^[a-z][a-z-]*$", "maxLength": 3},
         TEXT | {"allOf": [{"pattern": "^ab?$"}, {"pattern": "^ac?$"}]},
     ],
-    ids=["a bounded integer", "a string beside null", "a pattern and a length", "an open end", "two patterns"],
+    ids=["a bounded integer", "a string beside a number", "a pattern and a length", "an open end", "two patterns"],
 )
 def test_a_special_token_may_follow_a_text_that_cannot_go_on(value, notation):
     document = {"properties": {"x": value}, "required": ["x"]}
