@@ -88,7 +88,8 @@ Some checks need what `make optional` does not install, and `--list` shows what 
 - `slow-kubernetes`: root, HAProxy, conda-forge's `kubernetes-server`, `kubernetes-client` and `etcd`, and the
   LeaderWorkerSet's CustomResourceDefinition in `LWS_CRD`
 - `quantised-checkpoints`: the packages `compressed-tensors` and `nvidia-modelopt`
-- `router-haproxy-3`: the program of a HAProxy 3, built with PCRE2, in `DSPARK_TEST_HAPROXY_3`
+- `router-haproxy-3`: the program of a HAProxy 3, built with `USE_PCRE2=1` and `USE_PROMEX=1`, in
+  `DSPARK_TEST_HAPROXY_3`
 - `chaos-cluster`, `chaos-full-cluster`, `chaos-streams`, `child-servers`, `compatibility-stored`, `embeddings`,
   `http-through-router`, `moved-streams`, `router*`, `slow-launcher`: root and HAProxy
 - `stages-paired`, some of `slow-e2e`: root
