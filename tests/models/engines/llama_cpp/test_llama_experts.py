@@ -184,10 +184,12 @@ def test_the_library_leaves_on_disk_what_is_not_charged(tmp_path, monkeypatch, w
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not GRANITE, reason="it needs granite-3.1-1b-a400m-instruct in Q8_0, and a GPU of 2 GiB")
+@pytest.mark.skipif(not GRANITE, reason="it needs granite-3.1-1b-a400m-instruct in Q8_0")
 @pytest.mark.parametrize("moe_cache_mib", [0, 128])
 def test_granite_answers_with_offloaded_experts(moe_cache_mib, monkeypatch):
-    """Vulkan's software device is such a GPU. `-s` prints the plan, llama.cpp's buffers and the answer."""
+    """Vulkan's software device can be the GPU. `-s` prints the plan, llama.cpp's buffers and the answer."""
+    if not library.gpus():
+        pytest.skip("it needs a GPU of 2 GiB that llama.cpp can use")
     lines = []
     monkeypatch.setattr(messages, "watchers", [lines.append])
     model = resolved(GRANITE, max_context=2048, slots=2, moe_cache_mib=moe_cache_mib)
