@@ -27,7 +27,7 @@ class UserError(ValueError):
 
 
 class WeightsChangedError(UserError):
-    """A model's file no longer has the weights that the server started with. Only a new server can help."""
+    """The weights that the server started with have been overwritten, or are out of its reach."""
 
 
 class GroupBrokenError(RuntimeError):

@@ -2,10 +2,11 @@
 
 import json
 import os
+import resource
 import shutil
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -88,9 +89,22 @@ CHANGES = {
 }
 
 
+@contextmanager
+def no_free_descriptor():
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, hard_limit))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft_limit, hard_limit))
+
+
+@pytest.mark.parametrize("is_touched", [False, True])
 @pytest.mark.parametrize("change", CHANGES)
-def test_later_loads_guests_and_children_get_the_first_files(folder, change):
+def test_later_loads_guests_and_children_get_the_first_files(folder, change, is_touched):
     source = open_target(str(folder))
+    if is_touched:
+        os.utime(folder / "model.safetensors", (1, 1))
     identity = source.identity()
     sources = task_files.describe_model(folder, lambda tensor: True, False, is_outline=False)
     contents = [path.read_bytes() for path in sources.values()]
@@ -173,6 +187,30 @@ def test_a_touched_file_is_still_served_but_no_prefix_is_stored(folder, engine_n
     assert not watch.are_loaded_weights_intact()
     assert not failures
     assert (kept_files.locate(folder), read_value(source)) == (folder, 1)
+
+
+def test_a_touched_file_is_still_served_when_no_descriptor_is_free(folder):
+    failures = []
+    engine = SimpleNamespace(name="llama.cpp", source=open_target(str(folder)))
+    watch = verifier_setup._WeightsWatch(engine, failures.append)
+    os.utime(folder / "model.safetensors", (1, 1))
+    with no_free_descriptor():
+        watch.poll()
+    assert not failures
+
+
+def test_a_lack_of_descriptors_is_not_called_a_change_of_the_model(folder):
+    open_target(str(folder))
+    with pytest.raises(WeightsChangedError, match=r"no free file descriptor.*ulimit -n"), no_free_descriptor():
+        kept_files.locate(folder)
+    assert kept_files.locate(folder) == folder
+
+
+def test_a_moved_file_that_is_then_overwritten_is_noticed(folder):
+    open_target(str(folder))
+    overwrite_weights(folder.rename(folder.with_name("elsewhere")))
+    with pytest.raises(WeightsChangedError, match="has been overwritten"):
+        kept_files.check(folder)
 
 
 def test_an_overwritten_file_is_read_by_nobody(folder):

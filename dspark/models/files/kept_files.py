@@ -58,6 +58,7 @@ class _KeptFile:
         self.has_weights = has_weights
         self._file = resources.enter_context(path.open("rb"))
         self._stat = os.fstat(self._file.fileno())
+        self._read_lock = threading.Lock()  # on Windows, `read_at` moves the position that all threads share
         self._samples_digest = self._digest_samples() if has_weights else None
         self._content: bytes | None = None
         if not has_weights and self._stat.st_size <= _MAX_COPIED_BYTES:
@@ -88,7 +89,9 @@ class _KeptFile:
         """Make this file appear at another path. Raises OSError."""
         path.parent.mkdir(parents=True, exist_ok=True)
         if self._content is None:
-            system.expose_open_file(self._file.fileno(), path, self.path if self.is_in_place() else None)
+            current_path = self.path if self.is_in_place() else None
+            with self._read_lock:
+                system.expose_open_file(self._file.fileno(), path, current_path)
         else:
             path.write_bytes(self._content)
 
@@ -100,17 +103,17 @@ class _KeptFile:
         # `touch` and backup programs change the time alone.
         return self._samples_digest is not None and self._digest_samples() == self._samples_digest
 
-    def _digest_samples(self) -> bytes | None:
-        """Return a digest of evenly spread pieces, or None if the path leads to another file. Raises OSError."""
+    def _digest_samples(self) -> bytes:
+        """Return a digest of evenly spread pieces of the open file. Raises OSError.
+
+        The path is not opened again, because the file may have been moved, and no descriptor may be free.
+        """
         size_bytes = self._stat.st_size
         offsets = range(0, size_bytes, max(_SAMPLE_BYTES, size_bytes // _SAMPLE_COUNT))
         digest = hashlib.sha256()
-        with self.path.open("rb", buffering=0) as file:  # other threads share the position of the kept descriptor
-            if not os.path.samestat(os.fstat(file.fileno()), self._stat):
-                return None
+        with self._read_lock:
             for offset in (*offsets, max(0, size_bytes - _SAMPLE_BYTES)):
-                file.seek(offset)
-                digest.update(file.read(_SAMPLE_BYTES))
+                digest.update(system.read_at(self._file.fileno(), offset, _SAMPLE_BYTES))
         return digest.digest()
 
 
@@ -171,6 +174,11 @@ class _KeptModel:
             for file in self.files:
                 file.expose_at(stand_in / file.path.relative_to(self._folder))
         except OSError as error:
+            if error.errno in (errno.EMFILE, errno.ENFILE):  # then even an unchanged folder cannot be listed
+                raise WeightsChangedError(
+                    f"{self.path} cannot be read, because the server has no free file descriptor",
+                    remedy="raise ulimit -n",
+                ) from None
             raise WeightsChangedError(
                 f"{self.path} has changed since the server started, and its old files are out of reach ({error})",
                 remedy="put them back, or start the server again",
