@@ -6,6 +6,7 @@ import ctypes
 import errno
 import os
 import sys
+import threading
 from contextlib import closing, suppress
 from ctypes import byref, c_uint32, c_void_p
 from pathlib import Path
@@ -19,6 +20,7 @@ if sys.platform == "win32":
 
     FSCTL_SET_SPARSE = 0x900C4
     FileEndOfFileInfo = 6
+    _position_lock = threading.Lock()
 else:
     import fcntl
     import stat
@@ -38,10 +40,11 @@ def is_owned_by_user(path: Path, file_stat: os.stat_result) -> bool:
 
 
 def read_at(descriptor: int, offset: int, size: int) -> bytes:
-    """Read up to `size` bytes from `offset` on. Only one thread may use the descriptor at a time. Raises OSError."""
+    """Read up to `size` bytes from `offset` on. Several threads may do so with one descriptor. Raises OSError."""
     if sys.platform == "win32":
-        os.lseek(descriptor, offset, os.SEEK_SET)
-        return os.read(descriptor, size)
+        with _position_lock:  # Windows has no pread, and threads share a descriptor's position
+            os.lseek(descriptor, offset, os.SEEK_SET)
+            return os.read(descriptor, size)
     else:
         return os.pread(descriptor, size, offset)
 

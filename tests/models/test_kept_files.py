@@ -1,11 +1,14 @@
 """A server reads the files that it started with, whatever has happened to their paths since."""
 
+import errno
 import json
 import os
 import resource
 import shutil
 import subprocess
 import sys
+import tempfile
+import threading
 from contextlib import closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
@@ -204,6 +207,37 @@ def test_a_lack_of_descriptors_is_not_called_a_change_of_the_model(folder):
     with pytest.raises(WeightsChangedError, match=r"no free file descriptor.*ulimit -n"), no_free_descriptor():
         kept_files.locate(folder)
     assert kept_files.locate(folder) == folder
+
+
+def test_a_touched_file_can_be_checked_while_it_is_copied(folder, monkeypatch):
+    checks_ended = []
+
+    def check_during_copy(descriptor, path, current_path):
+        engine_thread = threading.Thread(target=kept_files.check, args=[folder], daemon=True)
+        engine_thread.start()
+        engine_thread.join(30)
+        checks_ended.append(not engine_thread.is_alive())
+
+    monkeypatch.setattr(system, "expose_open_file", check_during_copy)
+    open_target(str(folder))
+    os.utime(folder / "model.safetensors", (1, 1))
+    shutil.rmtree(folder)
+    kept_files.locate(folder)
+    assert checks_ended == [True]
+
+
+def test_a_copy_that_fills_the_disk_is_removed_at_once(folder, tmp_path, monkeypatch):
+    def copy_a_part(descriptor, path, current_path):
+        path.write_text("a part")
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(system, "expose_open_file", copy_a_part)
+    open_target(str(folder))
+    shutil.rmtree(folder)
+    with pytest.raises(WeightsChangedError, match="out of reach"):
+        kept_files.locate(folder)
+    assert list(tmp_path.glob("dspark-kept-*")) == []
 
 
 def test_a_moved_file_that_is_then_overwritten_is_noticed(folder):

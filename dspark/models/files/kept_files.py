@@ -58,7 +58,6 @@ class _KeptFile:
         self.has_weights = has_weights
         self._file = resources.enter_context(path.open("rb"))
         self._stat = os.fstat(self._file.fileno())
-        self._read_lock = threading.Lock()  # on Windows, `read_at` moves the position that all threads share
         self._samples_digest = self._digest_samples() if has_weights else None
         self._content: bytes | None = None
         if not has_weights and self._stat.st_size <= _MAX_COPIED_BYTES:
@@ -89,9 +88,7 @@ class _KeptFile:
         """Make this file appear at another path. Raises OSError."""
         path.parent.mkdir(parents=True, exist_ok=True)
         if self._content is None:
-            current_path = self.path if self.is_in_place() else None
-            with self._read_lock:
-                system.expose_open_file(self._file.fileno(), path, current_path)
+            system.expose_open_file(self._file.fileno(), path, self.path if self.is_in_place() else None)
         else:
             path.write_bytes(self._content)
 
@@ -111,9 +108,8 @@ class _KeptFile:
         size_bytes = self._stat.st_size
         offsets = range(0, size_bytes, max(_SAMPLE_BYTES, size_bytes // _SAMPLE_COUNT))
         digest = hashlib.sha256()
-        with self._read_lock:
-            for offset in (*offsets, max(0, size_bytes - _SAMPLE_BYTES)):
-                digest.update(system.read_at(self._file.fileno(), offset, _SAMPLE_BYTES))
+        for offset in (*offsets, max(0, size_bytes - _SAMPLE_BYTES)):
+            digest.update(system.read_at(self._file.fileno(), offset, _SAMPLE_BYTES))
         return digest.digest()
 
 
@@ -168,13 +164,16 @@ class _KeptModel:
 
     def _make_stand_in(self) -> Path:
         try:
-            temporary_folder = tempfile.mkdtemp(prefix="dspark-kept-")
-            self._resources.callback(shutil.rmtree, temporary_folder, ignore_errors=True)
-            stand_in = Path(temporary_folder, self._folder_name)
-            for file in self.files:
-                file.expose_at(stand_in / file.path.relative_to(self._folder))
+            with ExitStack() as removal:  # a partial copy must not fill the disk until the server ends
+                temporary_folder = tempfile.mkdtemp(prefix="dspark-kept-")
+                removal.callback(shutil.rmtree, temporary_folder, ignore_errors=True)
+                stand_in = Path(temporary_folder, self._folder_name)
+                for file in self.files:
+                    file.expose_at(stand_in / file.path.relative_to(self._folder))
+                self._resources.push(removal.pop_all())
         except OSError as error:
-            if error.errno in (errno.EMFILE, errno.ENFILE):  # then even an unchanged folder cannot be listed
+            # Without a descriptor, `_is_in_place` cannot list the folder, so the model may be unchanged.
+            if error.errno in (errno.EMFILE, errno.ENFILE):
                 raise WeightsChangedError(
                     f"{self.path} cannot be read, because the server has no free file descriptor",
                     remedy="raise ulimit -n",
