@@ -26,6 +26,7 @@ from tests.support.processes import wait_until
 pytestmark = pytest.mark.slow
 
 MODEL_ROLES = ("pool-0", "main-0", "main-1")
+MAX_KILLS = 3
 
 
 class Cluster(User):
@@ -107,8 +108,18 @@ def upgrade_in_a_second_environment(cluster):
 
 
 def await_open_stream(replica_url, client):
-    """Return when a replica is in the middle of several answers, so that one at least outlasts this call."""
+    """Return when a replica is in the middle of several answers."""
     wait_until(lambda: client.get(f"{replica_url}/ready").json()["engine"]["load"]["running"] >= 2, PATIENCE_S)
+
+
+def kill_replica_until_a_stream_moves(cluster, client):
+    """Kill a replica that is streaming. On a busy machine its answers can end first, so try more than once."""
+    for kill_count in range(1, MAX_KILLS + 1):
+        await_open_stream(cluster.replica("main-0")["url"], client)
+        cluster.process("main-0").kill()
+        cluster.await_restart(kill_count, "main-0")
+        if cluster.count_moves() > 0:
+            return
 
 
 @pytest.mark.parametrize("upgrade", [upgrade_in_a_second_environment, upgrade_in_place])
@@ -138,8 +149,7 @@ def test_no_request_fails(upgrade, release_tree, tmp_path, monkeypatch, capsys):
         assert [cluster.replica(role)["restarts"] for role in (*MODEL_ROLES, "router")] == [0] * 4
 
         with repeating([long] * 4) as around_kill:
-            await_open_stream(cluster.replica("main-0")["url"], pooled)
-            cluster.process("main-0").kill()
+            kill_replica_until_a_stream_moves(cluster, pooled)
         moves = cluster.count_moves()
 
     outcomes = [*in_upgrade, *around_kill]
