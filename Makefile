@@ -24,7 +24,7 @@ BIN = $(VENV)/bin
 PIP = $(BIN)/python -m pip --disable-pip-version-check install --quiet
 # Prints the requirements of one extra, so that pip can install them without building dspark again.
 PRINT_EXTRA = $(BIN)/python -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["optional-dependencies"]["$(1)"], sep="\n")' < pyproject.toml
-C_SOURCES = $(wildcard dspark/native/*.[ch] dspark/native/step/*.[ch] dspark/native/step/*/*.[ch] proto/dspark_proto/*.[ch])
+C_SOURCES = $(wildcard dspark/native/*.[ch] dspark/native/step/*.[ch] dspark/native/step/*/*.[ch])
 READY = $(VENV)/.ready
 # Serving needs no test tools, but an environment that has them will do.
 SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)
@@ -122,14 +122,12 @@ docs: $(VENV)/.docs
 
 CORE_TESTS = $(addprefix tests/proto/test_wire_,auth.py dense.py frame.py hello.py placement.py rounds.py slots.py) \
 	$(addprefix tests/proto/test_wire_,staging.py v1.py without_taps.py final_norm.py imports.py) tests/proto/test_philox.py \
-	$(addprefix tests/proto/test_wire_,expected_rows.py rare_frames.py reply_storage.py streamed_replies.py) \
+	$(addprefix tests/proto/test_wire_,steps.py rare_frames.py reply_storage.py streamed_replies.py) \
 	tests/proto/test_drafter_parts.py tests/proto/test_verifier_parts.py tests/proto/test_join.py tests/proto/test_join_task.py
 
-# Every line and branch of the protocol's core, with the compiled codec and without it. The second run skips that
-# codec's own tests.
+# Every line and branch of the protocol's core.
 coverage: setup
 	$(CACHING) $(BIN)/coverage run -m pytest $(CORE_TESTS)
-	TESTS_REQUIRE= DSPARK_NATIVE=0 $(CACHING) $(BIN)/coverage run --append -m pytest $(CORE_TESTS)
 	$(BIN)/coverage report
 
 # What continuous integration runs. The short checks come first, so that their failure shows within minutes.

@@ -1,6 +1,7 @@
 """Chooses the compiler for the C code that pyproject.toml lists: the system's where it is fit, else `zig cc`.
 
-DSPARK_WHEEL_FOR names one of PLATFORMS, and then zig builds for that, on any machine and for any Python.
+DSPARK_WHEEL_FOR names one of PLATFORMS, and then zig builds for that, on any machine.
+ctypes loads the libraries, so they suit every Python and need none of its headers.
 """
 
 from __future__ import annotations
@@ -31,8 +32,6 @@ PLATFORMS = {
 }
 """zig's target by a wheel's tag."""
 WITH_VECTORS = {"x86_64": "x86_64", "amd64": "x86_64", "aarch64": "aarch64", "arm64": "aarch64"}
-CODEC = "dspark_proto._codec"
-"""The only extension of the interpreter. ctypes loads the others, so they suit every Python."""
 BYTES_PER_COMPILER = 768 << 20
 """GCC takes about 400 MiB for one instruction set, and the rest of an installation runs beside it."""
 MEMORY_LIMIT_FILES = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
@@ -118,13 +117,11 @@ class Kernels(build_ext):
         for extension in self.extensions:  # A source distribution gets its headers from `depends`.
             headers = (path for pattern in extension.depends for path in Path().glob(pattern))
             extension.depends = sorted(path.as_posix() for path in headers)
-        if TAG or sys.platform == "win32":
-            self.extensions = [one for one in self.extensions if one.name != CODEC]
         if self.distribution.get_name() == "dspark-cpu":  # it has no torch to fall back on
             if not (TAG or PROCESSOR):
                 sys.exit(f"dspark-cpu has vector kernels only for x86-64 and ARM, not for {MACHINE}")
             for one in self.extensions:
-                one.optional = one.name == CODEC
+                one.optional = False
 
     def get_ext_filename(self, fullname: str) -> str:
         if not TAG:
@@ -143,10 +140,6 @@ class Kernels(build_ext):
         flags += ["-fomit-frame-pointer"] * TARGET.startswith("x86")  # as GCC does: registers are few there
         flags += shlex.split("" if TAG else os.environ.get("CPPFLAGS", ""))
         link_flags = ["-shared", *(f"-l{name}" for name in ext.libraries)]
-        if ext.name == CODEC:
-            flags.append(f"-I{sysconfig.get_path('include')}")
-            if "macos" in TARGET:
-                link_flags.append("-Wl,-undefined,dynamic_lookup")
         library = Path(self.get_ext_fullpath(ext.name))
 
         def run_zig(arguments: list[str], output: Path) -> str:

@@ -17,9 +17,8 @@ tested_cpu_torch='torch==2.13.0+cpu'
 default_python() {
     series=$(python3 -c 'import sys, sysconfig
 print("--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "") or sys.version_info[:2])') || true
-    if "$system_python" -c 'import ensurepip, os, sys, sysconfig
-headers = os.path.exists(sysconfig.get_path("include") + "/Python.h")
-sys.exit(not headers or str(sys.version_info[:2]) != sys.argv[1])' "$series" 2>/dev/null; then
+    if "$system_python" -c 'import ensurepip, sys
+sys.exit(str(sys.version_info[:2]) != sys.argv[1])' "$series" 2>/dev/null; then
         echo "$system_python"
     else
         echo python3

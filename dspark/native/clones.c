@@ -8,7 +8,7 @@
 #include "rows.h"
 
 #if defined(HAS_TARGET_CLONES) && defined(__clang__)
-#include "../../proto/dspark_proto/x86.h"
+#include "step/x86_features.h"
 
 /* The layout and the feature bits are libgcc's. */
 struct {

@@ -13,7 +13,6 @@ import xxhash
 from crc32c import crc32c
 
 from .buffers import Buffer
-from .native import codec
 from .registry import Checksum
 
 __all__ = (
@@ -73,11 +72,4 @@ _PIECES_CHECKSUMS: Final[dict[Checksum, Callable[[Sequence[Buffer]], bytes]]] = 
 
 def pieces_checksum(kind: Checksum, pieces: Sequence[Buffer]) -> bytes:
     """:func:`body_checksum` of bytes that lie in several places, a list or tuple."""
-    if codec is not None:
-        return codec.checksum(kind, pieces)
-    return pieces_checksum_plainly(kind, pieces)
-
-
-def pieces_checksum_plainly(kind: Checksum, pieces: Sequence[Buffer]) -> bytes:
-    """:func:`pieces_checksum` with the checksum wheels."""
     return _PIECES_CHECKSUMS[kind](pieces)

@@ -13,7 +13,6 @@ from typing import TypeAlias
 from .digest import EMPTY_DIGEST
 from .hello import Hello
 from .messages import Stats, StepItem
-from .native import maker
 from .negotiation import Mismatch, Negotiated
 from .registry import Cause, ErrorCode, Lane, Scope, SupportPolicy
 from .staging import Lease
@@ -63,9 +62,6 @@ class ProposalReady:
     q: memoryview = field(repr=False)
     lease: Lease = field(repr=False)
     draft_us: int = 0
-
-
-make_proposal = maker(ProposalReady)
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,9 +231,6 @@ class StepArrived:
     """Draft requests to answer with ``reply`` or ``fail``, each exactly once; refused items are not in it."""
 
     items: tuple[StepItem, ...]
-
-
-make_step_arrived = maker(StepArrived)
 
 
 @dataclass(frozen=True, slots=True)

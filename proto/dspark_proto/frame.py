@@ -10,15 +10,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, cast
+from typing import Final
 
-from .bodies import BodyDescriptor, seal
+from .bodies import BodyDescriptor
 from .buffers import ZEROS, Buffer, aligned, byte_view
 from .canonical import decode_canonical, encode_canonical
 from .checksums import BODY_CHECKSUMS, crc32c
 from .errors import LocalProtocolError, RemoteProtocolError
 from .hello import Accept, Challenge, Hello, Reject
-from .limits import ALIGNMENT_BYTES, BODY_BYTES_MAX, PREFIX_BYTES
+from .limits import BODY_BYTES_MAX, PREFIX_BYTES
 from .messages import (
     Cancel,
     Close,
@@ -95,40 +95,12 @@ def encode_frame_into(out: memoryview, message: Message, key: Keyed = NO_KEY, bo
     descriptor, LIMIT_EXCEEDED when the bodies are over their limit.
     """
     sizes = _body_sizes(message, bodies)
-    table = message.TABLE
-    if table is not None:
-        written = table.write(out, message, message.TYPE, key.slot, key.generation, key.round, bodies)
-        if written:
-            return written
     control = encode_canonical(message.values())
     length = aligned(PREFIX_BYTES + len(control)) + sum(map(aligned, sizes))
     if length > len(out):
         raise LocalProtocolError(ErrorCode.WRONG_SIZE, message.NAME, f"the buffer needs {length} bytes")
     _write(out, message, key, control, bodies, sizes)
     return length
-
-
-def encode_values_into(out: memoryview, kind: type[Message], key: Keyed, values: tuple[object, ...]) -> int:
-    """:func:`encode_frame_into` of ``kind(*values)``, which has no bodies, without making the record."""
-    table = kind.TABLE
-    written = table.write(out, values, kind.TYPE, key.slot, key.generation, key.round, ()) if table else 0
-    return written or encode_frame_into(out, kind(*values), key)
-
-
-def encode_sealing_into(
-    out: memoryview, kind: type[Message], key: Key, values: tuple[object, ...], bodies: Sequence[Buffer]
-) -> int:
-    """:func:`encode_frame_into` of ``kind(*values)``, whose descriptors, the last value, are unsealed: they get the
-    checksums of the bodies, which the compiled codec computes while it copies.
-    """
-    table = kind.TABLE
-    if table is not None and sum(map(len, bodies)) <= BODY_BYTES_MAX - len(bodies) * ALIGNMENT_BYTES:
-        written = table.write(out, values, kind.TYPE, key.slot, key.generation, key.round, bodies, True)
-        if written:
-            return written
-    for descriptor, body in zip(cast("tuple[BodyDescriptor, ...]", values[-1]), bodies, strict=True):
-        seal(descriptor, body)
-    return encode_frame_into(out, kind(*values), key, bodies)
 
 
 def _body_sizes(message: Message, bodies: Sequence[Buffer]) -> list[int]:
@@ -178,27 +150,6 @@ def decode_control(prefix: Prefix, view: memoryview, absent_bytes: int = 0) -> M
     Raises :class:`RemoteProtocolError`, in this order: WRONG_SIZE, BAD_CONTROL_CRC, NONCANONICAL, BAD_FIELD,
     BAD_PADDING, BAD_DESCRIPTOR.
     """
-    table = MESSAGES[prefix.type].TABLE
-    if table is not None:
-        message: Message | None = table.read(
-            view, prefix.control_bytes, prefix.control_crc, prefix.body_count, prefix.body_bytes, absent_bytes
-        )
-        if message is not None:
-            if message.RELATED:
-                _check_relations(message)
-            return message
-    return decode_control_plainly(prefix, view, absent_bytes)
-
-
-def _check_relations(message: Message) -> None:
-    try:
-        message.check_relations()
-    except LocalProtocolError as error:
-        error.as_remote()
-
-
-def decode_control_plainly(prefix: Prefix, view: memoryview, absent_bytes: int = 0) -> Message:
-    """:func:`decode_control` in Python: without the compiled codec, and for what it did not accept."""
     if len(view) + absent_bytes != prefix.frame_bytes:
         raise RemoteProtocolError(ErrorCode.WRONG_SIZE, "frame")
     end = PREFIX_BYTES + prefix.control_bytes
@@ -237,9 +188,6 @@ def check_body(descriptor: BodyDescriptor, padded: memoryview) -> memoryview:
     Raises :class:`RemoteProtocolError` BAD_PADDING or BAD_BODY_CHECKSUM.
     """
     length = descriptor.body_bytes
-    table = BodyDescriptor.TABLE
-    if table is not None and table.is_sound(descriptor, padded):
-        return padded[:length]
     if length == len(padded):
         body = padded
     else:

@@ -1,20 +1,19 @@
-"""Memory of frames and staging: taken once, at addresses that are quick to copy to.
+"""Allocates the memory of frames and staging at a multiple of 64 bytes.
 
-Invariant: zeroed, and with the compiled codec at a multiple of 64, like the frames and bodies within it. A copy between
-ends that lie differently in their cache lines takes four to fifteen times as long on some CPUs, the kernel's copies
-included, and a large ``bytearray`` always lies 16 bytes beyond. It keeps nothing.
+Frames and their bodies are aligned to 64 bytes within this memory. On some CPUs a copy takes four to fifteen times as
+long if its two ends lie differently in their cache lines. That includes the kernel's copies, and a large ``bytearray``
+always starts 16 bytes into a cache line.
 """
 
 from __future__ import annotations
 
+from ctypes import addressof, c_char
+
 from .limits import ALIGNMENT_BYTES
-from .native import codec
 
 
 def aligned_memory(length_bytes: int) -> memoryview:
-    """New writable memory."""
-    if codec is None:
-        return memoryview(bytearray(length_bytes))
+    """Return new, zeroed, writable memory."""
     storage = memoryview(bytearray(length_bytes + ALIGNMENT_BYTES))
-    start = -codec.address(storage) % ALIGNMENT_BYTES
+    start = -addressof(c_char.from_buffer(storage)) % ALIGNMENT_BYTES
     return storage[start : start + length_bytes]

@@ -8,7 +8,7 @@ on what was drafted. Spec: SPEC.md, section "Messages". HELLO and its kin are in
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import ClassVar, Final
 
 from .bodies import BodyDescriptor
@@ -16,7 +16,7 @@ from .buffers import Buffer
 from .checksums import BODY_CHECKSUM_BYTES
 from .digest import DIGEST_BYTES, EMPTY_DIGEST
 from .errors import LocalProtocolError
-from .fields import Field, Record, Records, Text, UInt, compiled, enum_field, fixed_bin
+from .fields import Field, Record, Records, Text, UInt, enum_field, fixed_bin
 from .limits import (
     BODY_COUNT_MAX,
     CONTEXT_CHUNK_ROWS_MAX,
@@ -57,7 +57,6 @@ class Message(Record):
 _BODIES: Final = Records("bodies", BodyDescriptor, BODY_COUNT_MAX)
 
 
-@compiled
 @dataclass(frozen=True, slots=True)
 class Open(Message):
     """Verifier takes a lease on a slot for a session. ``seed`` is the two's complement of a signed 64-bit
@@ -93,7 +92,6 @@ class Open(Message):
     )
 
 
-@compiled
 @dataclass(frozen=True, slots=True)
 class Context(Message):
     """Target taps of positions ``first_position .. first_position + rows``, their token ids, or both."""
@@ -113,7 +111,6 @@ class Context(Message):
     )
 
 
-@compiled
 @dataclass(frozen=True, slots=True)
 class StepItem(Record):
     """One request's part of a STEP.
@@ -162,21 +159,19 @@ class StepItem(Record):
     )
 
     def with_taps(self, taps: Buffer) -> StepItem:
-        """The same item with other tap rows. The fields, checked already, are not checked again."""
-        if self.TABLE is None:
-            return replace(self, taps=taps, token_ids=b"")
-        twin: StepItem = self.TABLE.twin(self)
-        object.__setattr__(twin, "taps", taps)  # nobody else has it yet
-        return twin
+        """Return a copy with these tap rows, and without token ids."""
+        return self.with_token_ids(b"", taps)
 
     def with_token_ids(self, token_ids: Buffer, taps: Buffer = b"") -> StepItem:
-        """The same item with token ids, in place of tap rows or beside these."""
-        twin = self.with_taps(taps)
-        object.__setattr__(twin, "token_ids", token_ids)
-        return twin
+        """Return a copy with these token ids and tap rows. The other fields are not checked again."""
+        item = object.__new__(StepItem)
+        for one in self.LAYOUT:
+            object.__setattr__(item, one.name, getattr(self, one.name))
+        object.__setattr__(item, "taps", taps)
+        object.__setattr__(item, "token_ids", token_ids)
+        return item
 
 
-@compiled
 @dataclass(frozen=True, slots=True)
 class Step(Message):
     """Draft requests, batched. ``bodies`` are the TAPS, TOKENS or both of each item with rows, in item order."""
@@ -187,7 +182,6 @@ class Step(Message):
     NAME: ClassVar[str] = "STEP"
     TYPE: ClassVar[MessageType] = MessageType.STEP
     LAYOUT: ClassVar[tuple[Field, ...]] = (Records("items", StepItem, STEP_ITEMS_MAX, 1), _BODIES)
-    RELATED: ClassVar[bool] = True
 
     def check_relations(self) -> None:
         """A slot has one item at most."""
@@ -195,7 +189,6 @@ class Step(Message):
             raise LocalProtocolError(ErrorCode.BAD_FIELD, f"{self.NAME}.items", "a slot has two items")
 
 
-@compiled
 @dataclass(frozen=True, slots=True)
 class Row(Message):
     """Rows ``first_row .. first_row + row_count`` of a reply.
@@ -226,7 +219,6 @@ class Row(Message):
     )
 
 
-@compiled
 @dataclass(frozen=True, slots=True)
 class Completion(Message):
     """Ends a reply. ``status`` is 0, or the :class:`ErrorCode` of a failed round (then no row counts).
@@ -261,7 +253,6 @@ class Completion(Message):
     )
 
 
-@compiled
 @dataclass(frozen=True, slots=True)
 class Commit(Message):
     """What survived of the prefix's round, when no STEP follows that could carry it.
@@ -287,7 +278,6 @@ class Commit(Message):
     )
 
 
-@compiled
 @dataclass(frozen=True, slots=True)
 class Reset(Message):
     """The prefix's generation replaces the old one, whose every state is dead. Context restarts empty."""
@@ -307,7 +297,6 @@ class Reset(Message):
     )
 
 
-@compiled
 @dataclass(frozen=True, slots=True)
 class Cancel(Message):
     """Ends a generation as RESET does, but the slot stays dormant until a RESET follows."""
@@ -320,7 +309,6 @@ class Cancel(Message):
     LAYOUT: ClassVar[tuple[Field, ...]] = (_SESSION, _CAUSE)
 
 
-@compiled
 @dataclass(frozen=True, slots=True)
 class Close(Message):
     """Ends the session's lease on the slot."""
@@ -333,7 +321,6 @@ class Close(Message):
     LAYOUT: ClassVar[tuple[Field, ...]] = (_SESSION, _CAUSE)
 
 
-@compiled
 @dataclass(frozen=True, slots=True)
 class Ping(Message):
     """Heartbeat; ``epoch`` is the sender's."""
@@ -346,7 +333,6 @@ class Ping(Message):
     LAYOUT: ClassVar[tuple[Field, ...]] = (_EPOCH, UInt("nonce", U64_MAX))
 
 
-@compiled
 @dataclass(frozen=True, slots=True)
 class Pong(Message):
     """Answer to PING, or with nonce 0 a credit update. ``credit_limit`` counts context rows since ACCEPT."""

@@ -16,9 +16,7 @@ from typing import Final, Protocol
 from .buffers import aligned
 from .checksums import crc32c
 from .errors import RemoteProtocolError
-from .fields import Field, UInt, enum_field, table_of
-from .limits import BODY_BYTES_MAX, BODY_COUNT_MAX, CONTROL_BYTES_MAX, PREFIX_BYTES, SLOT_NONE, U32_MAX, U64_MAX
-from .native import codec, maker
+from .limits import BODY_BYTES_MAX, BODY_COUNT_MAX, CONTROL_BYTES_MAX, PREFIX_BYTES, SLOT_NONE
 from .registry import ErrorCode, MessageType
 
 MAGIC: Final = b"DSPK"
@@ -46,7 +44,6 @@ class Key:
 
 
 NO_KEY: Final = Key()
-make_key: Final = maker(Key)
 
 
 class Keyed(Protocol):
@@ -89,19 +86,6 @@ class Prefix:
         return Key(self.slot, self.generation, self.round)
 
 
-_LAYOUT: Final[tuple[Field, ...]] = (
-    enum_field("type", MessageType),
-    UInt("control_bytes", CONTROL_BYTES_MAX, 1),
-    UInt("body_count", BODY_COUNT_MAX),
-    UInt("body_bytes", BODY_BYTES_MAX),
-    UInt("generation", U64_MAX),
-    UInt("slot", U32_MAX),
-    UInt("round", U32_MAX),
-    UInt("control_crc", U32_MAX),
-)
-_TABLE: Final = table_of(Prefix, _LAYOUT)
-
-
 def write_prefix(out: memoryview, prefix: Prefix) -> None:
     """Write ``prefix`` into the first 48 bytes of ``out``."""
     _PREFIX.pack_into(
@@ -127,8 +111,6 @@ def write_prefix(out: memoryview, prefix: Prefix) -> None:
 
 def rewrite_key(frame: memoryview, key: Keyed, control_bytes: int) -> None:
     """Make ``frame``, whose prefix is right in all else, a frame of ``key`` with the control that it has now."""
-    if codec is not None and codec.rewrite_key(frame, control_bytes, key.slot, key.generation, key.round):
-        return
     control_crc = crc32c(frame[PREFIX_BYTES : PREFIX_BYTES + control_bytes])
     _KEY.pack_into(frame, _KEY_OFFSET, key.generation, key.slot, key.round, control_crc)
     _CRC.pack_into(frame, _CRC_OFFSET, crc32c(frame[:_CRC_OFFSET]))
@@ -140,28 +122,6 @@ def read_prefix(view: memoryview) -> Prefix:
     Raises :class:`RemoteProtocolError`, in this order of precedence: WRONG_SIZE, BAD_MAGIC, BAD_PREFIX_CRC,
     BAD_VERSION, UNKNOWN_TYPE, RESERVED_NOT_ZERO, LIMIT_EXCEEDED.
     """
-    prefix: Prefix | None = None if _TABLE is None else _TABLE.read_prefix(view)
-    return read_prefix_plainly(view) if prefix is None else prefix
-
-
-def frame_bytes(view: memoryview, start: int, end: int) -> int:
-    """Length of the frame at ``start`` of ``view``, of which ``end - start`` bytes are there, from its prefix.
-
-    Raises :class:`RemoteProtocolError` as :func:`read_prefix` does, but not for an unknown type: a stream skips it.
-    """
-    length = 0 if _TABLE is None else _TABLE.frame_bytes(view, start, end)
-    try:
-        return length or read_prefix(view[start:end]).frame_bytes
-    except RemoteProtocolError as error:
-        if error.code is not ErrorCode.UNKNOWN_TYPE:
-            raise
-    flags, control_bytes, body_count, reserved, body_bytes = _PREFIX.unpack_from(view, start)[4:9]
-    _check_layout(flags | reserved, control_bytes, body_count, body_bytes)
-    return aligned(PREFIX_BYTES + control_bytes) + int(body_bytes)
-
-
-def read_prefix_plainly(view: memoryview) -> Prefix:
-    """:func:`read_prefix` in Python: without the compiled codec, and for what it did not accept."""
     if len(view) < PREFIX_BYTES:
         raise RemoteProtocolError(ErrorCode.WRONG_SIZE, "prefix")
     (
@@ -190,6 +150,21 @@ def read_prefix_plainly(view: memoryview) -> Prefix:
         raise RemoteProtocolError(ErrorCode.UNKNOWN_TYPE, "prefix.type")
     _check_layout(flags | reserved, control_bytes, body_count, body_bytes)
     return Prefix(_TYPES[kind], control_bytes, body_count, body_bytes, generation, slot, round_, control_crc)
+
+
+def frame_bytes(view: memoryview, start: int, end: int) -> int:
+    """Length of the frame at ``start`` of ``view``, of which ``end - start`` bytes are there, from its prefix.
+
+    Raises :class:`RemoteProtocolError` as :func:`read_prefix` does, but not for an unknown type: a stream skips it.
+    """
+    try:
+        return read_prefix(view[start:end]).frame_bytes
+    except RemoteProtocolError as error:
+        if error.code is not ErrorCode.UNKNOWN_TYPE:
+            raise
+    flags, control_bytes, body_count, reserved, body_bytes = _PREFIX.unpack_from(view, start)[4:9]
+    _check_layout(flags | reserved, control_bytes, body_count, body_bytes)
+    return aligned(PREFIX_BYTES + control_bytes) + int(body_bytes)
 
 
 def _check_layout(reserved: int, control_bytes: int, body_count: int, body_bytes: int) -> None:

@@ -12,15 +12,16 @@ from typing import TypeAlias
 
 from .bodies import BodyDescriptor, have_shapes
 from .buffers import aligned
+from .checksums import body_checksum
 from .errors import RemoteProtocolError
-from .events import ProposalReady, make_proposal
+from .events import ProposalReady
 from .frame import check_body
 from .limits import ALIGNMENT_BYTES
 from .messages import Completion, Row
 from .negotiation import Negotiated
 from .prefix import Prefix
 from .registry import ErrorCode
-from .rows import RECORD_BYTES, ReplyLayout, check_whole_reply, implied_entries, placed_rows_are_sound
+from .rows import RECORD_BYTES, ReplyLayout, check_reply, implied_entries
 from .slots import VerifierSlot
 from .staging import Lease
 
@@ -38,22 +39,11 @@ def stage_rows(slot: VerifierSlot, row: Row, view: memoryview) -> None:
     slot.rows_received += row.row_count
 
 
-def stage_placed_rows(slot: VerifierSlot, row: Row, head: memoryview, body: memoryview, vocab_size: int) -> None:
-    """:func:`stage_rows` where the last body is at its span of the slot's lease, and ``head`` ends before it.
-
-    These bytes are not moved any more, so the rows' own crcs are checked with the body's checksum, while they are in
-    the cache; what is wrong with a row, if something is, is said at the end of the reply, as it is of any other.
-    """
-    layout, lease = _leased(slot)
-    spans = expected_spans(slot, row)
-    last = row.bodies[-1]
-    _stage_bodies(row.bodies[:-1], head, lease.storage, spans[:-1])
-    if placed_rows_are_sound(
-        lease.block, layout, vocab_size, row.first_row, row.row_count, last.checksum_kind, last.checksum
-    ):
-        slot.rows_sound += row.row_count
-    else:
-        check_body(last, body)
+def stage_placed_rows(slot: VerifierSlot, row: Row, head: memoryview, body: memoryview) -> None:
+    """:func:`stage_rows` where the last body is at its span of the slot's lease, and ``head`` ends before it."""
+    lease = _leased(slot)[1]
+    _stage_bodies(row.bodies[:-1], head, lease.storage, expected_spans(slot, row)[:-1])
+    check_body(row.bodies[-1], body)
     slot.rows_received += row.row_count
 
 
@@ -92,13 +82,10 @@ def expected_spans(slot: VerifierSlot, row: Row) -> Spans:
 
 
 def _stage_bodies(bodies: tuple[BodyDescriptor, ...], view: memoryview, storage: memoryview, spans: Spans) -> None:
-    """Check the bodies, which end ``view``, and copy them to their spans; the compiled codec does both in one pass.
+    """Check the bodies, which end ``view``, and copy them to their spans.
 
     It may have copied some of a ROW that then turns out to be damaged: nobody looks at rows that do not count yet.
     """
-    table = BodyDescriptor.TABLE
-    if table is not None and table.stage(view, bodies, storage, spans):
-        return
     begin = len(view) - sum([aligned(length) for _, length in spans])
     for (start, length), body in zip(spans, bodies, strict=True):
         end = begin + aligned(length)
@@ -115,13 +102,14 @@ def finish_reply(slot: VerifierSlot, completion: Completion, terms: Negotiated) 
     layout, lease = _leased(slot)
     _check_completion(slot, completion, layout)
     block = lease.storage[: layout.total_bytes]
-    all_sound = slot.rows_sound == layout.depth
-    records = check_whole_reply(block, layout, terms.vocab_size, terms.checksum, completion.reply_checksum, all_sound)
+    if body_checksum(terms.checksum, block) != completion.reply_checksum:
+        raise RemoteProtocolError(ErrorCode.BAD_REPLY_CHECKSUM, "COMPLETION.reply_checksum")
+    records = check_reply(block, layout, terms.vocab_size)
     lease.fill()
     sealed = block.toreadonly()
     stored = sealed[layout.ids_offset : layout.q_offset], sealed[layout.q_offset :]
     ids, q = implied_entries(records.tokens) if layout.tokens_only else stored
-    proposal: ProposalReady = make_proposal(
+    return ProposalReady(
         slot.index,
         slot.session,
         slot.generation,
@@ -137,7 +125,6 @@ def finish_reply(slot: VerifierSlot, completion: Completion, terms: Negotiated) 
         lease,
         completion.draft_us,
     )
-    return proposal
 
 
 def _leased(slot: VerifierSlot) -> tuple[ReplyLayout, Lease]:

@@ -16,24 +16,22 @@ from dataclasses import dataclass
 from typing import Final
 
 from .bodies import BodyDescriptor
-from .buffers import ZEROS, aligned
+from .buffers import ZEROS
 from .canonical import encode_canonical
 from .checksums import BODY_CHECKSUM_BYTES, NO_CHECKSUM, body_checksum, pieces_checksum
 from .frame import body_views, encode_frame_into
 from .limits import PREFIX_BYTES
 from .messages import Row
-from .native import Blank
-from .prefix import Key, Keyed, Prefix, read_prefix, rewrite_key
+from .prefix import Key, Keyed, read_prefix, rewrite_key
 from .registry import Checksum
-from .rows import Columns, ReplyLayout, check_columns, fill_rows, write_records
+from .rows import Columns, ReplyLayout, check_columns, write_records
 
 
 @dataclass(frozen=True, slots=True)
 class _RowFrame:
     """One encoded ROW: views of its bodies without padding, and where its control has their checksums.
 
-    ``blank`` is all that comes before the bodies, ``padding`` the zeros after each; ``plan`` is what the compiled
-    codec has to know to fill it.
+    ``blank`` is all that comes before the bodies, ``padding`` the zeros after each.
     """
 
     frame: memoryview
@@ -43,13 +41,11 @@ class _RowFrame:
     bodies: tuple[memoryview, ...]
     padding: tuple[memoryview, ...]
     checksums: tuple[slice, ...]
-    plan: Blank
 
 
 class ReplyFrames:
     """The ROWs of replies of one layout to one session, in ``storage``; ``rest`` is what they leave of it.
 
-    ``frames`` are theirs; where it is one, ``only`` is what ``fill_reply`` has to know of it.
     Frames of several layouts may share a storage: see ``restore``.
     """
 
@@ -63,7 +59,6 @@ class ReplyFrames:
         for first in range(0, layout.depth, step):
             self._encode(blank_row(layout, session, epoch, checksum, first, min(step, layout.depth - first)))
         self.frames: Final = tuple(one.frame for one in self._rows)
-        self.only: Final = self._rows[0].plan if len(self._rows) == 1 else None
         kinds = range(len(self._rows[0].bodies))
         self._pieces = [one.bodies[kind] for kind in kinds for one in self._rows]
 
@@ -82,7 +77,6 @@ class ReplyFrames:
                 tuple(view[: body.body_bytes] for view, body in zip(views, row.bodies, strict=True)),
                 tuple(view[body.body_bytes :] for view, body in zip(views, row.bodies, strict=True)),
                 checksums,
-                _plan(prefix, row, len(frame), checksums),
             )
         )
         self.rest = self.rest[len(frame) :]
@@ -100,12 +94,11 @@ class ReplyFrames:
         Raises :class:`LocalProtocolError` BAD_ROW_RECORD, whichever row has it: who got one frame gets all.
         """
         one = self._rows[index]
-        if not fill_rows(one.frame, one.plan, ids, q, self.layout, key, columns):
-            check_columns(self.layout, columns)
-            self._write_rows(one, ids, q, tuple(column[one.rows] for column in columns))
-            for place, body in zip(one.checksums, one.bodies, strict=True):
-                one.frame[place] = body_checksum(self._checksum, body)
-            rewrite_key(one.frame, key, one.control_bytes)
+        check_columns(self.layout, columns)
+        self._write_rows(one, ids, q, tuple(column[one.rows] for column in columns))
+        for place, body in zip(one.checksums, one.bodies, strict=True):
+            one.frame[place] = body_checksum(self._checksum, body)
+        rewrite_key(one.frame, key, one.control_bytes)
         return one.frame
 
     def _write_rows(self, one: _RowFrame, ids: memoryview, q: memoryview, columns: Columns) -> None:
@@ -130,17 +123,6 @@ def blank_row(layout: ReplyLayout, session: int, epoch: int, checksum: Checksum,
     """The ROW of some rows, without the checksums of its bodies."""
     bodies = tuple(BodyDescriptor(*shape, checksum, NO_CHECKSUM) for shape in layout.shapes(row_count))
     return Row(session, epoch, first_row, row_count, layout.depth, layout.support, layout.representation, bodies)
-
-
-def _plan(prefix: Prefix, row: Row, frame_bytes: int, checksums: tuple[slice, ...]) -> Blank:
-    """Return the sizes and offsets with which the compiled codec fills in this ROW frame."""
-    start = frame_bytes - prefix.body_bytes
-    places: list[int] = []
-    for body, checksum in zip(row.bodies, checksums, strict=True):
-        places += (start, checksum.start)
-        start += aligned(body.body_bytes)
-    kind = row.bodies[0].checksum_kind
-    return (prefix.control_bytes, row.first_row, row.row_count, int(kind), len(row.bodies), *places)
 
 
 def checksum_places(end: int, bodies: tuple[BodyDescriptor, ...]) -> list[slice]:

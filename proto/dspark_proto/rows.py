@@ -19,12 +19,10 @@ from struct import Struct, pack
 from typing import Final, NamedTuple, TypeAlias
 
 from .buffers import Buffer, aligned, byte_view
-from .checksums import body_checksum, crc32c
+from .checksums import crc32c
 from .errors import LocalProtocolError, RemoteProtocolError
-from .limits import CONFIDENCE_MAX, DEPTH_MAX, ROW_CHUNK_BYTES, U32_MAX, VOCAB_MAX
-from .native import Blank, RowShape, codec
-from .prefix import Keyed
-from .registry import BodyKind, Checksum, Dtype, ErrorCode, Representation
+from .limits import CONFIDENCE_MAX, DEPTH_MAX, ROW_CHUNK_BYTES, VOCAB_MAX
+from .registry import BodyKind, Dtype, ErrorCode, Representation
 
 RECORD_BYTES: Final = 16
 ENTRY_BYTES: Final = 4
@@ -33,9 +31,6 @@ _RECORD: Final = Struct("<iIII")
 _UNDER_CRC: Final = Struct("<iII")
 _ONE: Final = pack("<f", 1.0)
 _NO_OPINION: Final = (CONFIDENCE_MAX,)
-
-_ROW_BYTES_MAX: Final = U32_MAX if codec is not None and codec.CPU_CRC else 4096
-"""Bytes of q from which on the checksum wheel beats a compiled codec that does not use the CPU's crc32 instruction."""
 
 Columns: TypeAlias = tuple[Sequence[int], ...]
 """Tokens, entries and confidences of some rows, in this order."""
@@ -73,7 +68,6 @@ class ReplyLayout:
     ids_offset: int = field(init=False, repr=False, compare=False)
     q_offset: int = field(init=False, repr=False, compare=False)
     total_bytes: int = field(init=False, repr=False, compare=False)
-    shape: RowShape = field(init=False, repr=False, compare=False)
     certain: tuple[int, ...] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -91,7 +85,6 @@ class ReplyLayout:
             ("ids_offset", ids_at),
             ("q_offset", q_at),
             ("total_bytes", q_at + self.depth * row),
-            ("shape", (self.depth, ids_row, row, 1 if self.support else width, width)),
             ("certain", _NO_OPINION * self.depth),
         ):
             object.__setattr__(self, name, value)
@@ -159,16 +152,8 @@ def checked_arrays(
 def write_records(records: memoryview, ids: memoryview, q: memoryview, layout: ReplyLayout, columns: Columns) -> None:
     """Write the records of some rows of a reply into ``records``; their ids and q are in place.
 
-    Raises :class:`LocalProtocolError` BAD_ROW_RECORD.
+    The columns must have passed :func:`check_columns`.
     """
-    count = len(columns[0])
-    if (
-        codec is not None
-        and layout.row_bytes <= _ROW_BYTES_MAX
-        and codec.write_records(records, ids, q, layout.shape, count, *columns)
-    ):
-        return
-    check_columns(layout, columns)
     rows = list(zip(*columns, strict=True))
     for index, crc in enumerate(_row_crcs(ids, q, layout, rows)):
         token, entries, confidence = rows[index]
@@ -179,36 +164,6 @@ def check_columns(layout: ReplyLayout, columns: Columns) -> None:
     """Raise :class:`LocalProtocolError` BAD_ROW_RECORD for a value that no record may have."""
     if not all(_in_range(layout, VOCAB_MAX + 1, *row) for row in zip(*columns, strict=True)):
         raise LocalProtocolError(ErrorCode.BAD_ROW_RECORD, "reply", "token, entries or confidence out of range")
-
-
-def fill_reply(
-    frame: memoryview,
-    blank: Blank,
-    ids: Buffer,
-    q: Buffer,
-    layout: ReplyLayout,
-    key: Keyed,
-    columns: Columns,
-    vocab_size: int,
-) -> bytes | None:
-    """:func:`fill_rows` with a whole reply of arrays that nothing has been checked of; its checksum, or None."""
-    if codec is None or layout.row_bytes > _ROW_BYTES_MAX or layout.tokens_only:
-        return None
-    slot = key.slot
-    generation = key.generation
-    round_ = key.round
-    return codec.fill_reply(frame, blank, ids, q, layout.shape, columns, slot, generation, round_, vocab_size)
-
-
-def fill_rows(
-    frame: memoryview, blank: Blank, ids: memoryview, q: memoryview, layout: ReplyLayout, key: Keyed, columns: Columns
-) -> bool:
-    """Write the blank's rows of a reply into its ROW frame under ``key``, where the compiled codec can."""
-    return (
-        codec is not None
-        and layout.row_bytes <= _ROW_BYTES_MAX
-        and codec.fill_rows(frame, blank, ids, q, layout.shape, columns, key.slot, key.generation, key.round)
-    )
 
 
 def implied_entries(tokens: Sequence[int]) -> tuple[memoryview, memoryview]:
@@ -243,50 +198,6 @@ def check_reply(block: memoryview, layout: ReplyLayout, vocab_size: int) -> RowR
 
     Raises :class:`RemoteProtocolError` BAD_ROW_CRC, or BAD_ROW_RECORD for a value out of range.
     """
-    if codec is not None and layout.row_bytes <= _ROW_BYTES_MAX:
-        columns = codec.check_rows(block, layout.shape, vocab_size)
-        if columns is not None:
-            return RowRecords(*columns)
-    return check_reply_plainly(block, layout, vocab_size)
-
-
-def placed_rows_are_sound(
-    block: memoryview, layout: ReplyLayout, vocab_size: int, first: int, rows: int, kind: Checksum, checksum: bytes
-) -> bool:
-    """Whether these rows of a block are what :func:`check_reply` accepts, and their q has this body checksum.
-
-    False also where the compiled codec is not there to find out in one pass.
-    """
-    return (
-        codec is not None
-        and layout.row_bytes <= _ROW_BYTES_MAX
-        and codec.check_placed(block, layout.shape, vocab_size, first, rows, kind, checksum)
-    )
-
-
-def check_whole_reply(
-    block: memoryview, layout: ReplyLayout, vocab_size: int, kind: Checksum, checksum: bytes, rows_are_sound: bool
-) -> RowRecords:
-    """The records of a received block that must have this checksum; its rows may have been found sound already.
-
-    Raises :class:`RemoteProtocolError` BAD_REPLY_CHECKSUM, or as :func:`check_reply` does.
-    """
-    if rows_are_sound:
-        if body_checksum(kind, block) != checksum:
-            raise RemoteProtocolError(ErrorCode.BAD_REPLY_CHECKSUM, "COMPLETION.reply_checksum")
-        tokens, entries, _, confidences = zip(*_RECORD.iter_unpack(block[: layout.ids_offset]), strict=True)
-        return RowRecords(tokens, entries, confidences)
-    if codec is not None and layout.row_bytes <= _ROW_BYTES_MAX:
-        columns = codec.check_rows(block, layout.shape, vocab_size, kind, checksum)
-        if columns is not None:
-            return RowRecords(*columns)
-    if body_checksum(kind, block) != checksum:
-        raise RemoteProtocolError(ErrorCode.BAD_REPLY_CHECKSUM, "COMPLETION.reply_checksum")
-    return check_reply(block, layout, vocab_size)
-
-
-def check_reply_plainly(block: memoryview, layout: ReplyLayout, vocab_size: int) -> RowRecords:
-    """:func:`check_reply` in Python: large rows, no compiled codec, and what it did not accept."""
     found = list(_RECORD.iter_unpack(block[: layout.ids_offset]))
     records = [(token, count, confidence) for token, count, _, confidence in found]
     crcs = _row_crcs(block[layout.ids_offset : layout.q_offset], block[layout.q_offset :], layout, records)

@@ -28,7 +28,7 @@ from tests.support.installations import ROOT, call, clean, make_repository
 
 pytestmark = pytest.mark.install
 
-NATIVE = ("dspark/native/_rows.", "dspark/native/_step.", "dspark_proto/_codec.")
+NATIVE = ("dspark/native/_rows.", "dspark/native/_step.")
 
 
 def link(source: str | Path, goal: str | Path) -> None:

@@ -51,11 +51,8 @@ def test_passes_and_products_have_the_same_bits(tmp_path, unoptimised):
     assert check_known_bits(library, *arguments)
 
 
-@pytest.mark.parametrize(
-    ("name", "function"), [("dspark.native._rows", "dspark_top_rows"), ("dspark_proto._codec", "PyInit__codec")]
-)
-def test_the_other_libraries_build_and_load(name, function, tmp_path):
-    assert hasattr(ctypes.CDLL(by_clang(name, tmp_path)), function)
+def test_the_library_of_rows_builds_and_loads(tmp_path):
+    assert hasattr(ctypes.CDLL(by_clang("dspark.native._rows", tmp_path)), "dspark_top_rows")
 
 
 @pytest.mark.skipif(platform.machine() != "x86_64" or sys.platform != "linux", reason="needs Linux on x86-64")

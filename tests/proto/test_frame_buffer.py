@@ -9,7 +9,6 @@ from transport_ends import context_frame, ping
 
 from dspark_proto import ErrorCode
 from dspark_proto.limits import FRAME_BYTES_MAX
-from dspark_proto.native import codec
 from dspark_proto.placement import PlacedFrame
 from dspark_proto.prefix import PREFIX_BYTES, Prefix, write_prefix
 from dspark_proto.registry import MessageType
@@ -157,7 +156,6 @@ def test_a_bad_prefix_ends_the_stream_after_the_frames_before_it(prefix: bytes, 
     assert budget.granted == 0
 
 
-@pytest.mark.skipif(codec is None, reason="memory is aligned by the compiled codec alone")
 def test_a_frame_lies_where_the_kernel_copies_fast() -> None:
     frame = context_frame(100_000)
     buffer = FrameBuffer(FRAME_BYTES_MAX, Budget())

@@ -27,7 +27,7 @@ ALLOWED = {
     "xxhash",
 }
 ALSO_ALLOWED = {
-    "native.py": {"os"},  # for one environment variable
+    "memory.py": {"ctypes"},  # for the address of a buffer
     "__init__.py": {"importlib"},  # for imports on demand
 }
 CORE = sorted(room + path.name for room in ("", "drafter/", "verifier/") for path in PACKAGE.glob(f"{room}*.py"))

@@ -81,7 +81,6 @@ def test_a_placed_frame_has_the_bytes_and_the_length_of_the_frame(pair: Pair) ->
 def test_rows_are_staged_without_a_copy(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     (*rows, completion), arrays = large_reply(pair)
     monkeypatch.setattr("dspark_proto.verifier.rounds.stage_rows", None)
-    monkeypatch.setattr("dspark_proto.verifier.rounds.Rounds._takes_expected_rows", None)
     assert [event for row in rows for event in placed(pair, row)] == []
     (ready,) = pair.down(completion)
     assert isinstance(ready, ProposalReady)

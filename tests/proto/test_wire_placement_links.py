@@ -109,7 +109,6 @@ def ends(request: pytest.FixtureRequest, keys: Keys) -> Iterator[Ends]:
 @pytest.mark.parametrize("ends", PLACING, indirect=True, ids=lambda kind: kind.name)
 def test_q_is_received_where_it_stays(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dspark_proto.verifier.rounds.stage_rows", None)
-    monkeypatch.setattr("dspark_proto.verifier.rounds.Rounds._takes_expected_rows", None)
     ends.connect()
     for round_ in (1, 2, 3):
         ready = ends.round(round_)

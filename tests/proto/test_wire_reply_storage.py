@@ -1,18 +1,26 @@
-"""Replies whose storage is used again, replies under CRC32C, and the choice between the compiled codec and Python."""
+"""Replies whose storage is used again, replies under CRC32C, and replies in several ROWs."""
 
 from __future__ import annotations
 
-import sys
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 from wire_pairs import Pair, connect, counted, parameters, reply_arrays
 
-from dspark_proto import Checksum, ErrorCode, ProposalReady, SupportPolicy, decode_frame, encode_frame, native
+from dspark_proto import (
+    Checksum,
+    ErrorCode,
+    Key,
+    Lane,
+    LocalProtocolError,
+    ProposalReady,
+    SupportPolicy,
+    WireVersion,
+    decode_frame,
+    encode_frame,
+)
+from dspark_proto.bodies import describe
 from dspark_proto.checksums import body_checksum
-from dspark_proto.fields import table_of
-from dspark_proto.hello import Hello, Reject
 
 
 def proposal(pair: Pair, round_: int, depth: int, token: int) -> tuple[list[bytes], ProposalReady]:
@@ -86,29 +94,99 @@ def test_a_row_without_one_of_its_bodies_discards_the_round() -> None:
     assert len(pair.step(pair.item(2))) == 1
 
 
-# Which codec
+@pytest.mark.parametrize("dense", [False, True])
+def test_replies_of_changing_depth_and_session_are_whole_frames(dense: bool) -> None:
+    """Every byte of a frame that was filled again is what encoding it from scratch gives, padding included."""
+    shape = {"dense_rows": True, "max_support": 1} if dense else {}
+    pair = connect(parameters(epoch=100, **shape), parameters(epoch=200, **shape))
+    support = SupportPolicy.DENSE if dense else SupportPolicy.K16
+    for session in (77, 2**40):
+        pair.open(0, session, support=support)
+        pair.drafter._slots[0].digest = None
+        for round_, depth in enumerate((5, 2, 5, 2, 1, 5, 5), 1):
+            (item,) = pair.step(pair.item(round_, session=session, depth=depth))
+            arrays = reply_arrays(depth, 1000 if dense else 16, token=round_)
+            if dense:
+                arrays |= {"ids": b"", "entries": [1000] * depth}
+            frames = pair.drafter.reply(item, **arrays)
+            for frame in frames:
+                decoded = decode_frame(frame)
+                assert frame == encode_frame(decoded.message, Key(0, item.generation, round_), decoded.bodies)
+            (ready,) = pair.down(*frames)
+            assert (ready.tokens, bytes(ready.q)) == ((round_,) * depth, bytes(arrays["q"]))
+            ready.lease.release()
+        pair.up(pair.verifier.close(0))
 
 
-def test_python_is_forced_by_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "dspark_proto._codec", SimpleNamespace(INTERFACE=native.INTERFACE))
-    monkeypatch.delattr("dspark_proto._codec", raising=False)
-    monkeypatch.setenv(native.VARIABLE, "1")
-    assert native.found() is sys.modules["dspark_proto._codec"]
-    monkeypatch.setenv(native.VARIABLE, "0")
-    assert native.found() is None
+def test_a_reconnect_in_another_version_has_layouts_of_its_own() -> None:
+    both = (WireVersion.V2_0, WireVersion.V1_0)
+    pair = connect(parameters(epoch=100, versions=both), parameters(epoch=200, versions=both))
+    for version, widest in ((WireVersion.V2_0, 3), (WireVersion.V1_0, 1)):
+        pair.up(pair.verifier.hello(0, version))
+        pair.down(pair.drafter.accept(0))
+        pair.open(0, support=SupportPolicy.K1, lane=Lane.GREEDY)
+        pair.drafter._slots[0].digest = None
+        (item,) = pair.step(pair.item(1, lane=Lane.GREEDY))
+        frames = pair.drafter.reply(item, **reply_arrays(5, 1))
+        (ready,) = pair.down(*frames)
+        assert (ready.tokens, len(decode_frame(frames[0]).bodies)) == ((7,) * 5, widest)
+        ready.lease.release()
 
 
-def test_without_the_extension_or_with_an_older_one_python_does_the_work(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv(native.VARIABLE, raising=False)
-    monkeypatch.delattr("dspark_proto._codec", raising=False)
-    monkeypatch.setitem(sys.modules, "dspark_proto._codec", None)
-    assert native.found() is None
-    monkeypatch.setitem(sys.modules, "dspark_proto._codec", SimpleNamespace(INTERFACE=native.INTERFACE - 1))
-    assert native.found() is None
+def test_a_reply_that_is_refused_names_its_reason() -> None:
+    pair = connect()
+    pair.open(0, 77, support=SupportPolicy.K16)
+    (item,) = pair.step(pair.item())
+    for change in ({"entries": [0] * 5}, {"tokens": [2**31] * 5}, {"confidences": [2**24 + 1] * 5}):
+        with pytest.raises(LocalProtocolError) as caught:
+            pair.drafter.reply(item, **(reply_arrays(5, 16) | change))
+        assert caught.value.code is ErrorCode.BAD_ROW_RECORD
 
 
-def test_a_record_with_kinds_that_the_compiled_codec_lacks_has_no_table() -> None:
-    """Text and lists of numbers: HELLO and its kin, which are not on the round path."""
-    for record in (Hello, Reject):
-        assert table_of(record, record.LAYOUT) is None
-        assert record.TABLE is None
+def asked(**changes) -> tuple[Pair, list[bytes]]:
+    """A pair whose verifier waits for a reply, and the reply's frames."""
+    pair = connect(**changes)
+    pair.open()
+    (item,) = pair.step(pair.item())
+    return pair, [bytes(frame) for frame in pair.drafter.reply(item, **reply_arrays())]
+
+
+def outcome(pair: Pair, frames: list[bytes]) -> tuple:
+    """All that anybody can see of what the verifier made of these frames."""
+    events = pair.down(*frames)
+    slot = pair.verifier._slots[0]
+    seen = [
+        (event.tokens, event.entries, bytes(event.ids), bytes(event.q)) if isinstance(event, ProposalReady) else event
+        for event in events
+    ]
+    return seen, counted(pair.verifier.counters), slot.state, slot.rows_received, slot.lease is None
+
+
+def test_rows_cut_into_other_frames_are_taken_too() -> None:
+    """Our worker sends all rows in one ROW; another one may not."""
+    pair, (row, completion) = asked()
+    frame = decode_frame(row)
+    cut = []
+    for first, count in ((0, 2), (2, 1), (3, 2)):
+        parts = [body[first * len(body) // 5 : (first + count) * len(body) // 5] for body in frame.bodies]
+        bodies = tuple(
+            describe(one.kind, one.dtype, count, one.entries, part, one.checksum_kind)
+            for one, part in zip(frame.message.bodies, parts, strict=True)
+        )
+        message = replace(frame.message, first_row=first, row_count=count, bodies=bodies)
+        cut.append(bytes(encode_frame(message, frame.prefix.key, parts)))
+    whole = outcome(asked()[0], [row, completion])
+    assert outcome(pair, [*cut, completion]) == whole
+    assert whole[1] == {}
+    repeated = outcome(asked()[0], [cut[0], cut[0], *cut[1:], completion])
+    assert repeated[1] == {"duplicate": 1}
+    assert repeated[0] == whole[0]
+
+
+def test_a_row_with_any_bit_flipped_gives_no_proposal() -> None:
+    _, (row, completion) = asked()
+    for index in range(0, len(row), 7):
+        damaged = row[:index] + bytes([row[index] ^ 1 << index % 8]) + row[index + 1 :]
+        pair = asked()[0]
+        assert not any(isinstance(event, ProposalReady) for event in pair.down(damaged, completion)), index
+        assert counted(pair.verifier.counters), index

@@ -26,7 +26,6 @@ from dspark_proto import (
     prefix_digest,
 )
 from dspark_proto.memory import aligned_memory
-from dspark_proto.native import codec
 from dspark_proto.registry import BodyKind
 from dspark_proto.rows import check_reply
 
@@ -35,8 +34,8 @@ LAYOUT = ReplyLayout(2, 4)
 
 
 def misplaced(view: memoryview) -> int:
-    """Bytes beyond a multiple of 64; without the compiled codec nobody looks."""
-    return ctypes.addressof(ctypes.c_char.from_buffer(view)) % 64 if codec else 0
+    """Bytes beyond a multiple of 64."""
+    return ctypes.addressof(ctypes.c_char.from_buffer(view)) % 64
 
 
 @pytest.mark.parametrize("size", [1, 63, 64, 4096, 200_000])

@@ -30,7 +30,7 @@ from dspark_proto import (
 from dspark_proto.bodies import describe
 from dspark_proto.messages import ErrorMessage, Open, Step
 from dspark_proto.registry import BodyKind
-from dspark_proto.rows import checked_arrays, write_records
+from dspark_proto.rows import check_columns, checked_arrays, write_records
 
 VOCAB = 1000
 SESSION = 77
@@ -220,4 +220,5 @@ def write_reply(block, layout, tokens, entries, ids, q, confidences=None) -> Non
     records, ids_part = block[: layout.ids_offset], block[layout.ids_offset : layout.q_offset]
     q_part = block[layout.q_offset : layout.total_bytes]
     ids_part[:], q_part[:] = ids_view, q_view
+    check_columns(layout, columns)
     write_records(records, ids_part, q_part, layout, columns)

@@ -27,7 +27,6 @@ version = "1"
 packages = []
 ext-modules = [
     {{name = "dspark.native._step", sources = ["a.c"], depends = ["kernels/**/*.h"], optional = true}},
-    {{name = "dspark_proto._codec", sources = ["a.c"], optional = true}},
 ]
 """
 ZIG = "import os, sys\nprint('zig', *sys.argv[1:])\nos.environ['WORKS']\nopen(sys.argv[-1], 'w').close()"
@@ -134,6 +133,6 @@ def test_a_clone_fits_into_the_paths_of_windows():
 
 def test_no_source_trusts_the_compilers_check_of_the_processor():
     """Under zig it always says no, and nothing fails: all is just slow."""
-    sources = [file for folder in ("dspark", "proto") for file in (ROOT / folder).rglob("*.[ch]")]
+    sources = list((ROOT / "dspark").rglob("*.[ch]"))
     assert sources
     assert [file.name for file in sources if "__builtin_cpu_supports(" in file.read_text()] == []

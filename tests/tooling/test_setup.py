@@ -102,17 +102,15 @@ def test_make_serve_hands_its_variables_to_dspark(make, tmp_path):
         ("config['CONFIG_ARGS'] = '--enable-optimizations'", "", False, "python3"),
         ("", "sys.version_info = (3, 99)", False, "python3"),
         ("", "sys.modules['ensurepip'] = None", False, "python3"),
-        ("", "os.remove(folder + '/Python.h')", False, "python3"),
     ],
 )
 def test_an_unoptimised_python_yields_to_the_systems(tmp_path, usual, system, named, wanted):
-    (tmp_path / "Python.h").touch()
     for name, change in (("python3", usual), ("system", system)):
         (tmp_path / name).write_text(
-            f"#!{sys.executable} -IS\nimport os, sys, sysconfig\n"
+            f"#!{sys.executable} -IS\nimport sys, sysconfig\n"
             f"if sys.argv[1] == '-m': sys.exit('venv by {name}')\n"
-            f"config, folder, code, sys.argv = {{}}, '{tmp_path}', sys.argv[2], sys.argv[2:]\n"
-            f"sysconfig.get_config_var, sysconfig.get_path = config.get, lambda _: folder\n{change}\nexec(code)"
+            f"config, code, sys.argv = {{}}, sys.argv[2], sys.argv[2:]\n"
+            f"sysconfig.get_config_var = config.get\n{change}\nexec(code)"
         )
         (tmp_path / name).chmod(0o755)
     environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "SYSTEM_PYTHON": str(tmp_path / "system")}

@@ -19,7 +19,7 @@ from dspark_proto import Compatibility, Dtype, HelloParameters, Lane, prefix_dig
 from dspark_proto.limits import IN_FLIGHT_MIN
 from dspark_proto.transports import Security, open_client
 from dspark_spark.drafting.draft_link import DraftLink
-from dspark_spark.drafting.leases import DraftLease, make_request
+from dspark_spark.drafting.leases import DraftLease, DraftRequest
 from dspark_spark.drafting.reply_reader import ReplyReader
 from dspark_vllm.recording import Header, Text
 
@@ -130,7 +130,7 @@ def _drafts(link: DraftLink, facts: Mapping[str, Any], session: int, text: Text)
                 raise CheckError(f"it takes no round: {link.last_error or refusal}")
             time.sleep(0.005)
             link.pump()
-        request = make_request(lease, position, anchor, position, min(len(theirs), facts["max_depth"]), None, anchor)
+        request = DraftRequest(lease, position, anchor, position, min(len(theirs), facts["max_depth"]), None, anchor)
         proposal = reader.read({0: request}, link.collect(link.step([request])), rows=False).proposals.get(0)
         if proposal is None:
             reason = link.last_error or ", ".join(link.discards)

@@ -6,7 +6,7 @@
 #include "threads/threadpool.h"
 
 #if defined(STEP_X86)
-#include "../../../proto/dspark_proto/x86.h"
+#include "x86_features.h"
 #elif defined(STEP_ARM) && defined(__APPLE__)
 #include <sys/sysctl.h>
 

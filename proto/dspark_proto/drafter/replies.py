@@ -12,7 +12,7 @@ from ..buffers import Buffer
 from ..checksums import NO_CHECKSUM
 from ..connection_state import ConnectionState
 from ..errors import LocalProtocolError
-from ..frame import encode_frame, encode_values_into
+from ..frame import encode_frame, encode_frame_into
 from ..messages import (
     STATUS_OK,
     Completion,
@@ -20,7 +20,7 @@ from ..messages import (
 )
 from ..registry import ErrorCode
 from ..reply_frames import ReplyFrames
-from ..rows import Columns, ReplyLayout, checked_arrays, fill_reply
+from ..rows import Columns, ReplyLayout, checked_arrays
 from ..slots import DrafterSlot
 from ..states import DrafterState, SlotState
 from .slot_table import SlotTable
@@ -51,19 +51,13 @@ class Replies:
         if rows is None or rows is not slot.stored_rows:
             rows = self._stored_rows(slot, item.depth)
         layout = rows.layout
-        vocab_size = self._shared.terms().vocab_size
-        columns: Columns = (tokens, entries, layout.certain if confidences is None else confidences)
-        if rows.only is not None:
-            checksum = fill_reply(rows.frames[0], rows.only, ids, q, layout, item, columns, vocab_size)
-            if checksum is not None:
-                return iter(self._completed(slot, item, rows, tokens, checksum, draft_us))
         ids_view, q_view, columns = checked_arrays(layout, tokens, entries, ids, q, confidences)
         rows.fill(0, item, ids_view, q_view, columns)
-        if max(tokens) >= vocab_size:
+        if max(tokens) >= self._shared.terms().vocab_size:
             raise LocalProtocolError(ErrorCode.TOKEN_OUT_OF_RANGE, "reply.tokens", "use global token ids")
-        if rows.only is not None:
+        if len(rows.frames) == 1:
             return iter(self._completed(slot, item, rows, tokens, rows.checksum(), draft_us))
-        Completion(*self._completion(item, layout, NO_CHECKSUM, draft_us))  # raises before a ROW has left
+        self._completion(item, layout, NO_CHECKSUM, draft_us)  # raises before a ROW has left
         return self._row_by_row(slot, item, rows, ids_view, q_view, columns, draft_us)
 
     def fail(self, item: StepItem, code: ErrorCode) -> list[memoryview]:
@@ -143,19 +137,17 @@ class Replies:
     ) -> tuple[memoryview, ...]:
         """All frames of the slot's reply, whose ROWs are filled; its round is answered."""
         rest = rows.rest
-        values = self._completion(item, rows.layout, checksum, draft_us)
-        frame = rest[: encode_values_into(rest, Completion, item, values)]
+        completion = self._completion(item, rows.layout, checksum, draft_us)
+        frame = rest[: encode_frame_into(rest, completion, item)]
         slot.move("reply", "reply")
         slot.replied = True
         slot.drafted = tuple(tokens)
         slot.reply_frames = (*rows.frames, frame)
         return slot.reply_frames
 
-    def _completion(
-        self, item: StepItem, layout: ReplyLayout, checksum: bytes, draft_us: int
-    ) -> tuple[int, int, int, int, bytes, int, int, int, bytes, int]:
-        """The values of the :class:`Completion` of a reply."""
-        return (
+    def _completion(self, item: StepItem, layout: ReplyLayout, checksum: bytes, draft_us: int) -> Completion:
+        """Build the COMPLETION of a successful reply, which checks its fields."""
+        return Completion(
             item.session,
             self._shared.parameters.epoch,
             item.anchor_position,

@@ -16,7 +16,7 @@ from ..errors import ProtocolError, RemoteProtocolError
 from ..events import (
     DrafterEvent,
     SlotCommitted,
-    make_step_arrived,
+    StepArrived,
 )
 from ..frame import check_body
 from ..limits import (
@@ -78,7 +78,7 @@ class Rounds:
             else:
                 if taken is not None:
                     arrived.append(taken)
-        return [make_step_arrived(tuple(arrived))] if arrived else []
+        return [StepArrived(tuple(arrived))] if arrived else []
 
     def on_commit(self, slot: DrafterSlot, prefix: Prefix, message: Commit) -> list[DrafterEvent]:
         """Take the outcome of the slot's last round, once."""

@@ -22,7 +22,6 @@ from functools import partial
 from typing import Final
 
 from ..buffers import Buffer
-from ..native import maker
 from ..placement import Place, Received
 from ..system import POLLIN, POLLOUT, poll
 from .base import OnRefusal, PeerFrame, ignore_refusal
@@ -41,8 +40,6 @@ _READ_WRITE: Final = POLLIN | POLLOUT
 _CLOSED: Final = "the other end closed the connection: if it still runs, check that both name the same scheme"
 _SWEEP_MS: Final = 500
 """How often deadlines of connections are looked at."""
-
-_make_peer_frame: Final = maker(PeerFrame)
 
 
 class TcpClient:
@@ -276,7 +273,7 @@ class TcpServer:
             self.counters.bad_prefixes += 1
         self._update_polling(peer)
         # Only a client receives bodies straight into staging, so here every frame is a plain view.
-        return [_make_peer_frame(peer.name, frame) for frame in frames if isinstance(frame, memoryview)]
+        return [PeerFrame(peer.name, frame) for frame in frames if isinstance(frame, memoryview)]
 
     def _update_polling(self, peer: _Peer) -> None:
         """Drop a peer whose stream has closed, or update the events to poll for. Call it after each use of a stream."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from ..bodies import BodyDescriptor, seal, unsealed
+from ..bodies import BodyDescriptor, describe
 from ..buffers import Buffer, aligned
 from ..connection_state import ConnectionState
 from ..errors import LocalProtocolError, RemoteProtocolError
@@ -19,8 +19,7 @@ from ..events import (
     StepTimedOut,
     VerifierEvent,
 )
-from ..expected_rows import ExpectedRows
-from ..frame import encode_frame, encode_sealing_into
+from ..frame import encode_frame, encode_frame_into
 from ..limits import (
     BODY_COUNT_MAX,
     CONTROL_BYTES_MAX,
@@ -38,7 +37,7 @@ from ..messages import (
 )
 from ..negotiation import Negotiated
 from ..placement import Write
-from ..prefix import NO_KEY, Prefix, make_key, read_prefix
+from ..prefix import NO_KEY, Key, Prefix, read_prefix
 from ..registry import (
     DTYPE_BYTES,
     BodyKind,
@@ -48,7 +47,6 @@ from ..registry import (
     Scope,
 )
 from ..replies import finish_reply, memory_of_rows, stage_placed_rows, stage_rows
-from ..rows import ReplyLayout
 from ..slots import (
     VerifierSlot,
     check_commit,
@@ -85,10 +83,10 @@ class Rounds:
         described: list[BodyDescriptor] = []
         parts: list[Buffer] = []
         for slot, item in zip(slots, items, strict=True):
-            descriptors, bodies = _unsealed_bodies(item, terms)
+            descriptors, bodies = _described_bodies(item, terms)
             described += descriptors
             parts += bodies
-            if slot.state is SlotState.AWAITING and slot.is_retry(item, _sealed(descriptors, bodies)):
+            if slot.state is SlotState.AWAITING and slot.is_retry(item, _checksums(descriptors)):
                 continue
             check_owner(slot, item.session, item.generation, "STEP")
             check_step(slot, item, terms)
@@ -103,8 +101,7 @@ class Rounds:
             slot.start_round(item, _checksums(descriptors))
             layout = self._shared.layout(item.depth, slot.support)
             slot.lease = pool.take(slot.key, layout)
-            slot.expected = _expected(slot, layout, terms)
-            slot.rows_received = slot.rows_sound = 0
+            slot.rows_received = 0
             slot.deadline_ns = deadline_ns
         return frame
 
@@ -139,8 +136,6 @@ class Rounds:
             slot = self._admit(prefix)
         except RemoteProtocolError as error:
             self._shared.count(error.code)
-            return []
-        if written is None and prefix.type is MessageType.ROW and self._takes_expected_rows(slot, view):
             return []
         try:
             if written is not None:
@@ -190,17 +185,6 @@ class Rounds:
         return slot
 
     @staticmethod
-    def _takes_expected_rows(slot: VerifierSlot, view: memoryview) -> bool:
-        """Whether the admitted ROW was the expected one; if not, it is to be decoded."""
-        expected = slot.expected
-        lease = slot.lease
-        assert expected is not None
-        assert lease is not None
-        taken = expected.take(view, slot.rows_received, lease.storage)
-        slot.rows_received += taken
-        return taken > 0
-
-    @staticmethod
     def _answers(slot: VerifierSlot, prefix: Prefix) -> bool:
         return slot.state is SlotState.AWAITING and slot.round == prefix.round
 
@@ -216,7 +200,7 @@ class Rounds:
         message = self._shared.decode(prefix, head, len(body))
         assert isinstance(message, Row)
         self._check_reply_owner(slot, message.session, message.epoch)
-        stage_placed_rows(slot, message, head, body, self._shared.terms().vocab_size)
+        stage_placed_rows(slot, message, head, body)
         return []
 
     def _on_completion(self, slot: VerifierSlot, message: Completion) -> list[VerifierEvent]:
@@ -277,7 +261,7 @@ def step_room(items: Sequence[StepItem]) -> int:
     return max_bytes
 
 
-def _unsealed_bodies(item: StepItem, terms: Negotiated) -> tuple[list[BodyDescriptor], list[Buffer]]:
+def _described_bodies(item: StepItem, terms: Negotiated) -> tuple[list[BodyDescriptor], list[Buffer]]:
     """What travels of the item's taps and token ids, and the descriptors of that."""
     rows = item.tap_rows
     descriptors = []
@@ -285,27 +269,12 @@ def _unsealed_bodies(item: StepItem, terms: Negotiated) -> tuple[list[BodyDescri
     check_taps(item.taps, rows, terms, "STEP")
     if rows and terms.tap_row_bytes:
         entries = terms.tap_row_bytes // DTYPE_BYTES[terms.tap_dtype]
-        descriptors.append(unsealed(BodyKind.TAPS, terms.tap_dtype, rows, entries, len(item.taps), terms.checksum))
+        descriptors.append(describe(BodyKind.TAPS, terms.tap_dtype, rows, entries, item.taps, terms.checksum))
         bodies.append(item.taps)
     if terms.reads_tokens and checked_tokens(item.token_ids, rows, terms, "STEP"):
-        descriptors.append(unsealed(BodyKind.TOKENS, Dtype.INT32, rows, 1, len(item.token_ids), terms.checksum))
+        descriptors.append(describe(BodyKind.TOKENS, Dtype.INT32, rows, 1, item.token_ids, terms.checksum))
         bodies.append(item.token_ids)
     return descriptors, bodies
-
-
-def _expected(slot: VerifierSlot, layout: ReplyLayout, terms: Negotiated) -> ExpectedRows:
-    """The ROWs that the slot's round expects; those of its last round serve again if they are the same."""
-    known = slot.expected
-    if known is None or not known.belongs_to(layout, slot.session, terms.peer_epoch):
-        return ExpectedRows(layout, slot.session, terms.peer_epoch, terms.checksum)
-    return known
-
-
-def _sealed(descriptors: Sequence[BodyDescriptor], bodies: Sequence[Buffer]) -> bytes:
-    """Seal the descriptors; returns their checksums."""
-    for descriptor, body in zip(descriptors, bodies, strict=True):
-        seal(descriptor, body)
-    return _checksums(descriptors)
 
 
 def _checksums(descriptors: Sequence[BodyDescriptor]) -> bytes:
@@ -315,12 +284,10 @@ def _checksums(descriptors: Sequence[BodyDescriptor]) -> bytes:
 def _step_frame(
     items: Sequence[StepItem], described: tuple[BodyDescriptor, ...], parts: list[Buffer], out: memoryview | None
 ) -> memoryview:
-    """The frame; seals the bodies' descriptors."""
-    key = make_key(items[0].slot, items[0].generation, items[0].round) if len(items) == 1 else NO_KEY
-    if out is not None:
-        return out[: encode_sealing_into(out, Step, key, (tuple(items), described), parts)]
-    _sealed(described, parts)
-    return encode_frame(Step(tuple(items), described), key, parts)
+    """Encode the STEP, into ``out`` if that is given."""
+    key = Key(items[0].slot, items[0].generation, items[0].round) if len(items) == 1 else NO_KEY
+    message = Step(tuple(items), described)
+    return encode_frame(message, key, parts) if out is None else out[: encode_frame_into(out, message, key, parts)]
 
 
 def _status_code(status: int) -> ErrorCode:

@@ -18,7 +18,7 @@ from dspark.startup.speculative import ResolvedDrafter
 from dspark_proto import Lane
 from dspark_spark.drafting.images import limit_salt
 from dspark_spark.drafting.kept_contexts import KeptContexts
-from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftRound, make_request
+from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftRound
 from dspark_spark.drafting.reply_reader import Answers, ReplyReader
 from dspark_spark.drafting.scopes import ScopedText, Scopes
 from dspark_spark.drafting.source import DraftSource
@@ -214,7 +214,7 @@ class DraftClient:
             position = len(lease.tokens) - 1
             number = position if round_ is None else round_
             depth = min(depth, self.link.depth_limit(lease))
-            asked[lease.slot] = make_request(lease, number, anchor, position, depth, accepted, anchor)
+            asked[lease.slot] = DraftRequest(lease, number, anchor, position, depth, accepted, anchor)
         return Pending(asked, reasons, self.link.step(list(asked.values())) if asked else None)
 
     def collect(self, pending: Pending, *, rows: bool = True, tables: bool = False) -> Answers:

@@ -15,7 +15,6 @@ from typing import Literal, Protocol
 
 from dspark.models.segments import Taps
 from dspark_proto import EMPTY_DIGEST, Lane, ProposalReady
-from dspark_proto.native import maker
 from dspark_spark.drafting.scopes import ScopedText
 
 LOSS_PAUSE_S = 0.2
@@ -190,9 +189,6 @@ class DraftRequest:
     depth: int
     accepted_count: int | None
     commit_token: int
-
-
-make_request = maker(DraftRequest)
 
 
 @dataclass(slots=True, eq=False)

@@ -12,7 +12,6 @@ from dspark.sampling.dense import validate_dense_reply
 from dspark.sampling.dyadic import CertainRows, Float32s, Int32s, Row, RowError, RowFault, validate_reply
 from dspark.sampling.philox import Keys
 from dspark_proto import CONFIDENCE_MAX, ProposalReady, SupportPolicy
-from dspark_proto.native import maker
 
 _IDS, _Q = np.dtype("<i4"), np.dtype("<f4")  # to parse these takes longer than to check a row
 
@@ -32,10 +31,7 @@ class Proposal:
 
     def cut(self, depth: int) -> Proposal:
         """Its first `depth` drafts; the others are as if they had never been drawn."""
-        return _make_proposal(self.tokens[:depth], self.rows[:depth], self.confidences[:depth], self.from_lookup)
-
-
-_make_proposal = maker(Proposal)
+        return Proposal(self.tokens[:depth], self.rows[:depth], self.confidences[:depth], self.from_lookup)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +77,7 @@ def read_proposal(event: ProposalReady, vocab: int) -> Proposal:
     """Validate a whole reply in one pass. Raises RowError; the staging lease stays the caller's to release."""
     rows = _dense_rows(event, vocab) if event.support == SupportPolicy.DENSE else _sparse_rows(event, vocab)
     confidences = tuple([units / CONFIDENCE_MAX for units in event.confidences])
-    return _make_proposal(list(event.tokens), rows, confidences, False)
+    return Proposal(list(event.tokens), rows, confidences, False)
 
 
 def read_tokens(event: ProposalReady, vocab: int) -> Proposal:
@@ -90,7 +86,7 @@ def read_tokens(event: ProposalReady, vocab: int) -> Proposal:
     for token in tokens:
         if not 0 <= token < vocab:
             raise RowError(RowFault.ID_RANGE, "tokens")
-    return _make_proposal(tokens, [], (), False)
+    return Proposal(tokens, [], (), False)
 
 
 def _dense_rows(event: ProposalReady, vocab: int) -> list[Row]:

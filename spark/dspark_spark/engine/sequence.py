@@ -14,7 +14,6 @@ from dspark.sampling.philox import Keys
 from dspark.sampling.processors import SamplingPolicy
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_proto import Lane
-from dspark_proto.native import maker
 from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.engine.api import NO_STATS, Delta, GenerateRequest, SamplingParams, SpeculationStats, TokenForcer
 from dspark_spark.engine.grammar_drafts import make_grammar_draft
@@ -26,8 +25,6 @@ from dspark_spark.engine.text import EngineTokenizer, Pushed, TextStream
 NO_SLOT = -1
 MAX_FORCED_TOKENS = 15
 """The most tokens that a grammar forces in one step. The pass that computes them must be about as short as a round."""
-
-_make_delta = maker(Delta)
 
 
 @dataclass
@@ -262,7 +259,7 @@ class Sequence:
         from_draft = ((True,) * accepted + (False,) * len(kept))[: len(kept)]
         end = (pushed.finish_reason, pushed.stop_reason, None, False, NO_STATS)
         cached_tokens = self.cached_tokens or 0
-        return _make_delta(
+        return Delta(
             pushed.text, tuple(kept), from_draft, *end, logprobs[: len(kept)], scores, cached_tokens, None, None
         )
 

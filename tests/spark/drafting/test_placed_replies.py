@@ -26,7 +26,6 @@ def endpoint(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
     """A stub drafter in a thread. Where the transport can place bodies, nobody copies a ROW."""
     if request.param == "plain+tcp":
         monkeypatch.setattr("dspark_proto.verifier.rounds.stage_rows", None)
-        monkeypatch.setattr("dspark_proto.verifier.rounds.Rounds._takes_expected_rows", None)
     server = open_server(f"{request.param}://127.0.0.1:0")
     stub, over = StubDrafter(LAYOUT, 2), threading.Event()
 

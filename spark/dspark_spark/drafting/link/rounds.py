@@ -17,14 +17,11 @@ from dspark_proto import (
 )
 from dspark_proto.limits import NANOSECONDS_PER_MS, NO_COMMIT
 from dspark_proto.memory import aligned_memory
-from dspark_proto.native import maker
 from dspark_proto.verifier import step_room
 from dspark_spark.drafting.leases import NS, DraftRequest, DraftRound
 from dspark_spark.drafting.link.channel import Channel
 from dspark_spark.drafting.link.liveness import Liveness
 from dspark_spark.drafting.link.slot_table import SlotTable
-
-_make_item = maker(StepItem)
 
 
 class Rounds:
@@ -139,7 +136,7 @@ class Rounds:
         self.asked_epochs[lease.slot] = self._channel.epoch()
         accepted = request.accepted_count if lease.replied else None
         lease.replied = False
-        item = _make_item(
+        return StepItem(
             lease.session,
             wire,
             connection.generation(wire),
@@ -157,8 +154,6 @@ class Rounds:
             b"" if lease.has_draft_model else lease.raw_taps(end),
             lease.raw_tokens(end) if self._reads_tokens else b"",
         )
-        item.__post_init__()  # the checks of its fields, which a maker leaves out
-        return item
 
     def _memory_for(self, items: Sequence[StepItem]) -> memoryview:
         """Memory of a STEP frame, the same for every round: a send is done with it when it returns."""
