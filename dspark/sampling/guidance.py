@@ -2,15 +2,19 @@
 
 llguidance has a mutable matcher, and a `Grammar` is a value. So all states of one text share a `_Cursor`, which rolls
 the matcher back and forth to the state that is asked. The first state has none, so any number of texts can start there.
+
+Requests share only a `GrammarDefinition`, which never changes. Each request builds its own matcher from it, because all
+copies of a matcher share one lexer, with its lock, its limits and its first error.
 """
 
 from __future__ import annotations
 
-import copy
 import json
 import threading
+import time
 from collections.abc import Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass
 from importlib import metadata
 from typing import Protocol
@@ -25,7 +29,6 @@ from dspark.sampling.mask_time import MaskTime
 from dspark.sampling.schemas.source import Schema
 
 LONGEST_SOURCE = 1024 * 1024
-_LEXER_IS_FULL = "too many states"
 _CACHED_GRAMMARS = 32
 _LONGEST_MESSAGE = 400
 _ROLLS_BACK = tuple(map(int, metadata.version("llguidance").split(".")[:2])) >= (1, 9)
@@ -48,38 +51,41 @@ class GrammarCompiler:
     def __init__(self, tokenizer: TextTokenizer, vocab: int) -> None:
         if not tokenizer.eos_ids:
             raise GrammarError("this model has no token that ends a text: set eos_token_id in its config.json")
-        self._ends = frozenset(tokenizer.eos_ids)
+        self._end_mask = np.zeros(vocab, np.bool_)
+        self._end_mask[list(tokenizer.eos_ids)] = True
+        self._end_mask.flags.writeable = False
         vocabulary = _TargetVocabulary(tokenizer, vocab)
         self._tokenizer = LLTokenizer(TokenizerWrapper(vocabulary))
         self._trial = GrammarTrial(vocabulary)
-        self._results: dict[GrammarSpec, _InitialState | str] = {}  # or why it was refused; least recently used first
+        self._results: dict[GrammarSpec, GrammarDefinition | str] = {}
+        """Each grammar's definition, or why it was refused. The least recently used one comes first."""
         self._lock = threading.Lock()
 
-    def cached(self, spec: GrammarSpec) -> CompiledGrammar | None:
-        """What `compile` has lately returned or raised for it, else None. Quick, and safe from any thread."""
+    def cached(self, spec: GrammarSpec) -> GrammarDefinition | None:
+        """Return the cached definition, or raise the cached GrammarError. It is quick, and safe from any thread."""
         with self._lock:
             if (result := self._results.pop(spec, None)) is not None:
                 self._results[spec] = result
         if isinstance(result, str):
             raise GrammarError(result)
-        return result and result.for_request()
+        return result
 
     def compile(self, spec: GrammarSpec) -> CompiledGrammar:
         """The state before the first token, for one request. Raises GrammarError with what is wrong in the source."""
         max_size = LONGEST_SOURCE * limit_factor(spec.schemas)
         if (size := len(spec.source) + sum(len(schema.source) for schema in spec.schemas)) > max_size:
             raise GrammarError(f"it has {size} characters: at most {max_size} are compiled")
-        if (grammar := self.cached(spec)) is not None:
-            return grammar
+        if (definition := self.cached(spec)) is not None:
+            return definition.start_request()
         try:
             first = self._compile(spec)
         except GrammarError as error:
             self._keep(spec, str(error))
             raise
-        self._keep(spec, first)
-        return first.for_request()
+        self._keep(spec, first.definition)
+        return first
 
-    def _keep(self, spec: GrammarSpec, result: _InitialState | str) -> None:
+    def _keep(self, spec: GrammarSpec, result: GrammarDefinition | str) -> None:
         with self._lock:
             self._results[spec] = result
             while len(self._results) > 1 and sum(limit_factor(one.schemas) for one in self._results) > _CACHED_GRAMMARS:
@@ -88,13 +94,20 @@ class GrammarCompiler:
     def _compile(self, spec: GrammarSpec) -> _InitialState:
         try:
             kind, source, schemas = source_of(spec)
-            definition, unenforced = self._trial.translated(kind, source, schemas)
-            matchers = _MatcherSource(self._tokenizer, definition, bool(schemas))
+            text, unenforced = self._trial.translated(kind, source, schemas)
         except RecursionError:
             raise GrammarError("it is nested too deeply") from None
         except ValueError as error:
             raise GrammarError(_short(str(error))) from None
-        return _InitialState(matchers, self._tokenizer, self._ends, tuple(unenforced))
+        started_s = time.thread_time()
+        matcher = new_matcher(self._tokenizer, text, bool(schemas))
+        build_s = time.thread_time() - started_s
+        first_mask = _compute_mask(matcher, self._tokenizer, self._end_mask)
+        first_mask.flags.writeable = False
+        definition = GrammarDefinition(
+            self._tokenizer, text, bool(schemas), first_mask, self._end_mask, tuple(unenforced), build_s
+        )
+        return _InitialState(definition, matcher)
 
 
 def source_of(spec: GrammarSpec) -> tuple[GrammarFormat, str, tuple[Schema, ...]]:
@@ -139,45 +152,52 @@ class _TargetVocabulary(Vocabulary):
         return super().__call__(text)
 
 
-class _MatcherSource:
-    """Holds the matcher of a grammar's start, which each text copies.
+@dataclass(frozen=True, slots=True, eq=False)
+class GrammarDefinition:
+    """What all requests with one grammar share.
 
-    All copies share one lexer, which keeps every state that any of their texts has reached. Under a `maxLength` each
-    character adds states, so long strings fill the lexer, and then every copy fails.
+    Fields:
+        text: the grammar as llguidance takes it.
+        first_mask: the tokens that may begin a text.
+        end_mask: the tokens that end a text.
+        build_s: the processor time that building a matcher takes.
     """
 
-    def __init__(self, tokenizer: LLTokenizer, definition: str, has_schemas: bool) -> None:
-        self._tokenizer = tokenizer
-        self._definition = definition
-        self._has_schemas = has_schemas
-        self.original = new_matcher(tokenizer, definition, has_schemas)
+    tokenizer: LLTokenizer
+    text: str
+    has_schemas: bool
+    first_mask: Mask
+    end_mask: Mask
+    unenforced: tuple[str, ...]
+    build_s: float
 
-    def renew(self) -> None:
-        """Give later copies an empty lexer."""
-        self.original = new_matcher(self._tokenizer, self._definition, self._has_schemas)
+    def build_matcher(self) -> LLMatcher:
+        return new_matcher(self.tokenizer, self.text, self.has_schemas)
+
+    def start_request(self) -> CompiledGrammar:
+        """Return one request's state before its first token. This takes `build_s`, and releases the GIL meanwhile."""
+        return _InitialState(self, self.build_matcher())
+
+
+def _compute_mask(matcher: LLMatcher, tokenizer: LLTokenizer, end_mask: Mask) -> Mask:
+    """Return the tokens that the matcher allows next. Raises GrammarError."""
+    bits = np.frombuffer(matcher.compute_bitmask(), np.uint8)
+    if matcher.is_error():
+        raise GrammarError(_short(matcher.get_error()))
+    mask = np.unpackbits(bits, count=end_mask.size, bitorder="little").view(np.bool_)
+    if mask[tokenizer.eos_token]:  # llguidance knows only one of the tokens that end a text
+        mask |= end_mask
+    return mask
 
 
 class _InitialState:
-    """The state before the first token."""
+    """One request's state before its first token. Each of its choices copies `matcher`, and all share `time`."""
 
-    def __init__(
-        self, matchers: _MatcherSource, tokenizer: LLTokenizer, ends: frozenset[int], unenforced: tuple[str, ...]
-    ) -> None:
-        self.matchers = matchers
-        self.ends = ends
-        self.unenforced = unenforced
+    def __init__(self, definition: GrammarDefinition, matcher: LLMatcher) -> None:
+        self.definition = definition
+        self.matcher = matcher
+        self.unenforced = definition.unenforced
         self.time = MaskTime()
-        self._eos = tokenizer.eos_token
-        self._end_ids = list(ends)
-        self.only_ends = np.zeros(tokenizer.vocab_size, np.bool_)
-        self.only_ends[self._end_ids] = True
-        self._mask = self.mask_of(matchers.original)
-
-    def for_request(self) -> _InitialState:
-        """Return a copy with its own time budget, so that one request's expensive masks do not slow down others."""
-        state = copy.copy(self)
-        state.time = MaskTime()
-        return state
 
     @property
     def costly(self) -> bool:
@@ -187,19 +207,10 @@ class _InitialState:
         return True
 
     def allowed(self) -> Mask:
-        return self._mask
+        return self.definition.first_mask
 
     def after(self, token: int) -> Grammar:
-        return _State(_Cursor(self), _NO_TOKENS, self._mask).after(token)
-
-    def mask_of(self, matcher: LLMatcher) -> Mask:
-        bits = np.frombuffer(matcher.compute_bitmask(), np.uint8)
-        if matcher.is_error():
-            raise GrammarError(_short(matcher.get_error()))
-        mask = np.unpackbits(bits, count=self.only_ends.size, bitorder="little").view(np.bool_)
-        if mask[self._eos]:
-            mask[self._end_ids] = True
-        return mask
+        return _State(_Cursor(self), _NO_TOKENS, self.allowed()).after(token)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -219,39 +230,37 @@ class _Cursor:
 
     def __init__(self, first: _InitialState) -> None:
         self.first = first
-        self._restart()
+        self._start_from(first.matcher)
 
-    def _restart(self) -> None:
-        self._matcher = self.first.matchers.original.deep_copy()
+    def _start_from(self, unused: LLMatcher) -> None:
+        self._unused = unused
+        self._matcher = unused.deep_copy()
         self._at = _NO_TOKENS
 
     def mask_at(self, path: _Path) -> Mask:
-        """Return the mask after `path`. If the lexer is full, read the text again with a new one.
+        """Return the mask after `path`. Raises GrammarError only if a new matcher fails there too.
 
-        Reading a text takes far fewer states than its masks have taken. So only a text that fills a new lexer fails.
+        A matcher also spends its limits on earlier masks and on rejected drafts, and neither may end the text.
         """
+        if not self._matcher.is_error():
+            with suppress(GrammarError):
+                return self._move_to(path)
+        self._start_from(self.first.definition.build_matcher())
         try:
-            return self._compute_mask(path)
-        except GrammarError:
-            if _LEXER_IS_FULL not in self._matcher.get_error():
-                raise
-        # Each of the texts that have filled it takes a lexer of its own, or they might fill the next one at once.
-        self.first.matchers.renew()
-        self._restart()
-        return self._compute_mask(path)
-
-    def _compute_mask(self, path: _Path) -> Mask:
-        back, tokens = _path_difference(self._at, path)
-        # A matcher stays failed, also where only a rejected draft led it beyond its limits. Some cannot roll back.
-        if self._matcher.is_error() or (back and not (_ROLLS_BACK and self._matcher.rollback(back))):
-            self._restart()
-            _, tokens = _path_difference(_NO_TOKENS, path)
-        self._matcher.consume_tokens(tokens)
-        self._at = path
-        try:
-            return self.first.mask_of(self._matcher)
+            return self._move_to(path)
         except GrammarError as error:
             raise GrammarError(f"the grammar cannot go on after {path.length} tokens; simplify it: {error}") from None
+
+    def _move_to(self, path: _Path) -> Mask:
+        back, tokens = _path_difference(self._at, path)
+        if back and not (_ROLLS_BACK and self._matcher.rollback(back)):
+            self._start_from(self._unused)
+            _, tokens = _path_difference(_NO_TOKENS, path)
+        for token in tokens:  # one by one, since each call holds the GIL
+            self._matcher.consume_token(token)
+        self._at = path
+        definition = self.first.definition
+        return _compute_mask(self._matcher, definition.tokenizer, definition.end_mask)
 
 
 def _path_difference(start: _Path, end: _Path) -> tuple[int, list[int]]:
@@ -320,9 +329,9 @@ class _State:
     def after(self, token: int) -> Grammar:
         if token not in self._following:
             path = self._path
-            first = self._cursor.first
+            end_mask = self._cursor.first.definition.end_mask
             if not self.allowed()[token]:
                 raise GrammarError(f"token {token} is not allowed after {path.length} tokens")
-            mask = first.only_ends if token in first.ends else None
+            mask = end_mask if end_mask[token] else None
             self._following[token] = _State(self._cursor, _Path(path, token, path.length + 1), mask)
         return self._following[token]

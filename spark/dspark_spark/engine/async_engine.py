@@ -17,6 +17,9 @@ from dspark_spark.engine.runner import EngineRunner, describe_failure
 if TYPE_CHECKING:
     from dspark.sampling.guidance import GrammarCompiler
 
+_QUICK_BUILD_S = 0.25
+"""The time within which a cached grammar's matcher must be built, for its request not to queue behind new grammars."""
+
 _Outbox = list[tuple[asyncio.Queue[Delta], Delta]]
 
 
@@ -73,9 +76,10 @@ class EngineBridge:
         self._is_draining = True
 
     async def compile_grammar(self, spec: GrammarSpec) -> CompiledGrammar:
-        """Return the grammar from the cache, or compile it in another thread. Raises GrammarError."""
-        if self._compiler is not None and (grammar := self._compiler.cached(spec)) is not None:
-            return grammar
+        """Return one request's grammar, which another thread builds. Raises GrammarError."""
+        definition = None if self._compiler is None else self._compiler.cached(spec)
+        if definition is not None and definition.build_s < _QUICK_BUILD_S:
+            return await asyncio.to_thread(definition.start_request)
         return await asyncio.get_running_loop().run_in_executor(self._compiling, self._compile, spec)
 
     def _compile(self, spec: GrammarSpec) -> CompiledGrammar:

@@ -154,8 +154,7 @@ def test_a_grammar_that_compiles_for_ever_is_refused_and_the_next_is_served(monk
 
 def test_a_draft_that_exceeds_the_parsers_limits_spoils_no_other_state():
     state = compiled(GrammarSpec("lark", 'start: "x" ("a" loop | "bc")\nloop: "a" loop')).after(ord("x"))
-    with pytest.raises(GrammarError, match="simplify"):
-        behind(state, b"aaaa").allowed()
+    assert behind(state, b"aaaa").allowed()[ord("a")]  # looking ahead for the end of the loop exceeds the limits
     assert behind(state, b"bc").allowed()[EOS]
 
 

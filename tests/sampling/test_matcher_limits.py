@@ -1,10 +1,10 @@
-"""All texts of a cached grammar share one lexer, and none of them may fail because that has filled up."""
+"""A text that exceeds a limit of llguidance fails alone, and no text fails for what others have used up."""
 
 import numpy as np
 import pytest
 from llguidance import LLParserLimits
 
-from dspark.sampling import grammar_trial
+from dspark.sampling import grammar_trial, guidance
 from dspark.sampling.grammar import GrammarError, GrammarSpec
 from dspark.sampling.guidance import GrammarCompiler
 from tests.sampling.notation_vocabulary import END, PIECES, Vocabulary
@@ -50,3 +50,43 @@ def test_texts_that_fill_the_lexer_only_together_all_go_on(compiler):
     for _ in range(600):
         states = {letter: state.after(letter) for letter, state in states.items()}
     assert [np.flatnonzero(state.allowed()).tolist() for state in states.values()] == [[END]] * 3
+
+
+COSTLY_BRANCH = GrammarSpec("regex", r"clock: [a-z]{9}|n(\S{1,30} ?){1,200}")
+
+
+@pytest.fixture
+def short_of_fuel(monkeypatch):
+    """A compiler under whose limits only the texts of `COSTLY_BRANCH` that begin with "n" fail."""
+    monkeypatch.setattr(grammar_trial, "_LIMITS", LLParserLimits(step_lexer_fuel=5000))
+    return GrammarCompiler(Vocabulary(), len(PIECES))
+
+
+def write(grammar, text):
+    for byte in text:
+        grammar = grammar.after(byte)
+    return grammar.allowed()
+
+
+def test_a_request_that_runs_out_of_fuel_leaves_the_matchers_of_others_untouched(short_of_fuel):
+    failing, running = (short_of_fuel.compile(COSTLY_BRANCH) for _ in range(2))
+    with pytest.raises(GrammarError, match="cannot go on"):
+        write(failing, b"n" + b"a" * 200)
+    later = short_of_fuel.compile(COSTLY_BRANCH)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delattr(guidance.GrammarDefinition, "build_matcher")
+        assert write(running, b"clock: afternoon")[END]
+        assert write(later, b"clock: afternoon")[END]
+
+
+def test_a_text_goes_on_after_its_rejected_drafts_have_run_out_of_fuel(short_of_fuel):
+    start = short_of_fuel.compile(GrammarSpec("regex", f"-({COSTLY_BRANCH.source})")).after(ord("-"))
+    with pytest.raises(GrammarError, match="cannot go on"):
+        write(start, b"n" + b"a" * 200)
+    assert write(start, b"clock: afternoon")[END]
+
+
+def test_no_request_can_write_to_the_masks_that_requests_share(compiler):
+    first = compiler.compile(SPEC)
+    assert not first.allowed().flags.writeable
+    assert not first.after(END).allowed().flags.writeable
