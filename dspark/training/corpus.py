@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import time
+from collections import Counter
 from collections.abc import Callable, Container, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -39,6 +40,8 @@ from dspark_spark.requests.errors import ApiError, ContextOverflowError
 _PLACEHOLDER = "\u2603mark\u2603"
 _MAX_UNANSWERED_SCRIPTS = 1000
 """The number of consecutive scripts without an answer, beyond those of a prompt file, after which writing gives up."""
+_MAX_FAILED_ATTEMPTS = 3
+"""The number of consecutive failures after which a prompt is not repeated. A sampled answer may fail by chance."""
 _MIN_ANSWER_ROOM = 192
 """The tokens of the context that a prompt must leave for its answer."""
 PREFILL_CHUNK_TOKENS = 1024
@@ -227,6 +230,12 @@ class CorpusWriter:
         self._interrupted = list(self.progress.under_way)
         self._sequences: dict[int, _Sequence] = {}
         self._finished: list[Answered] = []
+        self._unanswered_scripts = 0
+        """The number of scripts that have ended since the last one with an answer."""
+        self._failed_attempts: Counter[int] = Counter()
+        """The consecutive failures of each prompt, by the number of its first script."""
+        self._named_lines: set[int] = set()
+        self._last_refusal: str | None = None
         self._report: Callable[[CorpusProgress], None] = _report_nothing
 
     def run(self, answer_tokens: int, report: Callable[[CorpusProgress], None]) -> None:
@@ -283,6 +292,7 @@ class CorpusWriter:
                 failures[slot] = error
             if slot in failures:
                 self._count_refusal(row.job, failures[slot])
+                self._failed_attempts[self._first_use(row.job.number)] += 1
                 self._finish_job(row.job)
                 self._begin_script(slot)
             elif row.output.is_finished:
@@ -303,9 +313,14 @@ class CorpusWriter:
     def _is_repeat(self, number: int) -> bool:
         return self._scripts.distinct is not None and number >= self._scripts.distinct
 
+    def _first_use(self, number: int) -> int:
+        """Return the number of the first script with the same prompt."""
+        return number % self._scripts.distinct if self._scripts.distinct else number
+
     def _begin_script(self, slot: int) -> None:
+        """Put the next script into the slot. Raises UserError if scripts no longer add answers to the corpus."""
         temperatures, weights = zip(*self._settings.answer_temperatures, strict=True)
-        for _ in range(_MAX_UNANSWERED_SCRIPTS + (self._scripts.distinct or 0)):
+        while self._unanswered_scripts < _MAX_UNANSWERED_SCRIPTS + (self._scripts.distinct or 0):
             if self._interrupted:
                 number = self._interrupted.pop(0)
             else:
@@ -315,11 +330,15 @@ class CorpusWriter:
             random = Random(f"{self._settings.seed} {number}")
             # A greedy answer to a prompt that comes again would be the same answer.
             temperature = 1.0 if self._is_repeat(number) else random.choices(temperatures, weights)[0]
-            if self._next_request(slot, _Job(number, self._scripts.script(number, random), random, temperature), None):
+            job = _Job(number, self._scripts.script(number, random), random, temperature)
+            if self._failed_attempts[self._first_use(number)] >= _MAX_FAILED_ATTEMPTS:
+                self._finish_job(job)
+            elif self._next_request(slot, job, None):
                 return
+        example = f" (the last one: {self._last_refusal})" if self._last_refusal else ""
         raise UserError(
-            f"no prompt is left to answer: each is held out, a benchmark's, refused, or longer than {self._longest} "
-            "tokens: give more --prompts, or a larger --max-prompt"
+            f"no prompt is left to answer: each is held out, a benchmark's, longer than {self._longest} tokens, or "
+            f"has failed{example}: give more --prompts, or a larger --max-prompt"
         )
 
     def _next_request(self, slot: int, job: _Job, reply: str | None) -> bool:
@@ -338,6 +357,11 @@ class CorpusWriter:
         return False
 
     def _finish_job(self, job: _Job) -> None:
+        if job.answers:
+            self._unanswered_scripts = 0
+            del self._failed_attempts[self._first_use(job.number)]
+        else:
+            self._unanswered_scripts += 1
         self._finished += job.answers
         self.progress.under_way.remove(job.number)
         self.progress.tokens += sum(len(answer.taps) for answer in job.answers)
@@ -378,10 +402,11 @@ class CorpusWriter:
         return None
 
     def _count_refusal(self, job: _Job, error: Exception) -> None:
-        if self._is_repeat(job.number):
-            return
-        self.progress.refused += 1
-        if job.line and self.progress.refused <= MAX_NAMED_LINES:
+        self._last_refusal = str(error)
+        if not self._is_repeat(job.number):
+            self.progress.refused += 1
+        if job.line and job.line not in self._named_lines and len(self._named_lines) < MAX_NAMED_LINES:
+            self._named_lines.add(job.line)
             self._warn(f"line {job.line}: {error}")
 
     def _prefill(self, slot: int, prompt: list[int], gap: range) -> list[Tensor | None]:

@@ -221,6 +221,31 @@ def test_a_request_whose_grammar_fails_is_named_and_costs_only_itself(source, tm
     assert report[1].startswith("line 5:")
 
 
+def test_a_run_whose_answers_all_fail_ends_with_their_error(source, tmp_path):
+    dead_ends = questions(guided_regex="ab", allowed_token_ids=[64], chat_template_kwargs={"enable_thinking": False})
+    warnings = []
+    with pytest.raises(UserError, match=r"no prompt is left.*allow no further token"):
+        write_corpus(source, tmp_path, dead_ends, 100, warnings.append, max_answer=8)
+    assert sorted(warning[:7] for warning in warnings) == [f"line {line}:" for line in range(1, 5)]
+
+
+def test_a_request_that_keeps_failing_is_no_longer_repeated(source, tmp_path, monkeypatch):
+    plain = {"chat_template_kwargs": {"enable_thinking": False}}
+    dead_ends = questions(2, guided_regex="ab", allowed_token_ids=[64], **plain)
+    lines = []
+    begin_answer = ServedChats.begin_answer
+
+    def note_line(chats, request, max_tokens):
+        if max_tokens > 1:  # reading the file tries a first token
+            lines.append(request.line)
+        return begin_answer(chats, request, max_tokens)
+
+    monkeypatch.setattr(ServedChats, "begin_answer", note_line)
+    write_corpus(source, tmp_path, [*dead_ends, *questions()], 300, max_answer=4, rows=1)
+    assert max(lines.count(1), lines.count(2)) == 3
+    assert max(map(lines.count, range(3, 7))) > 10
+
+
 def test_long_prompts_keep_the_taps_of_the_window_and_train_on_what_is_served(source, tmp_path, monkeypatch):
     monkeypatch.setattr("dspark.training.corpus.SAVE_EVERY_S", math.inf)  # one shard, also on a busy machine
     # They differ only within the gap, or only after it.
