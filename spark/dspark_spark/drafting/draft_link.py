@@ -195,6 +195,7 @@ class DraftLink:
         now = self._channel.now_ns()
         self._channel.take_client()
         self._revive(now)
+        self._liveness.refresh_load(now)
         self._slots.open_waiting()
         if self._channel.up or self.is_worker_loading():
             return

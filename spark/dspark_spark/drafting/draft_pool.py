@@ -25,8 +25,9 @@ Invariants: a lease moves only between its rounds; every awaited proposal ends a
 no call blocks but `collect`, which the links' deadlines bound. Owned by the engine thread, but for `set_members`,
 `wait_up` and `workers`. It never decides anything about tokens.
 
-Each worker reports its load from all verifiers with every heartbeat. The balance is less even if a worker has more
-`--slots` than the verifier, because the verifier then overrates its own share of that load.
+Each worker reports its load from all verifiers with every heartbeat, and gets no new lease while that says it is full.
+The balance is less even if a worker has more `--slots` than the verifier, because the verifier then overrates its own
+share of that load.
 """
 
 from __future__ import annotations
@@ -278,6 +279,8 @@ class DraftPool:
         if not worker.link.up:
             return "worker_down"
         lease = seat.lease
+        if not lease.open and not worker.link.free_slots and self._least_loaded(lease, now, worker):
+            return "refused"
         if (
             seat.is_outdated
             and not worker.is_used

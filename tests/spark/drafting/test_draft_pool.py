@@ -102,6 +102,64 @@ def test_pongs_are_read_against_what_we_held_at_their_pings(parts: Parts, change
         assert rig.link_of(0).health.others_load == others / 4
 
 
+def fill_with_others(rig: Any, index: int = 0) -> list[int]:
+    """Let other verifiers take a worker's free slots, and return the worker's list of free slots."""
+    free = rig.wires[index].worker._leases.free
+    free.clear()
+    return free
+
+
+def heartbeat(rig: Any) -> None:
+    CLOCK.advance(1)
+    for _ in range(2):
+        rig.pool.pump()
+
+
+def test_a_full_worker_gets_no_taps_until_it_has_room(parts: Parts, undisturbed: list[list[int]]) -> None:
+    rig = build_pool_rig(parts, 1)
+    free = fill_with_others(rig)
+    heartbeat(rig)
+    readers = start(rig)
+    rig.turns(3)
+    assert set(rig.wire.sent) <= {MessageType.HELLO, MessageType.PING}
+    free += range(4)
+    heartbeat(rig)
+    check_text(rig, readers, undisturbed)
+    assert all(reader.last.stats.accepted > 0 for reader in readers)
+    assert rig.labelled("proposal_discards_total") == {}
+
+
+def test_a_lease_that_has_lost_the_last_slot_to_another_verifier_is_not_sent_again(parts: Parts) -> None:
+    rig = build_pool_rig(parts, 1)
+    free = fill_with_others(rig)
+    [reader] = start(rig, 1, steps=1, max_tokens=100)
+    heartbeat(rig)
+    rig.turns(3)
+    rig.wire.sent.clear()
+    for _ in range(5):
+        heartbeat(rig)
+        rig.turns(1)
+    assert set(rig.wire.sent) == {MessageType.PING}
+    free += range(4)
+    heartbeat(rig)
+    rig.finish(reader)
+    assert reader.last.stats.accepted > 0
+
+
+@pytest.mark.parametrize("is_drafted_for", [False, True])
+def test_the_slot_of_an_ended_request_is_used_again_without_a_heartbeat(parts: Parts, is_drafted_for: bool) -> None:
+    rig = build_pool_rig(parts, 1)
+    del rig.wire.worker._leases.free[1:]
+    with pytest.MonkeyPatch.context() as patch:
+        if not is_drafted_for:
+            patch.setattr(rig.pool, "refusal", lambda *_: "no_lease")
+        readers = start(rig, 1)
+        heartbeat(rig)
+        assert rig.link_of(0).free_slots == 0
+        rig.finish(*readers)
+    assert rig.answer(prompts()[1], max_tokens=20).last.stats.accepted > 0
+
+
 def test_two_groups_share_two_workers(parts: Parts, undisturbed: list[list[int]]) -> None:
     """Each worker serves both; same slots and seeds on both sides, and nobody gets another's drafts."""
     workers = [parts.worker(slots=4, step_deadline_ms=600_000) for _ in range(2)]

@@ -90,7 +90,9 @@ class Dispatcher:
     def _on(self, event: VerifierEvent) -> None:  # noqa: C901, PLR0912 - a flat match on event types
         match event:
             case ProposalReady():
-                self._handshake.answered |= self._rounds.take(event)
+                if self._rounds.take(event):
+                    self._handshake.answered = True
+                    self._slots.note_reply(event.slot)
             case Accepted():
                 self._accepted()
             case Rejected():

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from typing import NamedTuple
 
 from dspark_proto.limits import NANOSECONDS_PER_MS
 from dspark_spark.drafting.link.channel import Channel
@@ -14,6 +15,15 @@ from dspark_spark.drafting.link.slot_table import SlotTable
 
 PROBE_MS = 50
 PINGS_KEPT = 64
+FULL_PERMILLE = 1000
+
+
+class _Ping(NamedTuple):
+    """A PING, with this link's share of the worker and its `SlotTable.net_opens` when the PING left."""
+
+    nonce: int
+    own_share: float
+    net_opens: int
 
 
 class Liveness:
@@ -22,7 +32,7 @@ class Liveness:
     def __init__(self, channel: Channel, slots: SlotTable) -> None:
         self._channel = channel
         self._slots = slots
-        self._pings = deque([(0, 0.0)], PINGS_KEPT)  # nonce, and our own share of the worker when it left
+        self._pings = deque([_Ping(0, 0.0, 0)], PINGS_KEPT)
         self.probed_ns = 0  # when the last STEP or probe left
 
     def answered(self) -> None:
@@ -33,21 +43,32 @@ class Liveness:
         """Send a PING if the last STEP or probe is `PROBE_MS` old."""
         if now - self.probed_ns >= PROBE_MS * NANOSECONDS_PER_MS:
             self.probed_ns = now
-            self._channel.tell(self._channel.connection.ping, now)
-            self.note_ping()
+            self._ping(now)
+
+    def refresh_load(self, now: int) -> None:
+        """Ask a full worker for its load if it may have room again, rather than wait for the next heartbeat."""
+        if self._slots.is_load_outdated:
+            self._slots.is_load_outdated = False
+            self._ping(now)
+
+    def _ping(self, now: int) -> None:
+        self._channel.tell(self._channel.connection.ping, now)
+        self.note_ping()
 
     def note_ping(self) -> None:
         """If a PING has just left, remember what we hold: the worker counts that, whatever opens or closes later."""
         nonce = self._channel.connection.ping_nonce
-        if nonce != self._pings[-1][0]:
-            self._pings.append((nonce, len(self._slots.by_wire) / max(1, self._slots.capacity)))
+        if nonce != self._pings[-1].nonce:
+            own_share = len(self._slots.by_wire) / max(1, self._slots.capacity)
+            self._pings.append(_Ping(nonce, own_share, self._slots.net_opens))
 
     def take_pong(self, nonce: int, load_permille: int) -> None:
         """Others hold what the worker reports, less what we held at that PING."""
         self._channel.health.pong_nonce = nonce
-        for sent, own in reversed(self._pings):
-            if sent == nonce:
-                self._channel.health.others_load = max(0.0, load_permille / 1000 - own)
+        for ping in reversed(self._pings):
+            if ping.nonce == nonce:
+                self._channel.health.others_load = max(0.0, load_permille / FULL_PERMILLE - ping.own_share)
+                self._slots.full_at_net_opens = ping.net_opens if load_permille == FULL_PERMILLE else None
                 return
 
     def wait_ms(self, until: int, now: int) -> int:

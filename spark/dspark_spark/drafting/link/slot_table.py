@@ -6,6 +6,8 @@ that the agreed version has no place for stays closed: its request is target-onl
 
 A round that is late or fails loses only its slot: the slot is reset and re-seeded, at once the first time, after a
 growing pause when it keeps happening, so that a slow worker does not cost a deadline per token.
+
+Other verifiers may share the worker. While it reports being full, no lease is opened, and so no taps are sent to it.
 """
 
 from __future__ import annotations
@@ -33,6 +35,13 @@ class SlotTable:
         self._credit = credit
         self.leases: dict[int, DraftLease] = {}
         self.by_wire: dict[int, DraftLease] = {}
+        self.net_opens = 0
+        """The leases opened so far, less those whose close has certainly given a slot back to the worker."""
+        self.full_at_net_opens: int | None = None
+        """The value of `net_opens` at which the worker was full, or None if its last PONG reported room."""
+        self.is_load_outdated = False
+        """Whether a close may have made room at a full worker, which only another PONG can tell."""
+        self._served_wires: set[int] = set()
 
     @property
     def capacity(self) -> int:
@@ -41,9 +50,16 @@ class SlotTable:
         return negotiated.max_slots if self._channel.up and negotiated else 0
 
     @property
+    def is_worker_full(self) -> bool:
+        """Whether the worker has reported that it is full, and this link has made no room there since."""
+        return self.full_at_net_opens is not None and self.net_opens >= self.full_at_net_opens
+
+    @property
     def free_slots(self) -> int:
         """Further requests that the worker takes now."""
-        return self.capacity - len(self.by_wire) if self._handshake.leaves_ns is None else 0
+        if self._handshake.leaves_ns is not None or self.is_worker_full:
+            return 0
+        return self.capacity - len(self.by_wire)
 
     def takes(self, lease: DraftLease) -> bool:
         """Whether the agreed version has a place for the lease."""
@@ -76,7 +92,15 @@ class SlotTable:
         """Give the lease's slot back; another lease may take it at once, in its next generation."""
         if lease.open and self._channel.up:
             self._channel.tell(self._channel.connection.close, lease.wire, cause)
+            if lease.wire in self._served_wires:
+                self.net_opens -= 1
+            elif self.is_worker_full:
+                self.is_load_outdated = True
         self._vacate(lease)
+
+    def note_reply(self, wire: int) -> None:
+        """The worker has answered a round of this slot, and so holds its context."""
+        self._served_wires.add(wire)
 
     def lose(self, wire: int) -> None:
         """The slot's generation is dead; `revive` resets it when its pause is over."""
@@ -100,6 +124,8 @@ class SlotTable:
     def vacate_all(self) -> None:
         """The connection has ended: every lease waits for a slot of the next one."""
         self._channel.counts.generation_bumps += len(self.by_wire)
+        self.full_at_net_opens = None
+        self.is_load_outdated = False
         for lease in self.leases.values():
             if lease.wire is not None:
                 lease.worker_lost(self._channel.now_ns())
@@ -133,6 +159,7 @@ class SlotTable:
             return
         lease.wire = wire
         self.by_wire[wire] = lease
+        self.net_opens += 1
         lease.open = True
         terms = self._channel.connection.negotiated
         lease.is_length_limited = terms is not None and not terms.bare_tokens
@@ -149,12 +176,17 @@ class SlotTable:
     def _vacate(self, lease: DraftLease) -> None:
         if lease.wire is not None:
             del self.by_wire[lease.wire]
+            self._served_wires.discard(lease.wire)
         lease.wire = None
         lease.open = lease.lost = lease.replied = lease.misfit = False
 
     def _renew(self, lease: DraftLease) -> None:
-        """RESET the slot. After a second loss OPEN it anew: a worker that missed the first OPEN ignores RESET."""
-        if lease.losses < 2:
+        """RESET the slot. After a second loss OPEN it anew: a worker that missed the first OPEN ignores RESET.
+
+        A lease that a full worker has never served may have found no room. It is closed, and waits for some.
+        """
+        may_lack_room = self.is_worker_full and lease.wire not in self._served_wires
+        if lease.losses < 2 and not may_lack_room:
             if self._credit.restart(lease, Cause.ROUND_TIMED_OUT):
                 self._credit.feed(lease)
             return
