@@ -94,7 +94,11 @@ def listen(address: str, port: int) -> socket.socket:
     except OSError as error:
         if error.errno in (errno.EADDRINUSE, errno.EACCES):
             raise UserError(f"--master-port {port}: it is in use or reserved on {address}: give another") from None
-        raise UserError(f"--master-addr {address}: rank 0 cannot listen there: give an address of its host") from None
+        if error.errno in (errno.EMFILE, errno.ENFILE):
+            reason = f"rank 0 has no free file descriptor to listen for the other ranks ({error.strerror})"
+            raise UserError(reason, remedy="raise the limit on open files, as with `ulimit -n`") from None
+        reason = f"rank 0 cannot listen there ({error.strerror})"
+        raise UserError(reason, option="--master-addr", value=address, remedy="give an address of its host") from None
 
 
 def _listen_by_name(name: str, port: int) -> socket.socket:

@@ -1,5 +1,6 @@
 """Rendezvous, collectives, and how a group ends."""
 
+import errno
 import socket
 import threading
 import time
@@ -174,6 +175,16 @@ def test_both_ends_name_the_fact_that_differs(port):
             rendezvous.gather(port, LEADER)
         with pytest.raises(UserError, match=text):
             joined.result()
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "localhost"])
+def test_a_lack_of_descriptors_is_named_and_not_blamed_on_the_address(monkeypatch, address):
+    def create_server(*_, **__):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(socket, "create_server", create_server)
+    with pytest.raises(UserError, match=r"^rank 0 has no free file descriptor.*ulimit -n"):
+        rendezvous.listen(address, 0)
 
 
 def test_a_taken_port_and_missing_ranks_are_named(port):
