@@ -3,26 +3,24 @@
 from __future__ import annotations
 
 import errno
-import json
+import math
 import shutil
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any
 
-from dspark.hub import download_process, hub_cache
+from dspark.hub import hub_cache
+from dspark.hub.file_streams import say
 from dspark.hub.hub_api import HubError, HubFile, Listing, folder_of
 from dspark.hub.resumable import MAX_OUTAGE_S, PARTIAL_SUFFIX, Downloader, Job
-from dspark.process import child_processes
+from dspark.process.calls.parent import ChildError, Connection
 
 IN_THREAD_MAX_BYTES = 32 << 20
 """The size up to which files are fetched one by one in the caller's thread, which is faster than starting a process."""
 _ABANDONED_S = 60
 """The time without a write after which a partial file counts as abandoned."""
-_STOP_TIMEOUT_S = 5
 PLAIN_PROGRESS_S = 10
 """The time between two lines of progress where there is no terminal for a bar."""
 
@@ -166,32 +164,17 @@ def _download_in_thread(job: Job, show: Progress) -> None:
 
 def _download_in_child(job: Job, show: Progress) -> None:
     """Download in a child process. Its other output, such as the wait for a rate limit, is shown above the bar."""
-    command = child_processes.module_command(download_process.__name__)
-    failure = None
-    child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
-    assert child.stdin is not None
-    assert child.stdout is not None
     try:
-        with suppress(OSError):  # it could not start, and has said why
-            child.stdin.write(json.dumps(job).encode() + b"\n")
-            child.stdin.flush()
-        for line in child.stdout:
-            match _message(line):
-                case ["have", name, size]:
-                    show(name, size)
-                case ["failed", cause, reason]:
-                    failure = HubError(cause, reason)
-                case _:
-                    print(line.decode(errors="replace").rstrip(), file=sys.stderr, flush=True)
-    finally:
-        with suppress(subprocess.TimeoutExpired):
-            child.communicate(timeout=_STOP_TIMEOUT_S)  # closes its input
-        child.kill()
-    if child.wait():
-        raise failure or HubError("other", f"its process ended with status {child.returncode}")
+        with closing(Connection("the download's process", "dspark.hub.download_process", on_log=say)) as child:
 
+            def show_progress() -> None:
+                for name, downloaded_bytes in child.call("read_progress", timeout_s=MAX_OUTAGE_S).value.items():
+                    show(name, downloaded_bytes)
 
-def _message(line: bytes) -> Any:
-    with suppress(ValueError):
-        return json.loads(line)
-    return None
+            # The downloader gives up by itself when no more bytes arrive.
+            failure = child.call("download", job, timeout_s=math.inf, while_waiting=show_progress).value
+            show_progress()
+    except ChildError as error:
+        raise HubError("other", str(error)) from None
+    if failure:
+        raise HubError(*failure)

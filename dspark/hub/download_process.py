@@ -1,67 +1,46 @@
 """The child process of a large download, which fetches several files at once.
 
-Python's threads and Xet's cannot be interrupted, but a process can end. This one does at Ctrl-C, and when its standard
-input closes, so that it never outlives its parent.
+Python's threads and Xet's cannot be interrupted, but a process can be killed. The parent does that at Ctrl-C.
 """
 
 from __future__ import annotations
 
-import json
-import os
-import signal
-import sys
-import threading
 from concurrent.futures import ThreadPoolExecutor, as_completed
-from contextlib import suppress
-from functools import partial
-from typing import NoReturn
+from typing import Any
 
-from dspark import system
 from dspark.hub import hub_api
 from dspark.hub.hub_api import HubFile
 from dspark.hub.resumable import Downloader, Job
+from dspark.process.calls.child import serve
+from dspark.process.calls.messages import Reply
 
 PARALLEL_FILES = 4
 """The number of files that download at once. Xet opens many connections for each."""
 
-
-def _tell(*message: object) -> None:
-    with suppress(OSError):  # the parent is gone, which the main thread sees too
-        os.write(sys.stdout.fileno(), json.dumps(message).encode() + b"\n")
+_downloaded_bytes: dict[str, int] = {}
+"""The bytes that are on disk, by file name."""
 
 
-def _work(job: Job) -> NoReturn:
-    """Download all files, and exit.
+def _download(_: bytes, job_fields: list[Any]) -> Reply:
+    """Download all files of a job. Return None, or the arguments of a `HubError`.
 
     After a failure, the files that are under way are finished, so that the next start has them.
     """
-    downloader = Downloader(job, partial(_tell, "have"), allows_xet=True)
-    status = 0
+    job = Job(*job_fields)
+    job = job._replace(files=[HubFile(*file) for file in job.files])
+    downloader = Downloader(job, _downloaded_bytes.__setitem__, allows_xet=True)
     with ThreadPoolExecutor(PARALLEL_FILES) as pool:
         downloads = [pool.submit(downloader.download, file) for file in job.files]
         if error := next(filter(None, (one.exception() for one in as_completed(downloads))), None):
             pool.shutdown(wait=False, cancel_futures=True)
-            found = hub_api.diagnosis(error)
-            status = 1
-            _tell("failed", found.cause, str(found))
-    os._exit(status)
+            failure = hub_api.diagnosis(error)
+            return Reply([failure.cause, str(failure)])
+    return Reply()
 
 
-def _crash(failed: threading.ExceptHookArgs) -> NoReturn:
-    _tell("failed", "other", repr(failed.exc_value))
-    os._exit(1)
-
-
-def main() -> NoReturn:
-    job = Job(*json.loads(sys.stdin.readline()))
-    job = job._replace(files=[HubFile(*file) for file in job.files])
-    threading.excepthook = _crash
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with suppress(KeyboardInterrupt):
-        threading.Thread(target=_work, args=(job,), daemon=True).start()
-        system.wait_for_end_of_input()
-    os._exit(128 + signal.SIGINT)
+def _read_progress(_: bytes) -> Reply:
+    return Reply(_downloaded_bytes.copy())
 
 
 if __name__ == "__main__":
-    main()
+    serve(lambda: {"download": _download, "read_progress": _read_progress}, background_functions=["download"])

@@ -11,9 +11,10 @@ from dataclasses import astuple
 from PIL import AvifImagePlugin
 
 from dspark import system
-from dspark.images.child_process import Handler, Reply, serve
 from dspark.images.decoding import decode_image, decode_with_tone_mapping
 from dspark.images.tone_mapping import ToneMapping
+from dspark.process.calls.child import Handler, serve
+from dspark.process.calls.messages import Reply
 
 MAX_MEMORY_BYTES = 3 << 29
 """Enough for the largest permitted WebP file, whose decoder keeps several copies of the image."""

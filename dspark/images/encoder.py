@@ -18,12 +18,13 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import queue
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, InvalidStateError
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -32,13 +33,22 @@ from typing import TypeVar
 import numpy as np
 
 from dspark.errors import WeightsChangedError
-from dspark.images.child_process import BystanderError, ChildProcess, Connection
 from dspark.images.interface import Embeddings, EncoderError, ImageError, ImageFile, Tile
 from dspark.images.settings import TowerSettings
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.library import user_build
 from dspark.models.files import kept_files
 from dspark.models.files.weight_digests import file_digest
+from dspark.process.calls.parent import (
+    BystanderError,
+    ChildEndedError,
+    ChildError,
+    ChildProcess,
+    ChildTimeoutError,
+    Connection,
+)
+
+logger = logging.getLogger(__name__)
 
 MAX_REMEMBERED_FILES = 4096
 """The number of files whose layout is kept. An agent sends all its images again in every turn."""
@@ -83,13 +93,39 @@ def _list_arguments(settings: TowerSettings) -> list[str]:
     return [json.dumps(asdict(settings) | paths)]
 
 
+def _child_process(title: str, module: str, list_arguments: Callable[[], Sequence[str]] = tuple) -> ChildProcess:
+    # numpy's BLAS is not used there, and would reserve a buffer for each core.
+    environment = {"OPENBLAS_NUM_THREADS": "1"}
+    return ChildProcess(
+        title, module, list_arguments, expected_errors=(ImageError, EncoderError), environment=environment
+    )
+
+
+@contextmanager
+def _child_errors_as_encoder_errors() -> Iterator[None]:
+    """Log a child's crash or hang, and raise it with the remedy for the client."""
+    try:
+        yield
+    except ChildTimeoutError as error:
+        logger.warning("%s, and starts again with the next image", error)
+        raise EncoderError(f"{error}; try a smaller image") from None
+    except ChildEndedError as error:
+        logger.warning("%s: %s", error, error.last_log_line.removeprefix("dspark: ") or "it gave no reason")
+        raise EncoderError(f"{error}; send the request again") from None
+    except ChildError as error:
+        logger.warning("%s", error)
+        raise EncoderError(f"{error}; send the request again") from None
+
+
 class MtmdEncoder:
     """The encoder of one mmproj file. Creating it starts nothing."""
 
     def __init__(self, settings: TowerSettings) -> None:
         self.settings = settings
-        self.decoder = ChildProcess("the image decoder", "dspark.images.decoder_process")
-        self.tower = ChildProcess("the image encoder", "dspark.images.tower_process", lambda: _list_arguments(settings))
+        self.decoder = _child_process("the image decoder", "dspark.images.decoder_process")
+        self.tower = _child_process(
+            "the image encoder", "dspark.images.tower_process", lambda: _list_arguments(settings)
+        )
         kept_files.keep(Path(settings.mmproj))
         self._decoder_lock = threading.Lock()
         self._lock = threading.Lock()
@@ -99,7 +135,8 @@ class MtmdEncoder:
 
     def load(self) -> None:
         """Load the vision tower now, and not for the first image. Raises EncoderError."""
-        self._connect_tower()
+        with _child_errors_as_encoder_errors():
+            self._connect_tower()
 
     def close(self) -> None:
         """End both children. They also end by themselves when this process does."""
@@ -112,7 +149,8 @@ class MtmdEncoder:
         with self._lock:
             layout = self._layouts.get(key)
         if layout is None:
-            layout = self._lay_out(file)
+            with _child_errors_as_encoder_errors():
+                layout = self._lay_out(file)
         with self._lock:
             self._layouts[key] = layout
             self._layouts.move_to_end(key)
@@ -191,7 +229,8 @@ class MtmdEncoder:
     def _run_job(self, image: _Image, future: Future[list[Embeddings]]) -> None:
         with suppress(InvalidStateError):  # it has been cancelled
             try:
-                embeddings = _repeat_for_bystander(lambda: self._encode(image, future.cancelled))
+                with _child_errors_as_encoder_errors():
+                    embeddings = _repeat_for_bystander(lambda: self._encode(image, future.cancelled))
             except (ImageError, EncoderError) as error:
                 future.set_exception(error)
             except Exception as error:  # the request would otherwise wait for ever, and so would all later ones

@@ -11,11 +11,12 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from dspark.images.child_process import Handler, Reply, serve
 from dspark.images.interface import EncoderError, ImageError
 from dspark.images.settings import TowerSettings
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.llama_cpp.library.mtmd import CROSSED_LIMITS, TokenizedImage, VisionTower
+from dspark.process.calls.child import Handler, serve
+from dspark.process.calls.messages import Reply
 
 _TRIAL_SIZE = (1024, 768)
 """The size of an image that is laid out after loading. It is large enough to be cut into several tiles."""
@@ -105,4 +106,4 @@ def _make_handlers() -> dict[str, Handler]:
 
 
 if __name__ == "__main__":
-    serve(_make_handlers, slow_functions=("open", "encode"))
+    serve(_make_handlers, background_functions=("open", "encode"))

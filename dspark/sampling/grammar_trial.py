@@ -4,27 +4,23 @@ llguidance recurses over references without a limit, so a chain of some thousand
 and other sources take minutes. Neither can be caught inside a process. The child has a smaller stack than any thread of
 the server, and a limit of processor time: the server compiles only what the child has survived.
 
-The child runs this file, which therefore imports nothing that needs numpy. It ends when its input is closed.
+The child runs this file, which therefore imports nothing that needs numpy.
 """
 
 from __future__ import annotations
 
-import json
-import os
-import subprocess
-import sys
 import threading
-import weakref
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import astuple
-from pathlib import Path
+from typing import Any
 
 from llguidance import GrammarFormat, LLMatcher, LLParserLimits, LLTokenizer, TokenizerWrapper, grammar_from
 
-import dspark_proto
 from dspark import system
 from dspark.process import progress
+from dspark.process.calls.child import Handler, serve
+from dspark.process.calls.messages import Reply
+from dspark.process.calls.parent import ChildEndedError, ChildProcess, Connection
 from dspark.sampling.schemas.rules import schema_rules
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.writer import MAX_PROPERTIES
@@ -93,56 +89,34 @@ class GrammarTrial:
     """Owns the child, and starts another when it has died. Not thread-safe."""
 
     def __init__(self, vocabulary: Vocabulary) -> None:
-        self._greeting = json.dumps([[piece.hex() for piece in vocabulary.pieces], vocabulary.eos_token_id]) + "\n"
-        self._child: subprocess.Popen[str] | None = None
+        self._vocabulary = vocabulary
+        self._child = ChildProcess("the process that compiles grammars", __name__, expected_errors=[ValueError])
+        self._connection: Connection | None = None
+        """The connection to the child that has the vocabulary."""
 
     def translated(self, kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> tuple[str, list[str]]:
-        """Run the function `translated` in the child. Raises ValueError, also if the source cannot be compiled."""
-        seconds = allowed_cpu_seconds(schemas)
-        question = json.dumps([kind, source, list(map(astuple, schemas)), seconds]) + "\n"
-        child = self._child
-        if child is None or child.poll() is not None:
-            # The child must find these very packages, however the server found them.
-            package_roots = (Path(__file__).parents[2], Path(dspark_proto.__file__).parents[1])
-            roots = filter(None, [*map(str, package_roots), os.environ.get("PYTHONPATH")])
-            # Ctrl-C in the server's terminal is not meant for it.
-            child = self._child = system.Subprocess(
-                [sys.executable, "-P", __file__],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                text=True,
-                env=os.environ | {"PYTHONPATH": os.pathsep.join(roots)},
-            )
-            self._end_child = weakref.finalize(self, _end, child)
-            question = self._greeting + question
-        if not (answer := _ask(child, question, seconds)):
-            self._end_child()
-            if child.returncode == system.OUT_OF_TIME:
-                raise ValueError(f"it takes more than {seconds:g} s to compile: make it smaller")
-            if child.returncode in system.OUT_OF_STACK:
-                raise ValueError("its references are nested too deeply: flatten it")
-            raise RuntimeError(f"the process that compiles grammars ended with {child.returncode}")
-        definition, unenforced, error = json.loads(answer)
-        if error:
-            raise ValueError(error)
+        """Run the function `translated` in the child. Raises ValueError, also if the source cannot be compiled.
+
+        Raises ChildError if the child fails for another reason.
+        """
+        cpu_s = allowed_cpu_seconds(schemas)
+        # A frozen child never reaches its limit of processor time.
+        timeout_s = max(progress.read_deadline_s(), progress.EXPECTED_TIME_FACTOR * cpu_s)
+        connection = self._child.connect()
+        if connection is not self._connection:
+            pieces = [piece.hex() for piece in self._vocabulary.pieces]
+            connection.call("set_vocabulary", pieces, self._vocabulary.eos_token_id, timeout_s=timeout_s)
+            self._connection = connection
+        try:
+            reply = connection.call("translate", kind, source, list(map(astuple, schemas)), cpu_s, timeout_s=timeout_s)
+        except ChildEndedError as error:
+            if error.exit_status == system.OUT_OF_TIME:
+                raise ValueError(f"it takes more than {cpu_s:g} s to compile: make it smaller") from None
+            if error.exit_status in system.OUT_OF_STACK:
+                raise ValueError("its references are nested too deeply: flatten it") from None
+            raise
+        definition, unenforced = reply.value
         return definition, unenforced
-
-
-def _ask(child: subprocess.Popen[str], question: str, cpu_seconds: float) -> str:
-    """Return the child's answer, or "" if it ends. A frozen child never reaches its limit, so it is killed."""
-    assert child.stdin is not None
-    assert child.stdout is not None
-    watchdog = progress.Watchdog("the process that compiles grammars", lambda error: child.kill())
-    with watchdog.watching(progress.read_deadline_s()), watchdog.expecting(cpu_seconds):
-        with suppress(OSError):
-            child.stdin.write(question)
-            child.stdin.flush()
-        return child.stdout.readline()
-
-
-def _end(child: subprocess.Popen[str]) -> None:
-    with suppress(OSError), child:  # leaving it closes the pipes and waits
-        child.kill()
 
 
 def _walk(first: LLMatcher) -> None:
@@ -166,25 +140,29 @@ def _walk(first: LLMatcher) -> None:
     raise ValueError(f"its texts exceed the parser's limits; simplify it: {matcher.get_error()}")
 
 
-def _answer_all() -> None:
-    pieces, eos = json.loads(sys.stdin.readline())
-    tokenizer = LLTokenizer(TokenizerWrapper(Vocabulary(list(map(bytes.fromhex, pieces)), eos)))
-    for line in sys.stdin:
-        kind, source, schemas, seconds = json.loads(line)
-        system.limit_cpu_time(seconds)
+class _Compiler:
+    """The functions of the child."""
+
+    def set_vocabulary(self, _: bytes, hex_pieces: list[str], eos: int) -> Reply:
+        self._tokenizer = LLTokenizer(TokenizerWrapper(Vocabulary(list(map(bytes.fromhex, hex_pieces)), eos)))
+        return Reply()
+
+    def translate(self, _: bytes, kind: GrammarFormat, source: str, schemas: list[Any], cpu_s: float) -> Reply:
+        system.limit_cpu_time(cpu_s)
         try:
-            definition, unenforced = translated(kind, source, [Schema.from_fields(one) for one in schemas])
-            _walk(new_matcher(tokenizer, definition, bool(schemas)))
-            answer = [definition, unenforced, None]
-        except (ValueError, OverflowError) as error:
-            answer = [None, None, str(error)]
+            definition, unenforced = translated(kind, source, [Schema.from_fields(fields) for fields in schemas])
+            _walk(new_matcher(self._tokenizer, definition, bool(schemas)))
+        except OverflowError as error:
+            raise ValueError(str(error)) from None
         except RecursionError:
-            answer = [None, None, "it is nested too deeply: flatten it"]
-        system.limit_cpu_time(0)
-        print(json.dumps(answer), flush=True)
+            raise ValueError("it is nested too deeply: flatten it") from None
+        finally:
+            system.limit_cpu_time(0)
+        return Reply([definition, unenforced])
 
 
 if __name__ == "__main__":
-    system.disable_crash_reports()
-    threading.stack_size(_STACK_BYTES)
-    threading.Thread(target=_answer_all).start()
+    threading.stack_size(_STACK_BYTES)  # it applies to the thread of the background functions
+    compiler = _Compiler()
+    handlers: dict[str, Handler] = {"set_vocabulary": compiler.set_vocabulary, "translate": compiler.translate}
+    serve(lambda: handlers, background_functions=["translate"])

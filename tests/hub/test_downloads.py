@@ -76,7 +76,10 @@ def test_shards_come_at_once_under_one_bar_and_a_wait_is_shown(sharded, shown, c
     def send(request, name, content):
         if name in SHARDS:
             together.wait()
-        request.wfile.write(content)
+        request.wfile.write(content[: 2 << 20])
+        if name == "2.safetensors":  # the bar samples the progress
+            wait_until(lambda: any(count >= 1 << 20 for count in shown), PATIENCE_S)
+        request.wfile.write(content[2 << 20 :])
 
     sharded.send = send
     sharded.answer = lambda request: (

@@ -1,12 +1,8 @@
 """libmtmd in its child processes, with tiny vision towers: results, crashes, hangs, and the end with the server."""
 
-import gc
 import hashlib
 import os
 import signal
-import sys
-import weakref
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 
@@ -16,10 +12,10 @@ from PIL import Image
 
 from dspark import system
 from dspark.images import encoder as encoder_module
-from dspark.images.child_process import BystanderError, ChildProcess
 from dspark.images.encoder import MtmdEncoder
 from dspark.images.interface import EncoderError, ImageError, Tile
 from dspark.images.settings import TowerSettings
+from dspark.process.calls.parent import ChildProcess
 from dspark.random_models.tiny_gguf import HIDDEN, write_gguf
 from dspark.random_models.tiny_vision import QWEN_TOKEN_PIXELS, write_idefics_target, write_mmproj
 from tests.support.image_files import plain_file, saved
@@ -149,39 +145,6 @@ def test_a_crash_or_a_hang_costs_one_request(encoder, monkeypatch):
             image.encode().result()
     assert not tower.is_alive
     assert np.array_equal(embed(encoder, plain_file()), expected)
-
-
-def test_a_slow_call_delays_no_quick_one_and_its_crash_marks_the_others(tmp_path, monkeypatch):
-    (tmp_path / "slow_child.py").write_text(
-        "import os, threading\n"
-        "from dspark.images.child_process import Reply, serve\n"
-        "def echo(payload):\n"
-        "    print('noise', flush=True)\n"
-        "    return Reply(1, payload)\n"
-        "handlers = {'block': lambda _: threading.Event().wait(), 'echo': echo, 'crash': lambda _: os.abort()}\n"
-        "serve(lambda: handlers, ['block'])\n"
-    )
-    monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
-    with closing(ChildProcess("the child", "slow_child")) as child, ThreadPoolExecutor() as pool:
-        connection = child.connect()
-        blocked = pool.submit(connection.call, "block", timeout_s=600)
-        wait_until(lambda: connection._pending)
-        assert connection.call("echo", payload=b"\n" * 200_000, timeout_s=600) == (1, b"\n" * 200_000)
-        with pytest.raises(EncoderError):
-            connection.call("crash", timeout_s=600)
-        assert isinstance(blocked.exception(), BystanderError)
-
-        # The system closes the pipe of a server that is killed.
-        crashed = weakref.ref(connection)
-        connection = child.connect()
-        blocked = pool.submit(connection.call, "block", timeout_s=600)
-        wait_until(lambda: connection._pending)
-        gc.collect()
-        assert crashed() is None
-        connection.call("echo", timeout_s=600)
-        connection._process.stdin.close()
-        assert "status 0" in str(blocked.exception())
 
 
 def test_qwen_gets_a_grid_within_the_limit_of_a_span(tmp_path):

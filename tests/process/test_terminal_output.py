@@ -37,7 +37,6 @@ ALLOWED_BYPASSES = {
     "dspark/system/processes.py": "it only sets the encoding",
     "dspark/system/init_process.py": "it only asks whether there is a terminal",
     "dspark/process/handover.py": "its relay writes to a pipe",
-    "dspark/hub/download_process.py": "it writes JSON to its parent's pipe",
     "dspark/app/launcher/agent_session.py": "it writes JSON to the launcher's pipe",
     "dspark/app/launcher/lifeline.py": "it writes single bytes to an agent's pipe",
     "dspark/app/chat/editor.py": "prompt_toolkit escapes what the user types",

@@ -31,8 +31,8 @@ def test_too_many_rules_are_refused_with_the_remedy(monkeypatch):
 def test_a_frozen_compiler_costs_one_request(monkeypatch):
     trial = grammar_trial.GrammarTrial(grammar_trial.Vocabulary([*(bytes([n]) for n in range(256)), b"\xffe"], 256))
     expected = trial.translated("regex", "a+", [])
-    os.kill(trial._child.pid, signal.SIGSTOP)
-    os.waitpid(trial._child.pid, os.WUNTRACED)  # until all its threads have stopped, one of them may still answer
+    os.kill(trial._connection.pid, signal.SIGSTOP)
+    os.waitpid(trial._connection.pid, os.WUNTRACED)  # until all its threads have stopped, one of them may still answer
     with monkeypatch.context() as patch:
         patch.setattr(grammar_trial, "CPU_SECONDS", 0.01)
         patch.setattr(grammar_trial.progress, "read_deadline_s", lambda: 0.1)
