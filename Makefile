@@ -33,7 +33,7 @@ SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)
 
 setup: $(READY)
 
-$(READY) $(VENV)/.servable: pyproject.toml setup.py deploy/setup.sh $(C_SOURCES)
+$(READY) $(VENV)/.servable: pyproject.toml $(wildcard tests/lab/pyproject.toml) setup.py deploy/setup.sh $(C_SOURCES)
 	@PYTHON="$(PYTHON)" deploy/setup.sh "$(VENV)" $(if $(filter $(READY),$@),dev,serve)
 	@touch $@
 
@@ -92,7 +92,8 @@ lint: setup
 	$(BIN)/clang-format --dry-run -Werror $(C_SOURCES) $(wildcard tests/native/*.[ch])
 
 types: setup
-	$(BIN)/mypy -p dspark_proto -p dspark -p dspark_workers -p dspark_spark -p dspark_vllm -p tests.release
+	$(BIN)/mypy -p dspark_proto -p dspark -p dspark_workers -p dspark_spark -p dspark_vllm -p tests.release \
+		-p tests.lab -p tests.benchmarks
 
 LAYOUT_TESTS = $(addprefix tests/tooling/test_,tidy.py import_circles.py no_weights.py setup.py systems.py) tests/manual/test_pages.py
 
@@ -107,7 +108,7 @@ format: setup
 
 # After a change to a command or an option.
 reference: setup
-	$(BIN)/python -m dspark.app.reference docs
+	$(BIN)/python -m tests.lab.command_reference docs
 
 $(VENV)/.docs: pyproject.toml | $(READY)
 	$(call PRINT_EXTRA,docs) > $(VENV)/docs.txt

@@ -140,6 +140,10 @@ if [ "${extras#*dev}" != "$extras" ] && ! has dflash; then
     # Its authors' DFlash judges ours in the tests. Without its dependencies: they are pinned, and serve its benchmarks.
     install --quiet --no-deps 'dflash==0.1.0'
 fi
+if [ "${extras#*dev}" != "$extras" ]; then
+    # The commands that test dspark itself, such as `dspark prove`.
+    install --quiet --no-deps -e tests/lab
+fi
 wait "$building"
 trap - EXIT
 [ "$(uname -s)" != Darwin ] || "$venv/bin/python" deploy/import_stubs.py

@@ -13,7 +13,8 @@ from docutils import nodes
 from pygments.lexers.special import TextLexer
 from sphinx.application import Sphinx
 
-from dspark.app import cli, reference
+from dspark.app import cli
+from tests.lab import command_reference
 
 UNLISTED_PAGES = [
     "dspark/checkpoints/*/README.md",
@@ -47,7 +48,7 @@ html_use_index = False
 
 def write_testing_commands(app: Sphinx) -> None:
     """Write the page of the commands that test dspark, from their declarations."""
-    markdown = reference.developers_page(typer.main.get_command(cli.app))
+    markdown = command_reference.developers_page(typer.main.get_command(cli.app))
     Path(app.srcdir, "docs", TESTING_COMMANDS_PAGE).write_text(markdown, "utf-8")
 
 

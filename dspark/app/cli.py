@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 from pkgutil import resolve_name
@@ -17,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from dspark import __version__, system
-from dspark.app import interrupts
+from dspark.app import interrupts, laboratory
 from dspark.app.options import help_pages
 from dspark.app.options.common import Engine, Json, known_device
 from dspark.errors import DeviceFailedError, GroupBrokenError, HungError, UserError
@@ -28,19 +29,21 @@ if TYPE_CHECKING:
     from dspark.app.serving.endpoints import Transport
 
 COMMAND_MODULES = {
-    "serving": ("serve", "spark", "worker"),
-    "chatting": ("run", "chat"),
-    "storage": ("pull", "ls", "rm", "hf"),
-    "pairing": ("join", "pairings"),
-    "check": ("check",),
-    "training": ("train", "export"),
-    "cluster": ("launch", "apply", "status", "logs", "stop", "restart"),
-    "plan": ("plan",),
-    "outline": ("outline",),
-    "install": ("install",),
+    "dspark.app.commands.serving": ("serve", "spark", "worker"),
+    "dspark.app.commands.chatting": ("run", "chat"),
+    "dspark.app.commands.storage": ("pull", "ls", "rm", "hf"),
+    "dspark.app.commands.pairing": ("join", "pairings"),
+    "dspark.app.commands.check": ("check",),
+    "dspark.app.commands.training": ("train", "export"),
+    "dspark.app.commands.cluster": ("launch", "apply", "status", "logs", "stop", "restart"),
+    "dspark.app.commands.plan": ("plan",),
+    "dspark.app.commands.outline": ("outline",),
+    "dspark.app.commands.install": ("install",),
+    "dspark.bench.commands": ("bench",),
+    "dspark.soak.command": ("soak",),
+    "dspark.conformance.commands": ("conformance",),
 }
-"""The modules of `dspark.app.commands`, and the commands that each registers."""
-LABORATORY = "dspark.lab.commands.register:app"
+"""The modules that register commands, and the names of those commands."""
 TORCH_SETUP = "DSPARK_ADDS_TORCH_TO"
 _COMMAND_HINTS = {
     **dict.fromkeys(("top", "ps", "watch"), "`dspark status --watch` shows a server's workers live"),
@@ -60,11 +63,9 @@ class Root(help_pages.Group):
     def commands(self) -> Any:
         if not self._has_all_commands:
             from_modules = {name: self._load(name) for names in COMMAND_MODULES.values() for name in names}
-            self._commands = {
-                **from_modules,
-                **self._commands,
-                **typer.main.get_group(resolve_name(LABORATORY)).commands,
-            }
+            self._commands = from_modules | self._commands
+            if register := laboratory.find("commands"):
+                self._commands |= _build_commands(register)
             self._has_all_commands = True
         return self._commands
 
@@ -75,7 +76,7 @@ class Root(help_pages.Group):
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         if cmd_name in _COMMAND_HINTS and not ctx.resilient_parsing:
             raise UserError(f"there is no command {cmd_name!r}: {_COMMAND_HINTS[cmd_name]}")
-        return self._load(cmd_name) or self.commands.get(cmd_name)
+        return self._load(cmd_name) or super().get_command(ctx, cmd_name)
 
     def invoke(self, ctx: Any) -> Any:
         try:
@@ -87,17 +88,22 @@ class Root(help_pages.Group):
             raise
 
     def _load(self, name: str) -> Any:
-        """Return a command, or None if it is unknown or one of `dspark.lab` that has not been loaded."""
+        """Return a command, or None if it is unknown, or the laboratory's and not loaded yet."""
         for module, names in COMMAND_MODULES.items():
             if name in names and name not in self._commands:
-                self._commands |= typer.main.get_group(_register_commands(module)).commands
+                self._commands |= _build_commands(resolve_name(f"{module}:register"))
         return self._commands.get(name)
 
 
+def _build_commands(register: Callable[[typer.Typer], None]) -> dict[str, Any]:
+    """Return the commands that `register` declares, by their names."""
+    return dict(typer.main.get_group(_declare_commands(register)).commands)
+
+
 @cache
-def _register_commands(module: str) -> typer.Typer:
+def _declare_commands(register: Callable[[typer.Typer], None]) -> typer.Typer:
     group = typer.Typer(rich_markup_mode=None, add_completion=False)
-    resolve_name(f"dspark.app.commands.{module}:register")(group)
+    register(group)
     help_pages.use_for_commands(group)
     return group
 

@@ -11,7 +11,7 @@ EVERYWHERE = frozenset(
     {"serve", "chat", "spark", "worker", "outline", "keys", "check", "doctor", "status", "plan", "train", "export"}
     | {"run", "logs", "stop", "pull", "ls", "rm", "hf", "join", "pairings", "install", "bench report"}
 )
-"""The commands that run on every system. All others belong to the launcher or to `dspark.lab`."""
+"""The commands that run on every system. All others belong to the launcher, or test and measure."""
 
 
 def need_posix(what: str) -> None:

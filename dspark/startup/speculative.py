@@ -44,7 +44,7 @@ SHIPPED = {
 DEFAULT_SUPPORT = 32
 """The default support of a draft distribution, which is the number of its entries that a worker sends.
 
-At low temperatures, 32 entries give nearly the acceptance of the whole vocabulary (`dspark bench acceptance`).
+At low temperatures, 32 entries give nearly the acceptance of the whole vocabulary.
 """
 WIDE_SUPPORT = 256
 """The default support at `WIDE_TEMPERATURE` and above, where distributions are flatter."""

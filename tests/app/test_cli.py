@@ -40,9 +40,7 @@ COMMANDS = [
     ["keys"],
     ["bench"],
     ["bench", "spec"],
-    ["bench", "rows"],
     ["bench", "wire"],
-    ["bench", "acceptance"],
     ["bench", "perplexity"],
 ]
 

@@ -19,7 +19,7 @@ import pytest
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import local_worker, standalone, worker_setup
 from dspark.app.serving.local_worker import LocalWorker, WorkerStartError
-from dspark.lab.chaos.processes import process_state
+from dspark.bench.processes import process_state
 from dspark.process.children.restart import RestartPolicy
 from dspark_workers.activity import TO_PARENT
 from tests.conftest import TinyPair
@@ -53,7 +53,7 @@ def supervised(*, restart: bool, log: list[str] | None = None) -> LocalWorker:
 
 
 def alive(pid: int) -> bool:
-    return process_state(pid) not in ("", "Z")
+    return process_state(pid) not in ("", psutil.STATUS_ZOMBIE)
 
 
 def test_it_is_told_where_to_listen_and_whose_child_it_is(script: Callable[[str], None]) -> None:

@@ -5,8 +5,9 @@ from pathlib import Path
 
 import typer
 
-from dspark.app import cli, reference
+from dspark.app import cli
 from tests.app.offered import walk
+from tests.lab import command_reference as reference
 
 ROOT = Path(__file__).parents[2]
 COMMANDS = typer.main.get_command(cli.app)

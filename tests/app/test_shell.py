@@ -3,9 +3,9 @@
 import signal
 import subprocess
 import sys
+from pkgutil import resolve_name
 
 import pytest
-import typer
 from typer.testing import CliRunner
 
 from dspark.app import cli
@@ -60,4 +60,4 @@ finally:
 
 @pytest.mark.parametrize(("module", "names"), cli.COMMAND_MODULES.items())
 def test_the_table_of_modules_names_every_command(module, names):
-    assert tuple(typer.main.get_group(cli._register_commands(module)).commands) == names
+    assert tuple(cli._build_commands(resolve_name(f"{module}:register"))) == names

@@ -12,7 +12,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.lab.commands import wire
+from dspark.conformance import wire_commands as wire
 from dspark_proto import Accepted, HelloParameters, VerifierConnection, encode_frame
 from dspark_proto.capture import CaptureWriter, Direction, TransportKind, read_frames
 from dspark_proto.hello import Compatibility
@@ -118,7 +118,7 @@ def ready(*command: str) -> tuple[subprocess.Popen[str], str]:
 
 MIDDLE = """
 import sys, typer
-from dspark.lab.commands import wire
+from tests.lab.commands import wire
 app = typer.Typer()
 wire.register(app)
 app()

@@ -1,1 +1,1 @@
-"""The scripts behind published figures that `dspark bench` does not measure. Each has a smoke test here."""
+"""The benchmarks for dspark's developers. `commands` adds some to `dspark bench`, and each `bench_*` is a script."""

@@ -15,10 +15,10 @@ import threading
 from collections import defaultdict
 from contextlib import contextmanager, nullcontext
 
-from dspark.lab.bench.report import three_quartiles
-from dspark.lab.bench.timed_passes import Pass, PassTimer, Setup
+from dspark.bench.report import three_quartiles
 from dspark.models.engines.packed.thread_tuner import ThreadTuner
 from dspark.native import step_library
+from tests.benchmarks.timed_passes import Pass, PassTimer, Setup
 from tests.native.compiler import COMPILER, NATIVE, ROOT
 
 RUN_US = 40

@@ -15,7 +15,7 @@ from pathlib import Path
 import gguf
 import numpy as np
 
-from dspark.lab.bench.timed_passes import milliseconds
+from dspark.bench.report import milliseconds
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.segments import Segment

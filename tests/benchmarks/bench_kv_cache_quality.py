@@ -17,7 +17,7 @@ from unittest.mock import patch
 import numpy as np
 from safetensors.torch import load_file, save_file
 
-from dspark.lab.bench.perplexity import OWN_TEXT, predictions
+from dspark.bench.text_scoring import OWN_TEXT, predictions
 from dspark.models.engines.packed.network import PackedNetwork
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target

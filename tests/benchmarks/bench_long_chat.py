@@ -15,10 +15,10 @@ from itertools import count
 
 import numpy as np
 
+from dspark.bench.history import history
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.draft_window import window_of
 from dspark.drafters.kind import Chain, LoadSettings
-from dspark.lab.bench.history import history
 from dspark.models.segments import Segment
 from dspark.sampling.philox import Keys
 from dspark.startup import speculative

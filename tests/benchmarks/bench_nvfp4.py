@@ -19,7 +19,7 @@ import gguf
 import numpy as np
 from gguf import GGMLQuantizationType as Kind
 
-from dspark.lab.bench.timed_passes import milliseconds
+from dspark.bench.report import milliseconds
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.engines.packed.weights import in_pairs

@@ -24,13 +24,13 @@ import numpy as np
 from gguf import GGMLQuantizationType as Kind
 
 from dspark.app.doctor.drafted_rounds import DraftedRounds
+from dspark.bench.drafter_round import DSPARK_QWEN3_4B
 from dspark.drafters.blocks import loading as blocks
 from dspark.drafters.blocks.drafter_config import Convolution, Selector
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
 from dspark.drafters.blocks.shapes import draft_ids, drafter_shapes
 from dspark.drafters.kind import DraftPolicy, LoadSettings
-from dspark.lab.bench.drafter_round import DSPARK_QWEN3_4B
 from dspark.models.files.stored_tensor import Stack, StoredTensor, from_floats
 from dspark.models.shapes import EMBED, HEAD
 from dspark.native import step_library

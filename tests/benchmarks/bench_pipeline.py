@@ -42,9 +42,7 @@ from typing import NamedTuple
 
 import httpx
 
-from dspark.lab.chaos.joined_cluster import pair_stores
-from dspark.lab.chaos.processes import RestartableProcess, process_tree, rss_kib
-from dspark.lab.two_hosts import Cable, TwoHosts
+from dspark.bench.processes import RestartableProcess, process_tree, rss_kib
 from dspark.models.files.gguf_source import find_block
 from dspark.reports.tables import as_columns
 from dspark.targets.source import open_target
@@ -52,6 +50,8 @@ from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.monitoring import pool_view
 from tests.benchmarks import sleeping_stage
 from tests.e2e.household import Household
+from tests.lab.chaos.joined_cluster import pair_stores
+from tests.lab.two_hosts import Cable, TwoHosts
 from tests.support.processes import wait_until
 
 LINK = Cable(1000, 1)

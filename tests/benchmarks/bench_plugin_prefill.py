@@ -33,14 +33,14 @@ from unittest import mock
 import numpy as np
 import torch
 
-from dspark.lab.bench import plugin_memory
-from dspark.lab.fake_cuda import FakeCuda
-from dspark.lab.fake_vllm import input_batch, request_data
 from dspark.models.families import from_hf
 from dspark.models.shapes import EMBED
 from dspark.random_models import tiny_pair
 from dspark.training.export import write_checkpoint
 from dspark_vllm import metrics_relay
+from tests.benchmarks import plugin_memory
+from tests.lab.fake_cuda import FakeCuda
+from tests.lab.fake_vllm import input_batch, request_data
 
 SLOTS, CHUNK, DEPTH, WIDTH, TAPPED_LAYERS = 16, 8192, 5, 5120, (0, 1)
 

@@ -11,9 +11,9 @@ import random
 import time
 from statistics import median
 
-from dspark.lab.bench.report import three_quartiles
-from dspark.lab.bench.timed_passes import PassTimer, Setup, tokens_from
+from dspark.bench.report import three_quartiles
 from dspark.models.segments import Segment
+from tests.benchmarks.timed_passes import PassTimer, Setup, tokens_from
 
 
 def time_prompt(model, cache, prompt, chunk_tokens):

@@ -18,7 +18,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from dspark.lab.bench.peer_servers import Capacity, DsparkServer
+from dspark.bench.peer_servers import Capacity, DsparkServer
 from dspark.random_models.tiny_vision import write_idefics_target, write_mmproj
 from tests.support.image_files import data_url, saved
 

@@ -6,9 +6,9 @@ Run it as `python -m tests.benchmarks.bench_rope_limits MODEL [FACTOR_OF_THE_BAS
 import sys
 from functools import partial
 
-from dspark.lab.bench.isolation import call_isolated
-from dspark.lab.bench.model_checks import ROPE_CHANGES, judge_agreement
-from dspark.lab.bench.model_runs import Backend, RopeChange, measure, prepare
+from dspark.bench.isolation import call_isolated
+from dspark.bench.model_checks import ROPE_CHANGES, judge_agreement
+from dspark.bench.model_runs import Backend, RopeChange, measure, prepare
 from dspark.native.step_library import usable_instructions
 
 

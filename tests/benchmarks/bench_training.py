@@ -32,14 +32,14 @@ from unittest.mock import patch
 
 from dspark import cli
 from dspark.app.serving import standalone
-from dspark.lab.bench.cases import TARGET_ONLY, WARM_UP_TOKENS
-from dspark.lab.bench.llama_servers import LLAMA, LlamaServer, Peer
-from dspark.lab.bench.peer_servers import Capacity, DsparkServer
-from dspark.lab.bench.record import pooled, pooled_ratio
-from dspark.lab.bench.runner import Arm, BenchRunner, order_arms
-from dspark.lab.bench.streamed_completions import call
+from dspark.bench.cases import TARGET_ONLY, WARM_UP_TOKENS
+from dspark.bench.peer_servers import Capacity, DsparkServer
+from dspark.bench.record import pooled, pooled_ratio
+from dspark.bench.runner import Arm, BenchRunner, order_arms
+from dspark.bench.streamed_completions import call
 from dspark.training.held_out import PROMPTS
 from dspark.training.request_file import first_request, read_request_file
+from tests.benchmarks.llama_servers import LLAMA, LlamaServer, Peer
 from tests.benchmarks.support_log import write_log
 
 CAPACITY = Capacity(slots=1, context=1024)

@@ -9,10 +9,11 @@ import random
 from contextlib import ExitStack, closing
 from statistics import median, quantiles
 
-from dspark.lab.bench.wire import CASES, Verifier
-from dspark.lab.bench.wire_peers import bound_to, split_cores, stub_process
+from dspark.bench.processes import bound_to
 from dspark_proto.transports import open_client
 from dspark_proto.transports.ucx_proxy import UcxProxyClient
+from tests.benchmarks.wire import CASES, Verifier
+from tests.benchmarks.wire_peers import split_cores, stub_process
 from tests.support.ucx import need_ucxx
 
 ARMS = {"direct": open_client, "control": open_client, "proxy": UcxProxyClient}

@@ -15,13 +15,12 @@ import numpy as np
 import pytest
 
 from dspark.drafters import draft_model
-from dspark.lab.bench import wire
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.random_models import random_gguf
 from dspark.random_models.published_sizes import MODELS
 from dspark.targets.source import open_target
 from dspark.training.request_file import read_request_file
-from tests.benchmarks import bench_engines
+from tests.benchmarks import bench_engines, wire
 from tests.embeddings.models import compute_bert, token_ids, write_bert
 from tests.router.routers import private_network
 from tests.support.processes import ROOT

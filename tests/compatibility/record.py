@@ -26,7 +26,6 @@ import yaml
 import dspark_proto.conformance
 from dspark import __all__ as EXPORTED_BY_DSPARK
 from dspark.app.cli import app
-from dspark.app.reference import VARIABLES
 from dspark.drafters.blocks import drafter_config, phrases
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
 from dspark.random_models.tiny_pair import write_target_with_head
@@ -49,6 +48,7 @@ from tests.compatibility import (
 )
 from tests.compatibility.record_wire import RELEASES_FILE, ROOT, started
 from tests.conftest import TinyPair
+from tests.lab.command_reference import VARIABLES
 from tests.release.results import Checkout
 from tests.router.routers import private_network
 from tests.support.drafts import compatibility

@@ -23,7 +23,6 @@ from safetensors.torch import load_file
 from dspark.app.chat import saved
 from dspark.app.cli import app
 from dspark.app.instances import loaded_model, registry
-from dspark.app.reference import VARIABLES
 from dspark.drafters.blocks import drafter_config, phrases
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
 from dspark.hub.hub import locate
@@ -51,6 +50,7 @@ from tests.compatibility.record_wire import RELEASES, ROOT, TRIAL_VARIABLE, star
 from tests.compatibility.resuming import check_resumes
 from tests.conftest import TinyPair
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
+from tests.lab.command_reference import VARIABLES
 from tests.router.routers import private_network
 from tests.support.drafts import compatibility
 

@@ -116,8 +116,8 @@ def test_key_files_hold_the_same_keys(tmp_path):
     ("command", "expected"),
     [
         ("dspark.cli --help", "serve"),
-        ("dspark.model_check", "states"),
-        ("dspark_proto.standard --requirements", "REQ-"),
+        ("tests.lab.model_check", "states"),
+        ("tests.lab.standard --requirements", "REQ-"),
     ],
 )
 def test_modules_run(command, expected):

@@ -1,6 +1,6 @@
 import pytest
 
-from dspark.lab.fake_cuda import FakeCuda
+from tests.lab.fake_cuda import FakeCuda
 
 
 @pytest.fixture

@@ -8,13 +8,13 @@ import urllib.request
 
 import pytest
 
-from dspark.lab.fake_cuda import REPORT
 from dspark.random_models.tiny_pair import write_target
 from tests.conftest import run_endpoint
+from tests.lab.fake_cuda import REPORT
 from tests.support.processes import until_ready
 
 pytestmark = pytest.mark.system
-ON_STAND_IN = [sys.executable, "-m", "dspark.lab.fake_cuda"]
+ON_STAND_IN = [sys.executable, "-m", "tests.lab.fake_cuda"]
 
 
 def reports(log):

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from dspark.lab.fake_cuda import Counts, FakeCuda
 from dspark.models.engines.on_torch.staging import Staging, aligned_bytes
+from tests.lab.fake_cuda import Counts, FakeCuda
 
 pytestmark = pytest.mark.system
 

@@ -10,7 +10,6 @@ import pytest
 import torch
 
 from dspark.errors import UserError
-from dspark.lab.fake_cuda import FakeCuda
 from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.families import from_hf
 from dspark.models.segments import Segment
@@ -23,6 +22,7 @@ from dspark.training.estimate import Job, Speed, duration
 from dspark.training.shards import Best, Conversation
 from dspark.training.trainer import Trainer, TrainSettings, read_state
 from tests.compatibility import surface
+from tests.lab.fake_cuda import FakeCuda
 from tests.training.conftest import no_head
 from tests.training.tiny_run import options_for
 

@@ -8,7 +8,6 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from dspark.lab.bench import device_verifier
 from dspark.models.engines.on_torch.device_logits import TorchLogits
 from dspark.models.engines.on_torch.staging import Staging
 from dspark.random_models import tiny_hybrid
@@ -19,6 +18,7 @@ from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark_spark.engine.device_rows import DeviceRows
 from dspark_spark.ranks import group_target
+from tests.benchmarks import device_verifier
 from tests.parallel.hard_requests import DRY, ODD_THEN_EVEN, PENALTIES, XTC
 from tests.parallel.threads import leading
 from tests.support.rig import build_rig, load_parts, plain_settings

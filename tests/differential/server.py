@@ -19,7 +19,6 @@ import numpy as np
 
 from dspark.app.options.settings import Decoding, Drafting, Link, ModelOptions, Remembering, RequestGroups, WorkerHttp
 from dspark.app.serving import model_setup, verifier_setup, worker_setup
-from dspark.lab.steady_depth import SteadyPlanner, steady_depth
 from dspark.models.engines import register
 from dspark.targets.source import open_target
 from dspark_spark.engine.api import GenerateRequest
@@ -28,6 +27,7 @@ from dspark_spark.engine.step import Step
 from dspark_spark.ranks import group_target
 from dspark_workers import server as worker_server
 from dspark_workers.in_process import InProcessWorker
+from tests.lab.steady_depth import SteadyPlanner, steady_depth
 from tests.parallel.threads import leading, own_library
 from tests.support.rig import Reader
 from tests.support.scripted_images import ScriptedEncoder

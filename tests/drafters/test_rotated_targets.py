@@ -14,7 +14,6 @@ from dspark.drafters.blocks.checkpoint_network import load_drafter
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.mtp.stored import head_of, with_shared_matrices
-from dspark.lab.bench import perplexity
 from dspark.models.engines.engine import Options
 from dspark.models.files.gguf_source import GgufFile, embedded_gguf
 from dspark.random_models.tiny_pair import drafter_config, drafter_weights
@@ -22,6 +21,7 @@ from dspark.startup.speculative import shipped_drafter
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
 from dspark.training.export import write_checkpoint
+from tests.benchmarks import perplexity
 from tests.drafters.on_llama_cpp.served import agreement, conversation, letters
 from tests.drafters.packed_serving import served_with_worker
 from tests.support.rotated_models import TERNARY_SIZES, write_copy, write_hybrid

@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import httpx
 
-from dspark.lab.chaos.processes import RestartableProcess, process_tree
+from dspark.bench.processes import RestartableProcess, process_tree
 from dspark.pairing.store import Store
 from tests.support.processes import wait_until
 

@@ -29,7 +29,7 @@ SYN_SENT = "02"
 WORKER_PROGRAM = """
 import sys
 from pathlib import Path
-from dspark.lab.bench.wire_peers import Layout, StubDrafter
+from tests.benchmarks.wire_peers import Layout, StubDrafter
 from dspark_proto.transports import Security, open_server
 
 server = open_server(sys.argv[1], Security(psk_file=Path(sys.argv[2])))
@@ -41,7 +41,7 @@ while True:
 VERIFIER_PROGRAM = """
 import sys, time
 from dataclasses import replace
-from dspark.lab.bench.wire_peers import Layout
+from tests.benchmarks.wire_peers import Layout
 from dspark_proto.transports import dialer, open_client, zmq
 from dspark_spark.drafting.draft_link import DraftLink
 

@@ -12,8 +12,8 @@ import pytest
 import torch
 from tokenizers import Tokenizer
 
+from dspark.bench.processes import RestartableProcess
 from dspark.drafters.deepseek_v4 import config, tensors
-from dspark.lab.chaos.processes import RestartableProcess
 from dspark.models.families import from_hf
 from dspark.random_models.tiny_pair import byte_tokenizer, hf_config, target_weights
 from tests.compatibility.record_wire import ROOT, started
@@ -126,7 +126,7 @@ def test_a_worker_on_a_gpu_drafts_what_one_on_a_cpu_drafts(target, own_text, ran
         "tcp",
     ]
     worker = RestartableProcess(
-        "worker", [sys.executable, "-m", "dspark.lab.fake_cuda", *words], "worker ready ", tmp_path / "log"
+        "worker", [sys.executable, "-m", "tests.lab.fake_cuda", *words], "worker ready ", tmp_path / "log"
     )
     worker.start()
     try:

@@ -11,10 +11,10 @@ from random import Random
 
 import pytest
 
-from dspark.lab.two_hosts import NoNamespacesError, TwoHosts
 from dspark.random_models.tiny_pair import write_drafter, write_target
 from tests.e2e import household as households
 from tests.e2e.household import DEADLINE_S, Household
+from tests.lab.two_hosts import NoNamespacesError, TwoHosts
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
 

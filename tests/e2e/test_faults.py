@@ -20,6 +20,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import zmq
 from openai import OpenAI
@@ -28,7 +29,7 @@ from dspark.app.options.settings import Http, ModelOptions
 from dspark.app.serving import standalone
 from dspark.app.serving.endpoints import ready_lines
 from dspark.app.serving.local_worker import LocalWorker, stop_all
-from dspark.lab.chaos.processes import process_state
+from dspark.bench.processes import process_state
 from dspark.random_models.tiny_pair import write_drafter
 from dspark_spark.build import Spark
 from dspark_spark.engine.runner import EngineRunner
@@ -109,7 +110,7 @@ def total(url: str, name: str) -> float:
 
 
 def gone(pid: int) -> bool:
-    return process_state(pid) in ("", "Z")
+    return process_state(pid) in ("", psutil.STATUS_ZOMBIE)
 
 
 @pytest.fixture(scope="module")
@@ -156,7 +157,7 @@ def test_a_killed_worker_is_survived_and_its_successor_used_in_one_stream(
     def step_and_die(requests):
         del link.step
         os.kill(victim, signal.SIGSTOP)  # so that it dies with this round unanswered
-        wait_until(lambda: process_state(victim) == "T")
+        wait_until(lambda: process_state(victim) == psutil.STATUS_STOPPED)
         round_ = link.step(requests)
         os.kill(victim, signal.SIGKILL)
         return round_
@@ -193,7 +194,7 @@ def test_a_stopped_worker_is_waited_for_no_longer_than_the_deadline(
     wait_until(lambda: sum(stream.from_draft) > 5)
     os.kill(worker.pid, signal.SIGSTOP)
     try:
-        wait_until(lambda: process_state(worker.pid) == "T", 5)
+        wait_until(lambda: process_state(worker.pid) == psutil.STATUS_STOPPED, 5)
         stopped = time.monotonic()
         wait_until(lambda: metrics(url).get(late, 0) > before.get(late, 0), 10)
         pace.seconds = 0.1

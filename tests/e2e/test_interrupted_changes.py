@@ -5,10 +5,10 @@ from contextlib import ExitStack
 
 import pytest
 
-from dspark.lab.two_hosts import NoNamespacesError, TwoHosts
 from dspark.random_models.tiny_pair import write_target
 from tests.e2e import household as households
 from tests.e2e.household import DEADLINE_S, Household
+from tests.lab.two_hosts import NoNamespacesError, TwoHosts
 
 pytestmark = pytest.mark.system
 

@@ -10,8 +10,6 @@ from pathlib import Path
 import httpx
 import pytest
 
-from dspark.lab.proof.chi_square import chi_square, merged_cells
-from dspark.lab.proof.target_distribution import Sampling, target_distribution
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.segments import Segment
@@ -19,6 +17,8 @@ from dspark.random_models.tiny_gguf import UNROUNDED, write_gguf
 from dspark.sampling.processors import SamplingPolicy
 from dspark.targets.source import open_target
 from tests.compatibility.record_wire import ROOT, started
+from tests.lab.proof.chi_square import chi_square, merged_cells
+from tests.lab.proof.target_distribution import Sampling, target_distribution
 from tests.models.gguf_files import write_granite
 from tests.support.llama_cpp_models import write_qwen
 

@@ -11,13 +11,13 @@ import httpx
 import pytest
 
 from dspark.app.diagnostics import pool_table
-from dspark.lab.bench import round_timeline
-from dspark.lab.bench.serial_time import pass_logs
-from dspark.lab.bench.streamed_completions import ask
-from dspark.lab.chaos.compute_cluster import GreedyReference
-from dspark.lab.chaos.processes import RestartableProcess, process_tree
-from dspark.lab.two_hosts import Cable, Machine, NoNamespacesError, TwoHosts
+from dspark.bench.processes import RestartableProcess, process_tree
+from dspark.bench.serial_time import pass_logs
+from dspark.bench.streamed_completions import ask
 from dspark.pairing.store import Store
+from tests.benchmarks import round_timeline
+from tests.lab.chaos.compute_cluster import GreedyReference
+from tests.lab.two_hosts import Cable, Machine, NoNamespacesError, TwoHosts
 from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.system

@@ -7,9 +7,9 @@ from contextlib import ExitStack
 import pytest
 
 from dspark.app.diagnostics import pool_table
-from dspark.lab.two_hosts import NoNamespacesError, TwoHosts
 from dspark.random_models.tiny_pair import write_drafter, write_target
 from tests.e2e.household import DEADLINE_S, Household
+from tests.lab.two_hosts import NoNamespacesError, TwoHosts
 
 pytestmark = pytest.mark.system
 

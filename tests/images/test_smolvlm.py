@@ -16,9 +16,9 @@ import pytest
 from huggingface_hub import snapshot_download
 from PIL import Image, ImageDraw, ImageFont
 
-from dspark.lab.bench.llama_servers import LLAMA, LlamaServer, Peer
-from dspark.lab.bench.peer_servers import Capacity, DsparkServer
-from dspark.lab.bench.streamed_completions import ask
+from dspark.bench.peer_servers import Capacity, DsparkServer
+from dspark.bench.streamed_completions import ask
+from tests.benchmarks.llama_servers import LLAMA, LlamaServer, Peer
 from tests.support.image_files import data_url, saved
 
 SOURCES, SERVER = (os.environ.get(f"DSPARK_TEST_LLAMA_{name}") for name in ("CPP", "SERVER"))

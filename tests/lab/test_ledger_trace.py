@@ -8,9 +8,6 @@ from itertools import count
 
 import pytest
 
-from dspark.lab.model_check.frozen_pair import STEP_DEADLINE_NS, TAP_ROW_BYTES, LivePair
-from dspark.lab.model_check.ledger_events import Event, Kind
-from dspark.lab.model_check.trace_check import TraceChecker
 from dspark_proto import (
     Cause,
     DrafterConnection,
@@ -24,6 +21,9 @@ from dspark_proto import (
 from dspark_proto.events import ProposalReady, StepArrived
 from dspark_proto.limits import NO_COMMIT
 from dspark_proto.slots import VerifierSlot
+from tests.lab.model_check.frozen_pair import STEP_DEADLINE_NS, TAP_ROW_BYTES, LivePair
+from tests.lab.model_check.ledger_events import Event, Kind
+from tests.lab.model_check.trace_check import TraceChecker
 
 pytestmark = pytest.mark.system
 

@@ -10,15 +10,15 @@ from typing import Any, ClassVar
 
 import pytest
 
-from dspark.lab.model_check.checks import CHECKS
-from dspark.lab.model_check.explore import Numbers, Report, Step, bits, explore
-from dspark.lab.model_check.slot_ledger import SlotLedger
-from dspark.lab.sim import plants
 from dspark_proto import Cause, DrafterConnection, StepItem, VerifierConnection
 from dspark_proto.events import ProposalReady, VerifierEvent
 from dspark_proto.prefix import Key
 from dspark_proto.staging import LeaseState
 from dspark_proto.states import SlotState
+from tests.lab.model_check.checks import CHECKS
+from tests.lab.model_check.explore import Numbers, Report, Step, bits, explore
+from tests.lab.model_check.slot_ledger import SlotLedger
+from tests.lab.sim import plants
 
 pytestmark = pytest.mark.system
 
@@ -95,7 +95,7 @@ def test_the_model_holds(name: str) -> None:
 def test_a_report_does_not_depend_on_the_process() -> None:
     """Hash seeds differ between processes: no order may come from a hash."""
     code = (
-        "from dspark.lab.model_check import checks, explore\n"
+        "from tests.lab.model_check import checks, explore\n"
         "names = ('slot: two rounds of one generation', 'slot: commits that race a reset')\n"
         "for name in names: print(explore.explore(checks.CHECKS[name](), max_states=800))"
     )

@@ -2,11 +2,11 @@
 
 import pytest
 
-from dspark.lab.proof.pauses import PlannerOnAClock
-from dspark.lab.steady_depth import SteadyPlanner
 from dspark_proto import Lane
 from dspark_spark.engine.prompt_lookup.choice import choose_depths_by_gain
 from dspark_spark.engine.prompt_lookup.proposer import Offer
+from tests.lab.proof.pauses import PlannerOnAClock
+from tests.lab.steady_depth import SteadyPlanner
 
 pytestmark = pytest.mark.system
 

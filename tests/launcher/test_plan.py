@@ -10,9 +10,9 @@ import pytest
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
-from dspark.lab.bench.plan import FLEETS, compared
-from dspark.lab.fleet import simulate
+from dspark.bench.plan import compared
 from dspark.startup import capacity
+from tests.lab.fleet import FLEETS, simulate
 
 pytestmark = pytest.mark.system
 

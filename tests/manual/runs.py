@@ -31,7 +31,7 @@ NOT_RUN = {
     r"docker build": "it needs Docker and a registry of images",
     r"make docs": "it installs Sphinx; `make ci` runs it before the tests",
     r"dspark (serve|join) .*--lend": "it needs a second host; tests/e2e/test_lending.py offloads layers in namespaces",
-    r"cp tests/|mv requirements|python -m dspark_proto.(standard|conformance.case_list)": "it rewrites the checkout",
+    r"cp tests/|mv requirements|python -m (tests.lab.standard|dspark_proto.conformance.case_list)": "it rewrites files",
     r"make (ci|installed)|\.venv/bin/pytest": "it runs the tests, of which this is one",
     r"dspark serve .*\"bigram\"": "the reader writes this kind; tests/drafters/test_new_kind.py serves with it",
     r"dspark (serve --invite|join [0-9]|pairings|status$)": "tests/e2e/test_two_machines.py runs it in namespaces",
@@ -49,10 +49,10 @@ NOT_RUN = {
     r"dspark chaos": "it takes minutes to hours; tests/lab/chaos/test_run.py has a short run",
     r"python -m tests\.soak": "it takes hours; the release check runs it",
     r"dspark bench plan": "it takes minutes; tests/launcher/test_plan.py has a short run",
-    r"dspark bench report": "it takes minutes; tests/lab/bench/test_machine_report.py has a short run",
-    r"dspark bench ranks": "it takes minutes; tests/lab/bench/test_serving_benchmarks.py has a short run",
-    r"dspark bench (random-model qwen4|long-context)": "tests/lab/bench/test_long_context.py runs both at a small size",
-    r"python -m dspark.lab.model_check": "it takes minutes; tests/lab/test_model_check.py runs its checks",
+    r"dspark bench report": "it takes minutes; tests/bench/test_machine_report.py has a short run",
+    r"dspark bench ranks": "it takes minutes; tests/benchmarks/test_serving_benchmarks.py has a short run",
+    r"dspark bench (random-model qwen4|long-context)": "tests/benchmarks/test_long_context.py has small runs",
+    r"python -m tests.lab.model_check": "it takes minutes; tests/lab/test_model_check.py runs its checks",
     r"python -m tests.damaged_files.campaign": "it takes minutes; tests/damaged_files/test_readers.py has a short run",
     r"\.venv/bin/python -m tests\.fuzzing\.": "it takes minutes; tests/fuzzing/test_short_runs.py has short runs",
     r"dspark conformance run --listen": "it waits for the reader's own verifier",
@@ -425,11 +425,7 @@ MEASURING = {
     r"dspark bench perplexity": measures_perplexity,
     r"dspark bench deepseek-v4": expensive(measures_deepseek_v4),
     r"dspark bench device": expensive(counts_on_a_device),
-    r"dspark bench acceptance": says(
-        "accepted per position", f"{TINY} {DRAFTING} --prompts 1 --max-tokens 12 --threads 1"
-    ),
     r"dspark bench offline": expensive(says("64 of 64 texts are equal", f"{TINY} --max-tokens 4 --repetitions 1")),
-    r"dspark bench rows": says("dense validate", "--rounds 2"),
     r"dspark bench wire": expensive(says("zmq", "--repetitions 8 --transports zmq")),
 }
 CHECKING = {

@@ -13,8 +13,8 @@ import yaml
 
 from dspark.app.diagnostics import pool_table
 from dspark.app.router.relay.stream_metrics import StreamMetrics
+from dspark.bench.endpoint_view import Metrics
 from dspark.errors import UserError
-from dspark.lab.chaos.endpoint_view import Metrics
 from dspark_spark import ui
 from dspark_workers import health
 from tests.operating.conftest import spark_arguments

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dspark.lab.chaos.soak_report import Sample, as_text, evaluate
+from dspark.soak.report import Sample, as_text, evaluate
 
 pytestmark = pytest.mark.system
 

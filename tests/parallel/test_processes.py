@@ -15,7 +15,7 @@ import pytest
 
 from dspark.app.diagnostics import pool_table
 from dspark.app.serving.local_worker import free_port
-from dspark.lab.chaos.processes import RestartableProcess, process_tree
+from dspark.bench.processes import RestartableProcess, process_tree
 from dspark.random_models.tiny_pair import write_drafter, write_target, write_target_with_head
 from tests.conftest import TinyPair
 from tests.parallel.threads import needs_native

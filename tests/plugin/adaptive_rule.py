@@ -8,7 +8,7 @@ import torch
 from vllm.engine.arg_utils import EngineArgs
 from vllm.v1.worker.gpu.spec_decode.adaptive_verification import assign_draft_token_budget
 
-from dspark.lab.proof.vllm_admission import divided
+from tests.lab.proof.vllm_admission import divided
 
 
 def differences(cases):

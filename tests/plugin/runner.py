@@ -7,7 +7,6 @@ from types import SimpleNamespace
 import numpy as np
 import torch
 
-from dspark.lab.fake_vllm import input_batch, request_data
 from dspark_proto import prefix_digest
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.draft_link import DraftLink
@@ -17,6 +16,7 @@ from dspark_vllm import metrics_relay
 from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.pair import Pair
 from dspark_vllm.proposer import Proposer
+from tests.lab.fake_vllm import input_batch, request_data
 from tests.support.rig import Wire, check_link_idle
 
 SLOTS, DEPTH, VOCAB, SUPPORT = 4, 4, 288, 256

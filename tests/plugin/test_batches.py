@@ -10,8 +10,6 @@ import pytest
 import torch
 
 from dspark import native
-from dspark.lab.bench import plugin_step
-from dspark.lab.fake_vllm import request_data
 from dspark.sampling.dyadic import MASS, Row, RowError
 from dspark_proto import MessageType
 from dspark_spark.drafting.client import DraftClient
@@ -21,6 +19,8 @@ from dspark_spark.monitoring.metrics import Metrics
 from dspark_vllm import metrics_relay
 from dspark_vllm.options import Options
 from dspark_vllm.requests import new_request
+from tests.benchmarks import plugin_step
+from tests.lab.fake_vllm import request_data
 from tests.plugin.runner import DEPTH, FILLERS, PROMPT, SLOTS, VOCAB, Runner
 from tests.support.drafts import tamper
 from tests.support.rig import type_of

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from dspark.lab.fake_vllm import input_batch
+from tests.lab.fake_vllm import input_batch
 from tests.plugin.runner import FILLERS, PROMPT, Runner
 from tests.support.failing_cuda import ILLEGAL, FailingCuda, out_of_memory
 

@@ -14,7 +14,6 @@ from dspark.app.launcher import state
 from dspark.app.serving.local_worker import free_port
 from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.drafters.mtp.drafter import MtpDrafter
-from dspark.lab.proof.chi_square import chi_square
 from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.random_models.tiny_pair import hf_config, write_drafter, write_target, write_target_with_head
@@ -24,6 +23,7 @@ from dspark.training import portable
 from dspark_workers.server import WorkerSettings, build
 from tests.conftest import TinyPair
 from tests.drafters.deepseek_v4.checkpoints import CODED, write_model
+from tests.lab.proof.chi_square import chi_square
 from tests.launcher.hosts import need
 from tests.plugin.real_vllm import (
     ACCEPTED,

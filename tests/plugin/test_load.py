@@ -8,11 +8,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from dspark.lab.fake_cuda import Counts, FakeCuda
 from dspark_proto import MessageType
 from dspark_spark.drafting.leases import WorkerStatus
 from dspark_vllm import batch_drafter, load, proposer
 from dspark_vllm.options import parse
+from tests.lab.fake_cuda import Counts, FakeCuda
 from tests.plugin.runner import DEPTH, FILLERS, PROMPT, Runner
 
 pytestmark = pytest.mark.system

@@ -13,9 +13,9 @@ from typer.testing import CliRunner
 from dspark.app.cli import app
 from dspark.app.diagnostics.replay import agreement
 from dspark.errors import UserError
-from dspark.lab.fake_vllm import request_data
 from dspark_vllm import recorder, recording
 from dspark_vllm.recorder import Recorder, file_of
+from tests.lab.fake_vllm import request_data
 from tests.plugin.runner import PROMPT, Runner
 from tests.support.worker_thread import serving
 

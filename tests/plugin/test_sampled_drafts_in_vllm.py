@@ -10,7 +10,6 @@ import numpy as np
 import torch
 
 from dspark.drafters.blocks.drafter import BlockDrafter
-from dspark.lab.fake_vllm import request_data
 from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.segments import Segment
 from dspark.random_models.tiny_pair import write_drafter, write_target
@@ -20,6 +19,7 @@ from dspark.targets.source import open_target
 from dspark_vllm.requests import new_request
 from dspark_workers.server import WorkerSettings, build
 from tests.conftest import TinyPair
+from tests.lab.fake_vllm import request_data
 from tests.plugin.real_vllm import ACCEPTED, NEEDS_RIG, PATIENCE_S, PROMPTS, logits_of, remote, vllm
 from tests.plugin.sampler.cases import DEPTH, FILLER
 from tests.plugin.sampler.random_numbers import coin_at, exact_round, noise_words_at

@@ -11,11 +11,11 @@ import pytest
 import torch
 
 from dspark.errors import UserError
-from dspark.lab.bench.plugin_memory import _private_bytes
-from dspark.lab.fake_cuda import FakeCuda
 from dspark.process import host_memory
 from dspark_vllm import versions
 from tests.benchmarks import bench_plugin_prefill
+from tests.benchmarks.plugin_memory import _private_bytes
+from tests.lab.fake_cuda import FakeCuda
 
 pytestmark = pytest.mark.system
 

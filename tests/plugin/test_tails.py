@@ -10,12 +10,12 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from dspark.lab.fake_cuda import FakeCuda
 from dspark_proto import MessageType
 from dspark_spark.drafting.connect import GIB
 from dspark_vllm import download
 from dspark_vllm.tap_plan import declare_tail, plan_taps, replayed_window
 from dspark_workers.slots import DraftSlots
+from tests.lab.fake_cuda import FakeCuda
 from tests.plugin.runner import FILLERS, Runner
 
 pytestmark = pytest.mark.system

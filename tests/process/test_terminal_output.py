@@ -58,8 +58,6 @@ PROGRAMS_WITHOUT_WRITER = {
     "dspark/app/launcher/vllm_role.py": "it becomes another program",
     "dspark/app/router/program.py": "it becomes another program",
     "dspark/app/router/takeover.py": "it prints nothing",
-    "dspark/app/reference.py": "it writes a page of the manual",
-    "dspark/model_check/__main__.py": "it prints only the results of built-in cases",
 }
 
 
@@ -93,8 +91,8 @@ def test_a_bypass_is_noticed(line):
 
 
 def test_every_program_installs_the_writer(sources):
-    """The laboratory's commands have it too. Only its own child processes are left out."""
-    programs = {name for name, text in sources.items() if '__name__ == "__main__"' in text and "/lab/" not in name}
+    """`dspark bench` has it too. Only the child processes of the benchmarks are left out."""
+    programs = {name for name, text in sources.items() if '__name__ == "__main__"' in text and "/bench/" not in name}
     without_writer = {name for name in programs if not INSTALLS_WRITER.search(sources[name])}
     assert without_writer - set(PROGRAMS_WITHOUT_WRITER) == set(), "call streams.prepare() first"
 

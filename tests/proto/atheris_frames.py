@@ -47,9 +47,9 @@ def main() -> None:
     import atheris
 
     with atheris.instrument_imports(include=["dspark_proto"]):
-        from dspark_proto.fuzzing import Mutator, Pool, Side, Trial, recorded, specimen_of, staged
-        from dspark_proto.fuzzing.conversation import OTHER_SESSION, Stage, expected_at
-        from dspark_proto.fuzzing.encoding import Seal, seal
+        from tests.lab.fuzzing import Mutator, Pool, Side, Trial, recorded, specimen_of, staged
+        from tests.lab.fuzzing.conversation import OTHER_SESSION, Stage, expected_at
+        from tests.lab.fuzzing.encoding import Seal, seal
 
     stages, sides, seals = tuple(Stage), tuple(Side), tuple(Seal)
     pool = Pool(specimen_of(*parcel) for session in (77, OTHER_SESSION) for parcel in recorded(session))

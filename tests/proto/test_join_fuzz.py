@@ -6,9 +6,9 @@ from functools import partial
 
 import pytest
 
-from dspark_proto.fuzzing import Campaign, Finding, replay
-from dspark_proto.fuzzing.campaign import JOIN_EVERY
 from dspark_proto.join import messages, pairing, session, task
+from tests.lab.fuzzing import Campaign, Finding, replay
+from tests.lab.fuzzing.campaign import JOIN_EVERY
 
 
 def tallies(batches):

@@ -10,7 +10,7 @@ import pytest
 
 from dspark_proto.join import messages, pairing, task
 from dspark_proto.join.session import ByeError, Session
-from dspark_proto.standard import SPECIFICATION
+from tests.lab.standard import SPECIFICATION
 
 VECTORS = json.loads((SPECIFICATION.parent / "vectors" / "join.json").read_text())["vectors"]
 PAIRINGS, FRAMES = ([one for one in VECTORS if key in one] for key in ("messages_hex", "frame_hex"))

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from dspark_proto import Cause
-from dspark_proto.fuzzing import Mutator, Pair, Parcel, Pool, Side, Trial, recorded, specimen_of
-from dspark_proto.fuzzing.conversation import OTHER_SESSION
+from tests.lab.fuzzing import Mutator, Pair, Parcel, Pool, Side, Trial, recorded, specimen_of
+from tests.lab.fuzzing.conversation import OTHER_SESSION
 
 SLOTS = st.integers(0, 3)
 POOL = Pool(specimen_of(*parcel) for session in (77, OTHER_SESSION) for parcel in recorded(session))

@@ -23,7 +23,7 @@ from dspark_proto import (
     decode_frame,
     encode_canonical,
 )
-from dspark_proto.fuzzing import (
+from tests.lab.fuzzing import (
     Campaign,
     Escape,
     Finding,
@@ -37,13 +37,13 @@ from dspark_proto.fuzzing import (
     specimen_of,
     staged,
 )
-from dspark_proto.fuzzing import trial as trial_module
-from dspark_proto.fuzzing.campaign import JOIN_EVERY
-from dspark_proto.fuzzing.conversation import BYSTANDER, OTHER_SESSION, Stage, expected_at
-from dspark_proto.fuzzing.encoding import Seal, header_forms, scan, seal, uint_forms
-from dspark_proto.fuzzing.mutator import ANY_FRAME, UNCHANGED, WITH_BODIES, WITH_CONTROL, Mutant, Mutation
-from dspark_proto.fuzzing.pair import SESSION, Terms
-from dspark_proto.fuzzing.specimens import Specimen, golden
+from tests.lab.fuzzing import trial as trial_module
+from tests.lab.fuzzing.campaign import JOIN_EVERY
+from tests.lab.fuzzing.conversation import BYSTANDER, OTHER_SESSION, Stage, expected_at
+from tests.lab.fuzzing.encoding import Seal, header_forms, scan, seal, uint_forms
+from tests.lab.fuzzing.mutator import ANY_FRAME, UNCHANGED, WITH_BODIES, WITH_CONTROL, Mutant, Mutation
+from tests.lab.fuzzing.pair import SESSION, Terms
+from tests.lab.fuzzing.specimens import Specimen, golden
 
 pytestmark = pytest.mark.system
 

@@ -23,14 +23,14 @@ from dspark_proto import (
     encode_frame,
 )
 from dspark_proto.drafter import DrafterConnection
-from dspark_proto.fuzzing import TRACED_BYTES_MAX, specimen_of
-from dspark_proto.fuzzing.conversation import recorded
-from dspark_proto.fuzzing.encoding import Seal, assemble, header_forms, seal
-from dspark_proto.fuzzing.pair import Pair as FuzzedPair
-from dspark_proto.fuzzing.pair import Side, Terms, hello_parameters
 from dspark_proto.limits import CONTROL_BYTES_MAX, GENERATION_MAX
 from dspark_proto.messages import Close, Completion, ErrorMessage, Open, Reset
 from dspark_proto.registry import Lane, SupportPolicy
+from tests.lab.fuzzing import TRACED_BYTES_MAX, specimen_of
+from tests.lab.fuzzing.conversation import recorded
+from tests.lab.fuzzing.encoding import Seal, assemble, header_forms, seal
+from tests.lab.fuzzing.pair import Pair as FuzzedPair
+from tests.lab.fuzzing.pair import Side, Terms, hello_parameters
 
 
 @pytest.mark.parametrize("count", [128, 129, 2048, 4095])

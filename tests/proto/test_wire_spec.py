@@ -17,12 +17,12 @@ from dspark_proto.frame import MESSAGES, decode_frame
 from dspark_proto.hello import Compatibility
 from dspark_proto.messages import StatsCounter, StepItem
 from dspark_proto.registry import ErrorCode
-from dspark_proto.standard import SPECIFICATION, generated, requirements, written
-from dspark_proto.standard.__main__ import main
-from dspark_proto.standard.document import PARTS
-from dspark_proto.standard.fields import kind_of
-from dspark_proto.standard.matrix import CASES, REASONS, cases_by_requirement, matrix, shortened
-from dspark_proto.standard.worked_round import conversation, hex_lines
+from tests.lab.standard import SPECIFICATION, generated, requirements, written
+from tests.lab.standard.__main__ import main
+from tests.lab.standard.document import PARTS
+from tests.lab.standard.fields import kind_of
+from tests.lab.standard.matrix import CASES, REASONS, cases_by_requirement, matrix, shortened
+from tests.lab.standard.worked_round import conversation, hex_lines
 
 TEXT = SPECIFICATION.read_text("utf-8")
 REQUIREMENTS = requirements(TEXT)
@@ -47,7 +47,7 @@ def prose() -> str:
 
 
 def test_generated_parts_are_up_to_date() -> None:
-    """Run `python -m dspark_proto.standard --write` when this fails."""
+    """Run `python -m tests.lab.standard --write` when this fails."""
     now, wanted = generated(TEXT), generated(written(TEXT))
     assert [name for name in wanted if now[name] != wanted[name]] == []
     assert set(now) == set(PARTS)

@@ -17,13 +17,13 @@ if sys.platform != "linux":
 
 from transport_ends import context_frame, ping, receive_down, send_up
 
-from dspark.lab.bench.wire import Verifier
 from dspark_proto import ProposalReady, StepFailed, StepTimedOut
 from dspark_proto.placement import PlacedFrame
 from dspark_proto.transports import TransportError, open_client, open_server, ucx_proxy
 from dspark_proto.transports.base import NOBODY_LISTENS, ProxyLostError
 from dspark_proto.transports.opening import open_isolated_client
 from dspark_proto.transports.ucx_proxy import UcxProxyClient
+from tests.benchmarks.wire import Verifier
 from tests.proto.scribbling_proxy import FLOAT_ONE, HALVE_Q, LAYOUTS, OVERWRITE_ALL, PAUSE
 from tests.support.processes import wait_until
 from tests.support.proxy_faults import freeze, has_loaded_ucx, process_state

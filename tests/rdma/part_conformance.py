@@ -2,7 +2,7 @@
 
 import gc
 
-from dspark.lab.commands.conformance import _own_verifiers
+from dspark.conformance.commands import _own_verifiers
 from dspark_proto.conformance import Role, reference_peers, run_self, select, summary
 from tests.rdma import cable
 

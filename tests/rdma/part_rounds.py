@@ -7,9 +7,9 @@ from unittest.mock import patch
 
 import pytest
 
-from dspark.lab.bench.wire import DENSE, SPARSE, Verifier
-from dspark.lab.bench.wire_peers import stub_process
 from dspark_proto.transports import open_client
+from tests.benchmarks.wire import DENSE, SPARSE, Verifier
+from tests.benchmarks.wire_peers import stub_process
 from tests.rdma import cable
 
 ROUNDS = int(os.environ.get("ROUNDS", 1000))

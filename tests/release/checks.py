@@ -269,7 +269,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         on_vllm("vllm-sparing", "tests/plugin/test_sparing_vllm.py", 5),
         on_vllm("vllm-sampler", "tests/plugin/test_vllm_sampler.py", 4),
         on_vllm("vllm-sampled-drafts", "tests/plugin/test_sampled_drafts_in_vllm.py", 2),
-        on_vllm("vllm-report", "tests/lab/bench/test_vllm_check.py", 4),
+        on_vllm("vllm-report", "tests/bench/test_vllm_check.py", 4),
     ],
     "The wire protocol and RDMA": [
         Check("conformance", f'{DSPARK} conformance run --self --report "$OUT"', 2, (UCXX,)),
@@ -321,8 +321,8 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
     "Tools and remaining tests": [
         Tests("slow-operating", "tests/operating", 2, (needs.programs("promtool"),)),
         Tests("slow-training", "tests/training", 10),
-        Tests("slow-benchmark-scripts", "tests/benchmarks", 2, ROUTER),
-        Tests("slow-bench", "tests/lab/bench", 10),
+        Tests("slow-benchmark-scripts", "tests/benchmarks", 8, ROUTER),
+        Tests("slow-bench", "tests/bench", 4),
         Tests("slow-lab", "tests/lab", 8, is_isolated=True),
         # This one takes every marked test that no other line names.
         Tests("slow-other", "tests", 15),

@@ -11,7 +11,7 @@ TEST_FOLDERS = ("tests/", ".ci/", ".github/")
 DOCUMENT_FOLDERS = ("docs/",)
 DOCUMENTS = ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "dspark/native/step/README.md")
 """Other Markdown files count. Those of the checkpoints and of the page's libraries ship as package data, and
-`dspark_proto.standard` reads `proto/SPEC.md`."""
+`tests.lab.standard` reads `proto/SPEC.md`."""
 
 DIGEST_HEX_DIGITS = 8
 

@@ -19,7 +19,7 @@ import pytest
 from dspark.app.router import control, program
 from dspark.app.router.settings import DEFAULT_SETTINGS
 from dspark.errors import UserError
-from dspark.lab.two_hosts import Machine
+from tests.lab.two_hosts import Machine
 from tests.support.processes import wait_until
 
 

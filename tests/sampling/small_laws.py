@@ -7,11 +7,11 @@ from fractions import Fraction
 
 import numpy as np
 
-from dspark.lab.oracle import Prefix, SequenceDistribution
-from dspark.lab.proof.toys import verdict_distribution
 from dspark.sampling.dyadic import Row
 from dspark.sampling.tickets import Grid
 from dspark.sampling.verify import verify_ratio
+from tests.lab.oracle import Prefix, SequenceDistribution
+from tests.lab.proof.toys import verdict_distribution
 
 Depth = Callable[[Prefix], int]
 

@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.lab import oracle
 from dspark.sampling.audit import AuditPlan, AuditReport, DrawAudit, audit_draw, audit_rows
 from dspark.sampling.dyadic import MASS, Row, draw, greedy_row, pack_rows, sparse_row, validate_reply
 from dspark.sampling.philox import Domain, Keys
+from tests.lab import oracle
 
 VOCAB, SUPPORT, DEPTH, ANCHOR = 300, 16, 6, 40
 KEYS = Keys(seed=-9, generation=2, round=17)

@@ -9,14 +9,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.lab import oracle
-from dspark.lab.proof.block_steps import expected_accepted, production_block
-from dspark.lab.proof.toys import Toy, proposals, verdict_distribution
 from dspark.sampling.block_verification import Branch, verify_block
 from dspark.sampling.dyadic import MASS, Int64s, Row, RowError, RowFault, greedy_row
 from dspark.sampling.philox import Domain
 from dspark.sampling.tickets import STANDARD, TOTAL, Grid, ResidualIdentityError, TicketError, one_hot_tickets
 from dspark.sampling.verify import Keys, Kind, Verdict, verify_ratio
+from tests.lab import oracle
+from tests.lab.proof.block_steps import expected_accepted, production_block
+from tests.lab.proof.toys import Toy, proposals, verdict_distribution
 from tests.sampling.given_rounds import Recorder, make_round
 
 DOMAINS = {"acceptance": Domain.ACCEPTANCE, "correction": Domain.CORRECTION, "bonus": Domain.BONUS}

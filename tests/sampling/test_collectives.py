@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.lab.local_group import GroupError, LocalGroup
 from dspark.sampling.collectives import Group, split_sums
+from tests.lab.local_group import GroupError, LocalGroup
 
 SIZES = [1, 2, 3, 4]
 Result = TypeVar("Result")

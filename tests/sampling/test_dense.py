@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 
 from dspark import native
-from dspark.lab import oracle
 from dspark.sampling.dense import dense_row, pack_dense_rows, validate_dense_reply
 from dspark.sampling.dyadic import (
     MASS,
@@ -28,6 +27,7 @@ from dspark.sampling.dyadic import (
 from dspark.sampling.philox import Domain
 from dspark.sampling.tickets import STANDARD, residual, target_tickets
 from dspark.sampling.verify import Kind, Verdict, verify_ratio
+from tests.lab import oracle
 
 SIZES = [1, 2, 3, 255, 256, 257, 1024, 1025, 49_152, 129_279, 129_280]
 

@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 import torch
 
-from dspark.lab.fake_cuda import FakeCuda
 from dspark.sampling import device_rows
 from dspark.sampling.dyadic import MASS, draw, sparse_row
 from dspark.sampling.exponential import exponentiate
+from tests.lab.fake_cuda import FakeCuda
 
 
 def logits_of(kind, rows, length, random):

@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 
-from dspark.lab.local_group import LocalGroup
 from dspark.sampling.draft_shards import merge_best
 from dspark.sampling.dyadic import RowError, sparse_row
 from dspark.sampling.target_shards import Shards
+from tests.lab.local_group import LocalGroup
 
 NOISE = np.random.default_rng(0).standard_normal(3001, np.float32)
 ROWS = {

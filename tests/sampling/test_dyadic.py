@@ -11,7 +11,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dspark import native
-from dspark.lab import oracle
 from dspark.sampling.apportionment import allocate_rows, softmax64_rows, top_indices_rows
 from dspark.sampling.dyadic import (
     MASS,
@@ -28,6 +27,7 @@ from dspark.sampling.dyadic import (
     sparse_rows,
     top_indices,
 )
+from tests.lab import oracle
 
 
 @pytest.fixture(scope="module", params=["numpy", "native"], autouse=True)

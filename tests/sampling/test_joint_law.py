@@ -8,13 +8,13 @@ from itertools import pairwise
 
 import pytest
 
-from dspark.lab import oracle
-from dspark.lab.proof.tier0 import COLD_DRAFT, GREEDY, ONE_ENTRY, PLAIN, TOP_K, TOP_P
-from dspark.lab.proof.toys import MEDIUM, SMALL, Toy, joint_distribution, round_distribution, verdict_distribution
-from dspark.lab.proof.zoo import CLEAN, MUTANTS
 from dspark.sampling.philox import Domain
 from dspark.sampling.tickets import STANDARD, Grid
 from dspark.sampling.verify import Kind, Verdict
+from tests.lab import oracle
+from tests.lab.proof.tier0 import COLD_DRAFT, GREEDY, ONE_ENTRY, PLAIN, TOP_K, TOP_P
+from tests.lab.proof.toys import MEDIUM, SMALL, Toy, joint_distribution, round_distribution, verdict_distribution
+from tests.lab.proof.zoo import CLEAN, MUTANTS
 
 TOYS = [PLAIN, TOP_K, TOP_P, GREEDY, COLD_DRAFT, ONE_ENTRY]
 

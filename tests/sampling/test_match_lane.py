@@ -12,19 +12,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.lab import oracle
-from dspark.lab.oracle import Prefix
-from dspark.lab.proof.tier0 import GREEDY, ONE_ENTRY, PLAIN, TOP_K, TOP_P
-from dspark.lab.proof.toys import (
-    SMALL,
-    Case,
-    Step,
-    Toy,
-    joint_distribution,
-    proposals,
-    round_distribution,
-    verdict_distribution,
-)
 from dspark.sampling.dyadic import Int64s, Row, draw
 from dspark.sampling.philox import POSITION_NOISE_ROUND, Domain, Keys
 from dspark.sampling.processors import SamplingPolicy, target_row
@@ -37,6 +24,19 @@ from dspark.sampling.verify import (
     verify_greedy,
     verify_match,
     verify_ratio,
+)
+from tests.lab import oracle
+from tests.lab.oracle import Prefix
+from tests.lab.proof.tier0 import GREEDY, ONE_ENTRY, PLAIN, TOP_K, TOP_P
+from tests.lab.proof.toys import (
+    SMALL,
+    Case,
+    Step,
+    Toy,
+    joint_distribution,
+    proposals,
+    round_distribution,
+    verdict_distribution,
 )
 
 TOYS = [PLAIN, TOP_K, TOP_P, GREEDY, ONE_ENTRY]

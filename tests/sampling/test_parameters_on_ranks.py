@@ -7,13 +7,13 @@ from itertools import combinations
 import numpy as np
 import pytest
 
-from dspark.lab.proof.shard_steps import LogitsOnThreads, sharded_tickets
 from dspark.sampling import group_verification
 from dspark.sampling.dry import DryPenalty
 from dspark.sampling.grammar import TokenAutomaton
 from dspark.sampling.logit_edits import EditState, LogitEdits, first_state
 from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.target_shards import Shards
+from tests.lab.proof.shard_steps import LogitsOnThreads, sharded_tickets
 
 VOCAB = 64
 SHARDS = Shards.even(VOCAB, 2)

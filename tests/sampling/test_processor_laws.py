@@ -11,9 +11,10 @@ from collections.abc import Callable
 
 import pytest
 
-from dspark.lab import oracle
-from dspark.lab.oracle import Prefix
-from dspark.lab.proof.edited_toys import (
+from dspark.sampling.grammar import GrammarError
+from tests.lab import oracle
+from tests.lab.oracle import Prefix
+from tests.lab.proof.edited_toys import (
     COLD,
     COUNTS,
     EDITED_TOYS,
@@ -27,8 +28,7 @@ from dspark.lab.proof.edited_toys import (
     with_rows,
     without_rollback,
 )
-from dspark.lab.proof.toys import Step, Toy, joint_distribution
-from dspark.sampling.grammar import GrammarError
+from tests.lab.proof.toys import Step, Toy, joint_distribution
 
 
 def open_brackets(text: Prefix) -> int:

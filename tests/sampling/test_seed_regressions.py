@@ -9,9 +9,9 @@ from fractions import Fraction
 
 import pytest
 
-from dspark.lab import oracle
-from dspark.lab.oracle import Prefix
 from dspark.sampling.tickets import Grid
+from tests.lab import oracle
+from tests.lab.oracle import Prefix
 from tests.sampling.small_laws import APPENDIX_A, DRAFT, TARGET, Depth, admitted_law, first_token
 
 

@@ -17,25 +17,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.lab import oracle
-from dspark.lab.fixed_depth import FixedDepth
-from dspark.lab.oracle import Prefix, SequenceDistribution
-from dspark.lab.proof.admission_rules import (
-    ALONE,
-    CURVE,
-    FIRST,
-    SECOND,
-    Confidence,
-    Depths,
-    Threshold,
-    confidences_of,
-    cut_to,
-    erratic,
-    overlap,
-    saturated,
-    verdicts_of,
-)
-from dspark.lab.proof.toys import MEDIUM, SMALL, Case, Toy, proposals, verdict_distribution
 from dspark.sampling.stopping_rules import (
     EarlyStop,
     FixedBudget,
@@ -52,6 +33,25 @@ from dspark.sampling.stopping_rules import (
 )
 from dspark.sampling.tickets import Grid
 from dspark.sampling.verify import Draws, Verdict, verify_match
+from tests.lab import oracle
+from tests.lab.fixed_depth import FixedDepth
+from tests.lab.oracle import Prefix, SequenceDistribution
+from tests.lab.proof.admission_rules import (
+    ALONE,
+    CURVE,
+    FIRST,
+    SECOND,
+    Confidence,
+    Depths,
+    Threshold,
+    confidences_of,
+    cut_to,
+    erratic,
+    overlap,
+    saturated,
+    verdicts_of,
+)
+from tests.lab.proof.toys import MEDIUM, SMALL, Case, Toy, proposals, verdict_distribution
 from tests.sampling.small_laws import APPENDIX_A, DRAFT, TARGET, admitted_law, first_token
 
 

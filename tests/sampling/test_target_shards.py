@@ -10,8 +10,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.lab.local_group import GroupError, LocalGroup
-from dspark.lab.proof.shard_steps import LogitsOnThreads, sharded_tickets
 from dspark.sampling import group_verification, processors
 from dspark.sampling.block_verification import verify_block
 from dspark.sampling.dyadic import Float32s, draw, sparse_row
@@ -31,6 +29,8 @@ from dspark.sampling.target_shards import (
     pack_ids,
 )
 from dspark.sampling.verify import verify_match, verify_ratio
+from tests.lab.local_group import GroupError, LocalGroup
+from tests.lab.proof.shard_steps import LogitsOnThreads, sharded_tickets
 
 pytestmark = pytest.mark.system
 

@@ -10,8 +10,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.lab import oracle
-from dspark.lab.proof.toys import SMALL
 from dspark.sampling.dyadic import MASS, Row, allocate, greedy_row, softmax64, sparse_row
 from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.tickets import (
@@ -27,6 +25,8 @@ from dspark.sampling.tickets import (
     target_tickets,
     tickets_from_weights,
 )
+from tests.lab import oracle
+from tests.lab.proof.toys import SMALL
 
 COIN = 1 << 64
 

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.lab import oracle
 from dspark.sampling.dyadic import MASS, Int64s, RowError, RowFault, draw, greedy_row, sparse_row
 from dspark.sampling.philox import Domain
 from dspark.sampling.tickets import STANDARD, TOTAL, ResidualIdentityError, one_hot_tickets
 from dspark.sampling.verify import Keys, Kind, Verdict, sample_target_only, verify_greedy, verify_ratio
+from tests.lab import oracle
 from tests.sampling.given_rounds import Recorder, make_round
 
 DOMAINS = {"acceptance": Domain.ACCEPTANCE, "correction": Domain.CORRECTION, "bonus": Domain.BONUS}

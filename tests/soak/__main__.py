@@ -1,7 +1,7 @@
 """Loses a pipeline stage or a replica again and again, and looks for leaks in the processes that survive.
 
 The run enters a network namespace that has only loopback. It exits with 0 if every check of an endurance run holds.
-`dspark.lab.chaos.endurance` lists them, and `dspark chaos --judge REPORT` repeats them, also while the run goes on.
+`tests.lab.chaos.endurance` lists them, and `dspark chaos --judge REPORT` repeats them, also while the run goes on.
 """
 
 import argparse
@@ -30,7 +30,7 @@ def main():
     arguments = parse_arguments()
     os.environ["HF_HUB_OFFLINE"] = "1"
     cores.prepare(cores.choose(threads=1))  # before numpy and torch are imported
-    from dspark.lab.chaos import report, run
+    from tests.lab.chaos import report, run
     from tests.router.routers import private_network
     from tests.soak.parts import PARTS
 

@@ -16,10 +16,10 @@ model that fits no single machine.
 
 from dataclasses import replace
 
-from dspark.lab.chaos import programs
-from dspark.lab.chaos import run as runs
-from dspark.lab.chaos.process_names import ENDPOINT
-from dspark.lab.chaos.schedule import plan
+from tests.lab.chaos import programs
+from tests.lab.chaos import run as runs
+from tests.lab.chaos.process_names import ENDPOINT
+from tests.lab.chaos.schedule import plan
 from tests.soak.replica_cluster import SURVIVORS, running_replicas
 from tests.soak.replica_faults import REPLICA_FAULTS
 

@@ -20,11 +20,11 @@ import yaml
 
 from dspark.app.launcher import state
 from dspark.app.launcher.backends import AGENT_MODULE
-from dspark.lab.chaos.cluster import Cluster
-from dspark.lab.chaos.endpoint_view import EndpointView, Metrics
-from dspark.lab.chaos.process_names import ENDPOINT
-from dspark.lab.chaos.processes import RestartableProcess
-from dspark.lab.proof.target_distribution import checked_dtype
+from dspark.bench.endpoint_view import EndpointView, Metrics
+from dspark.bench.processes import RestartableProcess
+from tests.lab.chaos.cluster import Cluster
+from tests.lab.chaos.process_names import ENDPOINT
+from tests.lab.proof.target_distribution import checked_dtype
 
 CLUSTER_NAME = "soak"
 SURVIVING_ROLE = "main-0"

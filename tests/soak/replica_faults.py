@@ -19,7 +19,7 @@ import shutil
 import signal
 from contextlib import suppress
 
-from dspark.lab.chaos.faults import Fault, wait_for
+from tests.lab.chaos.faults import Fault, wait_for
 from tests.soak.replica_cluster import LOST_ROLE, read_pid, read_replica
 
 PATIENCE_S = 300.0

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from dspark.lab.chaos.endpoint_view import Metrics
+from dspark.bench.endpoint_view import Metrics
 from tests.soak import replica_cluster
 
 

@@ -5,11 +5,11 @@ from collections import Counter
 from dataclasses import replace
 from itertools import pairwise
 
-from dspark.lab.sim.toy_states import StrictStates
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
+from tests.lab.sim.toy_states import StrictStates
 from tests.support.rig import Rig, plain_settings
 from tests.support.scripted_images import ScriptedEncoder, Seeing, assemble, embed_spans, replace_image_tokens
 from tests.support.state_models import END, VOCAB, Hashing, Tokens, continuation

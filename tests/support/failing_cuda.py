@@ -8,8 +8,8 @@ import subprocess
 
 import torch
 
-from dspark.lab import fake_cuda
 from dspark.process import device_health
+from tests.lab import fake_cuda
 
 ILLEGAL = "CUDA error: an illegal memory access was encountered"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import httpx
 
-from dspark.lab.chaos.processes import RestartableProcess
+from dspark.bench.processes import RestartableProcess
 from dspark.native.step_library import LIMIT_VARIABLE
 
 RELAY_SECRET = "made for these tests alone"

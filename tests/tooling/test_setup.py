@@ -267,11 +267,11 @@ def test_images_have_the_ucxx_of_their_cuda_and_a_ucx_with_verbs(file, machine, 
 
 
 def test_a_wheel_has_every_package_of_the_checkout():
-    """The tests run on an editable installation, which finds them all. Only the standard's tools need a checkout."""
+    """The tests run on an editable installation, which finds them all."""
     setuptools = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
     found = {
         ".".join([name, *file.parent.relative_to(ROOT / folder).parts])
         for name, folder in setuptools["package-dir"].items()
         for file in (ROOT / folder).rglob("*.py")
     }
-    assert found - set(setuptools["packages"]) == {"dspark_proto.standard"}
+    assert found - set(setuptools["packages"]) == set()

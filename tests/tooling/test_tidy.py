@@ -26,7 +26,7 @@ FORBIDDEN_IMPORTS = {"pickle", "marshal", "shelve", "dill", "cloudpickle"}
 ARCHITECTURE = ROOT / "docs" / "internals" / "architecture.md"
 KERNELS = ROOT / "dspark" / "native" / "step"
 KERNEL_SOURCES = sorted(KERNELS.rglob("*.[ch]"))
-OLD_NAMES = {"dspark/model_check/__main__.py", "dspark/speculative.py", "dspark/models/outline.py"}
+OLD_NAMES = {"dspark/speculative.py", "dspark/models/outline.py"}
 """Names that stay where they were released; each of them is one import."""
 PACKAGES = {"dspark", "dspark_proto", "dspark_workers", "dspark_spark", "dspark_vllm"}
 
@@ -222,7 +222,7 @@ def imported(path: Path) -> Iterator[str]:
 @pytest.mark.parametrize(
     ("module", "used"),
     [
-        ("dspark.app.cli", "dspark.lab.bench"),
+        ("dspark.app.cli", "dspark.bench.runner"),
         ("dspark.app.serving.unused_gpu", "dspark.app.launcher.gpus"),
         ("dspark.app.serving.model_setup", "dspark.app.joining.borrowing"),
         ("dspark_workers.server", "dspark_spark.build"),
@@ -247,6 +247,11 @@ def test_imports_go_down_the_layers_of_the_manual(path: Path) -> None:
     assert [used for used in imported(path) if not goes_down(module, used)] == []
     if module.startswith("dspark_proto"):
         assert set(imports(parsed(path))) & {"torch", "numpy"} == set()
+
+
+@holds_for(SOURCES)
+def test_the_product_imports_nothing_of_the_laboratory(path: Path) -> None:
+    assert "tests" not in set(imports(parsed(path)))
 
 
 def kernel_includes(path: Path) -> list[Path]:

@@ -42,9 +42,9 @@ TUNED = (
 )
 TESTED_ELSEWHERE = {
     "--device": "tests/device/test_commands.py",
-    "--drafter": "tests/lab/bench/test_traffic.py",
-    "--requests": "tests/lab/bench/test_traffic.py",
-    "--speculative-config": "tests/lab/bench/test_serving_benchmarks.py",
+    "--drafter": "tests/bench/test_traffic.py",
+    "--requests": "tests/bench/test_traffic.py",
+    "--speculative-config": "tests/benchmarks/test_serving_benchmarks.py",
     "--no-prompt-lookup": "tests/e2e/test_serve_workers_file.py",
 }
 OF_LLAMA_SERVER = {"--spec-type"}

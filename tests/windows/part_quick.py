@@ -60,6 +60,6 @@ def test_the_build_asks_for_zig_and_packs_what_that_writes(wine):
 
 def test_every_module_of_the_path_imports(wine):
     names = (re.sub(r"^(proto|spark|workers)/|(/__init__)?\.py$", "", name).replace("/", ".") for name in EVERYWHERE)
-    in_wheel = (name for name in names if not name.startswith("dspark_proto.standard"))  # that rewrites a checkout
+    in_wheel = (name for name in names if not name.startswith("tests.lab.standard"))  # that rewrites a checkout
     (wine.home / "modules.txt").write_text("\n".join(name for name in in_wheel if not name.endswith("__main__")))
     wine.run("-c", IMPORT_ALL)

@@ -5,10 +5,12 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 NOT_ON_WINDOWS = re.compile(
-    r"dspark/(lab/(?!commands/)|app/(data_parallel/|launcher/|router/|serving/rank_process)|parallel/)"
+    r"dspark/((bench|conformance|soak)/(?!\w*commands?\.py|options\.py|wrong_usage\.py)"
+    r"|app/(data_parallel/|launcher/|router/|serving/rank_process)|parallel/)"
     r"|spark/dspark_vllm/|proto/(examples/|dspark_proto/(codec_pipe/|transports/ucx))"
 )
-"""The laboratory, the launcher, the router and rank groups are refused there, and vLLM and UCX exist only for Linux."""
+"""The tools that test and measure, the launcher, the router and rank groups are refused there.
+vLLM and UCX exist only for Linux."""
 _ALL = (
     path.relative_to(ROOT).as_posix()
     for room in ("dspark", "proto", "spark", "workers")

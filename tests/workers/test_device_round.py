@@ -18,7 +18,6 @@ from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
 from dspark.drafters.kind import DeviceDrafter, LoadSettings
 from dspark.drafters.register import kind_of
 from dspark.drafters.small_model import on_device as model_drafter
-from dspark.lab.fake_cuda import FakeCuda
 from dspark.models.engines.on_torch.graphs import Graphs
 from dspark.models.shapes import EMBED
 from dspark.random_models.tiny_pair import draft_ids, drafter_config, drafter_weights, write_sibling
@@ -27,6 +26,7 @@ from dspark.targets.source import open_target
 from dspark_workers.chain import Proposal
 from dspark_workers.device_chain import DeviceSampler
 from dspark_workers.samplers import sampler_for
+from tests.lab.fake_cuda import FakeCuda
 from tests.parallel.threads import groups_of, on_all
 from tests.support.failing_cuda import out_of_memory
 

@@ -1,4 +1,4 @@
-"""The one table of options that exclude each other. `dspark.app.reference` writes it into the manual."""
+"""The one table of options that exclude each other. `make reference` writes it into the manual."""
 
 from __future__ import annotations
 

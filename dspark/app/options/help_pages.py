@@ -17,7 +17,7 @@ from typing import Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from dspark.app import console, systems
+from dspark.app import console, laboratory, systems
 from dspark.app.options import aliases, command_line
 from dspark.process import logs
 
@@ -27,7 +27,7 @@ HELP_FLAGS = ["--help", "-h", HELP_ALL]
 ARGUMENTS = "dspark.arguments"
 """The key in a context's `meta` of the words that follow the command's name."""
 
-_TESTING_TOOLS = ("prove", "soak", "conformance", "fuzz", "sim", "chaos")
+_TESTING_TOOLS = ("soak", "conformance", *laboratory.COMMANDS)
 _USER_BENCHMARKS = ("report", "spec")
 TOPICS = {
     "Everyday commands": ("run", "serve", "chat", "install", "doctor", "status", "logs", "stop", "join", "pairings"),
@@ -133,6 +133,13 @@ class Group(TyperGroup):
         ctx.meta[HELP_ALL] = HELP_ALL in args
         return super().parse_args(ctx, args)
 
+    def get_command(self, ctx: Any, cmd_name: str) -> Any:
+        command = super().get_command(ctx, cmd_name)
+        path = [cmd_name] if ctx.parent is None else [ctx.info_name, cmd_name]
+        if command is None and laboratory.has_command(path) and not ctx.resilient_parsing:
+            raise laboratory.missing_error(f"`dspark {' '.join(path)}`")
+        return command
+
     def format_help(self, ctx: Any, formatter: Any) -> None:
         self.format_usage(ctx, formatter)
         self.format_help_text(ctx, formatter)
@@ -140,8 +147,8 @@ class Group(TyperGroup):
         hidden = self._list_hidden_commands(ctx)
         sections: _Sections = {}
         for topic, names in topics.items():
-            if entries := [(name, self._summary(name)) for name in names if name not in hidden]:
-                sections[topic] = entries
+            if shown := [name for name in names if name in self.commands and name not in hidden]:
+                sections[topic] = [(name, self._summary(name)) for name in shown]
         if hidden:
             sections["More commands"] = [(HELP_ALL, "Also list the commands that test dspark itself.")]
         _write_sections(formatter, sections | _list_all_options(ctx))

@@ -1,6 +1,6 @@
 """The requirements of SPEC.md, anchor -> sentence, which reports show with every failure.
 
-An installation has no SPEC.md, so they ship as data. `python -m dspark_proto.standard --requirements` prints
+An installation has no SPEC.md, so they ship as data. `python -m tests.lab.standard --requirements` prints
 `requirements.json`, and a test holds that file to SPEC.md.
 """
 

@@ -18,7 +18,6 @@ from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.kind import DraftPolicy, LoadSettings
 from dspark.drafters.register import kind_of
 from dspark.errors import UserError
-from dspark.lab.fake_cuda import FakeCuda
 from dspark.models.engines.engine import Options
 from dspark.models.engines.shares import Share, check_ranks
 from dspark.native import step_library
@@ -34,6 +33,7 @@ from dspark.training import portable
 from dspark_proto import Lane
 from tests.drafters.blocks.drafter_rounds import TAPS, difference, rounds
 from tests.drafters.blocks.outside_drafters import MASK, SECOND, SIZES, VOCAB, DFlash, Gemma4, rewrite
+from tests.lab.fake_cuda import FakeCuda
 from tests.models.hybrid_files import write_gguf
 from tests.parallel.threads import groups_of, on_all, own_library
 from tests.support.drafts import GivenBlocks

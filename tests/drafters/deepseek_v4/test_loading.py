@@ -20,7 +20,6 @@ from dspark.drafters.deepseek_v4 import kind as deepseek_v4
 from dspark.drafters.deepseek_v4.network import V4Network
 from dspark.drafters.kind import Chain, DraftPolicy
 from dspark.errors import UserError
-from dspark.lab.fake_cuda import FakeCuda
 from dspark.models.files.weight_digests import END_BYTES
 from dspark.native import step_library
 from dspark.startup.drafter_choice import choose, needs_worker
@@ -33,6 +32,7 @@ from dspark_vllm.pair import find_pair
 from dspark_workers.server import WorkerSettings, build, find_drafter
 from tests.drafters.deepseek_v4.checkpoints import CODED, CODED_V41, KNOWN, as_published, as_v41, raw, write_model
 from tests.hub.local_hub import COMMIT, Hub, hub  # noqa: F401
+from tests.lab.fake_cuda import FakeCuda
 
 pytestmark = pytest.mark.system
 

@@ -12,7 +12,6 @@ from torch.nn import functional as F
 
 from dspark.drafters.deepseek_v4 import config, network, small_steps, stage, tensors, weights
 from dspark.drafters.deepseek_v4.network import V4Network
-from dspark.lab.fake_cuda import FakeCuda
 from dspark.models.engines.on_torch.coded import on_cpu
 from tests.drafters.deepseek_v4.checkpoints import (
     CODED,
@@ -27,6 +26,7 @@ from tests.drafters.deepseek_v4.checkpoints import (
     raw,
     taps_for,
 )
+from tests.lab.fake_cuda import FakeCuda
 
 pytestmark = pytest.mark.system
 

@@ -7,12 +7,12 @@ import torch
 from dspark.app.doctor.drafted_rounds import GREEDY, SPARSE
 from dspark.drafters.kind import Chain
 from dspark.drafters.small_model.shortlist import RECENT, Shortlists
-from dspark.lab.fake_cuda import FakeCuda
 from dspark.random_models import tiny_hybrid
 from dspark.sampling.philox import Keys
 from dspark_workers.chain import ChainSampler, Draft
 from tests.drafters.mtp import plain_head
 from tests.drafters.mtp.heads import MISTAKES, load, published, with_mistake
+from tests.lab.fake_cuda import FakeCuda
 from tests.models.hybrid_files import write_gguf
 
 TEXT = [(37 * n * n + 11) % 288 for n in range(2000)]

@@ -12,7 +12,6 @@ from dspark.app.doctor.drafted_rounds import GREEDY
 from dspark.drafters.kind import Chain, LoadSettings
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
-from dspark.lab.fake_cuda import FakeCuda
 from dspark.models.config import ModelConfigError
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
@@ -21,6 +20,7 @@ from tests.drafters.blocks.outside_drafters import SECOND, DFlash
 from tests.drafters.mtp import qwen4_head
 from tests.drafters.mtp.heads import Named, load, parts_of
 from tests.e2e.roles import await_workers, drafted, role, verifier
+from tests.lab.fake_cuda import FakeCuda
 from tests.models.tiny_qwen4 import TOKENS
 from tests.support.indexer_models import write_indexer_model
 from tests.support.rig import build_rig, plain_settings

@@ -6,12 +6,12 @@ import pytest
 
 from dspark.drafters.kind import LoadSettings
 from dspark.errors import UserError
-from dspark.lab.bench import mtp_round
 from dspark.random_models.tiny_pair import write_target_with_head
 from dspark.targets.outline import open_outline
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_workers.chain import ChainSampler
 from dspark_workers.slots import DraftSlots
+from tests.benchmarks import mtp_round
 from tests.drafters.mtp.heads import Named, parts_of
 from tests.e2e.roles import await_workers, drafted, role, verifier
 from tests.support.rig import CLOCK, build_rig, plain_settings

@@ -8,8 +8,8 @@ import pytest
 from dspark.drafters.kind import Chain, DraftPolicy
 from dspark.drafters.small_model.contexts import LINE_STATES, ModelContexts
 from dspark.drafters.small_model.drafter import ModelDrafter
-from dspark.lab.sim.toy_states import StrictStates
 from dspark_proto import Lane
+from tests.lab.sim.toy_states import StrictStates
 from tests.support.state_models import END, VOCAB, Hashing, continuation
 
 ASSISTANT, THINK = [1, 2], 3

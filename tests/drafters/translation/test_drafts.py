@@ -10,13 +10,13 @@ from dspark.drafters.kind import Chain, DraftPolicy
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.translation import drafter as translating
 from dspark.drafters.translation.drafter import TranslatingDrafter
-from dspark.lab.sim.toy_states import StrictStates
 from dspark.models.segments import ForwardResult
 from dspark.native import step_library
 from dspark.sampling.philox import Keys
 from dspark_proto import Lane
 from dspark_workers.chain import ChainSampler, Draft
 from tests.drafters.translation.vocabularies import PAIRS, TEXT, translator
+from tests.lab.sim.toy_states import StrictStates
 from tests.support.drafts import work_ahead
 from tests.support.rig import build_rig, load_parts, with_draft_model
 from tests.support.state_models import Hashing

@@ -19,4 +19,4 @@ def prepare_and_leak(*arguments, **options):
 
 if __name__ == "__main__":
     MtmdEncoder.prepare = prepare_and_leak
-    runpy.run_module("dspark.lab.chaos.endpoint", run_name="__main__")
+    runpy.run_module("tests.lab.chaos.endpoint", run_name="__main__")

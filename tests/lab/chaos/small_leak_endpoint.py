@@ -22,4 +22,4 @@ def submit_and_leak(queue, request, sink):
 
 if __name__ == "__main__":
     RequestQueue.submit = submit_and_leak
-    runpy.run_module("dspark.lab.chaos.endpoint", run_name="__main__")
+    runpy.run_module("tests.lab.chaos.endpoint", run_name="__main__")

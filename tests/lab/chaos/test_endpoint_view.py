@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from dspark.lab.chaos.endpoint_view import EndpointView
+from dspark.bench.endpoint_view import EndpointView
 
 pytestmark = pytest.mark.system
 

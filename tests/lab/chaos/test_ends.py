@@ -16,15 +16,15 @@ from typer.testing import CliRunner
 
 from dspark.app.serving import cores
 from dspark.app.serving.local_worker import READY_PREFIX
-from dspark.lab.chaos import cluster as clusters
-from dspark.lab.chaos import run as runs
-from dspark.lab.chaos.endpoint_view import Metrics
-from dspark.lab.chaos.judge import COUNTS, EXERCISED
-from dspark.lab.chaos.pairs import Pair
-from dspark.lab.chaos.processes import StartError, process_state
-from dspark.lab.chaos.proxy_handle import ProxyError
-from dspark.lab.chaos.quiesce import leaks
-from dspark.lab.commands import chaos as command
+from dspark.bench.endpoint_view import Metrics
+from dspark.bench.processes import StartError, process_state
+from tests.lab.chaos import cluster as clusters
+from tests.lab.chaos import run as runs
+from tests.lab.chaos.judge import COUNTS, EXERCISED
+from tests.lab.chaos.pairs import Pair
+from tests.lab.chaos.proxy_handle import ProxyError
+from tests.lab.chaos.quiesce import leaks
+from tests.lab.commands import chaos as command
 
 pytestmark = pytest.mark.system
 
@@ -52,7 +52,7 @@ def held(leases: int = 0, slots_open: int | None = 0, **series: float) -> list[s
 
 
 def test_what_is_held_after_the_load_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dspark.lab.chaos.quiesce.STATS_S", 0.0)
+    monkeypatch.setattr("tests.lab.chaos.quiesce.STATS_S", 0.0)
     assert held() == []
     assert held(num_requests_running=2.0) == ["num_requests_running is 2"]
     assert held(**{'pool_leases{worker="tcp://p"}': 1.0}) == ["pool_leases is 1"]
@@ -141,7 +141,7 @@ def test_the_command_prints_the_result_and_ends_with_its_verdict(
     monkeypatch.setattr(cores, "prepare", lambda *_: None)  # only before torch is imported
     app = typer.Typer()
     app.callback()(lambda: None)
-    command.register(app)
+    app.command()(command.chaos)
     printed = CliRunner().invoke(app, ["chaos", "--json", "--soak", "--report", str(tmp_path)])
     assert (printed.exit_code, json.loads(printed.stdout)["ok"]) == (int(not ok), ok)
     text = CliRunner().invoke(app, ["chaos", "--pair", "tiny", "--minutes", "2", "--scenario", "takeover"])
@@ -153,7 +153,7 @@ def test_the_command_prints_the_result_and_ends_with_its_verdict(
 
 
 def test_the_docstrings_name_every_key_and_every_kind() -> None:
-    from dspark.lab.chaos import faults, report
+    from tests.lab.chaos import faults, report
 
     assert [kind for kind in faults.FAULTS if f"`{kind}`" not in faults.__doc__] == []
     assert [key for key in (*COUNTS, *result(True)) if f"`{key}`" not in report.__doc__] == []

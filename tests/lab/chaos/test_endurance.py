@@ -8,13 +8,13 @@ import typer
 from typer.testing import CliRunner
 
 from dspark.errors import UserError
-from dspark.lab.chaos.endurance_plot import draw
-from dspark.lab.chaos.folder import HISTORY, RESULT, judge_again
-from dspark.lab.chaos.joined_faults import JOINED_FAULTS
-from dspark.lab.chaos.prefix_folder import CAPACITY_BYTES
-from dspark.lab.chaos.programs import PROGRAMS
-from dspark.lab.chaos.timeline import read_timeline
-from dspark.lab.commands.chaos import register
+from tests.lab.chaos.endurance_plot import draw
+from tests.lab.chaos.folder import HISTORY, RESULT, judge_again
+from tests.lab.chaos.joined_faults import JOINED_FAULTS
+from tests.lab.chaos.prefix_folder import CAPACITY_BYTES
+from tests.lab.chaos.programs import PROGRAMS
+from tests.lab.chaos.timeline import read_timeline
+from tests.lab.commands import chaos as command
 
 pytestmark = pytest.mark.system
 
@@ -99,7 +99,7 @@ def write_run_with_survivors(folder, survivors, **changes):
 
 def chaos(*words):
     app = typer.Typer()
-    register(app)
+    app.command()(command.chaos)
     return CliRunner().invoke(app, list(map(str, words)))
 
 

@@ -8,14 +8,14 @@ from dataclasses import replace
 
 import pytest
 
-from dspark.lab.chaos.catalogue import DISTRIBUTION_PROMPT, DISTRIBUTION_TOKENS, Case, Lane, distribution_case
-from dspark.lab.chaos.client import Answer
-from dspark.lab.chaos.distribution import DistributionOutcome, check_distribution
-from dspark.lab.chaos.judge import CHANGES, COUNTS, EXERCISED, Findings, Reference, judge
-from dspark.lab.chaos.memory import MemoryRow, MemoryTable
-from dspark.lab.chaos.nemesis import Injected
-from dspark.lab.chaos.run import record_thread_failures
-from dspark.lab.chaos.schedule import Planned
+from dspark.soak.memory import MemoryRow, MemoryTable
+from tests.lab.chaos.catalogue import DISTRIBUTION_PROMPT, DISTRIBUTION_TOKENS, Case, Lane, distribution_case
+from tests.lab.chaos.client import Answer
+from tests.lab.chaos.distribution import DistributionOutcome, check_distribution
+from tests.lab.chaos.judge import CHANGES, COUNTS, EXERCISED, Findings, Reference, judge
+from tests.lab.chaos.nemesis import Injected
+from tests.lab.chaos.run import record_thread_failures
+from tests.lab.chaos.schedule import Planned
 
 pytestmark = pytest.mark.system
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from dspark.lab.chaos.catalogue import Case, Lane
-from dspark.lab.chaos.client import Answer
-from dspark.lab.chaos.latency import inter_token_s, merged, percentile, respeculation_s
+from tests.lab.chaos.catalogue import Case, Lane
+from tests.lab.chaos.client import Answer
+from tests.lab.chaos.latency import inter_token_s, merged, percentile, respeculation_s
 
 pytestmark = pytest.mark.system
 

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from dspark.lab.chaos.catalogue import Case, Lane, fixed_cases
-from dspark.lab.chaos.client import Answer, Client
-from dspark.lab.chaos.distribution import DistributionOutcome
-from dspark.lab.chaos.judge import Findings, Reference, Verdict, judge
-from dspark.lab.chaos.load import Load, Mix
-from dspark.lab.chaos.nemesis import Injected
-from dspark.lab.chaos.schedule import Planned
+from tests.lab.chaos.catalogue import Case, Lane, fixed_cases
+from tests.lab.chaos.client import Answer, Client
+from tests.lab.chaos.distribution import DistributionOutcome
+from tests.lab.chaos.judge import Findings, Reference, Verdict, judge
+from tests.lab.chaos.load import Load, Mix
+from tests.lab.chaos.nemesis import Injected
+from tests.lab.chaos.schedule import Planned
 from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from dspark.lab.chaos import faults as kinds
-from dspark.lab.chaos.faults import FAULTS, Evidence, Fault, Unverified, wait_for
-from dspark.lab.chaos.nemesis import Injected, Nemesis
-from dspark.lab.chaos.schedule import Planned
+from tests.lab.chaos import faults as kinds
+from tests.lab.chaos.faults import FAULTS, Evidence, Fault, Unverified, wait_for
+from tests.lab.chaos.nemesis import Injected, Nemesis
+from tests.lab.chaos.schedule import Planned
 
 pytestmark = pytest.mark.system
 
@@ -151,7 +151,7 @@ class FakeView:
         self._drops, self._state = list(drops), state
 
     def metrics(self) -> Any:
-        from dspark.lab.chaos.endpoint_view import Metrics
+        from dspark.bench.endpoint_view import Metrics
 
         value = self._drops.pop(0) if len(self._drops) > 1 else self._drops[0]
         return Metrics({'wire_drops_total{cause="bad_prefix_crc"}': value})

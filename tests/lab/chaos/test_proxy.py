@@ -7,17 +7,18 @@ import socket
 import threading
 from collections.abc import Iterator
 
+import psutil
 import pytest
 
-from dspark.lab.bench.wire_peers import Layout
-from dspark.lab.chaos import proxy_handle
-from dspark.lab.chaos.processes import process_state
-from dspark.lab.chaos.proxy_handle import ProxyError, ProxyHandle
-from dspark.lab.relay import RelayThread
+from dspark.bench.processes import process_state
+from dspark.bench.relay import RelayThread
 from dspark_proto import VerifierConnection
 from dspark_proto.frame import encode_frame
 from dspark_proto.messages import Ping, Stats
 from dspark_proto.transports import ClientTransport, open_client, open_server
+from tests.benchmarks.wire_peers import Layout
+from tests.lab.chaos import proxy_handle
+from tests.lab.chaos.proxy_handle import ProxyError, ProxyHandle
 from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system
@@ -139,7 +140,7 @@ def test_a_stopped_proxy_is_an_error_and_its_late_answer_is_not_the_next_ones(
         patch.setattr(proxy_handle, "ANSWER_S", 0.2)
         proxy.child.signal(signal.SIGSTOP)
         try:
-            wait_until(lambda: process_state(proxy.child.pid) == "T", 10)
+            wait_until(lambda: process_state(proxy.child.pid) == psutil.STATUS_STOPPED, 10)
             with pytest.raises(ProxyError, match="does not answer"):
                 proxy.counts()
         finally:

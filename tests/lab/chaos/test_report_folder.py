@@ -5,7 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from dspark.errors import UserError
-from dspark.lab.chaos import run, soak
+from dspark.soak import load as soak
+from tests.lab.chaos import run
 
 pytestmark = pytest.mark.system
 

@@ -7,23 +7,24 @@ import re
 from dataclasses import replace
 from pathlib import Path
 
+import psutil
 import pytest
 
+from dspark.bench.endpoint_view import Metrics
+from dspark.bench.processes import process_state
 from dspark.errors import UserError
-from dspark.lab.chaos import cluster, endurance
-from dspark.lab.chaos import run as runs
-from dspark.lab.chaos.endpoint_view import Metrics
-from dspark.lab.chaos.folder import judge_again
-from dspark.lab.chaos.joined_faults import JOINED_FAULTS
-from dspark.lab.chaos.judge import CHANGES, COPIED, COUNTS, DISK_TIER, EXERCISED, IMAGES, exercised
-from dspark.lab.chaos.load import Mix
-from dspark.lab.chaos.pairs import PAIRS
-from dspark.lab.chaos.processes import process_state
-from dspark.lab.chaos.programs import PROGRAMS, Program
-from dspark.lab.chaos.report import as_text
-from dspark.lab.chaos.schedule import Planned
-from dspark.lab.chaos.timeline import read_timeline
-from dspark.lab.proof.target_distribution import checked_dtype
+from tests.lab.chaos import cluster, endurance
+from tests.lab.chaos import run as runs
+from tests.lab.chaos.folder import judge_again
+from tests.lab.chaos.joined_faults import JOINED_FAULTS
+from tests.lab.chaos.judge import CHANGES, COPIED, COUNTS, DISK_TIER, EXERCISED, IMAGES, exercised
+from tests.lab.chaos.load import Mix
+from tests.lab.chaos.pairs import PAIRS
+from tests.lab.chaos.programs import PROGRAMS, Program
+from tests.lab.chaos.report import as_text
+from tests.lab.chaos.schedule import Planned
+from tests.lab.chaos.timeline import read_timeline
+from tests.lab.proof.target_distribution import checked_dtype
 from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.system
@@ -129,7 +130,7 @@ def test_a_leak_for_each_image_fails_a_run_with_images_and_stored_prefixes(tmp_p
     for unit in ("MiB", "open files", "threads"):
         assert any(re.match(f"endurance: endpoint grew by [0-9.]+ {unit}", problem) for problem in values["problems"])
     assert {"image decoder", "image encoder", "joined", "joined worker"} < values["endurance"]["processes"].keys()
-    assert all(process_state(row["pid"]) in ("", "Z") for row in values["rss"])
+    assert all(process_state(row["pid"]) in ("", psutil.STATUS_ZOMBIE) for row in values["rss"])
 
 
 @pytest.mark.slow

@@ -6,9 +6,9 @@ from collections import Counter
 
 import pytest
 
-from dspark.lab.chaos.faults import FAULTS
-from dspark.lab.chaos.programs import PROGRAMS
-from dspark.lab.chaos.schedule import FIRST_S, plan
+from tests.lab.chaos.faults import FAULTS
+from tests.lab.chaos.programs import PROGRAMS
+from tests.lab.chaos.schedule import FIRST_S, plan
 
 pytestmark = pytest.mark.system
 

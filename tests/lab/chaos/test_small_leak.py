@@ -11,12 +11,12 @@ from itertools import count
 
 import pytest
 
-from dspark.lab.chaos import cluster, endurance
-from dspark.lab.chaos import run as runs
-from dspark.lab.chaos.folder import HISTORY, judge_again
-from dspark.lab.chaos.history import History
-from dspark.lab.chaos.pairs import PAIRS, VISION, vision_pair
-from dspark.lab.chaos.programs import JOINED_ENDURANCE, PROGRAMS, joined_endurance
+from tests.lab.chaos import cluster, endurance
+from tests.lab.chaos import run as runs
+from tests.lab.chaos.folder import HISTORY, judge_again
+from tests.lab.chaos.history import History
+from tests.lab.chaos.pairs import PAIRS, VISION, vision_pair
+from tests.lab.chaos.programs import JOINED_ENDURANCE, PROGRAMS, joined_endurance
 from tests.support.processes import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("with_llama_cpp")]

@@ -13,8 +13,8 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.lab.commands import fuzz as wire_fuzz
 from dspark_proto import DrafterConnection, MessageType
+from tests.lab.commands import fuzz as wire_fuzz
 
 pytestmark = pytest.mark.system
 
@@ -43,7 +43,7 @@ KEYS = {
 def app() -> typer.Typer:
     app = typer.Typer()
     app.callback()(lambda: None)
-    wire_fuzz.register(app)
+    app.command()(wire_fuzz.fuzz)
     return app
 
 
@@ -169,7 +169,7 @@ def test_minutes_end_a_run(app: typer.Typer, tmp_path: Path) -> None:
 @pytest.mark.expensive
 @pytest.mark.parametrize("jobs", ["1", "2"])
 def test_an_interrupt_keeps_the_summary(jobs: str, tmp_path: Path) -> None:
-    code = "import sys, typer; from dspark.lab.commands.fuzz import fuzz; typer.run(fuzz)"
+    code = "import sys, typer; from tests.lab.commands.fuzz import fuzz; typer.run(fuzz)"
     arguments = ["--frames", "100000000", "--jobs", jobs, "--json", "--out", str(tmp_path)]
     child = subprocess.Popen(
         [sys.executable, "-c", _READY + code, *arguments], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
@@ -186,7 +186,7 @@ def test_an_interrupt_keeps_the_summary(jobs: str, tmp_path: Path) -> None:
 
 _READY = """
 import sys
-from dspark.lab.commands import fuzz as wire_fuzz
+from tests.lab.commands import fuzz as wire_fuzz
 def say(frames, *_):
     if frames:
         print("running", file=sys.stderr, flush=True)

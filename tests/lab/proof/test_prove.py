@@ -17,8 +17,14 @@ import numpy as np
 import pytest
 
 from dspark.errors import UserError
-from dspark.lab.proof import prove, report, served_sources, tier0, tier1, tier2, tier3
-from dspark.lab.proof.chi_square import (
+from dspark.sampling import group_verification
+from dspark.sampling.dyadic import MASS, Row
+from dspark.sampling.philox import Domain, Keys
+from dspark.sampling.tickets import TOTAL
+from dspark.sampling.verify import Draws, Kind, Verdict, sample_target_only
+from dspark_spark.engine.cache.prefix_cache import PrefixCache
+from tests.lab.proof import prove, report, served_sources, tier0, tier1, tier2, tier3
+from tests.lab.proof.chi_square import (
     ImpossibleError,
     Outcome,
     chi_square,
@@ -29,12 +35,12 @@ from dspark.lab.proof.chi_square import (
     normal_tail,
     z_test,
 )
-from dspark.lab.proof.claims import about, parts
-from dspark.lab.proof.mutants import EQUIVALENTS, MUTANTS
-from dspark.lab.proof.observer import Observer, acceptance_test, correction_test, likeness_test
-from dspark.lab.proof.prove import ProveOptions
-from dspark.lab.proof.served_group import ServedGroup
-from dspark.lab.proof.served_pair import (
+from tests.lab.proof.claims import about, parts
+from tests.lab.proof.mutants import EQUIVALENTS, MUTANTS
+from tests.lab.proof.observer import Observer, acceptance_test, correction_test, likeness_test
+from tests.lab.proof.prove import ProveOptions
+from tests.lab.proof.served_group import ServedGroup
+from tests.lab.proof.served_pair import (
     Served,
     serve,
     tiny_pair,
@@ -44,16 +50,10 @@ from dspark.lab.proof.served_pair import (
     with_other_tokens,
     worker_process,
 )
-from dspark.lab.proof.subject import PRODUCTION, Subject
-from dspark.lab.proof.toys import Case
-from dspark.lab.proof.trials import Evidence, Trial, in_declared_order
-from dspark.lab.proof.verdicts import ALPHA, Proof, TierResult, judge
-from dspark.sampling import group_verification
-from dspark.sampling.dyadic import MASS, Row
-from dspark.sampling.philox import Domain, Keys
-from dspark.sampling.tickets import TOTAL
-from dspark.sampling.verify import Draws, Kind, Verdict, sample_target_only
-from dspark_spark.engine.cache.prefix_cache import PrefixCache
+from tests.lab.proof.subject import PRODUCTION, Subject
+from tests.lab.proof.toys import Case
+from tests.lab.proof.trials import Evidence, Trial, in_declared_order
+from tests.lab.proof.verdicts import ALPHA, Proof, TierResult, judge
 
 pytestmark = pytest.mark.system
 

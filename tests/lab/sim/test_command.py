@@ -11,13 +11,13 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.lab.commands import sim as command
-from dspark.lab.sim import campaign, plants
+from tests.lab.commands import sim as command
+from tests.lab.sim import campaign, plants
 
 pytestmark = pytest.mark.system
 
 app = typer.Typer()
-command.register(app)
+app.command()(command.sim)
 
 
 def run(*arguments: str) -> tuple[int, str, str]:

@@ -7,10 +7,10 @@ from random import Random
 
 import pytest
 
-from dspark.lab.sim.forgery import Forgeries, forged
-from dspark.lab.sim.network import Channel
-from dspark.lab.sim.world import World
 from dspark_proto import MessageType, decode_frame, encode_frame, read_prefix
+from tests.lab.sim.forgery import Forgeries, forged
+from tests.lab.sim.network import Channel
+from tests.lab.sim.world import World
 
 pytestmark = pytest.mark.system
 

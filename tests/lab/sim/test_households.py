@@ -7,10 +7,10 @@ import pytest
 from dspark.app.joining.compute import backoffs
 from dspark.app.joining.compute.decisions import Decisions
 from dspark.app.joining.compute.layouts import LayoutPlanner
-from dspark.lab.sim.households.drawing import draw_household
-from dspark.lab.sim.households.evening import Evening
-from dspark.lab.sim.households.rules import BrokenRuleError
 from dspark.startup.stage_caches import CacheSizes
+from tests.lab.sim.households.drawing import draw_household
+from tests.lab.sim.households.evening import Evening
+from tests.lab.sim.households.rules import BrokenRuleError
 
 pytestmark = pytest.mark.system
 

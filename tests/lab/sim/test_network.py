@@ -6,10 +6,10 @@ from random import Random
 
 import pytest
 
-from dspark.lab.sim.clock import MS, VirtualClock
-from dspark.lab.sim.faults import Fault
-from dspark.lab.sim.network import Channel
 from dspark_proto import MessageType
+from tests.lab.sim.clock import MS, VirtualClock
+from tests.lab.sim.faults import Fault
+from tests.lab.sim.network import Channel
 
 pytestmark = pytest.mark.system
 

@@ -6,9 +6,9 @@ from functools import cache
 
 import pytest
 
-from dspark.lab.sim import plants
-from dspark.lab.sim.shrink import command, shrink
-from dspark.lab.sim.world import World
+from tests.lab.sim import plants
+from tests.lab.sim.shrink import command, shrink
+from tests.lab.sim.world import World
 
 pytestmark = pytest.mark.system
 

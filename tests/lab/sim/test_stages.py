@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from dspark.lab.sim.faults import RANK_KINDS
-from dspark.lab.sim.options import draw_options
-from dspark.lab.sim.world import World
 from dspark.parallel.message_link import MessageLink
 from dspark_spark.stages import follower
 from dspark_spark.stages.relay import MAX_IN_FLIGHT, Relay
+from tests.lab.sim.faults import RANK_KINDS
+from tests.lab.sim.options import draw_options
+from tests.lab.sim.world import World
 
 pytestmark = pytest.mark.system
 

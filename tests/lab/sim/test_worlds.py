@@ -13,15 +13,15 @@ import pytest
 
 from dspark.drafters.translation import view
 from dspark.drafters.translation.view import Translator
-from dspark.lab.sim import campaign
-from dspark.lab.sim.faults import KINDS, RANK_KINDS
-from dspark.lab.sim.ledger import EXERCISED, SOURCES
-from dspark.lab.sim.options import Source, draw_options
-from dspark.lab.sim.worker import ToyWorker
-from dspark.lab.sim.world import World
 from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.ranks.rank import REPLICATED, REQUESTS, VOCABULARY
+from tests.lab.sim import campaign
+from tests.lab.sim.faults import KINDS, RANK_KINDS
+from tests.lab.sim.ledger import EXERCISED, SOURCES
+from tests.lab.sim.options import Source, draw_options
+from tests.lab.sim.worker import ToyWorker
+from tests.lab.sim.world import World
 
 pytestmark = pytest.mark.system
 
@@ -62,7 +62,7 @@ def test_every_kind_of_fault_takes_hold_and_does_no_harm(kind: str) -> None:
 @pytest.mark.expensive
 def test_the_same_seed_gives_the_same_trace_in_every_process() -> None:
     """Hash randomisation orders sets and dictionaries of names differently there than here. It has two ranks."""
-    code = f"from dspark.lab.sim.world import World; print(World({SEED}, 3, 200).run().trace_hash)"
+    code = f"from tests.lab.sim.world import World; print(World({SEED}, 3, 200).run().trace_hash)"
     salt = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
     elsewhere = subprocess.run(
         [sys.executable, "-c", code],

@@ -10,7 +10,6 @@ import pytest
 
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup
-from dspark.lab.fake_cuda import FakeCuda
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import LLAMA, Options
@@ -19,6 +18,7 @@ from dspark.sampling.guidance import GrammarCompiler, GrammarSpec
 from dspark.sampling.logprobs import LOWEST
 from dspark.targets.source import open_target
 from dspark_spark.ranks import group_target
+from tests.lab.fake_cuda import FakeCuda
 from tests.models.gguf_files import write_gguf
 from tests.parallel.hard_requests import ODD_THEN_EVEN, PENALTIES
 from tests.parallel.threads import leading

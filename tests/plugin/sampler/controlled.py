@@ -24,12 +24,12 @@ from vllm.v1.worker.gpu.spec_decode.draft_logits import DraftLogitsCache
 from vllm.v1.worker.gpu.spec_decode.rejection_sampler import RejectionSampler
 from vllm.v1.worker.gpu.states import RequestState
 
-from dspark.lab.fake_vllm import input_batch
 from dspark.sampling.dyadic import pack_rows
 from dspark_spark.drafting.proposals import RowTable
 from dspark_spark.drafting.reply_reader import Answers
 from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.proposer import Proposer
+from tests.lab.fake_vllm import input_batch
 from tests.plugin.sampler.cases import DEPTH
 from tests.plugin.sampler.random_numbers import coin_of
 

@@ -32,8 +32,8 @@ def stall_if_asked(generation):
 
 
 def patch_replica():
-    from dspark.lab.steady_depth import steady_depth
     from dspark_spark.http import journaled_stream
+    from tests.lab.steady_depth import steady_depth
 
     original_frames = journaled_stream.frames
 

@@ -16,12 +16,12 @@ import pytest
 
 from dspark.drafters.draft_window import with_draft_window
 from dspark.errors import UserError
-from dspark.lab.sim.toy_states import StrictStates
 from dspark.models.engines.engine import Options
 from dspark.startup import speculative
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_workers.server import WorkerSettings, find_drafter
+from tests.lab.sim.toy_states import StrictStates
 from tests.support.drafts import known_text, tamper
 from tests.support.rig import build_rig, plain_settings
 

@@ -9,13 +9,13 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 
-from dspark.lab.bench.wire import TAP_ROWS, Verifier
-from dspark.lab.bench.wire_peers import DEPTH, TAP_LAYERS, TAP_WIDTH, TOKEN, Layout, StubDrafter
 from dspark_proto import Lane, prefix_digest
 from dspark_proto.transports import open_client, open_server
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import DraftLease, DraftRequest
 from dspark_spark.drafting.proposals import read_proposal
+from tests.benchmarks.wire import TAP_ROWS, Verifier
+from tests.benchmarks.wire_peers import DEPTH, TAP_LAYERS, TAP_WIDTH, TOKEN, Layout, StubDrafter
 
 LAYOUT = Layout("dense", 0, 20_000)
 LIMIT_S = 20.0

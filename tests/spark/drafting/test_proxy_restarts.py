@@ -4,7 +4,6 @@ import threading
 from contextlib import closing
 from unittest.mock import Mock
 
-from dspark.lab.bench.wire import SPARSE
 from dspark_proto.transports.base import ProxyLostError
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
@@ -12,6 +11,7 @@ from dspark_spark.drafting.link.channel import Channel
 from dspark_spark.drafting.pool_members import Member
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.monitoring.tally import LinkReporter
+from tests.benchmarks.wire import SPARSE
 
 
 def test_restarts_back_off_and_each_is_logged_and_counted_once(monkeypatch, caplog):

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from dspark.lab import oracle
 from dspark.models.segments import ForwardResult, Segment
 from dspark.sampling.grammar import TokenAutomaton
 from dspark.sampling.philox import Domain, Keys
@@ -22,6 +21,7 @@ from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
 from tests.conftest import TinyPair
+from tests.lab import oracle
 from tests.support.rig import Parts, Reader, Rig, build_rig, load_parts, plain_settings, type_of
 
 PROMPT = [3, 14, 15, 92, 65, 35]

@@ -7,7 +7,7 @@ from itertools import accumulate
 
 import pytest
 
-from dspark.lab.bench.perplexity import OWN_TEXT
+from dspark.bench.text_scoring import OWN_TEXT
 from dspark.sampling.stopping_rules import EarlyStop, Load
 from dspark.training.code_prompts import EDITS
 from dspark_spark.engine.pacing.pass_times import MAX_PROFILED_TOKENS

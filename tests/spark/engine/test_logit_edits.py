@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dspark.lab import oracle
 from dspark.sampling.dyadic import MASS, Float32s, draw, sparse_row
 from dspark.sampling.grammar import TokenAutomaton
 from dspark.sampling.philox import Domain
@@ -23,6 +22,7 @@ from dspark_spark.engine.acceptance import argmax, sample, verify_proposal
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.sequence import Sequence, first_edits, sampling_policy
 from dspark_spark.engine.text import TextStream
+from tests.lab import oracle
 
 VOCAB = 12
 PROMPT = (3, 3, 7)

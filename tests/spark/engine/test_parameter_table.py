@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 from llguidance import LLMatcher, LLTokenizer
 
-from dspark.lab.proof.chi_square import chi_square, z_test
 from dspark.models.segments import Segment
 from dspark.random_models.tiny_pair import byte_tokenizer
 from dspark.sampling import block_verification, guidance
@@ -21,6 +20,7 @@ from dspark.sampling.grammar import GrammarSpec
 from dspark.sampling.grammar_trial import translated
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.tickets import pick
+from tests.lab.proof.chi_square import chi_square, z_test
 from tests.support.rig import LENGTH, build_rig, plain_settings
 
 VOCAB, EOS, TOKENS, ALPHA = 288, 257, 32, 1e-6

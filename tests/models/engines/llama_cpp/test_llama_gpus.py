@@ -29,7 +29,7 @@ from dspark.startup.request import MemoryRequest
 from dspark.targets.source import open_target
 from dspark_spark.engine.pacing.pass_times import MAX_PROFILED_TOKENS
 from dspark_workers import server
-from tests.lab.bench import planted_device_faults
+from tests.bench import planted_device_faults
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 GIB = 1 << 30

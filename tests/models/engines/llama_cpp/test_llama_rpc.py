@@ -15,8 +15,8 @@ import numpy as np
 import psutil
 import pytest
 
+from dspark.bench.relay import RelayThread
 from dspark.errors import GroupBrokenError
-from dspark.lab.relay import RelayThread
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options

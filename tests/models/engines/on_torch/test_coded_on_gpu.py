@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from dspark.lab.fake_cuda import FakeCuda
 from dspark.models.engines.on_torch import coded, triton_trial
 from dspark.models.engines.on_torch.coded import Experts, decode_fp8, fp8_linear, linear
+from tests.lab.fake_cuda import FakeCuda
 from tests.models.engines.on_torch import coded_cases as cases
 from tests.native.compiler import ROOT
 

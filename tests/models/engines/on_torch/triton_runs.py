@@ -15,14 +15,14 @@ from dspark.drafters.deepseek_v4 import config as v4_config
 from dspark.drafters.deepseek_v4 import on_triton as v4_kernels
 from dspark.drafters.deepseek_v4 import small_steps
 from dspark.drafters.deepseek_v4.network import V4Network
-from dspark.lab.fake_cuda import FakeCuda
-from dspark.lab.fake_triton import patch_bf16_dot
 from dspark.models.engines.on_torch import split_kernels
 from dspark.models.engines.on_torch.coded import Experts, on_triton
 from dspark.models.engines.on_torch.coded.experts_on_torch import Gating, Stack, Together
 from dspark.models.families import from_hf
 from dspark.random_models import random_v4, tiny_pair
 from tests.drafters.deepseek_v4 import checkpoints
+from tests.lab.fake_cuda import FakeCuda
+from tests.lab.fake_triton import patch_bf16_dot
 from tests.models.engines.on_torch import coded_cases as cases
 
 CARDS = 86, 89, 90, 121

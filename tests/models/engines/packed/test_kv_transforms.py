@@ -6,7 +6,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from dspark.lab.bench.perplexity import OWN_TEXT
+from dspark.bench.text_scoring import OWN_TEXT
 from dspark.models.config import DecoderConfig, Indexer, RopeScaling
 from dspark.models.engines.packed.network import PackedNetwork
 from dspark.models.engines.packed.target import PackedTarget

@@ -13,7 +13,6 @@ import pytest
 import torch
 from gguf import GGMLQuantizationType
 
-from dspark.lab.bench import step
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.loading import load_target
@@ -27,6 +26,7 @@ from dspark.native import step_library
 from dspark.random_models.tiny_pair import write_target
 from dspark.targets.loading import PACKED, PACKED16, load_for_serving
 from dspark.targets.source import GgufSource, open_target
+from tests.benchmarks import step
 from tests.models.stored import from_tensor
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")

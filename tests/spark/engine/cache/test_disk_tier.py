@@ -21,12 +21,12 @@ import pytest
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup
 from dspark.errors import UserError
-from dspark.lab.sim.toy_states import StrictStates
 from dspark.models.saved import TRANSFER_BLOCK
 from dspark_spark.build import _digest_weights
 from dspark_spark.engine.cache import disk_tier, prefix_files
 from dspark_spark.engine.cache.index import round_up
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
+from tests.lab.sim.toy_states import StrictStates
 from tests.support.cache_server import Server, message, words
 from tests.support.processes import wait_until
 from tests.support.rig import build_rig, plain_settings

@@ -9,7 +9,6 @@ from dataclasses import replace
 import pytest
 
 from dspark.drafters.answers.memory import AnswerMemory
-from dspark.lab.sim.toy_states import StrictStates
 from dspark.models.engines.packed.network import PackedNetwork
 from dspark.random_models.tiny_pair import write_target_with_head
 from dspark.startup.speculative import PromptLookupSettings
@@ -19,6 +18,7 @@ from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.monitoring.metrics import Metrics
 from tests.drafters.mtp.heads import parts_of
+from tests.lab.sim.toy_states import StrictStates
 from tests.support.rig import LENGTH, Rig, build_rig, plain_settings, with_draft_model
 from tests.support.state_models import count_rows
 

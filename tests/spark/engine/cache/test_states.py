@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from dspark.lab.sim.toy_states import StrictStates
 from dspark.sampling.grammar import GrammarSpec
 from dspark_spark.engine.async_engine import EngineBridge
+from tests.lab.sim.toy_states import StrictStates
 from tests.support.cache_server import ASSISTANT, LINE, STATE, THINK, Server, message, words
 from tests.support.rig import build_rig, plain_settings
 from tests.support.state_models import END, Tokens, continuation, spoiled

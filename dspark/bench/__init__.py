@@ -1,0 +1,1 @@
+"""`dspark bench`: the benchmarks with which users measure their own machine, model and drafter."""

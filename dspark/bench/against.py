@@ -1,0 +1,138 @@
+"""`dspark bench spec --against`: compare this build with another one, with the same options and prompts.
+
+Sampled texts differ between the two, and their luck in acceptance is most of the error. So the speed is also split into
+its two factors, tokens per step and the time of a step, each with an error of its own. All repetitions are pooled,
+since pauses of speculation and lucky lookup drafts fall into few of them, and a median would hide those.
+
+Both builds run at once and with drafts, so the memory must hold the target twice. They get the same prompts in
+alternating order, and their greedy texts are compared. More `--prompts` than the set has repeat it.
+
+Under `cases`, each figure has the values `this` and `other` over all repetitions together, their `ratio`, and its
+standard `error`. The figures are `tok_s` (whole requests), `decode_tok_s` (after the first token), `tokens_per_step`,
+`step_ms`, `drafted_per_step` and `ttft_ms`. `builds` says what ran.
+
+For cases with one request, `serial_ms` has the quartiles of each build's serial time per step, and of their `ratio`.
+
+Four times as many prompts halve the error of a speed. `step_ms` depends less on luck. The error takes the repetitions
+as independent, and leaves out what lasts for many of them, such as a long pause of speculation or where a process got
+its memory. To see how much that is, compare a build with itself.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from dspark.bench.peer_servers import DsparkServer
+from dspark.bench.record import Repetition, pooled, pooled_ratio, remarks, shown
+from dspark.bench.report import three_quartiles
+from dspark.bench.runner import Arm, BenchRunner
+from dspark.bench.serial_time import pass_logs
+from dspark.bench.speculation import BenchOptions
+from dspark.errors import UserError
+from dspark.reports import tables
+
+THIS = "this"
+OTHER = "other"
+_FIGURES: dict[str, tuple[str, Callable[[Repetition], tuple[float, float]]]] = {
+    "tok_s": ("tokens/s, whole request", lambda repetition: repetition.work),
+    "decode_tok_s": (
+        "tokens/s after the first",
+        lambda repetition: (repetition.decoded, repetition.decoded / (repetition.decode_rate or 1)),
+    ),
+    "tokens_per_step": ("tokens per step", lambda repetition: (repetition.decoded, repetition.steps)),
+    "step_ms": (
+        "ms per step",
+        lambda repetition: (1000 * sum(a.total_s - a.first_s for a in repetition.answers), repetition.steps),
+    ),
+    "drafted_per_step": (
+        "drafts per step",
+        lambda repetition: (repetition.speculation_total("drafted"), repetition.steps),
+    ),
+    "ttft_ms": ("TTFT, ms", lambda repetition: (1000 * repetition.first_s, 1)),
+}
+"""Each figure's label, and a function that returns what one repetition adds to its numerator and denominator."""
+
+
+def other_build(path: Path) -> Path:
+    """Return the `dspark` executable at `path`, which may be an environment or a checkout. Raises UserError."""
+    path = path.expanduser().absolute()
+    for file in (path, path / "bin/dspark", path / ".venv/bin/dspark"):
+        if os.path.isfile(file) and os.access(file, os.X_OK):
+            return file
+    raise UserError(
+        f"--against {path}: no dspark there that can be run: give the executable, an environment with bin/dspark, "
+        "or a checkout in which `make setup` has run"
+    )
+
+
+def run(options: BenchOptions, other: Path, log: Callable[[str], None]) -> dict[str, Any]:
+    """Run the benchmark, and return the result, whose keys the module's docstring lists."""
+    served = (
+        options.target,
+        options.speculative,
+        options.capacity,
+        [*options.verifier_arguments, *options.local_arguments],
+    )
+    ours = DsparkServer("this build", *served)
+    theirs = DsparkServer(f"the other build ({other})", *served, other)
+    serial: dict[str, dict[str, list[float]]] = {}
+    with pass_logs() as our_logs, pass_logs() as their_logs, BenchRunner(log) as runner:
+        ours.child.environment = our_logs.add_to(ours.child.environment)
+        theirs.child.environment = their_logs.add_to(theirs.child.environment)
+        runner.start(theirs, ours)  # first the one that may refuse an option
+        builds = {THIS: ours.facts(), OTHER: theirs.facts() | {"program": str(other)}}
+        prompts = options.prompts_for(ours)
+        for case in options.cases:
+            count = options.prompts if case.one_by_one else options.repetitions
+            arms = runner.measure(case, [Arm(THIS, ours), Arm(OTHER, theirs)], prompts, count)
+            if case.one_by_one:
+                our_ms = our_logs.serial_ms_per_step([one.answers[0] for one in arms[THIS]])
+                their_ms = their_logs.serial_ms_per_step([one.answers[0] for one in arms[OTHER]])
+                serial[case.name] = _compare_serial_times(our_ms, their_ms)
+    cases = {case: compared(arms[THIS], arms[OTHER]) for case, arms in runner.record.repetitions.items()}
+    return {"builds": builds, **options.facts, "cases": cases, "serial_ms": serial, **runner.record.shared_keys()}
+
+
+def _compare_serial_times(ours: Sequence[float | None], theirs: Sequence[float | None]) -> dict[str, list[float]]:
+    """Return the quartiles of both builds and of their ratio, or nothing if no repetition has both."""
+    pairs = [(this, other) for this, other in zip(ours, theirs, strict=True) if this and other]
+    if not pairs:
+        return {}
+    return {
+        THIS: three_quartiles([this for this, _ in pairs]),
+        OTHER: three_quartiles([other for _, other in pairs]),
+        "ratio": three_quartiles([this / other for this, other in pairs]),
+    }
+
+
+def compared(ours: Sequence[Repetition], theirs: Sequence[Repetition]) -> dict[str, dict[str, float | None]]:
+    """Every figure of both builds, and ours over theirs with its standard error."""
+    found = {}
+    for key, (_, shares) in _FIGURES.items():
+        this = [shares(repetition) for repetition in ours]
+        other = [shares(repetition) for repetition in theirs]
+        ratio, error = pooled_ratio(this, other)
+        found[key] = {THIS: pooled(this), OTHER: pooled(other), "ratio": ratio, "error": error}
+    return found
+
+
+def as_table(result: Mapping[str, Any]) -> str:
+    """Format the result as text."""
+    lines = [f"{result['speculative_config']}, answers of up to {result['max_tokens']} tokens, through HTTP"]
+    for name, build in result["builds"].items():
+        where = f", {build['program']}" if "program" in build else ""
+        lines.append("{}: dspark {version}{}; {model} ({dtype}, {device})".format(name, where, **build))
+    for case, figures in result["cases"].items():
+        count = len(result["raw"][case][THIS]["tok_s"])
+        rows = [[f"{case}, {count} repetitions", THIS, OTHER, "ratio", "standard error"]]
+        for key, one in figures.items():
+            ratio = shown(one["ratio"], 3), shown(one["error"], 3)
+            rows.append([f"  {_FIGURES[key][0]}", shown(one[THIS]), shown(one[OTHER]), *ratio])
+        lines += ["", tables.as_columns(rows)]
+        if serial := result["serial_ms"].get(case):
+            quartiles = (f"{name} {' '.join(shown(cut, 3) for cut in cuts)}" for name, cuts in serial.items())
+            lines.append(f"  serial ms per step, quartiles: {'; '.join(quartiles)}")
+    return "\n".join([*lines, "", *remarks(result)])

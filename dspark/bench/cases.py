@@ -1,0 +1,255 @@
+"""The workloads of the serving benchmarks: the names of cases, and the requests of each repetition.
+
+All sets of prompts but `self` are model-written, and only `thoughts` is asked with `enable_thinking`. On `edit`, a
+third arm sends the file as its `prediction`. A `prefill` case strings the set's prompts together, and its rates count
+prompt tokens. The cached chat is made of Python's help texts. `dspark bench plot` draws the `behind` cases of a saved
+run, such as `docs/images/history.json`.
+
+The `chat` cases ask dspark's server for its temperature, `top_k`, `top_p` and `min_p`, and send them with every
+request, also to peers. They apply no penalty. An agent's turn reads the start of one of six modules of Python's
+standard library, another in each repetition. Its rate is the written tokens over the whole time, prefill included.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache
+
+from dspark.bench import agent_turn
+from dspark.bench.history import Messages, history, question_about
+from dspark.bench.json_prompts import SCHEMA_BY_QUESTION, SCHEMAS
+from dspark.errors import UserError
+from dspark.training.held_out import PREDICTIONS, PROMPT_SETS, chat
+
+UNTRUNCATED_SAMPLING = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
+"""Explicit sampling parameters, so that no server applies the model's recommended defaults instead."""
+TARGET_ONLY: dict[str, object] = {"dspark_speculate": False}
+WARM_UP_TOKENS = 16
+"""The length of a warm-up request's prompt, and of its answer."""
+MAX_STREAMS = 256
+MAX_TEMPERATURE = 2.0
+JSON_SET = "json"
+"""The set of prompts whose answers must fit a JSON schema."""
+_CASE_SETS = {**PROMPT_SETS, JSON_SET: tuple(SCHEMA_BY_QUESTION)}
+_ANSWERS = re.compile(rf"(?:({'|'.join(_CASE_SETS)})_)?(?:([1-9][0-9]{{0,2}})_)?(?:t([0-9](?:\.[0-9]+)?)|(chat))")
+_AGENT = re.compile(r"agent_([1-9][0-9]{0,5})_([2-9]|[1-9][0-9]{1,4})")
+_PREFILL = re.compile(r"(prefill|after)_([1-9][0-9]{0,5})")
+_HISTORY = re.compile(r"(?:behind|(about)(?!_0))_(0|[1-9][0-9]{0,5})")
+QUESTION_TOKENS = 128
+"""The context that is reserved for a question after a chat history."""
+_QUESTION_PLACES = 12
+"""The number of places in a chat history that questions ask about."""
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """A workload of `streams` concurrent requests.
+
+    A nonzero `prefill` measures the prefill of a prompt of that many tokens. With `answered`, that prompt also gets a
+    whole answer, whose speed shows what a long context costs. `alone` runs the target without drafts.
+
+    `prompt_set` overrides the run's prompts. `requests` is the number of requests per repetition, where each stream
+    sends several. With `seeded`, their seed is the number of the repetition.
+
+    `history` is the length in tokens of a chat that each prompt continues, and that servers keep in their prefix cache.
+    With `about`, the prompts ask about that chat.
+
+    With `uses_chat_sampling`, requests sample as dspark's own chats do with this model, whatever `temperature` is.
+    A nonzero `source_tokens` makes it an agent's turn, which reads a source file in a prompt of that length and writes
+    `answer_tokens`.
+    """
+
+    name: str
+    streams: int
+    temperature: float = 0.0
+    prefill: int = 0
+    alone: bool = False
+    prompt_set: str | None = None
+    requests: int | None = None
+    seeded: bool = False
+    answered: bool = False
+    history: int | None = None
+    about: bool = False
+    uses_chat_sampling: bool = False
+    source_tokens: int = 0
+    answer_tokens: int = 0
+
+    @property
+    def is_sampled(self) -> bool:
+        return bool(self.temperature) or self.uses_chat_sampling
+
+    @property
+    def one_by_one(self) -> bool:
+        """Whether each repetition sends a single prompt of a set."""
+        return self.streams == 1 and not self.prefill and not self.source_tokens
+
+    @property
+    def allows_drafts(self) -> bool:
+        """Whether the peers of `bench peers` may speculate in it."""
+        return not (self.alone or self.prefill)
+
+
+def named_case(name: str) -> Case:
+    """Return the case with this name, in one of the forms that the error lists. Raises UserError."""
+    if found := _AGENT.fullmatch(name):
+        return Case(name, 1, source_tokens=int(found[1]), answer_tokens=int(found[2]))
+    if found := _HISTORY.fullmatch(name):
+        return Case(name, 1, history=int(found[2]), about=bool(found[1]))
+    if found := _PREFILL.fullmatch(name):
+        return Case(name, 1, prefill=int(found[2]), alone=found[1] == "after", answered=found[1] == "after")
+    found = _ANSWERS.fullmatch(name)
+    if not found or int(found[2] or 1) > MAX_STREAMS or float(found[3] or 0) > MAX_TEMPERATURE:
+        raise UserError(
+            f"--case {name}: write [SET_][REQUESTS_]tTEMPERATURE, such as t0, code_t0.7 or people_16_t0, or "
+            "[SET_][REQUESTS_]chat, agent_TOKENS_TOKENS, "
+            f"prefill_TOKENS, after_TOKENS, behind_TOKENS or about_TOKENS; the sets are {', '.join(_CASE_SETS)}, "
+            f"with at most {MAX_STREAMS} requests and a temperature of at most {MAX_TEMPERATURE:g}"
+        )
+    return Case(name, int(found[2] or 1), float(found[3] or 0), prompt_set=found[1], uses_chat_sampling=bool(found[4]))
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """One request of a benchmark.
+
+    Every server gets the same prompt `tokens`, which were made from the text `question`. Requests with `cached` share a
+    prefix cache. The answer must fit `schema`, if there is one. The parameters in `sampling` override all others.
+    """
+
+    tokens: Sequence[int]
+    max_tokens: int
+    temperature: float
+    ignore_eos: bool
+    question: str = ""
+    seed: int | None = None
+    cached: bool = False
+    schema: Mapping[str, object] | None = None
+    sampling: Mapping[str, float] = field(default_factory=dict)
+
+    def body(self, predicted: bool = False) -> dict[str, object]:
+        """Return the body of a completion, or with `predicted` of a chat, since only chats take a prediction."""
+        prompt: dict[str, object] = {"prompt": self.tokens}
+        if predicted:
+            prediction = {"type": "content", "content": PREDICTIONS[self.question]}
+            prompt = {**chat(self.question), "prediction": prediction}
+        if self.cached:
+            prompt["cache_salt"] = "history"
+        if self.schema is not None:
+            prompt["structured_outputs"] = {"json": self.schema}
+        sampling = {"max_tokens": self.max_tokens, "temperature": self.temperature, "ignore_eos": self.ignore_eos}
+        seed = {} if self.seed is None else {"seed": self.seed}
+        return {**prompt, **sampling, **UNTRUNCATED_SAMPLING, **self.sampling, **seed}
+
+
+class Prompts:
+    """The requests of a run."""
+
+    def __init__(
+        self,
+        tokenize: Callable[[str], list[int]],
+        texts: Sequence[str],
+        max_tokens: int,
+        *,
+        ignore_eos: bool,
+        after_prefill: int = 1,
+        tokenize_chat: Callable[[Messages], list[int]] | None = None,
+        chat_sampling: Mapping[str, float] | None = None,
+    ) -> None:
+        """Prepare requests from `texts`, which serve the cases that name no prompt set.
+
+        `tokenize` turns a question into the tokens of a chat, and `tokenize_chat` does so for cases with a history. A
+        prompt whose prefill is measured gets an answer of `after_prefill` tokens. `chat_sampling` has the
+        parameters for the cases that use it.
+        """
+        self._texts = texts
+        self._max_tokens = max_tokens
+        self._ignore_eos = ignore_eos
+        self._after_prefill = after_prefill
+        self._tokens = cache(tokenize)
+        self._tokenize_chat = tokenize_chat
+        self._chat_sampling = chat_sampling
+        self._histories: dict[int, Messages] = {}
+
+    def tokenize_all(self, cases: Sequence[Case]) -> None:
+        """Tokenize all prompts now, so that the requests of `cases` can later be built without a running server."""
+        for texts in (PROMPT_SETS["people"], *map(self.texts, cases)):
+            for text in texts:
+                self._tokens(text)
+        for case in cases:
+            for repetition in range(len(agent_turn.TURNS) if case.source_tokens else 0):
+                self._agent_request(case, repetition)
+
+    def texts(self, case: Case) -> Sequence[str]:
+        return _CASE_SETS[case.prompt_set] if case.prompt_set else self._texts
+
+    def have_predictions(self, case: Case) -> bool:
+        asks_its_set = not case.prefill and not case.source_tokens and case.history is None
+        return asks_its_set and all(text in PREDICTIONS for text in self.texts(case))
+
+    def requests(self, case: Case, repetition: int) -> list[Request]:
+        """Return the requests of one repetition. No two repetitions begin alike, as long as the prompts last."""
+        texts = self.texts(case)
+        if case.source_tokens:
+            return [self._agent_request(case, repetition)]
+        if case.history is not None:
+            earlier = self._history(case.history)
+            question = (
+                question_about(earlier, repetition, _QUESTION_PLACES) if case.about else texts[repetition % len(texts)]
+            )
+            return [self._request_after_history(case.history, question, self._max_tokens)]
+        if case.prefill:
+            whole = [token for text in texts for token in self._tokens(text)]
+            excerpt = [whole[at % len(whole)] for at in range(61 * repetition, 61 * repetition + case.prefill)]
+            length = self._max_tokens if case.answered else self._after_prefill
+            return [Request(excerpt, length, case.temperature, ignore_eos=True)]
+        count = case.requests or case.streams
+        seed = repetition if case.seeded else None
+        chosen = [texts[number % len(texts)] for number in range(repetition * count, (repetition + 1) * count)]
+        requests = [
+            Request(self._tokens(text), self._max_tokens, case.temperature, self._ignore_eos, text, seed)
+            for text in chosen
+        ]
+        sampling = self._sampling(case)
+        return [replace(one, schema=SCHEMA_BY_QUESTION.get(one.question), sampling=sampling) for one in requests]
+
+    def _sampling(self, case: Case) -> Mapping[str, float]:
+        if not case.uses_chat_sampling:
+            return {}
+        assert self._chat_sampling is not None
+        return self._chat_sampling
+
+    def _agent_request(self, case: Case, repetition: int) -> Request:
+        question = agent_turn.write_question(repetition, case.source_tokens, lambda text: len(self._tokens(text)))
+        return Request(self._tokens(question), case.answer_tokens, case.temperature, ignore_eos=True, question=question)
+
+    def schema_warm_up(self, case: Case) -> list[Request]:
+        """Return the requests that make a server compile the case's schemas, so that no arm pays for that."""
+        if case.prompt_set != JSON_SET:
+            return []
+        tokens = self._tokens("Answer in JSON.")
+        return [Request(tokens, WARM_UP_TOKENS, case.temperature, ignore_eos=False, schema=one) for one in SCHEMAS]
+
+    def earlier_turn(self, case: Case) -> list[Request]:
+        """Return the request that makes a server and its drafter prefill the case's chat history, if it has one."""
+        return [self._request_after_history(case.history, "Count to ten.", WARM_UP_TOKENS)] if case.history else []
+
+    def _request_after_history(self, length: int, question: str, max_tokens: int) -> Request:
+        assert self._tokenize_chat is not None
+        tokens = self._tokenize_chat([*self._history(length), {"role": "user", "content": question}])
+        return Request(tokens, max_tokens, 0.0, self._ignore_eos, question, cached=True)
+
+    def _history(self, length: int) -> Messages:
+        tokenize = self._tokenize_chat
+        assert tokenize is not None
+        if length not in self._histories:
+            self._histories[length] = history(length, lambda messages: len(tokenize(messages)))
+        return self._histories[length]
+
+    def warm_up(self, case: Case) -> list[Request]:
+        """Return warm-up requests from the tails of the last chat prompts. Whole ones take a large model too long."""
+        texts = PROMPT_SETS["people"]
+        tokens = min(WARM_UP_TOKENS, self._max_tokens)
+        ends = [self._tokens(texts[-1 - number % len(texts)])[-WARM_UP_TOKENS:] for number in range(case.streams)]
+        return [Request(end, tokens, case.temperature, ignore_eos=True, sampling=self._sampling(case)) for end in ends]

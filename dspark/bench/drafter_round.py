@@ -1,0 +1,145 @@
+"""The checks of `dspark bench report --device` that time a worker's round at the size of a published drafter.
+
+The weights are random, so nothing is downloaded. Only the wire is left out.
+"""
+
+from __future__ import annotations
+
+import math
+import shutil
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+
+from dspark.app.doctor.checks import CannotCheckError, MismatchError, Outcome, Verdict
+from dspark.app.doctor.drafted_rounds import GREEDY, SPARSE, DraftedRounds
+from dspark.bench.report import format_figures
+from dspark.drafters.blocks import loading as blocks
+from dspark.drafters.blocks.drafter_config import DrafterConfig
+from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
+from dspark.drafters.blocks.shapes import draft_ids, drafter_shapes
+from dspark.drafters.kind import DraftPolicy, LoadSettings
+from dspark.drafters.mtp import kind as mtp
+from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
+from dspark.models.engines.engine import ALL_LAYERS, LLAMA, Options
+from dspark.models.shapes import EMBED
+from dspark.random_models import random_gguf, tiny_gguf
+from dspark.targets.outline import open_outline
+
+DSPARK_QWEN3_4B = DrafterConfig(
+    hidden_size=2560,
+    layers=5,
+    heads=32,
+    kv_heads=8,
+    head_dim=128,
+    intermediate_size=9728,
+    vocab_size=151_936,
+    draft_vocab_size=151_936,
+    rms_eps=1e-6,
+    rope_theta=1e6,
+    max_context=40_960,
+    target_layer_ids=(1, 9, 17, 25, 33),
+    num_target_layers=36,
+    mask_token_id=151_669,
+    block_size=7,
+    markov_rank=256,
+    confidence_head=True,
+    confidence_with_markov=True,
+)
+"""The sizes of deepseek-ai/dspark_qwen3_4b_block7."""
+CONTEXT_TOKENS = 512
+REQUESTS = 8
+TIMED_ROUNDS = 5
+_SLOT_TOKENS = 1024
+_COMMITTED_TOKENS = 3
+_MTP_DEPTH = 3
+_WORKSPACE_BYTES = 2 << 30
+"""The VRAM for the KV cache, the logits and the CUDA graphs."""
+_QWEN_FILE_BYTES = 1 << 30
+
+
+def time_dspark_drafter(device: str) -> Outcome:
+    """Time the rounds of a DSpark drafter on torch, in bf16."""
+    import torch
+
+    from dspark.app.doctor.device_check import describe_graphs
+    from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
+
+    config = DSPARK_QWEN3_4B
+    shapes = {**drafter_shapes(config), EMBED: (config.vocab_size, config.hidden_size)}
+    weight_bytes = 2 * sum(map(math.prod, shapes.values()))
+    needed_bytes = weight_bytes + _WORKSPACE_BYTES
+    if torch.cuda.mem_get_info(device)[0] < needed_bytes:
+        raise CannotCheckError(f"it needs {needed_bytes / 2**30:.1f} GiB of free VRAM")
+    torch.manual_seed(0)
+    weights = {}
+    for name, shape in shapes.items():
+        if name.endswith("norm.weight"):
+            weights[name] = torch.ones(shape, device=device, dtype=torch.bfloat16)
+        else:
+            weights[name] = torch.randn(shape, device=device, dtype=torch.bfloat16).mul_(shape[-1] ** -0.5)
+    loading = LoadSettings(device, "bf16", REQUESTS, _SLOT_TOKENS, stop_below=0.0)
+    network = DrafterNetwork(config, weights, max_positions=_SLOT_TOKENS)
+    drafter = blocks.lead(network, config, draft_ids(config, None), loading)
+    drafting = DraftedRounds(drafter, CheckpointSpec(Path(), config), loading)
+    table = _time_rounds(drafting, config.block_size, config.vocab_size)
+    sizes = f"a DSpark drafter with {weight_bytes / 1e9:.2f} GB of weights"
+    return Outcome(Verdict.PASSED, f"{sizes} drafts whole chains; {describe_graphs(drafting)}", table=table)
+
+
+def time_llama_mtp_head(gpu: int) -> Outcome:
+    """Time the rounds of an MTP head with the sizes of Qwen3.5-4B's on a GPU of llama.cpp."""
+    options = Options(LLAMA, n_gpu_layers=ALL_LAYERS, tensor_split="0," * gpu + "1")
+    loading = LoadSettings("cpu", "auto", REQUESTS, _SLOT_TOKENS, stop_below=0.0, engine=LLAMA, engine_options=options)
+    with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+        if shutil.disk_usage(folder).free < 2 * _QWEN_FILE_BYTES:  # the worker makes a copy of the head
+            raise CannotCheckError("it needs 2 GiB of free disk space for temporary files")
+        target = write_qwen_with_head(Path(folder))
+        outline = open_outline(str(target))
+        head = mtp.name_of(str(target))
+        spec = on_llama_cpp.read(head, outline.config)
+        drafting = DraftedRounds(on_llama_cpp.load(Path(head), outline, loading), spec, loading)
+        table = _time_rounds(drafting, _MTP_DEPTH, spec.vocab_size)
+    sizes = f"an MTP head of width {outline.config.hidden_size} with {spec.vocab_size:,} tokens"
+    return Outcome(Verdict.PASSED, f"{sizes} drafts whole chains", table=table)
+
+
+def write_qwen_with_head(folder: Path, sizes: Mapping[str, int] | None = None, vocab_size: int | None = None) -> Path:
+    """Write a random GGUF with the first layers and the MTP head of Qwen3.5-4B, optionally with other sizes."""
+    like = random_gguf.named("qwen3.5-4b", layers=4)
+    model = replace(like, vocab=vocab_size or like.vocab, thinks=False, metadata={**like.metadata, **(sizes or {})})
+    file = folder / "qwen.gguf"
+    random_gguf.write(file, model, "Q4_K_M", print, vocabulary=tiny_gguf.make_vocabulary("qwen35"))
+    return file
+
+
+def _time_rounds(drafting: DraftedRounds, depth: int, vocab_size: int) -> list[list[str]]:
+    """Tabulate the median time of a round, after one that warms up. Raises MismatchError for an incomplete chain."""
+
+    def time_round_ms(requests: int, policy: DraftPolicy) -> float:
+        started_s = time.perf_counter()
+        for slot in range(requests):
+            drafting.commit(slot, _COMMITTED_TOKENS)
+        drafts = drafting.draft([(slot, depth, policy) for slot in range(requests)])
+        elapsed_s = time.perf_counter() - started_s
+        for draft in drafts:
+            if draft.error is not None:
+                raise draft.error
+            tokens = draft.proposal.tokens
+            if len(tokens) != depth or not all(0 <= token < vocab_size for token in tokens):
+                raise MismatchError(f"a chain of {depth} drafts has the tokens {list(tokens)}")
+        return 1000 * elapsed_s
+
+    for slot in range(REQUESTS):
+        drafting.open(slot, CONTEXT_TOKENS)
+    rows = [["requests", f"ms for {depth} greedy drafts", f"ms for {depth} sampled drafts"]]
+    for requests in (1, REQUESTS):
+        medians_ms = []
+        for policy in (GREEDY, SPARSE):
+            time_round_ms(requests, policy)
+            medians_ms.append(median(time_round_ms(requests, policy) for _ in range(TIMED_ROUNDS)))
+        rows.append([str(requests), *format_figures(*medians_ms)])
+    return rows

@@ -1,0 +1,69 @@
+"""Compares greedy answers with and without drafts, on any server with vLLM's fields for completions.
+
+A GPU's logits depend on the batch, so drafts may swap two nearly tied tokens. Any other change is a fault.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from dspark.app.doctor.checks import MismatchError
+from dspark.bench.streamed_completions import SILENCE_S, call
+
+PROMPTS = (
+    "The capital of France is",
+    "def fibonacci(n):\n    ",
+    "One, two, three, four, five,",
+    "Question: Why is the sky blue?\nAnswer:",
+)
+ANSWER_TOKENS = 32
+NEAR_TIE_NATS = 0.5
+"""The largest gap between two logits that rounding may close. In bf16, logits from 16 to 32 have steps of 0.125."""
+
+
+@dataclass(frozen=True, slots=True)
+class GreedyAnswer:
+    text: str
+    token_ids: list[int]
+    margins_nats: list[float]
+    """The lead of each token over the second best, if logprobs were requested."""
+    speculation: dict[str, Any]
+    """A dspark server's draft counters."""
+
+
+def ask_greedily(url: str, **fields: object) -> list[GreedyAnswer]:
+    """Have each of `PROMPTS` answered. A reference needs the field `logprobs=2`. Raises RequestFailed."""
+    body = {"max_tokens": ANSWER_TOKENS, "temperature": 0, "ignore_eos": True, "return_token_ids": True, **fields}
+    answers = []
+    for prompt in PROMPTS:
+        reply = call(url, "/v1/completions", {"prompt": prompt, **body}, SILENCE_S)
+        choice = reply["choices"][0]
+        margins = [_margin_nats(best) for best in (choice.get("logprobs") or {}).get("top_logprobs", ())]
+        answers.append(GreedyAnswer(choice["text"], choice["token_ids"], margins, reply.get("speculation") or {}))
+    return answers
+
+
+def _margin_nats(logprobs: dict[str, float]) -> float:
+    """Return the best token's lead. It is unknown, and taken for 0, if two partial characters share one key."""
+    best, *others = sorted(logprobs.values(), reverse=True)
+    return best - others[0] if others else 0.0
+
+
+def compare(reference: Sequence[GreedyAnswer], answers: Sequence[GreedyAnswer], cause: str) -> str:
+    """Say how many answers equal the reference. Raises MismatchError if `cause` has changed one without a near-tie."""
+    near_tie_count = 0
+    for wanted, found in zip(reference, answers, strict=True):
+        if len(found.token_ids) != len(wanted.token_ids):
+            raise MismatchError(f"{cause}, an answer has {len(found.token_ids)} of {len(wanted.token_ids)} tokens")
+        pairs = enumerate(zip(wanted.token_ids, found.token_ids, strict=True))
+        position = next((position for position, (one, other) in pairs if one != other), None)
+        if position is None:
+            continue
+        margin_nats = wanted.margins_nats[position]
+        if not margin_nats <= NEAR_TIE_NATS:
+            raise MismatchError(f"{cause}, greedy token {position} changes, although it led by {margin_nats:.1f} nats")
+        near_tie_count += 1
+    same = f"{cause}, {len(answers) - near_tie_count} of {len(answers)} greedy answers stay the same"
+    return f"{same}, and the others part at a near-tie" if near_tie_count else same

@@ -1,0 +1,211 @@
+"""The checks of `dspark bench report --target`, which say in plain words whether a model runs correctly here.
+
+Each run loads the model in a process of its own, after the previous one has ended. The *reference* is the first backend
+that works, usually the packed engine with the best instruction set. A check passes only if it has compared something.
+Errors can name paths, so their texts go to the terminal and never into a finding.
+
+docs/reference/benchmark-methods.md explains the limits, and tests/benchmarks/bench_rope_limits.py measures their
+margins.
+"""
+
+from __future__ import annotations
+
+import math
+import subprocess
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+import numpy as np
+
+from dspark.app.doctor.checks import Verdict
+from dspark.bench.isolation import CrashError, call_isolated
+from dspark.bench.model_runs import PLAIN, Backend, Measurement, PreparedModel, RopeChange, measure
+from dspark.bench.report import Log, format_figures
+from dspark.bench.streamed_completions import Answer
+from dspark.errors import UserError
+from dspark.models.engines.engine import LLAMA
+from dspark.native import step_library
+from dspark.reports.tables import Rows
+
+MAX_PERPLEXITY = 100.0
+MAX_DIVERGENCE_NATS = 0.05
+# The next three are ratios of the perplexity with a changed RoPE to that with the model's own.
+_DECISIVE_RATIO = 0.5
+_HELPFUL_RATIO = 0.95
+_HARMFUL_RATIO = 1.1
+_MIN_LOG_RANK_GAIN = 0.02
+ROPE_CHANGES = (
+    RopeChange("the other layout", swaps_layout=True),
+    RopeChange("a tenth of the base", base_factor=0.1),
+    RopeChange("ten times the base", base_factor=10),
+)
+_PLAIN_SCORED_TOKENS = 32
+_RUN_TIMEOUT_S = 1800
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    verdict: Verdict
+    reason: str
+
+
+Findings = dict[str, Finding]
+"""Findings by the question that each answers."""
+Outcome = Measurement | Finding
+"""A run's measurement, or the reason why there is none."""
+
+
+def check_model(model: PreparedModel, timing_s: float, log: Log) -> tuple[Findings, Rows]:
+    """Run the model on every backend, timing each for `timing_s`. Return the findings and the table of speeds."""
+    outcomes = _run_backends(model, timing_s, log)
+    backend = _find_reference(outcomes)
+    reference = outcomes[backend] if backend else None
+    sanity = Finding(Verdict.NOT_CHECKED, "no engine has run the model")
+    rope = Finding(Verdict.NOT_CHECKED, "this needs the packed engine")
+    if backend and isinstance(reference, Measurement):
+        sanity = judge_perplexity(reference.perplexity, model.vocab_size)
+        if backend.engine == "packed":
+            changed = {change: _run(model, backend, log, rope_change=change) for change in ROPE_CHANGES}
+            rope = judge_rope(reference, changed, model.vocab_size)
+    findings = {"Is the perplexity sane?": sanity, "Does the RoPE fit the weights?": rope}
+    for other, outcome in outcomes.items():
+        question = f"Does {other} agree with {backend}?" if backend else f"Does {other} run?"
+        if isinstance(outcome, Finding):
+            findings[question] = outcome
+        elif other != backend and isinstance(reference, Measurement):
+            findings[question] = judge_agreement(reference, outcome)
+    return findings, _tabulate_speeds(outcomes)
+
+
+def _run_backends(model: PreparedModel, timing_s: float, log: Log) -> dict[Backend, Outcome]:
+    outcomes: dict[Backend, Outcome] = {}
+    for instructions in reversed(step_library.usable_instructions()):
+        backend = Backend("packed", instructions)
+        is_shortened = instructions == PLAIN and _find_reference(outcomes) is not None
+        text_ids = model.text_ids[:_PLAIN_SCORED_TOKENS] if is_shortened else model.text_ids
+        outcomes[backend] = _run(replace(model, text_ids=text_ids), backend, log, timing_s)
+    # torch must not be blamed for the crash of an instruction set.
+    working = _find_reference(outcomes) or next(iter(outcomes))
+    for engine in model.obstacles:
+        if engine != "packed":
+            backend = Backend(engine, working.instructions)
+            outcomes[backend] = _run(model, backend, log, timing_s)
+    return outcomes
+
+
+def _find_reference(outcomes: Mapping[Backend, Outcome]) -> Backend | None:
+    return next((backend for backend, outcome in outcomes.items() if isinstance(outcome, Measurement)), None)
+
+
+def _run(
+    model: PreparedModel, backend: Backend, log: Log, timing_s: float = 0.0, rope_change: RopeChange | None = None
+) -> Outcome:
+    if obstacle := model.obstacles[backend.engine]:
+        return Finding(Verdict.NOT_CHECKED, obstacle)
+    purpose = f"to try RoPE with {rope_change.label}" if rope_change else "and timing it"
+    log(f"scoring {len(model.text_ids)} tokens on {backend}, {purpose}")
+    try:
+        measured = call_isolated(partial(measure, model, backend, timing_s, rope_change), _RUN_TIMEOUT_S)
+    except subprocess.TimeoutExpired:
+        return Finding(Verdict.NOT_CHECKED, f"it hangs or is too slow: stopped after {_RUN_TIMEOUT_S // 60} minutes")
+    except UserError as error:
+        return report_error(error, str(backend), log)
+    log(f"  perplexity {measured.perplexity:,.1f}")
+    if math.isnan(measured.perplexity):
+        return Finding(Verdict.FAILED, f"{backend} computes logits that are NaN or infinite")
+    return measured
+
+
+def report_error(error: UserError, subject: str, log: Log) -> Finding:
+    """Log an error of `subject`, and return it as a finding that holds nothing private."""
+    log(f"{subject}: {error}")
+    cause = str(error) if isinstance(error, CrashError) else "it ended with an error, which the terminal shows"
+    return Finding(Verdict.FAILED, f"{subject}: {cause}")
+
+
+def _is_guessing(perplexity: float, vocab_size: int) -> bool:
+    """Return whether a model is hardly better than the uniform distribution, whose perplexity is `vocab_size`."""
+    return perplexity > vocab_size / 2
+
+
+def judge_perplexity(perplexity: float, vocab_size: int) -> Finding:
+    """Judge the reference's perplexity. Random weights do not fail, because people use them to measure speed."""
+    measured = f"it is {perplexity:,.1f} on English prose"
+    if _is_guessing(perplexity, vocab_size):
+        reason = f"{measured}, which is mere guessing: unless its weights are random, THE MODEL IS BROKEN here"
+        return Finding(Verdict.INCONCLUSIVE, reason)
+    if perplexity > MAX_PERPLEXITY:
+        causes = "the file is damaged or too coarsely quantised, dspark misreads it, or the model knows little English"
+        return Finding(Verdict.FAILED, f"{measured}, above the limit of {MAX_PERPLEXITY:.0f}: {causes}")
+    return Finding(Verdict.PASSED, f"{measured}, and the limit is {MAX_PERPLEXITY:.0f}")
+
+
+def judge_rope(reference: Measurement, changed: Mapping[RopeChange, Outcome], vocab_size: int) -> Finding:
+    """Judge a model's RoPE by whether another one predicts the text better.
+
+    A wrong base can leave the perplexity within the range of healthy models. And if the file itself states it, all
+    engines agree on it.
+
+    A small gain alone proves nothing: the healthy granite-3.1-1b-a400m gains from a smaller and from a larger base, and
+    an overconfident model gains from whatever flattens its distributions. So such a gain fails the check only if the
+    other changes do harm, and if the right tokens also rank higher.
+    """
+    measured = {change: one for change, one in changed.items() if isinstance(one, Measurement)}
+    if len(measured) < len(changed):
+        return Finding(Verdict.NOT_CHECKED, "a run with a changed RoPE gave no result")
+    best_change = min(measured, key=lambda change: measured[change].perplexity)
+    best = measured.pop(best_change)
+    if _is_guessing(min(reference.perplexity, best.perplexity), vocab_size):
+        return Finding(Verdict.INCONCLUSIVE, "the model only guesses with every RoPE that was tried")
+    effect = f"{best_change.label} takes the perplexity from {reference.perplexity:,.1f} to {best.perplexity:,.1f}"
+    ratio = best.perplexity / reference.perplexity
+    if ratio > _HELPFUL_RATIO:
+        return Finding(Verdict.PASSED, f"no change to it clearly helps: at best, {effect}")
+    others_harm = all(other.perplexity > _HARMFUL_RATIO * reference.perplexity for other in measured.values())
+    ranks_higher = reference.mean_log_rank - best.mean_log_rank > _MIN_LOG_RANK_GAIN
+    if ratio < _DECISIVE_RATIO or (others_harm and ranks_higher):
+        return Finding(Verdict.FAILED, f"{effect}: probably the file has a wrong RoPE, or dspark misreads it")
+    return Finding(Verdict.INCONCLUSIVE, f"{effect}, but in a way that also occurs with healthy models")
+
+
+def judge_agreement(reference: Measurement, other: Measurement) -> Finding:
+    """Compare two backends by their mean KL divergence, which shows errors that cancel out in a perplexity."""
+    token_count = len(other.distributions)
+    smallest_probability = np.finfo(np.float64).tiny
+    p = np.maximum(reference.distributions[:token_count], smallest_probability)
+    q = np.maximum(other.distributions, smallest_probability)
+    divergence = float((p * np.log(p / q)).sum(axis=1).mean())
+    figures = f"KL divergence {divergence:.4f} nats over {token_count} tokens, limit {MAX_DIVERGENCE_NATS}"
+    if token_count == len(reference.distributions):
+        figures += f"; perplexity {other.perplexity:,.1f} against {reference.perplexity:,.1f}"
+    if divergence <= MAX_DIVERGENCE_NATS:
+        return Finding(Verdict.PASSED, f"they predict nearly the same ({figures})")
+    return Finding(Verdict.FAILED, f"they differ by more than rounding should cause ({figures})")
+
+
+def judge_drafts(alone: Sequence[Answer], drafted: Sequence[Answer], engine: str, dtype: str) -> Finding:
+    """Compare a server's greedy answers to the same prompts, without and with drafts."""
+    changed_count = sum(1 for one, other in zip(alone, drafted, strict=True) if one.text != other.text)
+    if changed_count:
+        changed = f"{changed_count} of {len(alone)} greedy answers changed"
+        if engine == LLAMA or dtype == "bf16":
+            cause = "this engine's logits depend on the batch, so two nearly tied tokens can swap places"
+            return Finding(Verdict.INCONCLUSIVE, f"{changed}, but {cause}")
+        return Finding(Verdict.FAILED, f"{changed}, which must never happen on this engine")
+    verified = sum(answer.speculation.get("verified", 0) for answer in drafted)
+    accepted = sum(answer.speculation.get("accepted", 0) for answer in drafted)
+    if not verified:
+        return Finding(Verdict.NOT_CHECKED, "the server verified no drafts in these answers")
+    unchanged = f"{len(alone)} of {len(alone)} greedy answers stayed the same"
+    return Finding(Verdict.PASSED, f"{unchanged}, with {accepted} of {verified} draft tokens accepted")
+
+
+def _tabulate_speeds(outcomes: Mapping[Backend, Outcome]) -> Rows:
+    rows: list[Sequence[object]] = [["engine", "prefill, tokens/s", "decode, tokens/s"]]
+    for backend, outcome in outcomes.items():
+        if isinstance(outcome, Measurement) and (speed := outcome.speed):
+            rows.append([backend, *format_figures(speed.prefill_tokens_per_s, speed.decode_tokens_per_s)])
+        else:
+            rows.append([backend, "not measured", "not measured"])
+    return rows

@@ -1,0 +1,222 @@
+"""The servers that benchmarks start as child processes. `dspark serve` is here, and others are in `llama_servers`.
+
+Each listens on a loopback port of its own, is waited for with a deadline, and is ended by its process id. What it
+printed last is in the error when it does not start, or ends while it answers.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+import uuid
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol
+
+from dspark.bench.endpoint_view import EndpointView
+from dspark.bench.processes import RestartableProcess, cpu_seconds, peak_rss_kib, process_tree, rss_kib
+from dspark.bench.streamed_completions import Answer, Body, RequestFailed, ask, ask_together, call
+from dspark.errors import UserError
+from dspark.pairing.store import FOLDER_VARIABLE as PAIRINGS
+from dspark.training.held_out import chat
+
+if TYPE_CHECKING:
+    from dspark.startup.pair import Pair
+
+START_TIMEOUT_S = 900.0
+IDLE_WINDOW_S = 0.1
+IDLE_TIMEOUT_S = 60.0
+IDLE_CORES = 0.25
+"""A server counts as idle once it uses fewer cores than this during `IDLE_WINDOW_S`."""
+NO_DRAFTS = '{"method": "dspark", "num_speculative_tokens": 0}'
+
+
+@dataclass(frozen=True, slots=True)
+class Capacity:
+    """The size that all compared servers get: the concurrent requests, and the context of each in tokens."""
+
+    slots: int
+    context: int
+
+    def arguments(self, target: str) -> list[str]:
+        """Return the options that give any dspark role this capacity and `target`, which is empty for the default."""
+        named = ["--target", target] if target else []
+        return [*named, "--slots", str(self.slots), "--max-context", str(self.context)]
+
+
+class Server:
+    """A dspark server that runs already, and the parent of those that a benchmark starts."""
+
+    def __init__(self, name: str, url: str = "") -> None:
+        self.name = name
+        self.url = url
+
+    def ask(self, bodies: Sequence[Body], streams: int = 1) -> tuple[float, list[Answer], list[str]]:
+        """Seconds until the last request has ended, answers and failures. Raises UserError if none is answered."""
+        seconds, answers, failures = ask_together(self._answer, [self._adapted(body) for body in bodies], streams)
+        if not answers:
+            raise self.failed(failures[0])
+        return seconds, answers, failures
+
+    def _answer(self, body: Body) -> Answer:
+        return ask(self.url, body)
+
+    def _adapted(self, body: Body) -> Body:
+        """Add a unique salt, so that neither target nor drafter reuses anything from an earlier request."""
+        return {"cache_salt": uuid.uuid4().hex, **body}
+
+    def failed(self, failure: str) -> UserError:
+        return UserError(f"{self.name} failed: {failure}")
+
+    def tokenize(self, question: str) -> list[int]:
+        """Tokenize `question` as a chat, with the model's template."""
+        return list(call(self.url, "/tokenize", chat(question))["tokens"])
+
+    def tokenize_chat(self, messages: Sequence[Mapping[str, str]]) -> list[int]:
+        return list(call(self.url, "/tokenize", {**chat(""), "messages": messages})["tokens"])
+
+    def chat_sampling(self) -> dict[str, float]:
+        """Return the temperature and the truncations with which dspark's own chats sample from this server's model."""
+        properties = call(self.url, "/props")
+        defaults = properties["default_generation_settings"]["params"]
+        chosen = defaults | (properties.get("dspark_chat", {}).get("sampling") or {})
+        return {name: chosen[name] for name in ("temperature", "top_k", "top_p", "min_p")}
+
+    def wait_until_idle(self) -> None:
+        """Wait for the end of any work that a start leaves behind."""
+
+    def counters(self) -> dict[str, float]:
+        """The series of its `/metrics`, where a report needs them. Raises UserError."""
+        return {}
+
+
+class Far(Protocol):
+    """What holds some of a server's layers: `far_side.FarSide`."""
+
+    def started(self, near: RestartableProcess) -> AbstractContextManager[None]: ...
+    def counters(self) -> dict[str, float]: ...
+    def cpu_seconds(self) -> float: ...
+    def stop(self) -> None: ...
+
+
+class ChildServer(Server):
+    """One server process with its descendants."""
+
+    def __init__(self, name: str, child: RestartableProcess) -> None:
+        super().__init__(name)
+        self.child = child
+        self.far: Far | None = None
+
+    def start(self) -> None:
+        """Start, and wait until it answers. Raises UserError."""
+        try:
+            with self.far.started(self.child) if self.far else nullcontext():
+                self.child.start()
+        except OSError as error:
+            raise UserError(f"{self.name} cannot be started: {error}") from None
+        self._wait()
+
+    def _wait(self) -> None:
+        """Wait until the process has printed its address."""
+        self.url = self.child.wait_ready(START_TIMEOUT_S).split()[0]
+
+    def failed(self, failure: str) -> UserError:
+        status = self.child.ended(1.0)
+        what = f"failed: {failure}" if status is None else f"ended with {status} while it answered"
+        return UserError(self.child.with_last_lines(what))
+
+    def resident_mib(self) -> list[float]:
+        """Resident memory of the process that listens, then of its descendants."""
+        return [round(rss_kib(pid) / 1024, 1) for pid in process_tree(self.child.pid)]
+
+    def peak_mib(self) -> float:
+        """Return the sum of its processes' peak resident memory."""
+        return round(sum(map(peak_rss_kib, process_tree(self.child.pid))) / 1024, 1)
+
+    def cpu_seconds(self) -> float:
+        """Processor time used so far, descendants included."""
+        return sum(cpu_seconds(pid) for pid in process_tree(self.child.pid)) + (
+            self.far.cpu_seconds() if self.far else 0
+        )
+
+    def counters(self) -> dict[str, float]:
+        return self.far.counters() if self.far else {}
+
+    def stop(self) -> None:
+        """End it, whatever state it is in."""
+        self.child.stop()
+        if self.far:
+            self.far.stop()
+
+
+class DsparkServer(ChildServer):
+    """`dspark serve` with the given capacity and without a prefix cache. `arguments` override those options."""
+
+    ROLE = "serve"
+
+    def __init__(
+        self,
+        name: str,
+        target: str,
+        speculative: str,
+        capacity: Capacity,
+        arguments: Sequence[str] = (),
+        program: Path | None = None,
+    ) -> None:
+        """Prepare the command. `program` is the executable of another build, to run instead of this one."""
+        words = [self.ROLE, "--port", "0", "--speculative-config", speculative, "--no-enable-prefix-caching"]
+        super().__init__(
+            name, dspark_child(name, [*words, *capacity.arguments(target), *arguments], "ready: ", program)
+        )
+
+    def wait_until_idle(self) -> None:
+        """Wait until the planner has finished its idle-time profiling, which would slow down the first arm."""
+        for _ in range(round(IDLE_TIMEOUT_S / IDLE_WINDOW_S)):
+            before = self.cpu_seconds()
+            time.sleep(IDLE_WINDOW_S)
+            if self.cpu_seconds() - before < IDLE_CORES * IDLE_WINDOW_S:
+                return
+
+    def counters(self) -> dict[str, float]:
+        return counters_at(self.url) | super().counters()
+
+    def facts(self) -> dict[str, Any]:
+        """Its version and model, and what it really computes in: without its compiled pass, it falls back to fp32."""
+        about = call(self.url, "/version")
+        models = call(self.url, "/v1/models")
+        return {**about["engine"], "version": about["version"], "model": models["data"][0]["id"]}
+
+
+def dspark_child(name: str, words: Sequence[str], ready_prefix: str, program: Path | None = None) -> RestartableProcess:
+    """A role of this build, or of the one whose executable is `program`.
+
+    Neither it nor its worker may import the other build: not from the working directory, nor through our PYTHONPATH.
+    Nor may a machine join it that the user has paired: its folder of pairings is one that cannot exist.
+    """
+    command = [str(program)] if program else [sys.executable, "-P", "-m", "dspark.cli"]
+    environment = {"PYTHONSAFEPATH": "1", **({"PYTHONPATH": ""} if program else {})}
+    environment[PAIRINGS] = str(Path(os.devnull) / "pairings")
+    return RestartableProcess(name, [*command, *words], ready_prefix, Path(os.devnull), environment=environment)
+
+
+def download_models(target: str, speculative: str) -> Pair:
+    """Download target and drafter, which servers in network namespaces could not reach. Raises UserError."""
+    from dspark.app.options.settings import ModelOptions
+    from dspark.app.serving import model_setup
+    from dspark.startup import steps
+    from dspark.startup.speculative import parse
+
+    described = model_setup.describe(ModelOptions(target=target))
+    pair = steps.choose(described, parse(speculative), lambda line: None, local_workers=1)
+    return steps.download(pair, lambda line: None)
+
+
+def counters_at(url: str) -> dict[str, float]:
+    """Return the series of the server's `/metrics`. Raises RequestFailed."""
+    try:
+        return EndpointView(url).metrics().series
+    except OSError as error:
+        raise RequestFailed(f"{url}/metrics: {error}") from None

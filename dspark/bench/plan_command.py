@@ -1,0 +1,56 @@
+"""`dspark bench plan`, which measures the inputs of `dspark plan` and tests its predictions."""
+
+from __future__ import annotations
+
+import json
+from typing import Annotated
+
+import typer
+from typer import Option
+
+from dspark.app import laboratory
+from dspark.app.options.common import DEFAULT_SPECULATIVE, Device, Dtype, Json, Speculative, Target, Threads
+from dspark.app.options.settings import Drafting
+from dspark.app.serving import standalone, worker_setup
+
+
+def bench_plan(
+    target: Target = "embedded",
+    speculative: Speculative = DEFAULT_SPECULATIVE,
+    device: Device = "cpu",
+    dtype: Dtype = "auto",
+    threads: Threads = None,
+    repetitions: Annotated[int, Option(min=1, help="How often to measure; the result is the median.")] = 3,
+    simulated: Annotated[
+        bool,
+        Option(
+            "--simulated",
+            help="Compare with simulated fleets instead, of up to 1,000 requests on 64 workers. It needs a checkout.",
+        ),
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Measure the inputs of `dspark plan`, and compare its predictions with other loads and links."""
+    machine = standalone.prepare_options(target, device, dtype, threads, 8, 256)
+    from dspark.bench import plan as benchmark
+
+    if simulated:
+        result = laboratory.load("simulated_fleets", "`dspark bench plan --simulated`")()
+    else:
+        whole_chains = Drafting(stop_below=0.0)  # the model is of a fixed depth
+        pair = standalone.open_pair(machine, speculative, lambda line: None)
+        with worker_setup.local_workers(
+            machine, pair, 1, whole_chains, restart=False, log=lambda line: None
+        ) as workers:
+            drafter = pair.drafter
+            if drafter is None:
+                raise typer.BadParameter("without a drafter in a worker there is nothing to plan")
+            (worker,) = workers
+            worker.wait_ready()
+            result = benchmark.measured(
+                lambda relay: standalone.build_spark(machine, speculative, relay, 5000),
+                worker.endpoint,
+                drafter,
+                repetitions,
+            )
+    typer.echo(json.dumps(result, indent=1) if as_json else benchmark.as_table(result))

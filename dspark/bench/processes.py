@@ -1,0 +1,204 @@
+"""The processes of benchmarks and chaos runs.
+
+They are other programs, other builds of dspark, and servers that a run freezes on purpose. So unlike the product's
+children they have no link: they are ready when they print the line for which a user's script would wait.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TypeVar
+
+import psutil
+
+from dspark.errors import UserError
+from dspark.process.api_keys import KEY_VARIABLE
+from dspark.process.children import child
+from dspark.system import termination_signals
+
+_Value = TypeVar("_Value")
+
+
+class StartError(UserError):
+    """A child ended, or said nothing, before it was ready; the text holds its last lines."""
+
+
+class RestartableProcess:
+    """One process at a time: after it has ended, `start` starts its successor with the same command."""
+
+    def __init__(
+        self,
+        name: str,
+        command: Sequence[str],
+        ready_prefix: str,
+        log: Path,
+        on_line: Callable[[str], None] | None = None,
+        environment: Mapping[str, str] | None = None,
+    ) -> None:
+        """`on_line` gets every line but the ready one; `log` is appended to; `environment` is added to this one's."""
+        self.name = name
+        self.command = list(command)
+        self._prefix = ready_prefix
+        self._log = log
+        self._on_line = on_line
+        # The key of the user's own servers would make this one refuse a benchmark's requests.
+        inherited = {variable: value for variable, value in os.environ.items() if variable != KEY_VARIABLE}
+        self.environment = {**inherited, **(environment or {})}
+        self._ready = threading.Event()
+        self._ready_text = ""
+        self._child: child.Child | None = None
+
+    @property
+    def process(self) -> subprocess.Popen[bytes] | None:
+        """The process that was started last."""
+        return self._child.process if self._child else None
+
+    @property
+    def pid(self) -> int:
+        """The id of the process that was started last."""
+        assert self.process is not None
+        return self.process.pid
+
+    def start(self) -> None:
+        """Spawn; returns at once."""
+        self._ready.clear()
+        with signals_held():
+            self._child = child.Child(
+                self.command,
+                on_output=self._read_line,
+                has_link=False,
+                stdin=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                env=self.environment,
+            )
+
+    def wait_ready(self, timeout_s: float = 120.0) -> str:
+        """What follows the prefix on the ready line. Raises StartError."""
+        self.wait_until(lambda: self._ready.wait(0.05), timeout_s)
+        return self._ready_text
+
+    def wait_until(self, ready: Callable[[], bool], timeout_s: float) -> None:
+        """Ask `ready`, which takes its time, until it says yes. Raises StartError when the child ends, or is late."""
+        until = time.monotonic() + timeout_s
+        while not ready():
+            if self._child is not None and self._child.has_ended:
+                raise StartError(self.with_last_lines("ended at start"))
+            if time.monotonic() > until:
+                raise StartError(self.with_last_lines(f"was not ready after {timeout_s:.0f} s"))
+
+    def with_last_lines(self, what: str) -> str:
+        """The child's name, what befell it, and the last lines that it printed."""
+        return f"{self.name} {what}:\n" + "\n".join(self._child.tail if self._child else ())
+
+    def _read_line(self, line: str) -> None:
+        is_ready_line = line.startswith(self._prefix)
+        if self._on_line is not None and not is_ready_line:
+            self._on_line(line)
+            return
+        with self._log.open("a", encoding="utf-8") as log:
+            log.write(line + "\n")
+        if is_ready_line:
+            self._ready_text = line.removeprefix(self._prefix)
+            self._ready.set()
+
+    def signal(self, number: int) -> None:
+        """Send a signal to the process, by its id; harmless when it has ended."""
+        if self.process is not None:
+            self.process.send_signal(number)
+
+    def ended(self, timeout_s: float) -> int | None:
+        """The exit status once the process has ended and was waited for; None when it still runs."""
+        assert self._child is not None
+        self._child.wait(timeout_s)
+        return self._child.process.returncode
+
+    def stop(self, patience_s: float = 10.0) -> None:
+        """End it: ask, then kill. A stopped process is continued first, for it would not hear."""
+        if self._child is not None:
+            self.signal(signal.SIGCONT)
+            self._child.stop(patience_s)
+
+
+@contextmanager
+def signals_held() -> Iterator[None]:
+    """Defer interrupts until the end of the block.
+
+    Otherwise one that comes between the birth of a child and the note of its process id leaves the child behind.
+    """
+    if threading.current_thread() is not threading.main_thread():  # where no signal is handled
+        yield
+        return
+    came: list[int] = []
+    numbers = (signal.SIGINT, *termination_signals())
+    before = {number: signal.signal(number, lambda number, frame: came.append(number)) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+        for one in came:
+            signal.raise_signal(one)
+
+
+@contextmanager
+def bound_to(cores: Sequence[int]) -> Iterator[None]:
+    """Keep this thread, and what it starts, on `cores`, if there are any."""
+    if not cores:
+        yield
+        return
+    before = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, cores)
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, before)
+
+
+def ask_process(pid: int, read: Callable[[psutil.Process], _Value], if_ended: _Value) -> _Value:
+    """Return what `read` finds out about a process, or `if_ended`. Runs kill processes while they are being read."""
+    try:
+        return read(psutil.Process(pid))
+    except (psutil.NoSuchProcess, psutil.AccessDenied):  # An ended process denies access to its descriptors.
+        return if_ended
+
+
+def process_state(pid: int) -> str:
+    """Return psutil's name of a process's state, such as `psutil.STATUS_STOPPED`, or "" if there is no such process."""
+    return ask_process(pid, psutil.Process.status, "")
+
+
+def rss_kib(pid: int) -> int:
+    """Return a process's resident memory, or 0 if it has ended."""
+    return ask_process(pid, lambda process: process.memory_info().rss // 1024, 0)
+
+
+def peak_rss_kib(pid: int) -> int:
+    """Return the peak of `rss_kib`."""
+    return status_kib(pid, "VmHWM")
+
+
+def status_kib(pid: int, field: str) -> int:
+    """Return a size from Linux's status of a process, for the fields that psutil does not report."""
+    with suppress(FileNotFoundError, ProcessLookupError):
+        for line in Path(f"/proc/{pid}/status").read_text("utf-8").splitlines():
+            if line.startswith(f"{field}:"):
+                return int(line.split()[1])
+    return 0
+
+
+def cpu_seconds(pid: int) -> float:
+    """Return the user and system time of all threads of a process, or 0 if it has ended."""
+    return ask_process(pid, lambda process: sum(process.cpu_times()[:2]), 0.0)
+
+
+def process_tree(pid: int) -> list[int]:
+    """Return a process and its descendants, each parent before its children."""
+    descendants: list[psutil.Process] = ask_process(pid, lambda process: process.children(recursive=True), [])
+    return [pid, *(descendant.pid for descendant in descendants)]

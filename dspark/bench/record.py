@@ -1,0 +1,197 @@
+"""The measurements of a serving benchmark, and the statistics that all its reports share."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import zip_longest
+from typing import Any
+
+from dspark.bench.streamed_completions import Answer
+
+NOTABLE_CORES = 0.1
+"""Cores that an idle server, or other programs, may take before the table says so."""
+Shares = Sequence[tuple[float, float]]
+"""What each repetition adds to the numerator and to the denominator of a figure, such as tokens and seconds."""
+
+
+@dataclass(frozen=True, slots=True)
+class Repetition:
+    """One arm's measurements in one repetition.
+
+    `rate` is tokens per second from sending to the end; in a prefill case it is prompt tokens over TTFT. `first_s` is
+    the median TTFT. `decode_rate` is tokens per second after the first token, or 0 if there are none. `counts` says how
+    much each series of the server's `/metrics` grew. `failures` has the errors of unanswered requests.
+    """
+
+    rate: float
+    first_s: float
+    decode_rate: float = 0.0
+    seconds: float = 0.0
+    answers: Sequence[Answer] = ()
+    counts: Mapping[str, float] = field(default_factory=dict)
+    failures: Sequence[str] = ()
+
+    @staticmethod
+    def of(
+        seconds: float,
+        answers: Sequence[Answer],
+        failures: Sequence[str] = (),
+        counts: Mapping[str, float] | None = None,
+        *,
+        prefill: bool = False,
+    ) -> Repetition:
+        written = sum(answer.completion_tokens for answer in answers)
+        firsts = [answer.first_s for answer in answers]
+        rate = sum(answer.prompt_tokens for answer in answers) / max(firsts) if prefill else written / seconds
+        decode_rate = (written - len(answers)) / (seconds - min(firsts))
+        return Repetition(rate, statistics.median(firsts), decode_rate, seconds, answers, counts or {}, failures)
+
+    @property
+    def work(self) -> tuple[float, float]:
+        """The tokens and seconds that it adds to a pooled rate."""
+        return self.rate * self.seconds, self.seconds
+
+    def speculation_total(self, key: str) -> int:
+        """Sum one counter of the `speculation` field over the answers of a dspark server."""
+        return sum(answer.speculation[key] for answer in self.answers)
+
+    @property
+    def decoded(self) -> int:
+        """Tokens that steps brought: an answer's first one comes from its prefill."""
+        return sum(answer.completion_tokens - 1 for answer in self.answers)
+
+    @property
+    def steps(self) -> int:
+        return self.speculation_total("rounds") + self.speculation_total("target_only_steps")
+
+
+@dataclass
+class Cores:
+    """Processor seconds, and the seconds in which they were used."""
+
+    cpu_s: float = 0.0
+    wall_s: float = 0.0
+
+    def add(self, cpu_s: float, wall_s: float) -> None:
+        self.cpu_s += cpu_s
+        self.wall_s += wall_s
+
+    @property
+    def used(self) -> float:
+        """Cores in use, on average."""
+        return round(max(0.0, self.cpu_s) / self.wall_s, 3) if self.wall_s else 0.0
+
+
+@dataclass
+class Record:
+    """Everything that a benchmark has measured.
+
+    `repetitions` is keyed by case and arm. `idle` is the CPU use of each server while another one worked, and `others`
+    that of unrelated programs. `memory` has the MiB of each process of a server, the listening one first, and `peaks`
+    the sum of their peaks. `differences` lists the greedy answers that differ from their case's first arm, and
+    `compared` counts each arm's answers that were compared with it.
+    """
+
+    repetitions: dict[str, dict[str, list[Repetition]]] = field(default_factory=dict)
+    idle: dict[str, Cores] = field(default_factory=dict)
+    others: Cores = field(default_factory=Cores)
+    memory: dict[str, list[float]] = field(default_factory=dict)
+    peaks: dict[str, float] = field(default_factory=dict)
+    compared: Counter[str] = field(default_factory=Counter)
+    differences: list[dict[str, Any]] = field(default_factory=list)
+
+    def compare_texts(self, case: str, repetition: int) -> None:
+        """Compare each arm's answers in `repetition` (from 0) with the first arm's, unless a request has failed."""
+        (first, expected), *others = self.repetitions[case].items()
+        if any(repetitions[repetition].failures for repetitions in self.repetitions[case].values()):
+            return
+        for arm, repetitions in others:
+            for ours, theirs in zip(expected[repetition].answers, repetitions[repetition].answers, strict=True):
+                self.compared[arm] += 1
+                # Some tokenizers begin a completion with a space, and a chat's answer without.
+                texts = [ours.text.lstrip(), theirs.text.lstrip()]
+                if texts[0] != texts[1]:
+                    at = next(at for at, (a, b) in enumerate(zip_longest(*texts)) if a != b)
+                    self.differences.append({"case": case, "turn": repetition + 1, "arm": arm, "from": first, "at": at})
+
+    def shared_keys(self) -> dict[str, object]:
+        """Return the keys that every result has: text differences, other CPU use, and the raw measurements."""
+        return {
+            "greedy_texts_compared": self.compared.total(),
+            "text_differences": self.differences,
+            "idle_cores": {name: cores.used for name, cores in self.idle.items()},
+            "other_programs_cores": self.others.used,
+            "raw": {
+                case: {arm: _raw(repetitions) for arm, repetitions in arms.items()}
+                for case, arms in self.repetitions.items()
+            },
+        }
+
+
+def _raw(repetitions: Sequence[Repetition]) -> dict[str, list[float]]:
+    return {
+        "tok_s": [round(repetition.rate, 2) for repetition in repetitions],
+        "decode_tok_s": [round(repetition.decode_rate, 2) for repetition in repetitions],
+        "ttft_ms": [round(1000 * repetition.first_s, 1) for repetition in repetitions],
+    }
+
+
+def ratios(ours: Sequence[Repetition], theirs: Sequence[Repetition], figure: str) -> list[float]:
+    """Return ours over theirs for the field `figure`, in each repetition in which both sides have a value."""
+    pairs = ((getattr(a, figure), getattr(b, figure)) for a, b in zip(ours, theirs, strict=True))
+    return [a / b for a, b in pairs if a and b]
+
+
+def pooled(shares: Shares) -> float | None:
+    """The figure of all repetitions together, rounded for a report; None without a denominator."""
+    numerator, denominator = map(sum, zip(*shares, strict=True))
+    return round(numerator / denominator, 3) if denominator else None
+
+
+def pooled_ratio(ours: Shares, theirs: Shares) -> tuple[float | None, float | None]:
+    """Return the ratio of two pooled figures and its standard error, or None for what is undefined.
+
+    The error is the delta method's. Whatever affects both sides of a repetition alike, such as its prompt or the
+    machine's speed, cancels in it.
+    """
+    repetitions = [(*own, *other) for own, other in zip(ours, theirs, strict=True)]
+    sums = [sum(column) for column in zip(*repetitions, strict=True)]
+    if not all(sums):
+        return None, None
+    ratio = sums[0] / sums[1] / (sums[2] / sums[3])
+    influences = [a / sums[0] - b / sums[1] - c / sums[2] + d / sums[3] for a, b, c, d in repetitions]
+    error = (
+        round(ratio * statistics.stdev(influences) * math.sqrt(len(repetitions)), 3) if len(repetitions) > 1 else None
+    )
+    return round(ratio, 3), error
+
+
+def median(values: Sequence[float]) -> float | None:
+    """Return the median, rounded for a report, or None if there are no values."""
+    return round(statistics.median(values), 3) if values else None
+
+
+def shown(value: float | None, digits: int = 2) -> str:
+    return "-" if value is None else f"{value:.{digits}f}"
+
+
+def remarks(result: Mapping[str, Any]) -> list[str]:
+    """The lines for people about `Record.shared_keys`."""
+    differences = result["text_differences"]
+    others = result["other_programs_cores"]
+    found = [f"greedy texts: {result['greedy_texts_compared']} compared, {len(differences)} differ"]
+    found += [
+        "  {case}, repetition {turn}: '{arm}' leaves '{from}' at character {at}".format(**one) for one in differences
+    ]
+    found += [
+        f"{name} used {cores:.2f} cores while it had nothing to do: the other side was slowed down"
+        for name, cores in result["idle_cores"].items()
+        if cores > NOTABLE_CORES
+    ]
+    if others > NOTABLE_CORES:
+        found.append(f"other programs used {others:.2f} cores meanwhile: repeat this on a quiet machine")
+    return found

@@ -1,0 +1,251 @@
+"""A TCP relay on loopback that delays bytes or cuts connections: a long or a bad link on one machine.
+
+It passes bytes unchanged and in order, so it serves any transport over TCP, encrypted or not. One `select` waits for
+the next arrival or departure, because an asyncio loop rounds a delay of 0.1 ms up to a whole one.
+
+`DelayedLink` runs a relay in a process, which reads a new delay from each line of its standard input and ends when
+that closes. `RelayThread` runs one in a thread. `dspark_proto.capture` has the man in the middle that harms frames.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import socket
+import struct
+import subprocess
+import sys
+import threading
+import time
+from collections import deque
+from dataclasses import dataclass, field
+
+CHUNK_BYTES = 1 << 18
+LANE_CHUNKS_MAX = 4096
+"""A direction with more chunks under way is not read from until some have left."""
+READY_PREFIX = "delay ready "
+START_TIMEOUT_S = 30.0
+CUTS = ("reset", "half_close")
+_NO_LINGER = struct.pack("ii", 1, 0)
+"""SO_LINGER on, zero seconds: closing sends RST."""
+
+
+@dataclass(slots=True, eq=False)
+class _Lane:
+    """One direction of one connection: bytes from `source`, with the time at which they are due at `sink`."""
+
+    source: socket.socket
+    sink: socket.socket
+    chunks: deque[tuple[float, bytes]] = field(default_factory=deque)
+    open: bool = True
+    sink_is_full: bool = False
+    busy_until_s: float = 0.0
+    """The time at which a link of limited rate has transmitted all chunks."""
+
+
+class Relay:
+    """Listens on a free loopback port and opens a connection to `target` for every one that it accepts."""
+
+    def __init__(self, target: tuple[str, int], delay_ms: float = 0.0, rate_mbit: float = 0.0) -> None:
+        """Add half of `delay_ms` to each direction, and limit each to `rate_mbit` Mbit/s unless that is 0."""
+        self._seconds_per_byte = 8e-6 / rate_mbit if rate_mbit else 0.0
+        self.target = target
+        self.accepted = self.round_trips = 0
+        """A round trip is counted when the far end speaks after the near one has."""
+        self._is_asked = False
+        self.delay_ms = delay_ms
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._lanes: list[_Lane] = []  # two for each connection, first the one from the side that connected
+
+    @property
+    def port(self) -> int:
+        port: int = self._listener.getsockname()[1]
+        return port
+
+    def turn(self, *others: int) -> list[int]:
+        """Wait for bytes or for a departure; returns those descriptors of `others` that are ready."""
+        reading = {lane.source: lane for lane in self._lanes if lane.open and len(lane.chunks) < LANE_CHUNKS_MAX}
+        due = min((lane.chunks[0][0] for lane in self._lanes if lane.chunks and not lane.sink_is_full), default=None)
+        wait_s = None if due is None else max(0.0, due - time.perf_counter())
+        watched: list[socket.socket | int] = [self._listener, *reading, *others]
+        ready, _, _ = select.select(watched, [lane.sink for lane in self._lanes if lane.sink_is_full], [], wait_s)
+        for one in ready:
+            if one is self._listener:
+                self._accept()
+            elif one in reading:
+                self._read(reading[one])
+        for lane in self._lanes:
+            self._deliver(lane)
+        self._sweep()
+        return [one for one in ready if one in others]
+
+    def cut(self, how: str) -> int:
+        """Send RST ("reset") or FIN ("half_close") to every side that connected; returns how many there were."""
+        connections = list(zip(self._lanes[::2], self._lanes[1::2], strict=True))
+        for up, down in connections:
+            with contextlib.suppress(OSError):
+                if how == "reset":
+                    up.source.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+                else:
+                    up.source.shutdown(socket.SHUT_WR)
+            for lane in (up, down) if how == "reset" else (down,):
+                lane.open = False
+                lane.chunks.clear()
+        self._sweep()
+        return len(connections)
+
+    def _accept(self) -> None:
+        near, _ = self._listener.accept()
+        self.accepted += 1
+        try:
+            far = socket.create_connection(self.target)
+        except OSError:
+            near.close()  # as if the far end had refused
+            return
+        for end in (near, far):
+            end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            end.setblocking(False)  # a peer that does not read must not hold up the others, or a cut
+        self._lanes += [_Lane(near, far), _Lane(far, near)]
+
+    def _read(self, lane: _Lane) -> None:
+        try:
+            data = lane.source.recv(CHUNK_BYTES)
+        except OSError:
+            data = b""
+        lane.open = bool(data)
+        if data:
+            is_near = self._lanes.index(lane) % 2 == 0
+            if self._is_asked and not is_near:
+                self.round_trips += 1
+            self._is_asked = is_near
+        after = lane.chunks[-1][0] if lane.chunks else 0.0
+        lane.busy_until_s = max(lane.busy_until_s, time.perf_counter()) + len(data) * self._seconds_per_byte
+        lane.chunks.append((max(after, lane.busy_until_s + self.delay_ms / 2000), data))
+
+    def _deliver(self, lane: _Lane) -> None:
+        """Send what is due; an empty chunk is the end of the stream."""
+        lane.sink_is_full = False
+        try:
+            while lane.chunks and lane.chunks[0][0] <= time.perf_counter():
+                due, data = lane.chunks[0]
+                if not data:
+                    lane.sink.shutdown(socket.SHUT_WR)
+                elif (sent := lane.sink.send(data)) < len(data):
+                    lane.chunks[0] = (due, data[sent:])
+                    continue
+                lane.chunks.popleft()
+        except BlockingIOError:
+            lane.sink_is_full = True
+        except OSError:
+            lane.open = False
+            lane.chunks.clear()
+
+    def _sweep(self) -> None:
+        """Close connections both of whose directions have ended."""
+        live = {end for lane in self._lanes if lane.open or lane.chunks for end in (lane.source, lane.sink)}
+        for lane in self._lanes:
+            if lane.source not in live:
+                lane.source.close()
+        self._lanes = [lane for lane in self._lanes if lane.source in live]
+
+    def close(self) -> None:
+        """Close everything; bytes under way are lost."""
+        self._listener.close()
+        for lane in self._lanes:
+            lane.source.close()
+
+
+class RelayThread:
+    """A relay to a loopback port, in a thread of its own. `relay.target` may be set anew at any time."""
+
+    def __init__(self, target_port: int) -> None:
+        self.relay = Relay(("127.0.0.1", target_port))
+        self.port = self.relay.port
+        self.cut_connections = dict.fromkeys(CUTS, 0)
+        self._caller, self._commands = socket.socketpair()
+        self._thread = threading.Thread(target=self._run, name="relay", daemon=True)
+        self._thread.start()
+
+    def cut(self, how: str) -> int:
+        """`Relay.cut`, done by the relay's thread. Raises KeyError for a `how` that is not in `CUTS`."""
+        before = self.cut_connections[how]
+        self._caller.sendall(bytes([CUTS.index(how)]))
+        self._caller.recv(1)
+        return self.cut_connections[how] - before
+
+    def close(self) -> None:
+        self._caller.close()
+        self._thread.join(5)
+
+    def _run(self) -> None:
+        with self._commands, contextlib.closing(self.relay):
+            while True:
+                if not self.relay.turn(self._commands.fileno()):
+                    continue
+                if not (command := self._commands.recv(1)):
+                    return
+                how = CUTS[command[0]]
+                self.cut_connections[how] += self.relay.cut(how)
+                self._commands.sendall(command)
+
+
+class DelayedLink:
+    """A relay in a process of its own. `endpoint` is where to connect to; use it as a context manager."""
+
+    def __init__(self, endpoint: str, rate_mbit: float = 0.0) -> None:
+        """Start a relay to `endpoint`, which is tcp://host:port."""
+        scheme, _, address = endpoint.rpartition("://")
+        command = [sys.executable, "-P", "-m", "dspark.bench.relay", address, str(rate_mbit)]
+        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        assert self._process.stdout is not None
+        line = self._process.stdout.readline().strip()
+        if not line.startswith(READY_PREFIX):
+            self.close()
+            raise RuntimeError(f"the delaying relay did not start: {line!r}")
+        self.endpoint = f"{scheme}://{line.removeprefix(READY_PREFIX)}"
+
+    def delay(self, round_trip_ms: float) -> int:
+        """Add this much to a round trip from now on. Returns how many there have been."""
+        assert self._process.stdin is not None
+        self._process.stdin.write(f"{round_trip_ms}\n")
+        self._process.stdin.flush()
+        assert self._process.stdout is not None
+        return int(self._process.stdout.readline())  # or the next bytes could overtake the command
+
+    def close(self) -> None:
+        """End the relay by closing its standard input."""
+        for pipe in (self._process.stdin, self._process.stdout):
+            assert pipe is not None
+            pipe.close()
+        self._process.wait(START_TIMEOUT_S)
+
+    def __enter__(self) -> DelayedLink:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def main(address: str, rate_mbit: str = "0") -> None:
+    """Relay to `host:port` until standard input closes."""
+    host, _, port = address.rpartition(":")
+    relay = Relay((host, int(port)), rate_mbit=float(rate_mbit))
+    print(f"{READY_PREFIX}127.0.0.1:{relay.port}", flush=True)
+    commands = sys.stdin.fileno()
+    pending = b""
+    while True:
+        if not relay.turn(commands):
+            continue
+        data = os.read(commands, CHUNK_BYTES)
+        if not data:
+            break
+        *lines, pending = (pending + data).split(b"\n")
+        if lines:
+            relay.delay_ms = float(lines[-1])
+            print(relay.round_trips, flush=True)
+    relay.close()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

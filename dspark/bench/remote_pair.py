@@ -1,0 +1,99 @@
+"""A remote drafter on one machine: `dspark spark` and `dspark worker` on cores of their own, with a relay between."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+
+from dspark.app.serving.local_worker import READY_PREFIX, ReservedPort
+from dspark.bench.peer_servers import Capacity, ChildServer, DsparkServer, counters_at, dspark_child
+from dspark.bench.processes import bound_to
+from dspark.bench.relay import DelayedLink
+from dspark.errors import UserError
+from dspark.process import topology
+
+WORKER_SHARE = 4
+"""The worker gets one core in so many, and at least one: its model is the much smaller one."""
+
+
+@dataclass(frozen=True, slots=True)
+class Split:
+    """The CPUs of each role."""
+
+    target: tuple[int, ...]
+    worker: tuple[int, ...]
+
+
+def split_cores(cores: Sequence[tuple[int, ...]] | None = None, share: int = WORKER_SHARE) -> Split:
+    """Share out this process's cores; siblings stay together, unless there is one core alone. Raises UserError."""
+    cores = [core.cpus for core in topology.fastest(topology.cores())] if cores is None else cores
+    if len(cores) == 1:
+        cores = [(cpu,) for cpu in cores[0]]
+    if len(cores) < 2:
+        raise UserError("--link-ms needs a core for each role, and this process may run on one alone")
+    cut = len(cores) - max(1, len(cores) // share)
+    return Split(*(tuple(cpu for core in part for cpu in core) for part in (cores[:cut], cores[cut:])))
+
+
+class ServerOnShare(DsparkServer):
+    """A server that has only the target's cores, for its local drafter too."""
+
+    def __init__(
+        self, name: str, target: str, speculative: str, capacity: Capacity, arguments: Sequence[str], cores: Split
+    ) -> None:
+        super().__init__(name, target, speculative, capacity, [*arguments, "--threads", str(len(cores.target))])
+        self._cores = cores
+
+    def start(self) -> None:
+        with bound_to(self._cores.target):
+            super().start()
+
+
+class RemotePair(ServerOnShare):
+    """Both roles as one server. Each takes a thread for every core of its share."""
+
+    ROLE = "spark"
+
+    def __init__(
+        self,
+        name: str,
+        target: str,
+        speculative: str,
+        capacity: Capacity,
+        arguments: Sequence[str],
+        worker_arguments: Sequence[str],
+        cores: Split,
+    ) -> None:
+        super().__init__(name, target, speculative, capacity, arguments, cores)
+        self._stack = ExitStack()
+        self._metrics_port = ReservedPort()
+        self._stack.callback(self._metrics_port.close)
+        words = ["worker", "--listen", "plain+tcp://127.0.0.1:0", "--http-port", str(self._metrics_port.number)]
+        words += ["--threads", str(len(cores.worker)), *capacity.arguments(target), *worker_arguments]
+        name = f"the worker of {name}"
+        self._worker = ChildServer(name, dspark_child(name, words, READY_PREFIX))
+
+    def start(self) -> None:
+        self._stack.callback(self._worker.stop)
+        with bound_to(self._cores.worker):
+            self._worker.start()
+        # The relay has work only while the target waits, and must not queue behind a worker that works ahead.
+        with bound_to(self._cores.target):
+            self._link = self._stack.enter_context(DelayedLink(self._worker.url))
+        self.child.command += ["--worker", self._link.endpoint]
+        super().start()
+
+    def delay(self, round_trip_ms: float) -> None:
+        """Add this much to a round trip from now on."""
+        self._link.delay(round_trip_ms)
+
+    def counters(self) -> dict[str, float]:
+        return super().counters() | counters_at(f"http://127.0.0.1:{self._metrics_port.number}")
+
+    def cpu_seconds(self) -> float:
+        return super().cpu_seconds() + self._worker.cpu_seconds()
+
+    def stop(self) -> None:
+        with self._stack:
+            super().stop()

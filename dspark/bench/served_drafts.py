@@ -1,0 +1,101 @@
+"""Starts a server, and times its answers with and without drafts, for both forms of `dspark bench report`."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from statistics import median
+
+from dspark.app.instances import children
+from dspark.bench.report import Log, format_figures, repeat_for
+from dspark.bench.serial_time import PassLogs
+from dspark.bench.streamed_completions import Answer, ask
+from dspark.errors import UserError
+from dspark.process import child_processes
+from dspark.process.api_keys import KEY_VARIABLE
+from dspark.process.children.child import Child
+from dspark.process.children.link import Event, Message
+from dspark.reports.tables import Rows
+from dspark.training.held_out import PROMPT_SETS, chat
+
+ANSWER_TOKENS = 96
+Arms = dict[bool, list[Answer]]
+"""The answers to the same prompts, by whether they had drafts."""
+
+
+def ask_both_ways(url: str, temperature: int, is_chat: bool, seconds: float, log: Log) -> Arms:
+    """Have each prompt answered with and without drafts, in alternating order."""
+
+    def answer(question: str, **fields: object) -> Answer:
+        body = chat(question) if is_chat else {"prompt": f"Question: {question}\nAnswer:"}
+        return ask(url, {**body, "temperature": temperature, **fields})
+
+    log(f"answering with and without drafts at temperature {temperature}, for {seconds:.0f} s")
+    prompts = PROMPT_SETS["people"]
+    arms: Arms = {False: [], True: []}
+    answer("Say hello.", max_tokens=16)
+    for repetition in repeat_for(seconds):
+        prompt = prompts[repetition % len(prompts)]
+        for drafts in (repetition % 2 == 0, repetition % 2 == 1):
+            # With a salt of its own, an answer gets nothing from an earlier one.
+            salt = f"{temperature} {repetition} {drafts}"
+            arms[drafts].append(answer(prompt, max_tokens=ANSWER_TOKENS, dspark_speculate=drafts, cache_salt=salt))
+    return arms
+
+
+def tabulate_gains(arms_by_temperature: dict[int, Arms], logs: PassLogs | None = None) -> Rows:
+    """Tabulate the speeds with and without drafts. The column of the serial time needs the `logs` of the passes."""
+    head = ["temperature", "prompts", "alone, tokens/s", "with drafts", "gain", "tokens per step"]
+    rows: list[Sequence[object]] = [[*head, "serial ms per step"] if logs else head]
+    for temperature, arms in arms_by_temperature.items():
+        tokens = {drafts: sum(one.completion_tokens for one in arm) for drafts, arm in arms.items()}
+        alone, drafted = (tokens[drafts] / sum(one.total_s for one in arm) for drafts, arm in arms.items())
+        steps = tokens[True] - sum(one.speculation.get("accepted", 0) for one in arms[True])
+        figures = format_figures(alone, drafted, drafted / alone, tokens[True] / steps)
+        if logs:
+            serial_ms = [ms for ms in logs.serial_ms_per_step(arms[True]) if ms is not None]
+            figures.append(f"{median(serial_ms):.2f}" if serial_ms else "-")
+        rows.append([temperature, len(arms[True]), *figures])
+    return rows
+
+
+@contextmanager
+def serve(
+    arguments: Sequence[str], log: Log, environment: Mapping[str, str] = os.environ, *, is_verbose: bool = False
+) -> Iterator[str]:
+    """Run `dspark serve` during the block, as the user would start it, and provide its URL. Raises UserError.
+
+    `log` gets its output until it is ready. If `is_verbose`, it also gets its start-up lines and all later output.
+    """
+    options = ["--join-listen=off", "--port", "0", "--parent-pid", str(os.getpid()), *arguments]
+    command = child_processes.module_command("dspark.cli", "serve", *options)
+    # The key of the user's own servers would make this one refuse the benchmark's requests.
+    environment = {name: value for name, value in environment.items() if name != KEY_VARIABLE}
+    is_starting = True
+
+    def show(line: str) -> None:
+        if is_starting or is_verbose:
+            log(line)
+
+    def show_notice(message: Message) -> None:
+        if is_verbose and message["event"] == Event.NOTICE:
+            log(message["text"])
+
+    server = Child(
+        command,
+        on_output=show,
+        on_message=show_notice,
+        stdin=subprocess.DEVNULL,
+        stderr=subprocess.STDOUT,
+        env=environment,
+    )
+    try:
+        ready = server.wait_ready()
+        if ready is None:
+            raise UserError(f"`dspark serve` has ended ({server.explain_end()}): see its last lines")
+        is_starting = False
+        yield ready["url"]
+    finally:
+        children.stop(server)

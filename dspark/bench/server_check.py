@@ -1,0 +1,113 @@
+"""The checks of `dspark bench report --device` that start a whole `dspark serve` on a GPU."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from dspark.app.doctor.checks import CannotCheckError, MismatchError, Outcome, Verdict
+from dspark.bench import greedy_answers, served_drafts
+from dspark.bench.drafter_round import write_qwen_with_head
+from dspark.bench.streamed_completions import call
+from dspark.errors import UserError
+from dspark.models.engines import register
+from dspark.models.engines.engine import AUTO, LLAMA, Options
+from dspark.targets.source import open_target
+
+_TINY_QWEN = {
+    "embedding_length": 256,
+    "feed_forward_length": 256,
+    "attention.head_count": 2,
+    "attention.head_count_kv": 1,
+    "ssm.group_count": 2,
+    "ssm.time_step_rank": 2,
+    "ssm.inner_size": 256,
+}
+_SERVER_OPTIONS = ("--slots", "2", "--max-context", "1024", "--fixed-depth", "--draft-deadline-ms", "10000")
+"""The options of every server. The last two make each step verify drafts, even where they do not pay."""
+
+
+def download(target: str, engine: str = AUTO) -> str:
+    """Download a model unless it is here. Raises CannotCheckError if `engine` could not serve it on any device.
+
+    This is a step of its own, so that neither a slow link nor the wrong kind of model looks like a fault of the GPU.
+    """
+    source = open_target(target)
+    options = Options(engine, dtype="fp32") if engine == "torch" else Options(engine)  # torch has no packed dtype
+    try:
+        register.choose(source, options)
+        register.read_tokenizer(source)
+    except UserError as error:
+        raise CannotCheckError(f"the model cannot be served ({error}): name another --target") from None
+    return "the model is here"
+
+
+def check_server(target: str, options: Sequence[str], is_smollm2: bool, timing_s: float) -> Outcome:
+    """Serve a model, compare its greedy text with and without drafts, and time both for about `timing_s`."""
+    started_s = time.monotonic()
+    with _serve_on_gpu(["--target", target, *options]) as (url, placement):
+        start_s = time.monotonic() - started_s
+        text = _compare_greedy_text(url, needs_drafter=is_smollm2, knows_paris=is_smollm2)
+        # A user's model may have no chat template.
+        arms = {
+            temperature: served_drafts.ask_both_ways(url, temperature, is_smollm2, timing_s / 2, print)
+            for temperature in (0, 1)
+        }
+    table = [[str(cell) for cell in row] for row in served_drafts.tabulate_gains(arms)]
+    return Outcome(Verdict.PASSED, f"it starts in {start_s:.0f} s, {placement}; {text}", table=table)
+
+
+def check_llama_mtp_head(options: Sequence[str]) -> str:
+    """Serve a tiny random Qwen3.5 on llama.cpp with its MTP head, whose rejected drafts roll recurrent states back."""
+    with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+        target = write_qwen_with_head(Path(folder), _TINY_QWEN, vocab_size=1024)
+        with _serve_on_gpu(["--target", str(target), "--drafter", "mtp", *options]) as (url, placement):
+            return f"{placement}; {_compare_greedy_text(url, needs_drafter=True, knows_paris=False)}"
+
+
+@contextmanager
+def _serve_on_gpu(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Run a server during the block. Provide its URL, and a few words on where it computes."""
+    start_lines: list[str] = []
+
+    def log(line: str) -> None:
+        start_lines.append(line)
+        print(line)
+
+    with served_drafts.serve([*arguments, *_SERVER_OPTIONS], log, is_verbose=True) as url:
+        yield url, _describe_placement(url, start_lines)
+
+
+def _describe_placement(url: str, start_lines: Sequence[str]) -> str:
+    """Say where the server computes. Raises CannotCheckError if llama.cpp has left the whole model on the CPU."""
+    facts = call(url, "/version")["engine"]
+    if facts["engine"] != LLAMA:
+        return f"in {facts['dtype']} on {facts['device']}"
+    placement = re.search(r"(\d+) of \d+ layers on \w+", "\n".join(start_lines))
+    if placement is None or int(placement[1]) == 0:
+        raise CannotCheckError("the server has put no layer on the GPU: end the programs that hold its VRAM")
+    return f"with {placement[0]}"
+
+
+def _compare_greedy_text(url: str, *, needs_drafter: bool, knows_paris: bool) -> str:
+    alone = greedy_answers.ask_greedily(url, dspark_speculate=False, logprobs=2, cache_salt="alone")
+    drafted = greedy_answers.ask_greedily(url, cache_salt="drafted")
+    if knows_paris and "Paris" not in alone[0].text:  # nonsense can be the same with and without drafts
+        raise MismatchError(f"the model continues {greedy_answers.PROMPTS[0]!r} with {alone[0].text!r}")
+    comparison = greedy_answers.compare(alone, drafted, "with drafts")
+    # A server outlives its drafter, and goes on with prompt lookup.
+    facts = call(url, "/version")["engine"]
+    if facts["worker"] == "down" or (needs_drafter and facts["worker"] != "up"):
+        raise MismatchError(f"the server has lost its drafter: {facts.get('worker_error', 'see its output')}")
+    verified = sum(answer.speculation.get("verified", 0) for answer in drafted)
+    accepted = sum(answer.speculation.get("accepted", 0) for answer in drafted)
+    if not verified:
+        error = MismatchError if needs_drafter else CannotCheckError
+        raise error("the server answers, but has verified no drafts")
+    if knows_paris and not accepted:
+        raise MismatchError(f"none of {verified} draft tokens was accepted, so the drafter computes nonsense")
+    return f"{comparison}; {accepted} of {verified} draft tokens were accepted"

@@ -1,0 +1,280 @@
+"""`dspark bench spec --requests`: which way to draft is fastest for the requests of a file.
+
+The choices are what `dspark serve` drafts with today and each `--drafter`, all with and without `--remember-answers`.
+Each gets a server of its own, one after the other, so the memory must hold the target only once. That server answers
+every held-out request with drafts and without, in a shuffled order. Choices are compared by that speedup, in which the
+drift of the machine cancels. A server that remembers has first answered other requests of the file.
+
+Requests go to their own API with their own sampling parameters, one at a time. The times are the server's, from its
+inter-token latency, because a client sees neither reasoning nor tool calls as they are written.
+
+Under `choices`, each has `decode_tok_s` and `target_only_tok_s` (after the first token), their ratio `speedup` with its
+standard `error`, the acceptance length `tokens_per_step`, the median `ttft_ms`, the numbers of `answers`, of those that
+reached their limit (`cut`) and of `remembered` ones, and its `command`. `winner` names the fastest.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import shlex
+import statistics
+import uuid
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from dspark.app.options.common import DEFAULT_SPECULATIVE, DEFAULT_TARGET
+from dspark.bench.cases import TARGET_ONLY, WARM_UP_TOKENS
+from dspark.bench.endpoint_view import Metrics
+from dspark.bench.peer_servers import NO_DRAFTS, Capacity, DsparkServer, download_models
+from dspark.bench.record import pooled, pooled_ratio
+from dspark.bench.runner import Arm, BenchRunner, order_arms
+from dspark.bench.streamed_completions import call
+from dspark.bench.traffic_report import TARGET_ALONE, TODAY
+from dspark.errors import UserError
+from dspark.hub import hub
+from dspark.process import http_client
+from dspark.training.api_requests import RESPONSES, ApiRequest
+from dspark.training.request_file import Findings, distinct_first_requests, read_request_file
+
+OPTION = "--requests"
+EARLIER_PER_MEASURED = 6
+"""The number of answers that a server remembers for each request that is measured."""
+SLOTS = 4
+ANSWER_TIMEOUT_S = 3600.0
+_REMEMBERING_OPTIONS = ("--remember-answers", "--answers-folder")
+_REFUSAL_STATUSES = (400, 413)
+_LIMIT_FIELDS = ("max_tokens", "max_completion_tokens", "max_output_tokens")
+
+
+@dataclass(frozen=True, slots=True)
+class TrafficOptions:
+    """What to compare. `speculative` is today's choice, and `arguments` are further options of `dspark serve`.
+
+    At most `prompts` requests are measured, with answers of at most `max_tokens`. A `max_context` of 0 is the model's.
+    """
+
+    target: str
+    file: Path
+    speculative: str
+    drafters: Sequence[str]
+    prompts: int
+    max_tokens: int
+    max_context: int
+    arguments: Sequence[str]
+
+    @property
+    def served_name(self) -> str:
+        """The name that `dspark serve` gets. The default model has none, or it would lose dspark's settings for it."""
+        return "" if hub.canonical_name(self.target) == DEFAULT_TARGET else self.target
+
+    def serve_command(self, speculative: str, remembers: bool = False) -> str:
+        named = [self.served_name] if self.served_name else []
+        words = ["dspark", "serve", *named, *self.arguments]
+        if self.max_context:
+            words += ["--max-context", str(self.max_context)]
+        if speculative != DEFAULT_SPECULATIVE:
+            words += ["--speculative-config", speculative]
+        return shlex.join([*words, "--remember-answers"] if remembers else words)
+
+
+@dataclass(frozen=True, slots=True)
+class _Choice:
+    name: str
+    speculative: str
+    remembers: bool
+
+
+@dataclass(frozen=True, slots=True)
+class _Timing:
+    """One answer: its TTFT, and the tokens, steps and seconds after the first token."""
+
+    ttft_s: float
+    tokens: float
+    steps: float
+    seconds: float
+    is_cut: bool
+
+
+def run(options: TrafficOptions, log: Callable[[str], None]) -> dict[str, Any]:
+    """Measure every choice, and return the result, whose keys the module's docstring lists. Raises UserError."""
+    for word in options.arguments:
+        if (option := word.partition("=")[0].replace("_", "-")) in _REMEMBERING_OPTIONS:
+            raise UserError(f"--serve-args {option}: leave it out, since each drafter is measured with and without it")
+    file = read_request_file(options.file, OPTION)
+    measured = distinct_first_requests(file.held_out)[: options.prompts]
+    earlier = distinct_first_requests(file.others)[: EARLIER_PER_MEASURED * options.prompts]
+    summary = f"{len(measured):,} of {file.record_count:,} requests are measured{file.findings.describe_counts()}"
+    if not earlier:
+        shortage = f"{OPTION} {options.file}: at least two different requests are needed, since one is held out"
+        raise UserError("\n".join([shortage, *file.findings.describe_problems()]))
+    for line in (summary, *file.findings.describe_problems()):
+        log(f"{options.file}: {line}")
+    choices = _list_choices(options)
+    log(f"{len(choices)} servers answer them twice each; a smaller --prompts shortens the comparison")
+    if not options.served_name:
+        log("they run as `dspark serve` without a model's name, which has dspark's settings for this model")
+    with BenchRunner(log) as runner:
+        comparison = _Comparison(options, runner, measured, earlier, log)
+        figures = {choice.name: comparison.measure(choice) for choice in choices}
+    alone = {"speedup": 1.0, "error": 0.0, "remembered": 0, "command": options.serve_command(NO_DRAFTS)}
+    figures = {TARGET_ALONE: alone, **figures}
+    return {
+        "file": str(options.file),
+        "max_tokens": options.max_tokens,
+        "choices": figures,
+        "winner": max(figures, key=lambda name: figures[name]["speedup"]),
+        "refused": comparison.refusals.describe_problems(),
+        "other_programs_cores": runner.record.others.used,
+    }
+
+
+def _list_choices(options: TrafficOptions) -> list[_Choice]:
+    """Return all choices. A drafter that does not fit the target is refused now, and not after the others' runs."""
+    configs = {TODAY: options.speculative}
+    for drafter in options.drafters:
+        configs[drafter] = drafter if drafter.lstrip().startswith("{") else json.dumps({"model": drafter})
+        download_models(options.target, configs[drafter])
+    choices = []
+    for name, config in configs.items():
+        choices.append(_Choice(name, config, remembers=False))
+        choices.append(_Choice(f"{name}, remembering", config, remembers=True))
+    return choices
+
+
+class _Comparison:
+    """Measures choices on the same requests. One that a server refuses is noted in `refusals`, and not sent again."""
+
+    def __init__(
+        self,
+        options: TrafficOptions,
+        runner: BenchRunner,
+        measured: Sequence[ApiRequest],
+        earlier: Sequence[ApiRequest],
+        log: Callable[[str], None],
+    ) -> None:
+        self.refusals = Findings()
+        self._options = options
+        self._runner = runner
+        self._measured = measured
+        self._earlier = earlier
+        self._log = log
+        self._refused: set[ApiRequest] = set()
+        self._default_max_tokens: int | None = None
+
+    def measure(self, choice: _Choice) -> dict[str, Any]:
+        """Start the choice's server, and return its figures. Raises UserError."""
+        options = self._options
+        arguments = ["--enable-prefix-caching", *options.arguments]
+        if choice.remembers:
+            arguments.append("--remember-answers")
+        capacity = Capacity(SLOTS, options.max_context)
+        name = f"dspark serve ({choice.name})"
+        server = DsparkServer(name, options.served_name, choice.speculative, capacity, arguments)
+        # Each arm has a new scope, or it would remember another's answer to the same request.
+        drafting = Arm("drafts", server, {"cache_salt": uuid.uuid4().hex})
+        alone = Arm(TARGET_ALONE, server, {"cache_salt": uuid.uuid4().hex, **TARGET_ONLY})
+        self._runner.start(server)
+        self._inspect(server)
+        remembered_count = self._answer_earlier(drafting) if choice.remembers else 0
+        for arm in (drafting, alone):
+            self._send(arm, self._earlier[0], WARM_UP_TOKENS)
+        server.wait_until_idle()
+        pairs = []
+        for number, request in enumerate(self._measured):
+            timings = {arm.name: self._time(arm, request) for arm in order_arms([drafting, alone], number)}
+            if (with_drafts := timings[drafting.name]) and (without_drafts := timings[alone.name]):
+                pairs.append((with_drafts, without_drafts))
+            self._log(f"{choice.name}: request {number + 1}/{len(self._measured)}")
+        self._runner.stop(server)
+        command = options.serve_command(choice.speculative, choice.remembers)
+        return {**self._summarize(pairs), "remembered": remembered_count, "command": command}
+
+    def _inspect(self, server: DsparkServer) -> None:
+        """Read the server's default limit. Raises UserError if `dspark serve` has fallen back to another model."""
+        properties = call(server.url, "/props")
+        if not self._options.served_name and (served := properties["model_alias"]) != DEFAULT_TARGET:
+            raise UserError(
+                f"with these options, `dspark serve` runs {served} instead of {DEFAULT_TARGET}: check "
+                "--speculative-config and --serve-args, or name a GGUF as --target"
+            )
+        limit = properties["default_generation_settings"]["params"]["n_predict"]
+        self._default_max_tokens = limit if limit > 0 else None
+
+    def _summarize(self, pairs: Sequence[tuple[_Timing, _Timing]]) -> dict[str, Any]:
+        drafted = [(one.tokens, one.seconds) for one, _ in pairs]
+        alone = [(one.tokens, one.seconds) for _, one in pairs]
+        speedup, error = pooled_ratio(drafted, alone) if pairs else (None, None)
+        if speedup is None:
+            shortage = f"{OPTION} {self._options.file}: no held-out request got an answer of more than one token"
+            raise UserError("\n".join([shortage, *self.refusals.describe_problems()]))
+        return {
+            "speedup": speedup,
+            "error": error,
+            "decode_tok_s": pooled(drafted),
+            "target_only_tok_s": pooled(alone),
+            "tokens_per_step": pooled([(one.tokens, one.steps) for one, _ in pairs]),
+            "ttft_ms": round(1000 * statistics.median(one.ttft_s for one, _ in pairs), 1),
+            "answers": len(pairs),
+            "cut": len([one for one, _ in pairs if one.is_cut]),
+        }
+
+    def _answer_earlier(self, arm: Arm) -> int:
+        """Let the server answer the requests that it is to remember, and return how many it has taken."""
+        taken_count = 0
+        pool = ThreadPoolExecutor(SLOTS)
+        try:
+            outcomes = pool.map(lambda request: self._send(arm, request, self._options.max_tokens), self._earlier)
+            for number, is_answered in enumerate(outcomes, 1):
+                if is_answered:
+                    taken_count += 1
+                if number % SLOTS == 0:
+                    self._log(f"{arm.server.name}: earlier request {number}/{len(self._earlier)}")
+        finally:
+            pool.shutdown(wait=False, cancel_futures=True)  # after Ctrl-C, the server's end ends those under way
+        return taken_count
+
+    def _time(self, arm: Arm, request: ApiRequest) -> _Timing | None:
+        """Return the server's own account of one answer, or None if it refuses the request."""
+        before = arm.server.counters()
+        with self._runner.cores_watched(arm.server):
+            if not self._send(arm, request, self._options.max_tokens):
+                return None
+        growth = Metrics({name: value - before.get(name, 0.0) for name, value in arm.server.counters().items()})
+        return _Timing(
+            ttft_s=growth.total("time_to_first_token_seconds_sum"),
+            tokens=growth.total("generation_tokens_total") - 1,
+            steps=growth.total("inter_token_latency_seconds_count"),
+            seconds=growth.total("inter_token_latency_seconds_sum"),
+            is_cut=growth.total("request_success_total", finished_reason="length") > 0,
+        )
+
+    def _send(self, arm: Arm, request: ApiRequest, max_tokens: int) -> bool:
+        """Send a request and wait for its answer. Return False if the server refuses it. Raises UserError."""
+        if request in self._refused:
+            return False
+        body = {**_limited_body(request, max_tokens, self._default_max_tokens), **arm.fields}
+        try:
+            with http_client.request(arm.server.url + request.path, body, timeout_s=ANSWER_TIMEOUT_S) as response:
+                answer = response.read()
+        except (OSError, http.client.HTTPException) as error:
+            raise arm.server.failed(f"line {request.line}: {error}") from None
+        if response.status in _REFUSAL_STATUSES:
+            self._refused.add(request)
+            self.refusals.add("refused", request.line, json.loads(answer)["error"]["message"])
+        elif response.status != 200:
+            raise arm.server.failed(f"line {request.line}: {response.status}: {answer.decode(errors='replace')}")
+        return response.status == 200
+
+
+def _limited_body(request: ApiRequest, max_tokens: int, default_max_tokens: int | None) -> dict[str, Any]:
+    """Return the request's body, with a limit of `max_tokens` unless it would be served with a lower one."""
+    fields, _ = request.parse()
+    limit = min(max_tokens, fields.asked_tokens() or default_max_tokens or max_tokens)
+    body = {name: value for name, value in request.body().items() if name not in _LIMIT_FIELDS}
+    if fields.min_tokens:
+        body["min_tokens"] = min(fields.min_tokens, limit)
+    return {**body, "max_output_tokens" if request.path == RESPONSES else "max_tokens": limit}

@@ -1,0 +1,113 @@
+"""The check of `dspark bench report --device` that serves on vLLM: alone, with the plugin, and with a killed worker.
+
+vLLM keeps its defaults for compilation and CUDA graphs. It listens on loopback, and sends no usage statistics.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from http.client import HTTPException
+
+import psutil
+from prometheus_client.parser import text_string_to_metric_families
+
+from dspark.app.doctor.checks import CannotCheckError, MismatchError, Outcome, Verdict
+from dspark.app.serving.local_worker import LocalWorker, free_port
+from dspark.bench import greedy_answers
+from dspark.bench.report import format_figures
+from dspark.process import child_processes, http_client, nvidia
+from dspark.process.children.child import Child
+
+_SMALL_SERVER = ("--max-model-len", "512", "--max-num-seqs", "4", "--gpu-memory-utilization", "0.3")
+"""Few sequences need few CUDA graphs. The default share of the memory would leave none to the worker."""
+_POLL_INTERVAL_S = 0.5
+_HTTP_TIMEOUT_S = 30.0
+_STOP_TIMEOUT_S = 20.0
+_DRAFT_DEADLINE_MS = 10_000
+
+
+def check_vllm(device: str, target: str, vllm_options: Sequence[str] = ()) -> Outcome:
+    """Compare and time the greedy answers of the three set-ups. The check's time limit bounds every wait."""
+    environment = os.environ | {"VLLM_NO_USAGE_STATS": "1"}
+    if ":" in device:
+        environment[nvidia.VISIBLE] = nvidia.visible()[int(device.partition(":")[2])]
+    arguments = [target, *_SMALL_SERVER, *vllm_options]
+    rows = [["vLLM", "tokens/s"]]
+
+    def time_answers(url: str, label: str) -> list[greedy_answers.GreedyAnswer]:
+        started_s = time.perf_counter()
+        answers = greedy_answers.ask_greedily(url)
+        tokens = sum(len(answer.token_ids) for answer in answers)
+        rows.append([label, *format_figures(tokens / (time.perf_counter() - started_s))])
+        return answers
+
+    with _serve(arguments, environment, CannotCheckError, "without the plugin") as url:
+        reference = greedy_answers.ask_greedily(url, logprobs=2)
+        time_answers(url, "alone")
+
+    worker = LocalWorker(["--target", target, "--device", device, "--slots", "4"], restart=False)
+    plugin = {"workers": [worker.endpoint], "worker_slots": 4, "draft_deadline_ms": _DRAFT_DEADLINE_MS}
+    speculative = json.dumps({"method": "dspark_remote", "speculator_options": plugin})
+    worker.start()
+    try:
+        worker.wait_ready()  # vLLM fails if the free memory changes while it measures it
+        with _serve(
+            [*arguments, "--speculative-config", speculative], environment, MismatchError, "with the plugin"
+        ) as url:
+            print("waiting for the plugin to reach the worker")
+            _wait_until(lambda: _read_metric(url, "dspark:worker_up") > 0)
+            greedy_answers.ask_greedily(url)  # compiles the kernels that verify drafts
+            drafted = greedy_answers.compare(reference, time_answers(url, "with the plugin"), "with the plugin")
+            accepted = _read_metric(url, "dspark:spec_decode_num_accepted_tokens_total")
+            if not accepted:
+                raise MismatchError("vLLM answers with the plugin, but has accepted none of the worker's drafts")
+            psutil.Process(worker.pid).kill()
+            answers = time_answers(url, "with the worker killed")
+            orphaned = greedy_answers.compare(reference, answers, "with the worker killed")
+    finally:
+        worker.stop()
+    return Outcome(Verdict.PASSED, f"{drafted}; {accepted:.0f} draft tokens were accepted; {orphaned}", table=rows)
+
+
+@contextmanager
+def _serve(arguments: Sequence[str], environment: dict[str, str], error: type[Exception], label: str) -> Iterator[str]:
+    """Run `vllm serve` during the block, and provide its URL. Raises `error` if it ends at its start."""
+    port = str(free_port())
+    url = f"http://127.0.0.1:{port}"
+    options = [*arguments, "--host", "127.0.0.1", "--port", port, "--disable-uvicorn-access-log"]
+    command = child_processes.module_command("vllm.entrypoints.cli.main", "serve", *options)
+    environment = {name: value for name, value in environment.items() if name != "VLLM_API_KEY"}
+    print(f"starting vLLM {label}")
+    server = Child(command, has_link=False, stdin=subprocess.DEVNULL, env=environment)
+
+    def is_ready() -> bool:
+        if server.has_ended:
+            raise error(f"vLLM does not start {label} ({server.explain_end()})")
+        with (
+            suppress(OSError, HTTPException),
+            http_client.request(f"{url}/health", timeout_s=_HTTP_TIMEOUT_S) as response,
+        ):
+            return response.status == 200
+        return False
+
+    try:
+        _wait_until(is_ready)
+        yield url
+    finally:
+        server.stop(_STOP_TIMEOUT_S)
+
+
+def _wait_until(condition: Callable[[], bool]) -> None:
+    while not condition():
+        time.sleep(_POLL_INTERVAL_S)
+
+
+def _read_metric(url: str, name: str) -> float:
+    with http_client.request(f"{url}/metrics", timeout_s=_HTTP_TIMEOUT_S) as response:
+        families = text_string_to_metric_families(response.read().decode())
+    return sum(sample.value for family in families for sample in family.samples if sample.name == name)

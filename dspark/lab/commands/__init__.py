@@ -1,1 +1,0 @@
-"""The commands that prove and measure. `dspark.app.cli` knows this package only by name."""

@@ -1,0 +1,1 @@
+"""`dspark soak`: keeps a running deployment under load, and judges its memory and acceptance."""

@@ -1,0 +1,186 @@
+"""`dspark soak`: a steady load on a running deployment, and samples of its own metrics.
+
+Every client repeats the same cycle of prompts, so acceptance has no reason to change. Nothing is kept per request.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import signal
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from http.client import HTTPException
+from pathlib import Path
+from typing import Any
+
+from dspark.bench.endpoint_view import Metrics
+from dspark.errors import UserError
+from dspark.process import anonymous_memory, http_client
+from dspark.process.output_folders import refuse_to_overwrite
+from dspark.soak.acceptance import Drafts
+from dspark.soak.report import Sample, evaluate
+
+PROMPTS = (
+    "Explain why the sky is blue.",
+    "Write a short story about a lighthouse keeper.",
+    "Give me a simple recipe for vegetable soup.",
+    "How does a bicycle stay upright when it is moving?",
+    "Describe the water cycle step by step.",
+    "What is the difference between a star and a planet?",
+    "List five things to see in an old harbour town.",
+    "Repeat after me: one, two, three, one, two, three, one, two, three.",
+)
+SAMPLES = 60
+SAMPLE_MAX_S = 60.0
+SILENCE_S = 120.0
+RETRY_S = 1.0
+_RESIDENT_METRIC = "process_resident_memory_bytes"
+_FAILURES = (OSError, HTTPException, ValueError, LookupError)
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The options of the command."""
+
+    url: str
+    worker_urls: Sequence[str]
+    seconds: float
+    concurrency: int
+    max_tokens: int
+    api_key: str | None
+    report: Path
+
+
+def _fetch(url: str, path: str, key: str | None, body: object = None) -> str:
+    headers = {"Authorization": f"Bearer {key}"} if key else {}
+    route_url = http_client.to_base_url(url) + path
+    try:
+        with http_client.request(route_url, body, headers=headers, timeout_s=SILENCE_S) as response:
+            if response.status >= 300:
+                raise OSError(f"{response.status} {response.read(200).decode(errors='replace')}")
+            return response.read().decode()
+    except OSError as error:
+        raise OSError(f"{route_url}: {error}") from None
+
+
+def _read_memory_kib(metrics: Metrics) -> int:
+    """Return a process's anonymous memory, or the resident size of a release that exports nothing better."""
+    return int(metrics.total(anonymous_memory.METRIC) or metrics.total(_RESIDENT_METRIC)) // 1024
+
+
+class Soak:
+    """The clients and the sampler. Raises one of `_FAILURES` when the endpoint does not answer."""
+
+    def __init__(self, plan: Plan) -> None:
+        self._plan = plan
+        self._model = json.loads(_fetch(plan.url, "/v1/models", plan.api_key))["data"][0]["id"]
+        self._started = time.monotonic()
+        self._lock = threading.Lock()
+        self._requests = 0
+        self._failures: Counter[str] = Counter()
+
+    @property
+    def failures(self) -> dict[str, int]:
+        """How often each error occurred."""
+        with self._lock:
+            return dict(self._failures)
+
+    def ask(self, number: int) -> None:
+        """One streamed chat; the cycles alternate between greedy and sampled."""
+        cycle, index = divmod(number, len(PROMPTS))
+        body = {
+            "model": self._model,
+            "messages": [{"role": "user", "content": PROMPTS[index]}],
+            "temperature": 0.7 * (cycle % 2),
+            "max_tokens": self._plan.max_tokens,
+            "stream": True,
+        }
+        stream = _fetch(self._plan.url, "/v1/chat/completions", self._plan.api_key, body)
+        *chunks, last = http_client.read_event_data(stream.encode().splitlines())
+        if last != http_client.END_OF_STREAM or "error" in json.loads(chunks[-1]):
+            raise ValueError("a stream was cut off, or ended with an error")
+        with self._lock:
+            self._requests += 1
+
+    def sample(self) -> Sample:
+        """Read every process's metrics."""
+        plan = self._plan
+        server_metrics = Metrics.parse(_fetch(plan.url, "/metrics", plan.api_key))
+        read = {plan.url: server_metrics} | {
+            url: Metrics.parse(_fetch(url, "/metrics", None)) for url in plan.worker_urls
+        }
+        return Sample(
+            at_s=round(time.monotonic() - self._started, 1),
+            requests=self._requests,
+            **Drafts.of(server_metrics)._asdict(),
+            rss_kib={url: int(one.total(_RESIDENT_METRIC)) // 1024 for url, one in read.items()},
+            memory_kib={url: _read_memory_kib(one) for url, one in read.items()},
+            started={url: one.total("process_start_time_seconds") for url, one in read.items()},
+            alarms=[
+                name.split('"')[1]
+                for name, value in server_metrics.series.items()
+                if value and name.startswith("alarm{")
+            ],
+        )
+
+    def samples(self) -> Iterator[Sample]:
+        """Run the load, and sample until the time is over."""
+        over = threading.Event()
+        for client in range(self._plan.concurrency):
+            threading.Thread(target=self._keep_asking, args=(client, over), daemon=True).start()
+        until = time.monotonic() + self._plan.seconds
+        try:
+            while time.monotonic() < until:
+                time.sleep(min(SAMPLE_MAX_S, self._plan.seconds / SAMPLES))
+                try:
+                    yield self.sample()
+                except _FAILURES as error:
+                    self._failed(error)
+        finally:
+            over.set()
+
+    def _keep_asking(self, first: int, over: threading.Event) -> None:
+        for number in itertools.takewhile(lambda _: not over.is_set(), itertools.count(first)):
+            try:
+                self.ask(number)
+            except _FAILURES as error:
+                self._failed(error)
+                over.wait(RETRY_S)
+
+    def _failed(self, error: Exception) -> None:
+        with self._lock:
+            self._failures[str(error)] += 1
+
+
+def run(plan: Plan, say: Callable[[str], None]) -> dict[str, Any]:
+    """The result, which is also in the report directory. Raises UserError when the soak cannot begin."""
+    if not (plan.report / "samples.ndjson").exists():
+        refuse_to_overwrite("--report", plan.report, ["result.json"])
+    try:
+        soak = Soak(plan)
+        soak.ask(0)
+        samples = [soak.sample()]
+    except _FAILURES as error:
+        raise UserError(f"{error}: check --url, --worker-url, --api-key-file and --max-tokens") from None
+    try:
+        plan.report.mkdir(parents=True, exist_ok=True)
+        file = (plan.report / "samples.ndjson").open("w", encoding="utf-8")
+    except OSError as error:
+        raise UserError(f"--report {plan.report}: {error.strerror}: give a directory that you may write to") from None
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with file, suppress(KeyboardInterrupt):
+        for sample in soak.samples():
+            samples.append(sample)
+            print(json.dumps(asdict(sample)), file=file, flush=True)
+            sizes = " + ".join(f"{kib / 1024:.0f}" for kib in sample.memory_kib.values())
+            failed = sum(soak.failures.values())
+            say(f"{min(1, sample.at_s / plan.seconds):4.0%}: {sample.requests} requests, {failed} failed, {sizes} MiB")
+    signal.signal(signal.SIGTERM, before)
+    result = evaluate(samples, soak.failures) | {"report": str(plan.report)}
+    (plan.report / "result.json").write_text(json.dumps(result, indent=1) + "\n", "utf-8")
+    return result

@@ -1,0 +1,86 @@
+"""The verdict of a soak, and its lines. What could not be checked is a problem, never a pass."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any
+
+from dspark.soak.acceptance import Drafts, acceptance, fading
+from dspark.soak.memory import MemoryTable
+
+POINTS = 24
+HARMLESS_ALARMS = {"drafts_resting", "certificate_ending"}
+_BARS = "▁▂▃▄▅▆▇█"
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """The totals at one time.
+
+    `accepted` counts the proposals whose first draft was accepted. The sizes and `started` are keyed by process.
+    Only `memory_kib` is judged, because the resident size can hide a leak.
+    """
+
+    at_s: float
+    requests: int
+    proposals: float
+    accepted: float
+    rss_kib: dict[str, int]
+    memory_kib: dict[str, int]
+    started: dict[str, float]
+    alarms: list[str]
+
+    @property
+    def drafts(self) -> Drafts:
+        return Drafts(self.proposals, self.accepted)
+
+
+def evaluate(samples: Sequence[Sample], failures: Mapping[str, int]) -> dict[str, Any]:
+    """The result object; each of its `lines` has at most `POINTS` values, evenly spread over the run."""
+    alarms = sorted({name for sample in samples for name in sample.alarms})
+    problems = [f"{count} times: {error}" for error, count in failures.items()]
+    problems += [f"alarm {name} was raised" for name in alarms if name not in HARMLESS_ALARMS]
+    problems += _memory_problems(samples)
+    problems += fading([sample.drafts for sample in samples], "run longer, or serve with --fixed-depth")
+    marks = [samples[index] for index in sorted({step * (len(samples) - 1) // POINTS for step in range(POINTS + 1)})]
+    lines = {"acceptance": [acceptance(start.drafts, end.drafts) for start, end in pairwise(marks)]}
+    lines |= {f"MiB of {url}": [mark.memory_kib[url] / 1024 for mark in marks[1:]] for url in samples[0].memory_kib}
+    return {
+        "ok": not problems,
+        "hours": round(samples[-1].at_s / 3600, 3),
+        "requests": samples[-1].requests,
+        "failed": sum(failures.values()),
+        "lines": lines,
+        "alarms": alarms,
+        "problems": problems,
+    }
+
+
+def _memory_problems(samples: Sequence[Sample]) -> Iterator[str]:
+    for url in samples[0].memory_kib:
+        table = MemoryTable()
+        for sample in samples:
+            table.add(url, 0, sample.at_s, sample.memory_kib[url])
+        row = next(iter(table.rows()), None)
+        if len({sample.started[url] for sample in samples}) > 1:
+            yield f"{url} was restarted"
+        elif row is None:
+            yield f"{url} reports no memory: only processes on Linux do"
+        elif row.growth_mib is None:
+            yield f"too short to judge the memory of {url}: run two minutes or more"
+        elif not row.flat:
+            yield f"{url} grew by {row.growth_mib:.0f} MiB after its warm-up; the bound is {row.bound_mib:.0f}"
+
+
+def as_text(result: Mapping[str, Any]) -> str:
+    """A bar line for each series, drawn from zero so that flat looks flat."""
+    text = [f"{result['hours']} hours, {result['requests']:,} requests, {result['failed']} failed"]
+    for name, values in result["lines"].items():
+        known = [value for value in values if value is not None] or [0.0]
+        scale = (len(_BARS) - 1) / (max(known) or 1)
+        bars = "".join(" " if value is None else _BARS[round(value * scale)] for value in values)
+        text.append(f"{known[0]:9.2f} {bars} {known[-1]:<9.2f} {name}")
+    text += [f"PROBLEM {problem}" for problem in result["problems"]]
+    return "\n".join([*text, "all right" if result["ok"] else "NOT all right"])

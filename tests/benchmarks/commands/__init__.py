@@ -1,0 +1,1 @@
+"""The subcommands that a checkout adds to `dspark bench`."""

@@ -1,0 +1,281 @@
+"""Writes the manual's pages of commands from their declarations.
+
+`make reference` writes the users' page, which is in git. `make docs` adds the page of the commands that test dspark.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from pathlib import Path
+from typing import Any, Literal, get_args, get_origin
+
+import typer
+
+from dspark.app import cli
+from dspark.app.options import aliases, command_line, conflicts, help_pages
+
+_HEAD = """\
+# Commands and options
+
+This page lists the commands of `dspark` with their options. `dspark COMMAND --help-all` prints the same text.
+`dspark --help-all` and `dspark bench --help-all` also list the commands that test dspark itself.
+`make reference` writes the page from the declarations in `dspark/app/`, so make changes there.
+
+An option that several commands take is explained once, under [shared options](#shared-options). Each command lists
+which of those it takes. The names after "Also" are mostly those of vLLM, SGLang and llama.cpp, and they work in files
+too. In a `--config` file, a key is an option's name without the leading dashes. Some settings come from
+[environment variables](#environment-variables)."""
+_DEVELOPERS_HEAD = """\
+# Commands that test dspark
+
+These commands test and measure dspark itself. `dspark --help-all` and `dspark bench --help-all` list them, and
+[Commands and options](../reference/commands.md) has all others. `make docs` writes this page from the
+declarations in `tests/lab/commands/`, so make changes there.
+
+An option that several of them take is explained once, under [shared options](#shared-options)."""
+VARIABLES = {
+    "DSPARK_API_KEY": "`dspark run` and `dspark chat` send this API key if no option names one.",
+    "DSPARK_SHUTDOWN_TIMEOUT": "This is the default of `--shutdown-timeout`. The launcher sets it to `stop_s`.",
+    "DSPARK_REPLICAS_ON_HOST": "A role divides the host's cores and RAM by this number, which the launcher sets.",
+    "DSPARK_COMMON_KV_CACHE": "It tells a replica the context and the KV cache type of its endpoint's other replicas. "
+    "The launcher and `--data-parallel-size` set it.",
+    "DSPARK_RELAY_SECRET": "A router and its replicas need the same value so that streams can move. The launcher and "
+    "`--data-parallel-size` set it.",
+    "VLLM_API_KEY": "It is the server's API key if neither `--api-key-file` nor `--api-key` is given.",
+    "DSPARK_PROGRESS_DEADLINE_S": "This is the default of `--progress-deadline-s`. It also holds for `run`, `join` "
+    "and `worker`.",
+    "DSPARK_NATIVE": "`0` turns off all compiled code, so that Python and torch do its work.",
+    "DSPARK_MAX_CPU_ISA": "It names the best instruction set that dspark's own kernels may use: `plain`, then `avx2`, "
+    "`avx_vnni`, `avx512` and `avx512_vnni` on x86, or `neon_dotprod` and `neon_i8mm` on ARM. A set of the other "
+    "architecture limits nothing.",
+    "DSPARK_LLAMA_CPP": "`0` makes dspark behave as if llama.cpp were not installed.",
+    "DSPARK_LLAMA_INDEX": "It names a mirror of the index of llama-cpp-python's wheels.",
+    "DSPARK_ADDONS": "It names the folder of the packages that `dspark install` adds.",
+    "TORCH_INDEX": "It names the index from which `dspark install torch` takes torch.",
+    "LLAMA_CPP_LIB_PATH": "It names a folder with your own build of llama.cpp's shared libraries.",
+    "DSPARK_PAIRINGS": "It names the folder of this machine's key and pairings, instead of "
+    "`$XDG_CONFIG_HOME/dspark/pairings`.",
+    "DSPARK_UCX_PROXY": "`0` runs a verifier's `ucx://` links in its own process, instead of in proxy processes.",
+    "OMP_NUM_THREADS": "It sets the number of threads if `--threads` is not given.",
+    "CUDA_VISIBLE_DEVICES": "It limits the GPUs that dspark sees and that the launcher shares out.",
+    "HF_HOME, HF_HUB_CACHE": "They say where models from the Hugging Face hub are kept.",
+    "HF_TOKEN, HF_TOKEN_PATH": "They give the token for private and gated models, or a file that holds it.",
+    "HF_HUB_OFFLINE": "`1` uses the cached models and downloads nothing.",
+    "HF_HUB_DISABLE_PROGRESS_BARS": "`1` hides the progress bar of a download.",
+    "XDG_CACHE_HOME": "What dspark derives from models is kept in `dspark` under this folder, by default `~/.cache`.",
+    "DSPARK_DERIVED_CACHE": "The folder for up to 128 MiB that make a start faster, by default `derived` in that.",
+    "XDG_CONFIG_HOME": "Pairings are kept under this folder, by default `~/.config`.",
+    "XDG_DATA_HOME": "With uv and pipx, `dspark install` writes under this folder, by default `~/.local/share`.",
+    "XDG_STATE_HOME": "Servers and clusters keep their state and logs in `dspark` under this folder, by default "
+    "`~/.local/state`.",
+    "RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT, LOCAL_RANK, LOCAL_WORLD_SIZE": (
+        "torchrun sets them. They take the place of the options for tensor parallelism."
+    ),
+    "GLOO_SOCKET_IFNAME": "It names the network interface of the gloo backend.",
+    "UCX_TLS": "It chooses UCX's transports for `ucx://` links.",
+}
+_CONFLICTS_HEAD = "`dspark serve` and `dspark spark` refuse these combinations before they download anything."
+_CONFLICT_COLUMNS = ("this", "does not work with", "remedy")
+_OTHERS = "Other shared options"
+_VALUES = {int: "N", float: "X", Path: "PATH"}
+_CODE = re.compile(r"`[^`]*`|(?<!\w)'([^']+)'(?!\w)|(?<![\w-])(--[a-z][a-z0-9-]*)")
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """An option or an argument. Commands share it if all but its default and its heading are the same."""
+
+    flag: str
+    spelling: str
+    meaning: str
+    default: str = field(compare=False)
+    heading: str = field(compare=False)
+
+
+def page(root: Any) -> str:
+    """Return the Markdown of the users' page. `root` is the `dspark` command as typer has built it."""
+    parts = [_HEAD, *_describe_commands(root, for_developers=False)]
+    parts += ["## Options that exclude each other", _CONFLICTS_HEAD, _table(_CONFLICT_COLUMNS, _list_conflicts())]
+    variables = [(", ".join(f"`{name}`" for name in names.split(", ")), text) for names, text in VARIABLES.items()]
+    return "\n\n".join([*parts, "## Environment variables", _table(("variable", "meaning"), variables)]) + "\n"
+
+
+def developers_page(root: Any) -> str:
+    """Return the Markdown of the page of the commands that test dspark itself."""
+    return "\n\n".join([_DEVELOPERS_HEAD, *_describe_commands(root, for_developers=True)]) + "\n"
+
+
+def _describe_commands(root: Any, *, for_developers: bool) -> list[str]:
+    """Return the paragraphs on one page's commands: their index, their sections and their shared options."""
+    topics: dict[str, dict[str, Any]] = defaultdict(dict)
+    for topic, names in help_pages.TOPICS.items():
+        for name in names:
+            for path, command in _leaves(root.commands[name], f"dspark {name}"):
+                if help_pages.is_for_developers(path.split()[1:]) == for_developers:
+                    topics[topic][path] = command
+    entries = {path: list(_entries(command)) for commands in topics.values() for path, command in commands.items()}
+    shared = _shared(entries.values())
+    index = [
+        (topic, ", ".join(_link(path.removeprefix("dspark "), path) for path in commands))
+        for topic, commands in topics.items()
+    ]
+    parts = [_table(("topic", "commands"), index)]
+    for topic, commands in topics.items():
+        parts.append(f"## {topic}")
+        for path, command in commands.items():
+            parts += _section(path, command, entries[path], shared)
+    parts.append("## Shared options")
+    for heading, members in _by_heading(shared.values()).items():
+        parts += [f"### {heading}", _options(members)]
+    return parts
+
+
+def _list_conflicts() -> list[tuple[str, str, str]]:
+    def as_code(text: str) -> str:
+        return f"`{text}`" if text.startswith("--") else text
+
+    return [
+        (as_code(conflict.first.name), as_code(conflict.second.name), _as_markdown(conflict.remedy))
+        for conflict in conflicts.CONFLICTS
+    ]
+
+
+def _leaves(command: Any, path: str) -> Iterator[tuple[str, Any]]:
+    if not hasattr(command, "commands"):
+        yield path, command
+    for name, child in getattr(command, "commands", {}).items():
+        yield from _leaves(child, f"{path} {name}")
+
+
+def _entries(command: Any) -> Iterator[Entry]:
+    offered = command_line.options_of(command)
+    declared = inspect.signature(command.callback, eval_str=True).parameters
+    for one in command.params:
+        if one.hidden:
+            continue
+        if one.param_type_name == "argument":
+            yield Entry(one.name.upper(), f"`{one.name.upper()}`", _as_markdown(one.help), _default(one), "")
+            continue
+        flag, *own_names = one.opts
+        kind, option = get_args(declared[one.name].annotation)
+        meaning = _as_markdown(one.help) + _bounds(option.min, option.max)
+        if others := [*own_names, *aliases.other_names(flag, offered)]:
+            meaning += f" Also {', '.join(f'`{other}`' for other in others)}."
+        if one.envvar:
+            meaning += f" The variable `{one.envvar}` sets it too."
+        value = "" if one.is_flag else f" {option.metavar or _value(kind)}"
+        spelling = ", ".join(f"`{name}`" for name in (flag + value, *one.secondary_opts))
+        yield Entry(flag, spelling, meaning, _default(one), one.rich_help_panel or "")
+
+
+def _value(kind: Any) -> str:
+    if get_origin(kind) is Literal:
+        return "|".join(get_args(kind))
+    if inner := get_args(kind):  # an optional value, or a list
+        return _value(inner[0])
+    return "|".join(map(_plain, kind)) if issubclass(kind, Enum) else _VALUES.get(kind, "TEXT")
+
+
+def _bounds(low: float | None, high: float | None) -> str:
+    """Describe an option's range if it has an upper bound. A lower bound alone mostly says that a count is positive."""
+    if high is None:
+        return ""
+    return f" It is at most {high:,g}." if low is None else f" The range is {low:,g} to {high:,g}."
+
+
+def _default(one: Any) -> str:
+    if one.required:
+        return "required"
+    if isinstance(one.show_default, str):
+        return _as_markdown(one.show_default)
+    if isinstance(one.default, bool):
+        return f"`{(one.opts if one.default else one.secondary_opts)[0]}`" if one.secondary_opts else ""
+    return "" if one.default in (None, "") else f"`{_plain(one.default)}`"
+
+
+def _plain(value: object) -> str:
+    return str(value.value if isinstance(value, Enum) else value).removesuffix(".0")
+
+
+def _as_markdown(text: str) -> str:
+    """Return a help text with its flags and quoted values formatted as code."""
+    return _CODE.sub(lambda found: f"`{found[1] or found[2]}`" if found[1] or found[2] else found[0], text)
+
+
+def _shared(commands: Iterable[Sequence[Entry]]) -> dict[Entry, Entry]:
+    """Return the options that several commands take, each with its most common default.
+
+    If a flag has several meanings, only the most common one counts as shared.
+    """
+    uses: dict[Entry, list[Entry]] = defaultdict(list)
+    for entries in commands:
+        for entry in entries:
+            uses[entry].append(entry)
+    shared = {}
+    for entry, alike in uses.items():
+        usual = max((other for other in uses if other.flag == entry.flag), key=lambda other: len(uses[other]))
+        if len(alike) > 1 and entry == usual and entry.flag.startswith("-"):
+            default = Counter(one.default for one in alike).most_common(1)[0][0]
+            shared[entry] = Entry(entry.flag, entry.spelling, entry.meaning, default, entry.heading or _OTHERS)
+    return shared
+
+
+def _by_heading(entries: Iterable[Entry]) -> dict[str, list[Entry]]:
+    found: dict[str, list[Entry]] = defaultdict(list)
+    for entry in sorted(entries, key=lambda entry: entry.heading == _OTHERS):
+        found[entry.heading].append(entry)
+    return found
+
+
+def _section(path: str, command: Any, entries: Sequence[Entry], shared: Mapping[Entry, Entry]) -> list[str]:
+    arguments = [one for one in entries if not one.flag.startswith("-")]
+    usage = [path, *(one.flag if one.default == "required" else f"[{one.flag}]" for one in arguments)]
+    parts = [f"### {path}", _as_markdown(inspect.cleandoc(command.help))]
+    if arguments:
+        if len(entries) > len(arguments):
+            usage.append("[OPTIONS]")
+        parts.append(f"Usage: `{' '.join(usage)}`")
+    if unshared := [*arguments, *(one for one in entries if one not in shared and one not in arguments)]:
+        parts.append(_options(unshared))
+    defaults = {one: one.default for one in entries}
+    lines = []
+    for heading, members in _by_heading(shared[one] for one in entries if one in shared).items():
+        names = [f"`{one.flag}`{_other_default(defaults[one], one.default)}" for one in members]
+        lines.append(f"- {_link(heading, heading)}: {', '.join(names)}")
+    return [*parts, "It takes these shared options:", "\n".join(lines)] if lines else parts
+
+
+def _other_default(here: str, usual: str) -> str:
+    if here == usual:
+        return ""
+    return " (required)" if here == "required" else f" (default {here or 'none'})"
+
+
+def github_anchor(heading: str) -> str:
+    """Return the anchor that GitHub gives a heading: lower case, without punctuation, and with hyphens for spaces."""
+    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+
+
+def _link(text: str, heading: str) -> str:
+    return f"[{text}](#{github_anchor(heading)})"
+
+
+def _options(entries: Iterable[Entry]) -> str:
+    return _table(("option", "default", "meaning"), [(one.spelling, one.default, one.meaning) for one in entries])
+
+
+def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    first, *lines = ("| " + " | ".join(cell.replace("|", r"\|") for cell in row) + " |" for row in (head, *rows))
+    return "\n".join([first, "|---" * len(head) + "|", *lines])
+
+
+if __name__ == "__main__":
+    docs_folder = Path(sys.argv[1])
+    root_command = typer.main.get_command(cli.app)
+    (docs_folder / "reference" / "commands.md").write_text(page(root_command), "utf-8")
