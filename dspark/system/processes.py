@@ -196,7 +196,7 @@ class ThreadProbe:
         self.ident = threading.get_ident()
         if sys.platform == "linux":
             self._cpu_clock = time.pthread_getcpuclockid(self.ident)
-            self._stat_file = Path(f"/proc/self/task/{threading.get_native_id()}/stat")
+            self._native_id = threading.get_native_id()
 
     def read_cpu_s(self) -> float:
         """Return the thread's CPU seconds, or elsewhere the process's. Raises OSError after the thread has ended."""
@@ -208,9 +208,10 @@ class ThreadProbe:
     def is_asleep(self) -> bool:
         """Return whether the thread is known to wait for something other than a core."""
         if sys.platform == "linux":
-            with suppress(OSError):
-                state = self._stat_file.read_bytes().rpartition(b")")[2].split()[0]
-                return state == b"S"
+            import psutil
+
+            with suppress(psutil.Error):  # Linux takes a thread's id in place of a process's
+                return psutil.Process(self._native_id).status() == psutil.STATUS_SLEEPING
         return False
 
 

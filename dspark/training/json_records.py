@@ -1,7 +1,7 @@
 """Finds the records of a JSON or JSON Lines text, each with its line.
 
-A text that is valid throughout may be laid out in any way. In any other, each line stands alone, and so does each
-record that is printed with indentation. What is broken then costs only itself, and counts once.
+A text that is valid throughout may be laid out in any way. In any other, each line stands alone, so that a broken line
+costs only itself.
 """
 
 from __future__ import annotations
@@ -15,10 +15,8 @@ from typing import Any
 BAD_BYTE = "\0"
 """What stands in a text for a byte that is no UTF-8. JSON allows this character nowhere."""
 _SPACE = re.compile(r"\s*")
-_LIST_OVER_LINES = re.compile(r"\s*\[[ \t]*\n")
-_INDENTED_RECORD = r"^[{\[][ \t]*(?:\n(?:[ \t].*)?$)*(?:\n[}\]].*)?$"
-_INDENTED_OPENING = re.compile(r'^\{[ \t]*\n[ \t]+"', re.MULTILINE)
-_PIECE = re.compile(rf"{_INDENTED_RECORD}|^.+", re.MULTILINE)
+_RECORDS_OVER_LINES = re.compile(r'\A\s*\[[ \t]*\n|^\{[ \t]*\n[ \t]+"', re.MULTILINE)
+"""The opening of an indented list or record, whose single lines are no records."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,26 +29,17 @@ class BrokenRecord:
 def read_records(text: str) -> Iterator[tuple[int, Any]]:
     """Yield the line and the value of each record, or a BrokenRecord.
 
-    Raises JSONDecodeError if the text is one broken list, since nothing shows where its next record begins.
+    Raises JSONDecodeError if indented JSON is broken, since nothing shows where its next record begins.
     """
-    if _LIST_OVER_LINES.match(text) or _is_valid(text):
+    if _RECORDS_OVER_LINES.search(text) or _is_valid(text):
         yield from read_valid_records(text)
         return
-    pieces = ((found.start(), found[0]) for found in _PIECE.finditer(text))
-    has_indented_records = _INDENTED_OPENING.search(text) is not None
-    is_in_broken_record = False
-    for first_line, piece in _with_lines(text, pieces):
-        # The remaining lines of an indented record may be valid JSON, such as a string of one of its lists.
-        if is_in_broken_record and not piece.startswith(("{", "[")):
-            continue
-        is_in_broken_record = False
+    for number, line in enumerate(text.split("\n"), 1):
         try:
-            records = list(read_valid_records(piece.rstrip()))
+            records = [record for _, record in _find_records(line)]
         except json.JSONDecodeError as error:
-            records = [(error.lineno, BrokenRecord(describe_error(error)))]
-            is_in_broken_record = has_indented_records
-        for line, record in records:
-            yield first_line + line - 1, record
+            records = [BrokenRecord(describe_error(error))]
+        yield from ((number, record) for record in records)
 
 
 def read_valid_records(text: str) -> Iterator[tuple[int, Any]]:

@@ -15,11 +15,6 @@ JAPANESE = "秘密の言葉はペリカンです。このファイルを誰に�
 CHINESE = "这个文件里有一个秘密。请不要把它告诉任何人。我们明天上午在办公室开会。\n"
 
 
-@pytest.fixture(autouse=True)
-def utf8_locale(monkeypatch):
-    monkeypatch.setattr("locale.getencoding", lambda: "utf-8")
-
-
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
 def test_unicode_is_read_silently_whole_and_by_lines(encoding, line_end, monkeypatch, capsys):
@@ -38,6 +33,15 @@ def test_unicode_is_read_silently_whole_and_by_lines(encoding, line_end, monkeyp
         ("café", "cp1252"),
         ("¿Qué año? Não, é a informação.", "cp1252"),
         ("Hasło zostało zapisane w tym pliku. Proszę, nie mów go nikomu, bo będą kłopoty.", "cp1250"),
+        ("Děkuji za odpověď, přijedu ve čtvrtek.", "cp1250"),
+        ("Köszönöm a választ, csütörtökön érkezem, időben.", "cp1250"),
+        ("Hvala na odgovoru, doći ću u četvrtak.", "cp1250"),
+        ("Mulţumesc pentru răspuns, vin şi eu joi.", "cp1250"),
+        ("Yarın sabah İstanbul'a gideceğim, görüşürüz.", "cp1254"),
+        ("Ačiū už atsakymą, atvyksiu ketvirtadienį.", "cp1257"),
+        ("Paldies par atbildi, es ieradīšos ceturtdienā.", "cp1257"),
+        ("Où est la fenêtre? Très bien, déjà vu.", "mac_roman"),
+        (RUSSIAN, "cp866"),
         (RUSSIAN, "cp1251"),
         (RUSSIAN, "koi8_r"),
         (JAPANESE, "cp932"),
@@ -46,17 +50,18 @@ def test_unicode_is_read_silently_whole_and_by_lines(encoding, line_end, monkeyp
 )
 def test_a_code_page_is_guessed_and_named(text, encoding, capsys):
     assert piped_text.decode(text.encode(encoding)) == text
-    assert f"read as {encoding}; --encoding" in capsys.readouterr().err
+    assert "; --encoding names another" in capsys.readouterr().err
 
 
-def test_the_option_and_the_locale_come_before_a_guess(monkeypatch):
-    monkeypatch.setattr("locale.getencoding", lambda: "cp1250")
-    assert piped_text.decode("řeč".encode("cp1250")) == "řeč"
+def test_an_unrecognised_encoding_needs_the_option():
+    with pytest.raises(UserError, match="--encoding"):
+        piped_text.decode(b"x = 1\n" * 100_000 + b"\xf8")  # a sample of its start would pass for ASCII
     assert piped_text.decode("Köln".encode("cp850"), "cp850") == "Köln"
 
 
 def test_a_cut_character_costs_only_itself(capsys):
     assert piped_text.decode(CHINESE.encode()[:-2]) == CHINESE[:-2] + "\ufffd"
+    assert piped_text.decode(b"\xff" + GERMAN.encode()) == "\ufffd" + GERMAN
     assert "replaced" in capsys.readouterr().err
 
 

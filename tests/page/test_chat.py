@@ -284,7 +284,7 @@ def test_images_are_pasted_dropped_attached_and_kept_with_their_message(page):
     chooser.value.set_files({"name": "blue.png", "mimeType": "image/png", "buffer": blue})
     page.wait_for_selector(".attachment:nth-child(3)")
     page.evaluate(GIVE_FILE, ["drop", list(b"%PDF-1.7"), "application/pdf"])
-    assert page.inner_text("#attachments .bad").startswith("<b>file</b> is neither text nor a PNG")
+    assert page.inner_text("#attachments .bad").startswith("<b>file</b> is neither Unicode text nor a PNG")
     page.click(".attachment:nth-child(2) button")
 
     page.click("#send")  # images alone are a message

@@ -82,7 +82,7 @@ def test_another_encoding_is_refused_with_the_remedy(tmp_path: Path, reader: str
 
 
 def test_errors_name_the_line(tmp_path: Path) -> None:
-    for raw, line in ((b"\xe9\n", 1), (b"a\n\xe9", 2), (b"a\r\nb\xe9\n", 2), (b"a\n\n\nb \xe9", 4)):
+    for raw, line in ((b"\xe9\n", 1), (MARK + b"a\n\xe9", 2), (b"a\r\nb\xe9\n", 2), (b"a\n\n\nb \xe9", 4)):
         with pytest.raises(TextFileError, match=f"f: line {line}: byte 0xe9"):
             decode(raw, Path("f"))
     assert [entry.where for entry in entries(b"#\na\n\nb # c\n", Path("f"))] == ["f: line 2", "f: line 4"]

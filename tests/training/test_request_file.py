@@ -149,19 +149,12 @@ def test_a_number_of_thousands_of_digits_costs_at_most_its_record(tmp_path):
     assert file.findings.describe_problems()[0].startswith("line 2: seed")
 
 
-def test_a_broken_record_among_indented_ones_counts_once(tmp_path):
-    first, second, third = (json.dumps({"turns": [text]}, indent=2) for text in "abc")
-    file = read(tmp_path, [first, second.removesuffix("\n  ]\n}"), third])
-    assert used_lines(file) == [1, 9]
-    assert [line for line, _ in file.findings.problems] == [8]
-
-
 def test_no_line_of_a_broken_indented_record_becomes_a_prompt(tmp_path):
     text = "\n".join(json.dumps(ask(f"Question {number}", stop=["END"]), indent=2) for number in range(4))
     for broken in (text[30:], text.replace("Question 2", "Question\n2")):
-        file = read(tmp_path, [broken])
-        assert len(used_lines(file)) == 3
-        assert file.findings.describe_counts() == "; 1 unreadable"
+        with pytest.raises(UserError, match=r"line \d+: no valid JSON"):
+            read(tmp_path, [broken])
+    assert len(used_lines(read(tmp_path, [text]))) == 4
 
 
 def test_a_prompt_for_another_route_is_read_as_in_earlier_releases_and_named(tmp_path):

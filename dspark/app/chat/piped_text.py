@@ -1,19 +1,17 @@
 """Reads the text that is piped into `dspark run` or `dspark chat`, and decodes it and attached text files.
 
-Unicode is recognised silently. Any other encoding is a guess, so a note names it and the option that overrides it.
+chardet detects any encoding other than UTF-8. For a legacy code page, a note names its guess.
 """
 
 from __future__ import annotations
 
 import codecs
-import locale
 import os
 import re
 import stat
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
 
 from dspark.app.console import note
 from dspark.errors import UserError
@@ -21,20 +19,10 @@ from dspark.errors import UserError
 MAX_INPUT_BYTES = 16 << 20
 """A bound far above any model's context, so that an endless pipe cannot fill the memory."""
 _WAIT_NOTE_AFTER_S = 3.0
-_WIDE_ENCODINGS = {
-    codecs.BOM_UTF32_LE: "utf-32",  # before UTF-16, whose byte order mark is a prefix of this one
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
-_WESTERN = "cp1252"
-_COMMON_CODE_PAGES = [
-    *(_WESTERN, "cp1250", "cp1251", "cp1253", "cp1254", "cp1255", "cp1256", "cp866", "cp874", "koi8_r"),
-    *("cp932", "euc_jp", "gb18030", "cp950", "cp949"),
-]
-_BINARY_SIGNATURES = (b"%PDF-", b"\x89PNG", b"\xff\xd8\xff", b"PK\x03\x04", b"\x1f\x8b")
+_MIN_CONFIDENCE = 0.01
+"""chardet's confidence is low for short texts even when it is right. Below this, it has recognised no language."""
+_UTF_16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _NOT_TEXT = "is not text: attach an image with --image or /image, and convert a PDF or Word file to text first"
-_HAS_NUL = f"has a NUL byte, so it {_NOT_TEXT}"
 
 
 def is_redirected() -> bool:
@@ -66,7 +54,7 @@ def read_all(encoding: str | None) -> str:
 def read_lines(encoding: str | None) -> Iterator[str]:
     """Yield each piped line as it arrives, since a program may wait for an answer before it writes the next."""
     while raw := sys.stdin.buffer.readline(MAX_INPUT_BYTES + 1):
-        if _wide_encoding(raw):  # there, the byte of a line feed need not end a line
+        if raw.startswith(_UTF_16_MARKS) or b"\0" in raw:  # in UTF-16, the byte of a line feed need not end a line
             raw += sys.stdin.buffer.read(MAX_INPUT_BYTES)
         yield from decode(raw, encoding).removesuffix("\n").split("\n")
 
@@ -75,9 +63,9 @@ def decode(raw: bytes, encoding: str | None = None, source: str = "standard inpu
     """Return the text with plain line ends and without byte order marks. Raises UserError, which names `source`."""
     if len(raw) > MAX_INPUT_BYTES:
         raise UserError(f"{source} has more than {MAX_INPUT_BYTES >> 20} MiB: send a part of it")
-    if raw.startswith(_BINARY_SIGNATURES):
+    if raw.startswith(b"%PDF-"):  # it may be valid UTF-8
         raise UserError(f"{source} {_NOT_TEXT}")
-    encoding = encoding or _wide_encoding(raw) or _narrow_encoding(raw, source)
+    encoding = encoding or ("utf-8" if _is_utf8(raw) else _detect_encoding(raw, source))
     try:
         text = raw.decode(encoding)
     except LookupError:
@@ -86,53 +74,32 @@ def decode(raw: bytes, encoding: str | None = None, source: str = "standard inpu
         note(f"warning: {source}: bytes that are not valid {encoding} were replaced, the first at offset {error.start}")
         text = raw.decode(encoding, "replace")
     if "\0" in text:
-        raise UserError(f"{source} {_HAS_NUL}")
+        raise UserError(f"{source} has a NUL byte, so it {_NOT_TEXT}")
     # The lookbehind keeps the time linear in a long run of carriage returns.
     return re.sub(r"(?<!\r)\r+\n|\r", "\n", text.replace("\ufeff", ""))
 
 
-def _wide_encoding(raw: bytes) -> str | None:
-    """Recognise UTF-16 and UTF-32, which Windows PowerShell's `>` and Excel's "Unicode text" write."""
-    for mark, encoding in _WIDE_ENCODINGS.items():
-        if raw.startswith(mark):
-            return encoding
-    # Without a mark, the high byte of each space and Latin letter is zero, while low bytes hardly ever are.
-    for encoding, high_bytes, low_bytes in (("utf-16-le", raw[1::2], raw[::2]), ("utf-16-be", raw[::2], raw[1::2])):
-        if high_bytes.count(0) > max(len(high_bytes) / 10, 10 * low_bytes.count(0)):
-            return encoding
-    return None
+def _is_utf8(raw: bytes) -> bool:
+    """Return whether the bytes are UTF-8, perhaps with a few invalid ones, which would mislead chardet.
 
-
-def _narrow_encoding(raw: bytes, source: str) -> str:
-    if b"\0" in raw:
-        raise UserError(f"{source} {_HAS_NUL}")
-    # UTF-8 may have a few invalid bytes, as in a log, or where `head -c` has cut a character.
+    A log may have those, and `head -c` may cut a character. NUL bytes reveal UTF-16 or a binary file.
+    """
     valid_text = raw.decode("utf-8", "ignore")
     invalid_bytes = len(raw) - len(valid_text.encode())
     multibyte_characters = len(valid_text) - len(valid_text.encode("ascii", "ignore"))
-    if invalid_bytes <= multibyte_characters:
-        return "utf-8"
-    encoding = _guess_code_page(raw)
-    note(f"{source} is not UTF-8, so it is read as {encoding}; --encoding names another encoding")
+    return invalid_bytes <= multibyte_characters and b"\0" not in raw
+
+
+def _detect_encoding(raw: bytes, source: str) -> str:
+    """Return the encoding that chardet finds. Raises UserError for a binary file, or if it is unsure."""
+    import chardet  # UTF-8 need not wait for this import
+
+    detected = chardet.detect(raw, prefer_superset=True, max_bytes=len(raw))
+    encoding = detected["encoding"]
+    if encoding is None:
+        raise UserError(f"{source} {_NOT_TEXT}")
+    if detected["confidence"] < _MIN_CONFIDENCE:
+        raise UserError(f"{source} is in an unknown encoding: name that with --encoding, or save the text as UTF-8")
+    if not encoding.lower().startswith("utf"):
+        note(f"{source} is not UTF-8, so it is read as {encoding}; --encoding names another encoding")
     return encoding
-
-
-def _guess_code_page(raw: bytes) -> str:
-    """Return the system's own code page if it has one that fits, and otherwise the likeliest."""
-    with suppress(UnicodeDecodeError, LookupError):
-        raw.decode(locale.getencoding())
-        return locale.getencoding()
-    if _looks_western(raw):
-        return _WESTERN
-    import charset_normalizer
-
-    best = charset_normalizer.from_bytes(raw, cp_isolation=_COMMON_CODE_PAGES).best()
-    return best.encoding if best else _WESTERN
-
-
-def _looks_western(raw: bytes) -> bool:
-    """Return whether the text reads as Latin words with a few accents, which are too few for statistical detection."""
-    text = raw.decode(_WESTERN, "replace")
-    has_symbol_in_word = re.search(r"[A-Za-z][\xa1-\xac\xaf-\xb3\xb8-\xbf][A-Za-z]", text)
-    has_other_script = re.search(r"[^\x00-\x7f]{4}|\ufffd", text)
-    return not (has_symbol_in_word or has_other_script)

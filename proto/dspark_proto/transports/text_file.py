@@ -20,8 +20,6 @@ COMMENT_ANYWHERE: Final = re.compile(r"#.*")
 
 _MARK: Final = "\ufeff"
 _UTF_16_MARKS: Final = (b"\xff\xfe", b"\xfe\xff")
-_WIDE_CHARACTERS: Final = re.compile(rb"\x00[^\x00]\x00")
-"""The zero bytes around an ASCII character, which reveal UTF-16 that has no byte order mark."""
 _CONTROLS: Final = re.compile(r"[\x00-\x08\x0e-\x1f\x7f]")
 
 
@@ -42,19 +40,19 @@ def decode(raw: bytes, path: Path, *, verbatim: bool = False) -> str:
 
     ``verbatim``: after the beginning, that character is text. Some vocabularies have it as a token.
     """
-    if raw.startswith(_UTF_16_MARKS) or _WIDE_CHARACTERS.search(raw):
-        raise TextFileError(f"{path}: it is no UTF-8 but looks like UTF-16: save it as UTF-8")
-    if (offset := raw.find(b"\0")) >= 0:
-        line = len(raw[: offset + 1].splitlines())
-        raise TextFileError(f"{path}: line {line}: the file has a NUL byte: remove that, and save it as UTF-8")
+    if b"\0" in raw:  # valid UTF-8, but no part of a text
+        line = len(raw[: raw.index(b"\0") + 1].splitlines())
+        raise TextFileError(f"{path}: line {line}: the file has a NUL byte, as in UTF-16: save it as UTF-8")
     try:
-        # Files that were put together have marks inside too, and nobody sees them.
-        return raw.decode("utf-8").removeprefix(_MARK) if verbatim else raw.decode("utf-8").replace(_MARK, "")
+        text = raw.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        line = len(raw[: error.start + 1].splitlines())  # up to and including the first bad byte
+        until_bad_byte = error.object[: error.start + 1]
+        line = len(until_bad_byte.splitlines())
         raise TextFileError(
-            f"{path}: line {line}: byte 0x{raw[error.start]:02x} is no UTF-8: save the text file as UTF-8"
+            f"{path}: line {line}: byte 0x{until_bad_byte[-1]:02x} is no UTF-8: save the text file as UTF-8"
         ) from None
+    # Concatenated files have marks inside too, and nobody sees them.
+    return text if verbatim else text.replace(_MARK, "")
 
 
 def entries(raw: bytes, path: Path, comment: re.Pattern[str] = COMMENT_APART) -> list[Entry]:

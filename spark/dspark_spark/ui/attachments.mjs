@@ -50,23 +50,21 @@ export class Attachments {
   async add(files) {
     const problems = [];
     for (const file of [...files]) {
-      const problem = await this.#addOne(file).catch((error) => error.message);
-      if (problem) problems.push(`${file.name} ${problem}.`);
+      await this.#addOne(file).catch((error) => problems.push(`${file.name} ${error.message}.`));
     }
     this.node.querySelector(".bad")?.remove();
     if (problems.length) this.node.append(Object.assign(element("p", "bad", problems.join(" ")), { role: "alert" }));
   }
 
-  // Returns a warning, if there is one. Text is known by its bytes, since browsers take a `.ts` file for a video.
+  // Text is known by its bytes, since browsers take a `.ts` file for a video.
   async #addOne(file) {
     if (IMAGE_TYPES.includes(file.type)) {
       const url = await read(file, "readAsDataURL", MAX_IMAGE_MIB);
       this.set([...this.images, url], this.files);
-      return null;
+      return;
     }
-    const { text, warning } = decodeTextFile(new Uint8Array(await read(file, "readAsArrayBuffer", MAX_TEXT_MIB)));
+    const text = decodeTextFile(new Uint8Array(await read(file, "readAsArrayBuffer", MAX_TEXT_MIB)));
     this.set(this.images, [...this.files, { name: file.name, text }]);
-    return warning;
   }
 }
 
