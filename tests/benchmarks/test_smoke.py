@@ -15,7 +15,6 @@ import numpy as np
 import pytest
 
 from dspark.drafters import draft_model
-from dspark.models.files.gguf_source import embedded_gguf
 from dspark.random_models import random_gguf
 from dspark.random_models.published_sizes import MODELS
 from dspark.targets.source import open_target
@@ -72,12 +71,6 @@ def test_every_script_has_a_smoke_test():
     assert scripts == set(tested)
 
 
-@pytest.mark.usefixtures("with_llama_cpp")
-def test_batch_memory():
-    output = run_program("batch_memory", 2)
-    assert min(read_figures(output, "^2 answers; .* caller # MiB, engine # MiB")) > 0
-
-
 def test_draft_model_pass(run_here, packed_pair):
     target = packed_pair.target
     sizes = json.loads((target / "config.json").read_text())
@@ -102,12 +95,6 @@ def test_draft_model_coverage(run_here, packed_pair, tmp_path):
     assert tokens > 0
     assert missing_percent == 0, "a tiny vocabulary fits the shortlist"
     assert mean_ids > 0
-
-
-def test_efficiency_cores(packed_pair):
-    output = run_program("efficiency_cores", packed_pair.target, "--prompt-tokens=32", "--repetitions=2")
-    for phase in ("prefill", "decoding"):
-        assert read_figures(output, f"^{phase} over one thread.* with trials: #")
 
 
 def test_graph_replays(run_here):
@@ -165,18 +152,6 @@ def test_minilm(run_here, tmp_path):
     assert read_figures(output, "^1 texts: the lowest cosine is #") == pytest.approx([1], abs=1e-3)
 
 
-def test_nvfp4(run_here, tmp_path):
-    original = write_target(tmp_path, head_dim=32, intermediate_size=128)
-    output = run_here("nvfp4", "--loads=1", "--tokens=4", ORIGINAL=str(original), FLOOR=0)
-    assert read_figures(output, "safetensors over GGUF: # .*, equal logits")
-
-
-def test_packing():
-    output = run_program("packing", embedded_gguf(), "--repetitions=1")
-    checksums = dict(re.findall(r"^(\w+): .* checksum (\w{8})$", output, re.MULTILINE))
-    assert checksums["packing"] != checksums["copying"]
-
-
 def test_pipeline(packed_pair):
     if len(os.sched_getaffinity(0)) < 2:
         pytest.skip("the stages take a core each")
@@ -210,14 +185,6 @@ def test_relay(run_here, packed_pair):
     with private_network():
         output = run_here("relay", "capacity", "--target", packed_pair.target, "--mock-streams=2", MOCK_S=1)
     assert read_figures(output, r"2 streams of 20 tokens/s through one relay \| #% of a core; the last ended # s late")
-
-
-@pytest.mark.usefixtures("with_llama_cpp")
-def test_request_memory(run_here):
-    output = run_here("request_memory", "--clients=2", "--photos=1")
-    assert "2 requests of 5 MiB were answered" in output
-    before_mib, peak_mib = read_figures(output, "rose from # to # MiB")
-    assert 0 < before_mib <= peak_mib
 
 
 @pytest.mark.slow
@@ -275,19 +242,6 @@ def test_engines(run_here, monkeypatch, tmp_path):
     assert read_figures(output, "^prefill speed over llama.cpp: #")
 
 
-@pytest.mark.usefixtures("narrow_ternary_model", "short_comparison", "with_llama_cpp")
-def test_ternary_speed(run_here):
-    output = run_here("ternary", "speed", "--repetitions=1", ALL_LAYERS=4)
-    assert min(read_figures(output, "^correlation of the engines' logits: #")) > 0.99
-    assert read_figures(output, "^decoding speed over llama.cpp: #")
-
-
-@pytest.mark.usefixtures("narrow_ternary_model")
-def test_ternary_memory(run_here):
-    private_gb, file_gb = read_figures(run_here("ternary", "memory", ALL_LAYERS=4), "# GB; the file in PQ2_0: # GB")
-    assert private_gb > file_gb > 0
-
-
 def test_training_log(run_here, tmp_path):
     run_here("training", "log", tmp_path / "log.jsonl", "--requests=30")
     file = read_request_file(tmp_path / "log.jsonl", "--prompts")
@@ -322,20 +276,6 @@ def test_ucx_proxy(run_here):
     output = run_here("ucx_proxy", "--rounds=4", CASES=wire.CASES[:1], WARM_UP_ROUNDS=1)
     direct_ms, _ = read_figures(output, r"\| 1 \| # \| # \(")
     assert direct_ms > 0
-
-
-def test_packed_drafters(run_here):
-    script = importlib.import_module("tests.benchmarks.bench_packed_drafters")
-
-    def shrink(config):
-        sizes = {"hidden_size": 64, "heads": 2, "kv_heads": 1, "head_dim": 32, "intermediate_size": 64}
-        return replace(config, **sizes, vocab_size=512, draft_vocab_size=512, mask_token_id=0)
-
-    tiny = {name: shrink(getattr(script, name)) for name in ("WINDOWED", "DFLASH", "DFLASH2")}
-    networks = {name: shrink(config) for name, config in script.NETWORKS.items()}
-    output = run_here("packed_drafters", "--rounds=1", **tiny, NETWORKS=networks, LONG_CONTEXT_TOKENS=2500)
-    for what in ("DFlash 2 over DFlash", "2500 tokens over 2048", *(f"{name}, torch over packed" for name in networks)):
-        assert min(read_figures(output, f"^{what}: # ms / # ms = #")) > 0
 
 
 def test_two_builds(run_here, packed_pair):

@@ -6,9 +6,8 @@ Such a matrix is several tensors of one module: its codes, and one or two kinds 
 Rows are converted and checked only when they are read. So no second copy of a model is held, and a file that so far
 has only its header, with zeros for all data, still gives the formats and shapes that a memory plan needs.
 
-- NVFP4 is reordered into GGUF's blocks, and then packed to the same bytes. `python -m tests.benchmarks.bench_nvfp4`
-  compares the speed of the two files. A tensor-parallel rank whose share divides a block of 64 weights keeps its part
-  of that matrix in fp32.
+- NVFP4 is reordered into GGUF's blocks, and then packed to the same bytes. So both files decode equally fast.
+  A tensor-parallel rank whose share divides a block of 64 weights keeps its part of that matrix in fp32.
 - FP8 is rounded only where its scales must be multiplied in, which is also so for an embedding. It is rounded to fp16,
   or to bf16 if its scales allow weights above 65,504, or none above 2^-12. A MoE router stays in fp32.
 - While a MoE model loads, its experts' scales take 4 bytes for each row, which is 126 MB for Qwen3.6-35B-A3B.
