@@ -251,7 +251,7 @@ def test_a_retry_that_does_not_end_keeps_the_answer_and_a_failed_question_is_ret
         (None, "cannot be read"),
         (b"\r\n", "is empty"),
         (b"%PDF-1.7", "is not text"),
-        (b"a line of text with one stray \0", "is not text"),
+        (b"a line of text with one stray \0", "has a NUL"),
     ],
 )
 def test_a_bad_text_file_is_refused_by_name(server, content, problem):

@@ -100,6 +100,6 @@ def _detect_encoding(raw: bytes, source: str) -> str:
         raise UserError(f"{source} {_NOT_TEXT}")
     if detected["confidence"] < _MIN_CONFIDENCE:
         raise UserError(f"{source} is in an unknown encoding: name that with --encoding, or save the text as UTF-8")
-    if not encoding.lower().startswith("utf"):
+    if not encoding.lower().startswith("utf") and b"\0" not in raw:  # with a NUL, `decode` refuses it
         note(f"{source} is not UTF-8, so it is read as {encoding}; --encoding names another encoding")
     return encoding
