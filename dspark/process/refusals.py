@@ -16,6 +16,7 @@ from dspark_proto.negotiation import (
     VERIFIER_NEEDS_2_2,
     Mismatch,
 )
+from dspark_proto.transports.mismatch import MISMATCHES, OTHER_SECRET
 
 PROBE_VOCABULARY = 1
 """`dspark check` opens with this vocabulary size, which no model has, so that a worker can tell it from a verifier."""
@@ -29,7 +30,7 @@ NO_ANSWER = "it does not answer: check that the worker is not stopped, and that 
 NO_CONNECTION = "no connection comes about: check the host's name, the address and the firewall"
 
 _REMEDIES = {
-    ErrorCode.AUTH_FAILED: "the secret differs: copy the same --secret-file to both",
+    ErrorCode.AUTH_FAILED: OTHER_SECRET,
     ErrorCode.AUTH_REQUIRED: "only the worker has a secret: copy its --secret-file to the verifier",
     ErrorCode.AUTH_UNSUPPORTED: "only one end has a secret: give the same --secret-file to both",
     ErrorCode.BAD_VERSION: "they share no wire version: upgrade the older one, or give the newer one --allow-v1",
@@ -177,4 +178,4 @@ def _other_kind(here: str, there: str, names: ModelNames) -> str:
 
 def is_about_keys(trouble: str) -> bool:
     """Return whether a transport's error says that one end rejects the other's key, which no retry can fix."""
-    return any(word in trouble for word in ("--curve-", "--tls-", "certificate"))
+    return trouble in MISMATCHES or any(word in trouble for word in ("--curve-", "--tls-", "certificate"))

@@ -31,12 +31,14 @@ class Authentication:
 
     ``secret``: at least 16 bytes, the same on both sides. ``nonces()`` returns 32 bytes that nobody can foresee, new
     ones each time (``secrets.token_bytes``). ``binding``: up to 96 bytes that both ends of one link know, such as the
-    transport's scheme; a proof made for another binding is wrong. Raises :class:`LocalProtocolError` BAD_FIELD.
+    transport's scheme; a proof made for another binding is wrong. ``current_secret()``, if given, replaces ``secret``
+    for each proof, so that a secret can be rotated. Raises :class:`LocalProtocolError` BAD_FIELD.
     """
 
     secret: bytes = field(repr=False)
     nonces: Callable[[], bytes] = field(repr=False)
     binding: bytes = b""
+    current_secret: Callable[[], bytes] | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         if len(self.secret) < AUTH_SECRET_BYTES_MIN:
@@ -75,4 +77,5 @@ class Authentication:
         parts = [label, self.binding, nonce, drafter_nonce, encode_canonical(replace(hello, auth=nonce).values())]
         if accept is not None:
             parts.append(encode_canonical(replace(accept, auth=b"").values()))
-        return hmac.digest(self.secret, b"".join(len(part).to_bytes(4, "little") + part for part in parts), sha256)
+        secret = self.secret if self.current_secret is None else self.current_secret()
+        return hmac.digest(secret, b"".join(len(part).to_bytes(4, "little") + part for part in parts), sha256)

@@ -44,6 +44,7 @@ class Options(BaseModel):
     draft_reach: int | None = Field(default=None, ge=0, le=POSITION_MAX)
     audit_rate: float = Field(default=1.0, ge=0, le=1)
     secret_file: File | None = None
+    private_network: bool = False
     curve_secret_key: File | None = None
     curve_server_key: File | None = None
     tls_ca: File | None = None
@@ -65,7 +66,8 @@ class Options(BaseModel):
         certificate = self.tls_certificate
         key = self.tls_key
         curve = CurveFiles(secret_key, peers) if secret_key and peers else None
-        return Security(self.secret_file, curve, TlsFiles(ca, certificate, key) if ca and certificate and key else None)
+        tls = TlsFiles(ca, certificate, key) if ca and certificate and key else None
+        return Security(self.secret_file, curve, tls, self.private_network)
 
     def check_files(self) -> None:
         """Apart from `parse`, since only the machine that talks to the workers needs the files. Raises UserError."""
@@ -113,7 +115,8 @@ def parse(raw: Mapping[str, Any] | None) -> Options:
         try:
             check_fits(address, options.security)
         except TransportError as error:
-            raise UserError(f"{line.where} {error}") from None
+            reason = str(error).replace("--private-network", '--private-network (here "private_network": true)')
+            raise UserError(f"{line.where} {reason}") from None
     return options
 
 

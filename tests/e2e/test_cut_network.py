@@ -32,7 +32,7 @@ from pathlib import Path
 from tests.benchmarks.wire_peers import Layout, StubDrafter
 from dspark_proto.transports import Security, open_server
 
-server = open_server(sys.argv[1], Security(psk_file=Path(sys.argv[2])))
+server = open_server(sys.argv[1], Security(psk_file=Path(sys.argv[2]), private_network=True))
 stub = StubDrafter(Layout("sparse", 32, 1000), 2)
 print("ready", flush=True)
 while True:

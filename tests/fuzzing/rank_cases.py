@@ -24,6 +24,7 @@ from dspark.process import streams
 from dspark_proto.join import messages
 from dspark_proto.join.fields import JoinError
 from dspark_proto.join.task import Task
+from dspark_proto.transports.tls_identity import TlsIdentity
 from tests.damaged_files import sanitizers
 from tests.fuzzing import stage_sessions
 from tests.fuzzing.campaign import ACCEPTED, REFUSED, print_outcomes
@@ -194,7 +195,7 @@ def fuzz_rendezvous(random):
 @cache
 def list_negotiation():
     """Return an identity, and one message of each kind."""
-    identity = tls.Identity.generate()
+    identity = TlsIdentity.generate()
     common = {"epoch": "0" * 16, "hosts": ("desk", "laptop"), "load_deadline_s": 60.0, "step_deadline_s": 10.0}
     common |= {"dtype": "packed", "quantization": "none", "kv_cache_dtype": "auto"}
     return identity, (
@@ -228,7 +229,7 @@ def fuzz_negotiation(random):
     try:
         message = channel.receive(type(sent))
         if isinstance(message, control.Invite | control.Offer):
-            identity.create_context(message.certificate, is_host=isinstance(message, control.Offer))
+            tls.create_context(identity, message.certificate, is_host=isinstance(message, control.Offer))
         elif isinstance(message, control.Assign):
             messages.decode(message.task)
     except (UserError, JoinError) as error:

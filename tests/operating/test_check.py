@@ -159,7 +159,7 @@ def test_both_ends_learn_whether_target_or_drafter_differs(parts, events, change
 
 def test_a_worker_knows_the_default_target_by_name_and_tells_a_stranger_nothing(parts, keys, events):
     expected = replace(parts.compatibility, target_identity=open_target("embedded").identity()), ModelNames("e", "d")
-    secret = Security(keys.curve / "worker")
+    secret = Security(keys.curve / "worker", private_network=True)
     with serving(parts, "plain+tcp", secret, ModelNames("Smol", "run/v1")) as address:
         assert "Smol" in check(address, secret, PATIENCE_S, expected).problem
         assert "Smol" not in check(address, OPEN, PATIENCE_S, expected).problem
@@ -167,13 +167,29 @@ def test_a_worker_knows_the_default_target_by_name_and_tells_a_stranger_nothing(
 
 
 @pytest.mark.parametrize("scheme", ["tcp", "plain+tcp"])
-def test_a_wrong_secret_is_explained_at_both_ends(parts, keys, scheme, events):
-    right, wrong = Security(keys.curve / "worker"), Security(keys.curve / "spark")
+@pytest.mark.parametrize("private_network", [False, True])
+def test_a_wrong_secret_is_explained_at_both_ends(parts, keys, scheme, private_network, events):
+    right, wrong = (Security(keys.curve / name, private_network=private_network) for name in ("worker", "spark"))
     with serving(parts, scheme, right) as address:
         assert problem(address, right) is None
         assert "the secret differs: copy the same --secret-file" in problem(address, wrong)
         assert "only the worker has a secret" in problem(address)
-    assert events("dspark_workers")[0]["message"].startswith("verifier 127.0.0.1 was refused: the secret differs")
+    if scheme == "plain+tcp" or private_network:  # libzmq does not tell a server of a handshake that CURVE ends
+        assert events("dspark_workers")[0]["message"].startswith("verifier 127.0.0.1 was refused: the secret differs")
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "plain+tcp"])
+def test_ends_that_differ_in_private_network_never_link_and_name_both_settings(parts, keys, scheme):
+    encrypting = Security(keys.curve / "worker")
+    in_clear = replace(encrypting, private_network=True)
+    with serving(parts, scheme, encrypting) as address:
+        said = problem(address, in_clear)
+        assert said.startswith("this end has --private-network, and the worker encrypts")
+        assert "--private-network to both or to neither" in said
+    with serving(parts, scheme, in_clear) as address:
+        said = problem(address, encrypting)
+        assert re.match("this end encrypts with --secret-file, and the worker .*has --private-network", said)
+        assert "--private-network to both or to neither" in said
 
 
 def test_curve_mistakes_differ_and_the_list_of_clients_is_followed(parts, own_keys, events):

@@ -17,6 +17,7 @@ from dspark.errors import UserError
 from dspark.pairing.addresses import HostAddress
 from dspark.process import progress
 from dspark_proto.join.task import Task
+from dspark_proto.transports.tls_identity import TlsIdentity
 from tests.pairing.layouts import GIB, willing_guest
 from tests.support.processes import wait_until
 
@@ -137,8 +138,8 @@ def test_a_deliberate_stop_is_not_taken_for_a_lost_link():
 
 
 def test_each_rank_accepts_only_the_certificate_that_came_over_the_link():
-    host, guest, stranger = (tls.Identity.generate() for _ in range(3))
-    context = host.create_context(guest.certificate, is_host=True)
+    host, guest, stranger = (TlsIdentity.generate() for _ in range(3))
+    context = tls.create_context(host, guest.certificate, is_host=True)
     with closing(tls.Listener(HostAddress("127.0.0.1", 65534), "127.0.0.1")) as listener, ThreadPoolExecutor() as pool:
         accepted = pool.submit(listener.accept, context, lambda: None)
         dialer = tls.Dialer("127.0.0.1", listener.port, guest, host.certificate)

@@ -29,6 +29,7 @@ from tests.support.processes import wait_until
 from tests.support.ucx import need_ucxx
 
 WAIT_S = 10.0
+SHARED_SECRET = Security(pinned_psk=b"a secret of the tests")
 EPOCH = parameters(1).epoch
 
 
@@ -60,7 +61,9 @@ KINDS = (
     Kind("inproc", "inproc"),
     Kind("tcp", "plain+tcp"),
     Kind("tls", "tls+tcp", lambda keys: keys.tls_of("worker"), lambda keys: keys.tls_of("spark")),
+    Kind("tcp+secret", "plain+tcp", lambda keys: SHARED_SECRET, lambda keys: SHARED_SECRET),
     Kind("zmq", "tcp"),
+    Kind("zmq+secret", "tcp", lambda keys: SHARED_SECRET, lambda keys: SHARED_SECRET),
     Kind(
         "zmq+curve",
         "tcp",

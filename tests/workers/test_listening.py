@@ -100,9 +100,9 @@ def test_scheme_and_port_may_be_left_out(typed, meant):
         ("127.0.0.1:99999", "give a port up to 65535"),
     ],
 )
-def test_an_address_that_cannot_be_bound_has_a_remedy(typed, remedy, tmp_path):
+def test_an_address_that_cannot_be_bound_has_a_remedy(typed, remedy):
     with pytest.raises(UserError, match=remedy):
-        _listen(WorkerSettings(completed(typed), "target", None, security=Security(psk_file=tmp_path / "secret")))
+        _listen(WorkerSettings(completed(typed), "target", None, security=Security(pinned_psk=b"0123456789abcdef")))
 
 
 def test_a_worker_prints_the_command_for_the_other_side(monkeypatch):

@@ -314,8 +314,17 @@ def _authentication(settings: WorkerSettings) -> Authentication | None:
         raise UserError(f"--secret-file: {error}") from None
 
 
+def _pin_secret(security: Security) -> Security:
+    """Keep the present secret until the worker restarts, because ZeroMQ cannot change the key of a listening socket."""
+    try:
+        return security.pinned()
+    except TransportError as error:
+        raise UserError(f"--secret-file: {error}") from None
+
+
 def serve(settings: WorkerSettings, on_ready: Callable[[str], None]) -> None:
     """Run until SIGTERM or SIGINT. Raises DeviceFailedError."""
+    settings = replace(settings, security=_pin_secret(settings.security))
     # What is wrong with the address shows before the model loads. The port closes again: an open one says that the
     # worker answers.
     _listen(settings).close()

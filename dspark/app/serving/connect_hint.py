@@ -10,6 +10,7 @@ from dspark.app.serving import default_pair
 from dspark_proto.transports.endpoint import Address, is_local, parse_address
 
 if TYPE_CHECKING:
+    from dspark_proto.transports import Security
     from dspark_workers.server import WorkerSettings
 
 _EVERYWHERE = ("0.0.0.0", "::")
@@ -38,12 +39,21 @@ def lines(settings: WorkerSettings, endpoint: str) -> list[str]:
         words += ["--drafter", settings.drafter.as_posix()]
     if settings.digest_whole_files:
         words.append("--digest-whole-files")
-    security = settings.security
+    words += _security_arguments(settings.security)
+    if secret_file := settings.security.psk_file:
+        remarks.insert(0, f"Copy {secret_file} into the folder where you run it.")
+    return ["On the other machine, run:", f"  {shlex.join(words)}", *remarks]
+
+
+def _security_arguments(security: Security) -> list[str]:
+    """Return the verifier's options for a worker with this protection."""
+    words = []
     if security.psk_file:
         words += ["--secret-file", security.psk_file.name]
-        remarks.insert(0, f"Copy {security.psk_file} into the folder where you run it.")
+    if security.private_network:
+        words.append("--private-network")
     if security.curve:
         words += ["--curve-secret-key", "ITS_KEY", "--curve-server-key", f"{security.curve.secret_key.name}.pub"]
     if security.tls:
         words += ["--tls-ca", security.tls.ca.name, "--tls-certificate", "ITS_CERTIFICATE", "--tls-key", "ITS_KEY"]
-    return ["On the other machine, run:", f"  {shlex.join(words)}", *remarks]
+    return words

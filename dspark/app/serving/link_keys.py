@@ -54,6 +54,7 @@ def link_security(link: Link) -> Security:
         psk_file=secret,
         curve=CurveFiles(secret_key, peers) if secret_key and peers else None,
         tls=tls,
+        private_network=link.private_network,
     )
 
 

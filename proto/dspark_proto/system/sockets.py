@@ -10,6 +10,7 @@ import errno
 import os
 import select
 import socket
+import struct
 import sys
 from collections.abc import Sequence
 from functools import cache
@@ -80,6 +81,18 @@ def allow_rebinding(listener: socket.socket) -> None:
     """
     if IS_POSIX:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+
+
+def is_same_user(connected: socket.socket) -> bool:
+    """Return whether the other end of a Unix socket belongs to this process's user. Only Linux tells."""
+    if sys.platform == "linux":
+        credentials = struct.Struct("iII")
+        _pid, uid, _gid = credentials.unpack(
+            connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, credentials.size)
+        )
+        return bool(uid == os.geteuid())
+    else:
+        return False
 
 
 def try_set_tcp_option(sock: socket.socket, option: int, value: int) -> bool:

@@ -20,7 +20,8 @@ from .. import system
 from . import settings_files
 from .base import OnRefusal, TransportError
 from .renewal import Renewed
-from .security import CurveFiles, read_private
+from .secret_keys import derive_key
+from .security import CurveFiles, Security, read_private
 from .text_file import Entry, TextFileError, entries
 
 _KEY_CHARACTERS: Final = 40
@@ -30,38 +31,64 @@ _ZAP_PARTS: Final = 7
 """version, request id, domain, address, identity, mechanism, client key"""
 
 
-def serve_curve(socket: zmq.Socket[bytes], files: CurveFiles) -> None:
-    """Make a bound-to-be socket a CURVE server. Raises :class:`TransportError` for keys it cannot use."""
-    secret = read_secret_key(files.secret_key)
-    socket.setsockopt(zmq.CURVE_SERVER, 1)
-    socket.setsockopt(zmq.CURVE_SECRETKEY, secret)
-    socket.setsockopt_string(zmq.ZAP_DOMAIN, "dspark")
+def serve_curve(context: zmq.Context[zmq.Socket[bytes]], socket: zmq.Socket[bytes], security: Security) -> CurveGate:
+    """Make a bound-to-be socket a CURVE server, with the key files of ``security`` or else its shared secret.
 
-
-def connect_curve(socket: zmq.Socket[bytes], files: CurveFiles) -> None:
-    """Make a connecting-to-be socket a CURVE client of the one worker whose key ``files.peers`` holds.
-
-    Raises :class:`TransportError` for keys it cannot use.
+    Return the gate that admits its clients. Raises :class:`TransportError` for keys it cannot use.
     """
-    keys = read_public_keys(files.peers)
-    if len(keys) != 1:
-        raise TransportError(f"{files.peers}: holds {len(keys)} keys: give the worker's public key alone")
-    secret = read_secret_key(files.secret_key)
-    socket.setsockopt(zmq.CURVE_SERVERKEY, keys[0])
-    socket.setsockopt(zmq.CURVE_SECRETKEY, secret)
-    socket.setsockopt(zmq.CURVE_PUBLICKEY, zmq.curve_public(secret))
+    if (files := security.curve) is not None:
+        secret_key = read_secret_key(files.secret_key)
+        read_public_keys(files.peers)  # an empty list is a mistake at the start; later it revokes the last key
+        allowed = Renewed([files.peers], lambda: frozenset(map(z85.decode, _listed_keys(files.peers))))
+    else:
+        secret_key, verifier_key = _derive_secret_keys(security.psk() or b"")
+        allowed = Renewed([], lambda: frozenset([z85.decode(zmq.curve_public(verifier_key))]))
+    socket.setsockopt(zmq.CURVE_SERVER, 1)
+    socket.setsockopt(zmq.CURVE_SECRETKEY, secret_key)
+    socket.setsockopt_string(zmq.ZAP_DOMAIN, "dspark")
+    return CurveGate(context, allowed)
+
+
+def connect_curve(socket: zmq.Socket[bytes], security: Security) -> Renewed[None]:
+    """Make a connecting-to-be socket a CURVE client, with the key files of ``security`` or else its shared secret.
+
+    The result's ``current`` gives the socket the keys anew if their files have changed. Raises
+    :class:`TransportError` for keys it cannot use.
+    """
+
+    def set_keys(worker_public_key: bytes, secret_key: bytes) -> None:
+        socket.setsockopt(zmq.CURVE_SERVERKEY, worker_public_key)
+        socket.setsockopt(zmq.CURVE_SECRETKEY, secret_key)
+        socket.setsockopt(zmq.CURVE_PUBLICKEY, zmq.curve_public(secret_key))
+
+    def set_keys_of_secret(secret: bytes) -> None:
+        worker_key, verifier_key = _derive_secret_keys(secret)
+        set_keys(zmq.curve_public(worker_key), verifier_key)
+
+    def set_keys_of_files(files: CurveFiles) -> None:
+        keys = read_public_keys(files.peers)
+        if len(keys) != 1:
+            raise TransportError(f"{files.peers}: holds {len(keys)} keys: give the worker's public key alone")
+        set_keys(keys[0], read_secret_key(files.secret_key))
+
+    if (files := security.curve) is None:
+        return security.from_secret(set_keys_of_secret)
+    return Renewed([files.secret_key, files.peers], partial(set_keys_of_files, files))
+
+
+def _derive_secret_keys(secret: bytes) -> tuple[bytes, bytes]:
+    """Return the secret CURVE keys of the worker and of the verifier, in Z85."""
+    return z85.encode(derive_key(secret, "curve drafter")), z85.encode(derive_key(secret, "curve verifier"))
 
 
 class CurveGate:
-    """Answers ZeroMQ's authentication requests (ZAP) from a list of public keys, read again when it changes.
+    """Answers ZeroMQ's authentication requests (ZAP), and admits the clients whose public keys are ``allowed``.
 
-    ``socket`` becomes readable when there is something to answer. Raises :class:`TransportError` for a list
-    that cannot be used.
+    ``socket`` becomes readable when there is something to answer.
     """
 
-    def __init__(self, context: zmq.Context[zmq.Socket[bytes]], files: CurveFiles) -> None:
-        read_public_keys(files.peers)  # an empty list is a mistake at the start; later it revokes the last key
-        self._allowed = Renewed([files.peers], lambda: frozenset(map(z85.decode, _listed_keys(files.peers))))
+    def __init__(self, context: zmq.Context[zmq.Socket[bytes]], allowed: Renewed[frozenset[bytes]]) -> None:
+        self._allowed = allowed
         self.refused = 0
         self.socket: zmq.Socket[bytes] = context.socket(zmq.ROUTER)
         self.socket.linger = 0

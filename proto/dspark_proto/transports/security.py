@@ -2,17 +2,19 @@
 
 Invariants: secrets come from files that nobody but their owner can read, never from arguments or the
 environment; an empty or short secret is an error; an address that other machines can reach is bound only
-with a protection that this transport really has. Spec: SPEC.md, section "Security considerations". The checks run
-before a socket exists.
+with a protection that this transport really has; a link between hosts is in the clear only on a network that is stated
+to be private. Spec: SPEC.md, section "Security considerations". The checks run before a socket exists.
 """
 
 from __future__ import annotations
 
 import secrets
 import stat
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from .. import system
 from ..errors import LocalProtocolError
@@ -21,10 +23,13 @@ from ..registry import ErrorCode
 from . import settings_files
 from .base import TransportError
 from .endpoint import PLAIN_TCP, TLS_TCP, UCX, ZEROMQ_TCP, is_local, scheme_of
+from .renewal import Renewed
 from .text_file import plain_bytes
 
 if TYPE_CHECKING:
     from ..auth import Authentication
+
+Made = TypeVar("Made")
 
 SECRET_BYTES_MAX: Final = 4096
 _FILE_BYTES_MAX: Final = 2**16
@@ -60,29 +65,58 @@ class TlsFiles:
 
 @dataclass(frozen=True, slots=True)
 class Security:
-    """What protects the link. ``psk_file`` holds the secret that authenticates HELLO, on any transport; the
-    connection on the link must then have :meth:`authentication`, for the transport itself does not see HELLO.
+    """What protects the link.
+
+    ``psk_file`` holds the shared secret. It encrypts ``tcp://`` and ``plain+tcp://``, unless ``private_network`` states
+    that nobody else can read the network. It also authenticates HELLO, on any transport: the connection on the link
+    must have :meth:`authentication`, for the transport itself does not see HELLO.
     """
 
     psk_file: Path | None = None
     curve: CurveFiles | None = None
     tls: TlsFiles | None = None
+    private_network: bool = False
+    pinned_psk: bytes | None = field(default=None, repr=False)
+    """The shared secret itself, which takes the place of what ``psk_file`` holds now."""
+
+    @property
+    def has_secret(self) -> bool:
+        """Whether there is a shared secret."""
+        return self.psk_file is not None or self.pinned_psk is not None
 
     def psk(self) -> bytes | None:
         """The shared secret, None without one. Raises :class:`TransportError`, see :func:`read_secret`."""
-        return None if self.psk_file is None else read_secret(self.psk_file)
+        return self.pinned_psk or (None if self.psk_file is None else read_secret(self.psk_file))
+
+    def pinned(self) -> Security:
+        """Return these settings with the secret as it is now, whatever happens to its file. Raises as :meth:`psk`."""
+        return replace(self, pinned_psk=self.psk())
+
+    def from_secret(self, make: Callable[[bytes], Made]) -> Renewed[Made]:
+        """Return what ``make`` makes of the secret, anew whenever its file changes. Raises as :meth:`psk`."""
+        paths = [self.psk_file] if self.psk_file and not self.pinned_psk else []
+        return Renewed(paths, lambda: make(self.psk() or b""))
+
+    def encrypts_with_secret(self, endpoint: str) -> bool:
+        """Whether the link to ``endpoint`` is encrypted with keys that are derived from the shared secret.
+
+        The host plays no part: the two ends of a tunnel name different hosts, and must still agree.
+        """
+        is_bare_tcp = endpoint.partition("://")[0] in (ZEROMQ_TCP, PLAIN_TCP) and self.curve is None
+        return is_bare_tcp and self.has_secret and not self.private_network
 
     def authentication(self, endpoint: str) -> Authentication | None:
         """Return the authentication for :class:`HelloParameters`, or None without a secret.
 
         Its proofs are bound to the scheme of ``endpoint``. Raises :class:`TransportError` as :func:`read_secret` does.
         """
-        secret = self.psk()
-        if secret is None:
+        if not self.has_secret:
             return None
         from ..auth import Authentication  # it needs the whole codec, which a command that opens no link does not
 
-        return Authentication(secret, lambda: secrets.token_bytes(AUTH_NONCE_BYTES), scheme_of(endpoint).encode())
+        secret = self.from_secret(bytes)
+        new_nonce = partial(secrets.token_bytes, AUTH_NONCE_BYTES)
+        return Authentication(secret.current(), new_nonce, scheme_of(endpoint).encode(), secret.current)
 
 
 NO_SECURITY: Final = Security()
@@ -96,8 +130,7 @@ def check_listen(endpoint: str, security: Security) -> None:
     if is_local(endpoint):
         return
     scheme = scheme_of(endpoint)
-    protected = {ZEROMQ_TCP: security.curve, TLS_TCP: security.tls}.get(scheme) or security.psk_file
-    if protected is None:
+    if not ({ZEROMQ_TCP: security.curve, TLS_TCP: security.tls}.get(scheme) or security.has_secret):
         raise LocalProtocolError(
             ErrorCode.AUTH_UNSUPPORTED,
             "endpoint",

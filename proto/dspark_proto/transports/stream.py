@@ -48,6 +48,8 @@ class Stream:
         self.is_closed = False
         self.trouble: str | None = None
         """What closed the stream, where the system or TLS said so."""
+        self.handshake_error: OSError | None = None
+        """What ended the handshake of TLS."""
         self.tls_refused = False
         """Whether TLS closed it; a port probe that just leaves does not count."""
         self.is_ready = True
@@ -217,6 +219,7 @@ class TlsStream(Stream):
         except ssl.SSLWantWriteError:
             self._handshake_writes = True
         except OSError as error:
+            self.handshake_error = error
             self._fail(error)
 
     def receive(self) -> list[Received]:

@@ -1,5 +1,8 @@
 """Transports on a bare socket: ``plain+tcp://``, ``tls+tcp://``, and ``plain+ipc://`` on a Unix socket.
 
+A shared secret puts ``plain+tcp://`` under TLS too. Any user can take or dial the name of a ``plain+ipc://`` socket, so
+without a secret each end talks only to a process of its own user.
+
 A thread that calls ``poll`` and ``send``, as for every transport, and no asyncio: the engine's round path is a
 plain thread that sends a STEP and waits in the socket until the reply comes, and an event loop under it
 would add two hand-overs to every round. Frames follow each other on the stream; the prefix says how long each
@@ -23,21 +26,23 @@ from typing import Final
 
 from ..buffers import Buffer
 from ..placement import Place, Received
-from ..system import POLLIN, POLLOUT, poll
+from ..system import POLLIN, POLLOUT, is_same_user, poll
 from .base import OnRefusal, PeerFrame, ignore_refusal
 from .bounds import ROOMY, LinkCounters, LinkLimits
 from .busy_poll import SLEEP_AT_ONCE, BusyPoll
 from .dialer import UNREACHABLE_WORKER_S, Dialer, host_of, listen, tune
-from .endpoint import PLAIN_IPC, Address, parse_address
+from .endpoint import PLAIN_IPC, PLAIN_TCP, TLS_TCP, Address, parse_address
 from .frame_buffer import START_BYTES, FrameBuffer
+from .mismatch import MismatchFinder, explain_secret_tls
 from .renewal import Renewed
 from .security import NO_SECURITY, Security, check_fits, check_listen
 from .stream import Stream, TlsStream
-from .tls import client_context, renewed, server_context
+from .tls import renewed_context
 
 _ACCEPT_BURST: Final = 16
 _READ_WRITE: Final = POLLIN | POLLOUT
 _CLOSED: Final = "the other end closed the connection: if it still runs, check that both name the same scheme"
+_OTHER_USER: Final = "another user has the other end of this socket: to allow that, give both the same --secret-file"
 _SWEEP_MS: Final = 500
 """How often deadlines of connections are looked at."""
 
@@ -55,7 +60,13 @@ class TcpClient:
         self.place: Place | None = None
         self._address = parse_address(endpoint)
         self._limits = limits or ROOMY
-        self._tls = renewed(security.tls, client_context)
+        self._tls = renewed_context(endpoint, security, is_server=False)
+        self._trusts_own_user_only = self._address.scheme == PLAIN_IPC and not security.has_secret
+        self._mismatch = MismatchFinder(endpoint, security)
+        self._has_heard = False
+        """Whether a frame has come on the last connection."""
+        self._suspect_end: str | None = None
+        """How the last connection ended, if it was in the clear and got no frame, as from a worker that encrypts."""
         self._dialer = Dialer(self._address)
         self._stream: Stream | None = None
         self._waiting = poll()
@@ -67,12 +78,13 @@ class TcpClient:
     @property
     def trouble(self) -> str | None:
         """Why there is no connection, see ``ClientTransport``."""
-        return self._dialer.trouble
+        trouble = self._dialer.trouble
+        return self._mismatch.explain(trouble) if trouble and trouble == self._suspect_end else trouble
 
     @property
     def peer_certificate(self) -> bytes | None:
-        """The worker's certificate as DER, while there is a TLS connection."""
-        stream = self._stream
+        """The worker's certificate as DER, while there is a connection with certificate files."""
+        stream = self._stream if self._address.scheme == TLS_TCP else None
         if stream is None or stream.is_closed or not stream.is_ready or not isinstance(stream.socket, ssl.SSLSocket):
             return None
         return stream.socket.getpeercert(binary_form=True)
@@ -114,6 +126,7 @@ class TcpClient:
                 frames = stream.receive()
                 if frames:
                     self._dialer.settle()
+                    self._has_heard = True
                     return frames
                 busy_poll = self._for_the_rest
             if remaining_ms <= 0:
@@ -138,13 +151,21 @@ class TcpClient:
                 stream.close()
         if stream is not None and stream.is_closed:
             self._stream = None
-            self._dialer.retry_later(stream.trouble or _CLOSED)
+            end = _explain_end(stream, self._address.scheme, is_server=False)
+            is_suspect = self._address.scheme == PLAIN_TCP and self._tls is None and not self._has_heard
+            self._suspect_end = end if is_suspect else None
+            self._dialer.retry_later(end)
         return self._stream
 
     def _connect(self) -> None:
         connected = self._dialer.advance()
         if connected is None:
             return
+        if self._trusts_own_user_only and not is_same_user(connected):
+            connected.close()
+            self._dialer.retry_later(_OTHER_USER)
+            return
+        self._has_heard = False
         buffer = FrameBuffer(self._limits.frame_bytes_max, lambda _: True, self._placed)
         try:
             self._stream = _make_stream(connected, buffer, self._limits, self._tls, self._address.host)
@@ -188,7 +209,9 @@ class TcpServer:
         address = parse_address(endpoint)
         self.counters = LinkCounters()
         self._limits = limits or LinkLimits()
-        self._tls = renewed(security.tls, server_context)
+        self._scheme = address.scheme
+        self._tls = renewed_context(endpoint, security, is_server=True)
+        self._trusts_own_user_only = address.scheme == PLAIN_IPC and not security.has_secret
         self.on_refusal: OnRefusal = ignore_refusal
         self._listener = listen(address)
         port = 0 if address.scheme == PLAIN_IPC else self._listener.getsockname()[1]
@@ -287,7 +310,7 @@ class TcpServer:
 
     def _forget(self, peer: _Peer) -> None:
         if peer.stream.tls_refused and not peer.is_known:
-            self.on_refusal(peer.host, "tls", str(peer.stream.trouble))
+            self.on_refusal(peer.host, "tls", _explain_end(peer.stream, self._scheme, is_server=True))
         del self._peers[peer.name]
         self._receive_bytes -= peer.stream.buffer.capacity
         # A closed socket does not know its descriptor any more.
@@ -300,6 +323,10 @@ class TcpServer:
                 accepted, _ = self._listener.accept()
             except OSError:  # none is left, one went away, or the process may open no more files
                 return
+            if self._trusts_own_user_only and not is_same_user(accepted):
+                self.on_refusal(host_of(accepted), "user", _OTHER_USER)
+                accepted.close()
+                continue
             if len(self._peers) >= self._limits.connections_max or not self._grow(START_BYTES):
                 self.counters.too_many_connections += 1
                 accepted.close()
@@ -353,6 +380,13 @@ class _Peer:
     heard_s: float
     is_known: bool = False
     events: int = POLLIN
+
+
+def _explain_end(stream: Stream, scheme: str, *, is_server: bool) -> str:
+    """Return why a stream has closed."""
+    if scheme == PLAIN_TCP and stream.handshake_error is not None:
+        return explain_secret_tls(stream.handshake_error, is_server=is_server)
+    return stream.trouble or _CLOSED
 
 
 def _make_stream(

@@ -1,20 +1,20 @@
-"""TLS contexts of the ``tls+tcp`` transport: version 1.3, and both ends prove who they are.
+"""TLS contexts of ``tls+tcp``, and of ``plain+tcp`` with a secret: version 1.3, and both ends prove who they are.
 
-Invariants: an end is trusted when the private CA has signed its certificate, and nothing else is trusted; a
-verifier also checks that the certificate names the host that it connects to; the private key's file is closed
-to others. Spec: SPEC.md, section "TLS mapping". It opens no connection.
+Invariants with certificate files: an end is trusted when the private CA has signed its certificate, and nothing else
+is trusted; a verifier also checks that the certificate names the host that it connects to; the private key's file is
+closed to others. Spec: SPEC.md, section "TLS mapping". It opens no connection.
 """
 
 from __future__ import annotations
 
 import ssl
-from collections.abc import Callable
 from typing import Final
 
 from . import settings_files
 from .base import TransportError
 from .renewal import Renewed
-from .security import TlsFiles, read_private
+from .secret_keys import tls_context
+from .security import Security, TlsFiles, read_private
 
 _SAME_CA: Final = "both ends need the --tls-ca that signed the other's certificate"
 _REMEDIES: Final = {
@@ -38,9 +38,16 @@ def explain(error: OSError) -> str:
     return f"{reason}: {next((text for word, text in _REMEDIES.items() if word in reason.lower()), _SAME_CA)}"
 
 
-def renewed(files: TlsFiles | None, make: Callable[[TlsFiles], ssl.SSLContext]) -> Renewed[ssl.SSLContext] | None:
-    """A context that follows its files; None without TLS."""
-    return None if files is None else Renewed([files.ca, files.certificate, files.key], lambda: make(files))
+def renewed_context(endpoint: str, security: Security, *, is_server: bool) -> Renewed[ssl.SSLContext] | None:
+    """Return the context for ``endpoint``, which follows its files, or None for a link without TLS."""
+    if (files := security.tls) is not None:
+        make = server_context if is_server else client_context
+        return Renewed([files.ca, files.certificate, files.key], lambda: make(files))
+    if security.encrypts_with_secret(endpoint):
+        # A worker keeps its secret until it restarts, as it must on ZeroMQ.
+        keys = security.pinned() if is_server else security
+        return keys.from_secret(lambda secret: tls_context(secret, "tls link", is_server=is_server))
+    return None
 
 
 def server_context(files: TlsFiles) -> ssl.SSLContext:

@@ -2,9 +2,9 @@
 
 One whole v2 frame per message part; a message may carry several. Invariants: bounded queues, bounded part
 size and count, LINGER 0, nothing queued for an unconnected peer, no address that other machines reach without
-a secret. Receiving does not copy: a frame is a view of libzmq's own message. With CURVE keys both ends prove
-who they are and everything is encrypted. Each end belongs to one thread. Spec: SPEC.md, section "ZeroMQ
-mapping".
+a secret. Receiving does not copy: a frame is a view of libzmq's own message. With CURVE, whose keys come from files
+or from the shared secret, both ends prove who they are and everything is encrypted. Each end belongs to one thread.
+Spec: SPEC.md, section "ZeroMQ mapping".
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ import time
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from typing import Final, cast
 
 import zmq
@@ -29,7 +28,6 @@ from .curve import CurveGate, connect_curve, serve_curve
 from .dialer import has_name, is_ipv6_only
 from .endpoint import ZEROMQ_IPC
 from .message_memory import keep_message_memory
-from .renewal import Renewed
 from .security import NO_SECURITY, Security, check_fits, check_listen
 from .zmq_monitor import ConnectMonitor
 
@@ -65,6 +63,10 @@ The kernel's own retries back off, so after an outage it would reconnect late by
 _RENEW_S: Final = 3.0
 """An end that could send nothing for so long connects anew: after a single byte that is no ZeroMQ, or a key that was
 refused, the library never tries that address again."""
+
+
+def _uses_curve(endpoint: str, security: Security) -> bool:
+    return security.curve is not None or security.encrypts_with_secret(endpoint)
 
 
 def _close_sockets(poller: zmq.Poller) -> None:
@@ -210,10 +212,8 @@ class ZmqClient(_Link):
         super().__init__(zmq.DEALER)
         self.endpoint = endpoint
         with self._closing_on_error():
-            self._keys: Renewed[None] | None = None
-            if (curve := security.curve) is not None:
-                self._keys = Renewed([curve.secret_key, curve.peers], partial(connect_curve, self._socket, curve))
-            self._monitor = ConnectMonitor(self._socket, curve is not None)
+            self._keys = connect_curve(self._socket, security) if _uses_curve(endpoint, security) else None
+            self._monitor = ConnectMonitor(self._socket, endpoint, security)
             self._poller.register(self._monitor.socket, zmq.POLLIN)  # to be closed with the others
             self._socket.setsockopt(zmq.IMMEDIATE, 1)
             self._socket.setsockopt(zmq.RECONNECT_IVL, _RECONNECT_MS)
@@ -275,9 +275,8 @@ class ZmqServer(_Link):
         _check_socket_path(endpoint)
         super().__init__(zmq.ROUTER)
         with self._closing_on_error():
-            if security.curve is not None:
-                self._gate = CurveGate(self._context, security.curve)
-                serve_curve(self._socket, security.curve)
+            if _uses_curve(endpoint, security):
+                self._gate = serve_curve(self._context, self._socket, security)
                 self._poller.register(self._gate.socket, zmq.POLLIN)
             self._socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
             self._socket.setsockopt(zmq.ROUTER_HANDOVER, 0)

@@ -9,6 +9,8 @@ from typing import Final
 import zmq
 
 from .base import NO_GREETING, NOBODY_LISTENS
+from .mismatch import MismatchFinder
+from .security import Security
 
 _ADDRESS: Final = "inproc://monitor"
 _GREETING_S: Final = 0.8
@@ -16,16 +18,15 @@ _NOT_LISTED: Final = "the worker does not admit this CURVE key: add the public k
 _CURVE_FAILED: Final = (
     "the CURVE handshake failed: --curve-server-key must be the public key of the worker's --curve-secret-key"
 )
-_PLAIN_FAILED: Final = (
-    "the ZeroMQ handshake failed: give both ends the same scheme, and --curve-* keys to both or to neither"
-)
+_HANDSHAKE_FAILED: Final = "the ZeroMQ handshake failed: check that the worker runs, and give both ends the same scheme"
 
 
 class ConnectMonitor:
     """Follows the attempts of ``watched``. Its owner must stop the monitoring before it closes ``socket``."""
 
-    def __init__(self, watched: zmq.Socket[bytes], has_curve: bool) -> None:
-        failed = _CURVE_FAILED if has_curve else _PLAIN_FAILED
+    def __init__(self, watched: zmq.Socket[bytes], endpoint: str, security: Security) -> None:
+        failed = _HANDSHAKE_FAILED if security.curve is None else _CURVE_FAILED
+        self._mismatch = MismatchFinder(endpoint, security)
         self._troubles: dict[int, str | None] = {
             zmq.EVENT_CLOSED: NOBODY_LISTENS,
             zmq.EVENT_HANDSHAKE_FAILED_AUTH: _NOT_LISTED,
@@ -58,4 +59,4 @@ class ConnectMonitor:
         if self._greeted_s is not None and time.monotonic() - self._greeted_s > _GREETING_S:
             self._trouble = NO_GREETING
             self._is_silent = True
-        return self._trouble
+        return self._mismatch.explain(_HANDSHAKE_FAILED) if self._trouble == _HANDSHAKE_FAILED else self._trouble

@@ -261,7 +261,7 @@ def test_a_rank_without_the_secret_is_told_so(tiny_pair: TinyPair, served: str) 
     assert link is not None
     assert link._connection.parameters.versions == (V2,)
     pump(link)
-    assert link.last_error.endswith("copy its --secret-file to the verifier")
+    assert "copy its --secret-file to the verifier" in link.last_error
     link.close()
 
 

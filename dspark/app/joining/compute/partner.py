@@ -17,6 +17,7 @@ from dspark.pairing.host import GuestState, Host
 from dspark_proto.join.fields import shown
 from dspark_proto.join.messages import COMPUTE, encode
 from dspark_proto.join.task import Task
+from dspark_proto.transports.tls_identity import TlsIdentity
 
 NO_DRAFTING = "the plan is to compute with this one"
 
@@ -108,12 +109,12 @@ class Partner:
             host = self._guests.host
             host.exclude_from_drafting(self.guest.key, NO_DRAFTING)
             self._stack.callback(host.exclude_from_drafting, self.guest.key, None)
-        identity = tls.Identity.generate()
+        identity = TlsIdentity.generate()
         with self._listen() as listener:
             self._port = listener.port
             self._channel.send(control.Invite(identity.certificate, listener.port))
             self.offer = self._channel.receive(control.Offer)
-            self._tls_context = identity.create_context(self.offer.certificate, is_host=True)
+            self._tls_context = tls.create_context(identity, self.offer.certificate, is_host=True)
             self._probe_connection = self._stack.enter_context(listener.accept(self._tls_context, self.check))
         self.is_connected = True
 

@@ -30,6 +30,7 @@ from dspark.startup.memory_use import GIB
 from dspark_proto.join.fields import JoinError, shown
 from dspark_proto.join.messages import Open, decode
 from dspark_proto.join.task import Task
+from dspark_proto.transports.tls_identity import TlsIdentity
 
 PROGRESS_INTERVAL_S = 0.5
 _MAX_NEGOTIATIONS = 2
@@ -134,7 +135,7 @@ class ComputeService:
         """Follow the host from its first message until it dismisses this machine. This ends only by raising."""
         channel.compare_releases()
         invite = channel.receive(control.Invite)
-        identity = tls.Identity.generate()
+        identity = TlsIdentity.generate()
         offer = self._make_offer(identity)
         channel.send(offer)
         system.trim_heap()
@@ -161,7 +162,7 @@ class ComputeService:
                 self.is_rank_running = True
                 processes.start(rank_main.Job(str(target), self._threads, offer.free_bytes, dialer, message.settings))
 
-    def _make_offer(self, identity: tls.Identity) -> control.Offer:
+    def _make_offer(self, identity: TlsIdentity) -> control.Offer:
         free_bytes = memory.free_memory("cpu")
         space = self._cache.measure_space()
         speed = probes.measure_speed(self._threads)

@@ -10,19 +10,17 @@ The port is that of `--join-listen` plus two, or any free one if that is taken. 
 from __future__ import annotations
 
 import ipaddress
-import secrets
 import socket
 import ssl
-import tempfile
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
-from datetime import UTC, datetime
-from pathlib import Path
+from dataclasses import dataclass
 
 from dspark.errors import UserError
 from dspark.pairing.addresses import ALL_INTERFACES, HostAddress
+from dspark_proto.transports import TransportError
+from dspark_proto.transports.tls_identity import TlsIdentity
 
 PORT_OFFSET = 2
 """The distance of the ranks' port from that of the link. The port between them is the invitation's."""
@@ -31,53 +29,12 @@ _ACCEPT_TIMEOUT_S = 120.0
 _POLL_INTERVAL_S = 0.2
 
 
-@dataclass(frozen=True, slots=True)
-class Identity:
-    """A certificate and its key in PEM. The key is encrypted with `password`, because `ssl` loads only from files."""
-
-    certificate: str
-    key: str = field(repr=False)
-    password: str = field(repr=False)
-
-    @classmethod
-    def generate(cls) -> Identity:
-        from cryptography import x509
-        from cryptography.hazmat.primitives import hashes
-        from cryptography.hazmat.primitives.asymmetric import ec
-        from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
-
-        key = ec.generate_private_key(ec.SECP256R1())
-        name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, secrets.token_hex(8))])
-        certificate = x509.CertificateBuilder(
-            issuer_name=name,
-            subject_name=name,
-            public_key=key.public_key(),
-            serial_number=x509.random_serial_number(),
-            # Trust ends with the negotiation. Narrow dates would only lock out a machine whose clock is wrong.
-            not_valid_before=datetime(1970, 1, 1, tzinfo=UTC),
-            not_valid_after=datetime(9999, 1, 1, tzinfo=UTC),
-        ).sign(key, hashes.SHA256())
-        password = secrets.token_hex(32)
-        key_pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(password.encode()))
-        return cls(certificate.public_bytes(Encoding.PEM).decode(), key_pem.decode(), password)
-
-    def create_context(self, peer_certificate: str, *, is_host: bool) -> ssl.SSLContext:
-        """Return a context that presents this identity, and accepts only `peer_certificate`. Raises UserError."""
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_host else ssl.PROTOCOL_TLS_CLIENT)
-        context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_REQUIRED
-        if is_host:
-            context.num_tickets = 0  # a ticket would make the guest's socket readable without any data
-        try:
-            context.load_verify_locations(cadata=peer_certificate)
-        except (ssl.SSLError, TypeError, ValueError):
-            raise UserError("the other machine's certificate cannot be read") from None
-        with tempfile.TemporaryDirectory(prefix="dspark-") as folder:
-            file = Path(folder, "identity.pem")
-            file.write_text(self.certificate + self.key, "ascii")
-            context.load_cert_chain(file, password=self.password)
-        return context
+def create_context(identity: TlsIdentity, peer_certificate: str, *, is_host: bool) -> ssl.SSLContext:
+    """Return a context that presents `identity`, and accepts only `peer_certificate`. Raises UserError."""
+    try:
+        return identity.create_context(peer_certificate, is_server=is_host)
+    except TransportError as error:
+        raise UserError(str(error)) from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,12 +43,12 @@ class Dialer:
 
     host: str
     port: int
-    identity: Identity
+    identity: TlsIdentity
     host_certificate: str
 
     def connect(self) -> ssl.SSLSocket:
         """Open a connection. Raises UserError."""
-        context = self.identity.create_context(self.host_certificate, is_host=False)
+        context = create_context(self.identity, self.host_certificate, is_host=False)
         try:
             with socket.create_connection((self.host, self.port), TIMEOUT_S) as connection:
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -101,8 +101,19 @@ class Link:
 
     secret_file: Annotated[
         Path | None,
-        Option(help="A file with a secret of 16 bytes or more that both ends share. Make it readable by you alone."),
+        Option(
+            help="A file with a random secret of 16 bytes or more, which authenticates and encrypts the links to "
+            "workers, ranks and stages. Give all ends the same, and make it readable by you alone."
+        ),
     ] = None
+    private_network: Annotated[
+        bool,
+        Option(
+            "--private-network",
+            help="State that nobody else can read or change this network's traffic. The secret then only "
+            "authenticates, and UCX, NCCL and gloo may run between hosts. Give it to all ends or to none.",
+        ),
+    ] = False
     curve_secret_key: Annotated[
         Path | None,
         Option(help="The file with this end's secret CURVE key, made by `dspark keys`. CURVE encrypts tcp:// links."),

@@ -1,0 +1,97 @@
+"""Explains to a verifier that its worker protects the link differently, with both settings and the remedy.
+
+The worker's setting is inferred from an unauthenticated greeting. It only chooses a message, and never a protection.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import threading
+import time
+from contextlib import suppress
+from typing import Final
+
+from .base import TransportError
+from .endpoint import ZEROMQ_TCP, parse_address
+from .security import Security
+
+SAME_SETTINGS: Final = "give both the same --secret-file, and --private-network to both or to neither"
+OTHER_SECRET: Final = "the secret differs: copy the same --secret-file to both"
+_WHY_IN_CLEAR: Final = "--private-network, no secret, or a release that does not encrypt"
+_WORKER_IN_CLEAR: Final = f"this end encrypts with --secret-file, and the worker has {_WHY_IN_CLEAR}: {SAME_SETTINGS}"
+_WORKER_ENCRYPTS: Final = f"this end has --private-network, and the worker encrypts: {SAME_SETTINGS}"
+_NO_SECRET_HERE: Final = (
+    "only the worker has a secret or keys: copy its --secret-file to the verifier, and give --curve-* keys or --tls-* "
+    "files to both or to neither"
+)
+MISMATCHES: Final = (OTHER_SECRET, _WORKER_IN_CLEAR, _WORKER_ENCRYPTS, _NO_SECRET_HERE)
+"""The explanations of a failure that no retry can fix."""
+
+_PROBE_TIMEOUT_S: Final = 0.5
+_PROBE_VALID_S: Final = 2.0
+_ZMTP_SIGNATURE: Final = b"\xff" + bytes(8) + b"\x7f\x03"
+"""The start of ZeroMQ's greeting (RFC 23), after which a peer sends all of its own."""
+_ZMTP_MECHANISM: Final = slice(12, 32)
+
+
+def explain_secret_tls(error: OSError, *, is_server: bool) -> str:
+    """Explain why the handshake of TLS with keys from the shared secret has failed."""
+    reason = getattr(error, "reason", None) or ""
+    if isinstance(error, ssl.SSLCertVerificationError) or reason.endswith(("UNKNOWN_CA", "ALERT_DECRYPT_ERROR")):
+        return OTHER_SECRET
+    return (
+        f"this end encrypts with --secret-file, and the {'verifier' if is_server else 'worker'} does not answer in "
+        f"kind: if it has {_WHY_IN_CLEAR}, {SAME_SETTINGS}; both must also name the same scheme"
+    )
+
+
+class MismatchFinder:
+    """Finds out, after a failed handshake, whether the worker encrypts. Its thread does that, since rounds go on."""
+
+    def __init__(self, endpoint: str, security: Security) -> None:
+        self._endpoint = endpoint
+        self._security = security
+        self._probe: threading.Thread | None = None
+        self._probed_s = 0.0
+        self._has_result = False
+        self._mismatch: str | None = None
+
+    def explain(self, otherwise: str) -> str | None:
+        """Return the mismatch, or ``otherwise`` if there is none. Return None until the first probe has ended."""
+        if self._probe is None or (not self._probe.is_alive() and time.monotonic() - self._probed_s > _PROBE_VALID_S):
+            self._probed_s = time.monotonic()
+            self._probe = threading.Thread(target=self._find, name="dspark-mismatch", daemon=True)
+            self._probe.start()
+        return (self._mismatch or otherwise) if self._has_result else None
+
+    def _find(self) -> None:
+        worker_encrypts = _probe_encryption(self._endpoint)
+        if worker_encrypts is None:
+            self._mismatch = None
+        elif self._security.encrypts_with_secret(self._endpoint):
+            self._mismatch = OTHER_SECRET if worker_encrypts else _WORKER_IN_CLEAR
+        elif worker_encrypts:
+            self._mismatch = _WORKER_ENCRYPTS if self._security.has_secret else _NO_SECRET_HERE
+        else:
+            self._mismatch = None
+        self._has_result = True
+
+
+def _probe_encryption(endpoint: str) -> bool | None:
+    """Return whether the worker at ``endpoint`` encrypts, or None if its greeting does not tell."""
+    with suppress(OSError, TransportError, UnicodeError):
+        address = parse_address(endpoint)
+        with socket.create_connection((address.host, address.port), _PROBE_TIMEOUT_S) as connection:
+            if address.scheme == ZEROMQ_TCP:
+                connection.sendall(_ZMTP_SIGNATURE)
+                with connection.makefile("rb") as greeting:
+                    mechanism = greeting.read(_ZMTP_MECHANISM.stop)[_ZMTP_MECHANISM].rstrip(b"\0")
+                return {b"CURVE": True, b"NULL": False}.get(mechanism)
+            trusts_nobody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            trusts_nobody.check_hostname = False
+            try:
+                trusts_nobody.wrap_socket(connection).close()
+            except ssl.SSLCertVerificationError:
+                return True
+    return None
