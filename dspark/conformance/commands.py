@@ -55,8 +55,11 @@ def conformance_run(
         Path | None, typer.Option(help="A JSON file with the identities of the program under test; `facts` prints one.")
     ] = None,
     secret_file: Annotated[
-        Path | None, typer.Option(help="With --drafter: the file with the secret that it asks for.")
+        Path | None, typer.Option(help="With --drafter or --listen: the file with the shared secret.")
     ] = None,
+    private_network: Annotated[
+        bool, typer.Option("--private-network", help="With a secret: only authenticate with it, and do not encrypt.")
+    ] = False,
     curve_secret_key: Annotated[
         Path | None,
         typer.Option(help="With --drafter: the file with the secret CURVE key of a verifier that it admits."),
@@ -100,14 +103,16 @@ def conformance_run(
         raise typer.BadParameter("give one of --self, --worker, --verifier, --drafter, --listen")
     link = Link(
         secret_file=secret_file,
+        private_network=private_network,
         curve_secret_key=curve_secret_key,
         curve_server_key=curve_server_key,
         tls_ca=tls_ca,
         tls_certificate=tls_certificate,
         tls_key=tls_key,
     )
-    if drafter is None and link != Link():
-        raise typer.BadParameter("--secret-file, --curve-* and --tls-* need --drafter")
+    usable_link = Link() if listen is None else Link(secret_file=secret_file, private_network=private_network)
+    if drafter is None and link != usable_link:
+        raise typer.BadParameter("--curve-* and --tls-* need --drafter, and a secret needs --drafter or --listen")
     options = runs.RunOptions(
         tuple(case or ()), tuple(transport or ()), known_failures, strict, as_json, report, tuple(exclude or ())
     )
@@ -123,7 +128,7 @@ def conformance_run(
     testee = (
         runs.remote_drafter(drafter, facts, max_wait, link_keys.link_security(link))
         if drafter is not None
-        else runs.remote_verifier(listen or "", facts, max_wait)
+        else runs.remote_verifier(listen or "", facts, max_wait, link_keys.link_security(link))
     )
     raise typer.Exit(runs.run_testee(testee, drafter or listen or "", options, typer.echo))
 

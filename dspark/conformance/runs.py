@@ -45,6 +45,7 @@ from dspark_proto.conformance import (
     summary,
 )
 from dspark_proto.conformance.admission import find_secret_refusal
+from dspark_proto.conformance.intruders import find_admitted_intruder
 from dspark_proto.conformance.open_transport import SCHEMES, unavailable, why_silent
 from dspark_proto.conformance.report import where
 from dspark_proto.transports import TransportError
@@ -113,6 +114,9 @@ def run_testee(testee: Testee, name: str, options: RunOptions, say: Say) -> Exit
             reach(testee)
             if refusal := find_secret_refusal(testee):
                 raise UserError(f"{name}: {_SECRET_PROBLEMS[refusal]}")
+        if isinstance(testee, RemoteDrafter) and (intruder := find_admitted_intruder(testee)):
+            say(f"{name}: {intruder}")
+            return ExitCode.MUST_FAILED
         with Progress(len(cases)) as progress:
             results = run(testee, cases, progress)
     except TransportError as error:
@@ -161,24 +165,32 @@ def remote_drafter(
         testee = RemoteDrafter(address, _facts(facts, max_wait_s), security)
         parse_address(address)
         check_fits(address, security)
-        if secret := security.psk():
-            testee.facts = replace(testee.facts, secret=secret, binding=testee.facts.binding or scheme_of(address))
+        testee.facts = _with_secret(testee.facts, address, security)
         return testee
     except (Unreachable, TransportError) as error:
         raise UserError(f"--drafter {error}") from None
 
 
-def remote_verifier(listen: str, facts: Path | None, max_wait_s: int | None) -> Testee:
+def remote_verifier(
+    listen: str, facts: Path | None, max_wait_s: int | None, security: Security = NO_SECURITY
+) -> Testee:
     """A verifier that will connect to `listen`; it tells its identities itself."""
     known = replace(_facts(facts, max_wait_s), quiet_ms=20)
     try:
-        testee = RemoteVerifier(listen, known)
+        testee = RemoteVerifier(listen, _with_secret(known, listen, security), security)
     except (Unreachable, TransportError) as error:
         raise UserError(f"--listen {error}") from None
     except (LocalProtocolError, ValueError):
-        raise UserError(f"--listen {listen}: the harness listens on loopback only: use 127.0.0.1") from None
+        raise UserError(
+            f"--listen {listen}: without --secret-file the harness listens on loopback only: use 127.0.0.1"
+        ) from None
     tell(f"listening at {testee.endpoint}: start the verifier now")
     return testee
+
+
+def _with_secret(facts: Facts, address: str, security: Security) -> Facts:
+    secret = security.psk()
+    return replace(facts, secret=secret, binding=facts.binding or scheme_of(address)) if secret else facts
 
 
 def _facts(path: Path | None, max_wait_s: int | None) -> Facts:

@@ -3,13 +3,14 @@
 It has no model: after token t it proposes t + 1, or t + 2 with a quarter of the mass. From top to bottom: rows and
 draws (sections 7.5, 10), one slot (7.1 to 7.8), one connection (6, 8, 11, 12), one socket (14). It takes taps, token
 ids in their place (7.10), or both (7.11). Explained in docs/guides/implement-a-peer.md; judged by
-tests/proto/test_example_peer.py. Loopback only, for it authenticates nobody.
+tests/proto/test_example_peer.py. It encrypts with a shared secret (6.1, 14), and listens on loopback only without one.
 """
 
 from __future__ import annotations
 
 import argparse
 import hashlib
+import hmac
 import json
 import secrets
 import struct
@@ -19,6 +20,8 @@ from pathlib import Path
 
 import msgpack
 import zmq
+import zmq.auth.thread
+import zmq.utils.z85
 from crc32c import crc32c
 from plain_codec import (
     CODES,
@@ -179,8 +182,10 @@ class Slot:
 class Peer:
     """Everything of one verifier's connection. `receive` takes a frame and a time in seconds, and returns frames."""
 
-    def __init__(self, epoch, compat=b""):
+    def __init__(self, epoch, compat=b"", secret=b""):
         self.epoch = epoch
+        self.secret = secret
+        self.challenge = None
         self.compat = compat
         self.counters = Counter()
         self.verifier = None
@@ -230,16 +235,41 @@ class Peer:
             self.slots = []
             self.verifier = None
 
-    def hello(self, versions, compat_hash, compat, epoch, serial, *rest):
+    def hello(self, *control):
+        """Section 6.1: with a secret, the first HELLO gets a CHALLENGE, and the second one must prove the secret."""
+        *fields, auth = control
+        echo = [self.epoch, *fields[3:5]]
+        challenge, self.challenge = self.challenge, None
         self.slots = []
         self.verifier = None
         self.told = False
+        if not self.secret:
+            return self.reject(echo, "AUTH_UNSUPPORTED") if auth else self.accept(*fields)
+        first_hello = msgpack.packb([*fields, auth[:32]])
+        if len(auth) == 32:
+            self.challenge = (secrets.token_bytes(32), first_hello)
+            self.told = True  # a verifier in the middle of its handshake gets no HELLO_REQUIRED
+            return encode("CHALLENGE", NO_KEY, [*echo, self.challenge[0]])
+        if challenge is None or challenge[1] != first_hello:
+            return self.reject(echo, "AUTH_FAILED" if auth else "AUTH_REQUIRED")
+        transcript = [b"tcp", auth[:32], challenge[0], first_hello]
+        if not hmac.compare_digest(auth[32:], self.proof(b"dspark2 verifier", *transcript)):
+            return self.reject(echo, "AUTH_FAILED")
+        return self.accept(*fields, transcript=transcript)
+
+    def proof(self, *parts):
+        return hmac.digest(self.secret, b"".join(struct.pack("<I", len(part)) + part for part in parts), "sha256")
+
+    def reject(self, echo, code, difference=("", "", "")):
+        self.counters[CODES[code]] += 1
+        return encode("REJECT", NO_KEY, [*echo, CODES[code], *difference])
+
+    def accept(self, versions, compat_hash, compat, epoch, serial, *rest, transcript=None):
         ours = self.compat or compat
         offered = rest[:7]
         difference = ["", "", ""]
-        checksums, reply_bytes, capabilities, auth = rest[7:]
+        checksums, reply_bytes, capabilities = rest[7:]
         try:
-            require(not auth, "AUTH_UNSUPPORTED")
             layers = unpack(self.compat)[5] if self.compat else [0]
             spoken = {V2_2} if FINAL_NORM in layers else {V2_0, V2_1} if layers else {V2_1}
             version = max(spoken.intersection(versions), default=None)
@@ -258,8 +288,7 @@ class Peer:
             require(reply_bytes == offered[1] * (16 + width), "BAD_NEGOTIATION")
             require(checksums & 3, "NO_COMMON_CHECKSUM")
         except Refused as refusal:
-            self.counters[CODES[str(refusal)]] += 1
-            return encode("REJECT", NO_KEY, [self.epoch, epoch, serial, CODES[str(refusal)], *difference])
+            return self.reject([self.epoch, epoch, serial], str(refusal), difference)
         agreed = [min(pair) for pair in zip(CAPACITIES, offered, strict=True)]
         slots, self.depth, self.support, _, self.credit, self.heartbeat_ms, _ = agreed
         self.verifier = epoch
@@ -273,7 +302,9 @@ class Peer:
         self.checksum = 2 if checksums & 2 else 1
         self.both = version == V2_2  # token ids travel beside all taps
         sizes = [self.checksum, self.tap_shape(1)[4], self.depth * (16 + 8 * self.support), 0]
-        return encode("ACCEPT", NO_KEY, [version, compat_hash, self.epoch, epoch, serial, *agreed, *sizes, b""])
+        accept = [version, compat_hash, self.epoch, epoch, serial, *agreed, *sizes]
+        proof = self.proof(b"dspark2 drafter", *transcript, msgpack.packb([*accept, b""])) if transcript else b""
+        return encode("ACCEPT", NO_KEY, [*accept, proof])
 
     def answer(self, name, control):
         """PING, PONG, STATS and ERROR."""
@@ -429,7 +460,31 @@ class Peer:
         return [encode("ROW", key, rows, bodies), encode("COMPLETION", key, end)]
 
 
-def serve(endpoint, compat):
+class OnlyVerifier:
+    """Tells pyzmq's ZAP handler which CURVE key to admit."""
+
+    def __init__(self, public_key):
+        self.public_key = public_key
+
+    def callback(self, _domain, key):
+        return key == self.public_key
+
+
+def encrypt(socket, secret):
+    """Section 14: CURVE, with both ends' keys derived from the secret. Keep the result, whose thread admits clients."""
+    master = hashlib.scrypt(secret, salt=b"dspark2 shared secret", n=2**15, r=8, p=1, maxmem=2**26, dklen=32)
+    ours, theirs = (
+        zmq.utils.z85.encode(hmac.digest(master, name, "sha256")) for name in (b"curve drafter", b"curve verifier")
+    )
+    gate = zmq.auth.thread.ThreadAuthenticator(socket.context)
+    gate.start()
+    gate.configure_curve_callback(credentials_provider=OnlyVerifier(zmq.curve_public(theirs)))
+    socket.curve_server = True
+    socket.curve_secretkey = ours
+    return gate
+
+
+def serve(endpoint, compat, secret):
     """One ROUTER; a routing id is one connection. Section 14 names every option."""
     socket = zmq.Context().socket(zmq.ROUTER)
     for option, value in (
@@ -445,6 +500,7 @@ def serve(endpoint, compat):
         (zmq.ROUTER_HANDOVER, 0),
     ):
         socket.setsockopt(option, value)
+    _gate = encrypt(socket, secret) if secret else None
     socket.bind(endpoint)
     print("ready", socket.getsockopt_string(zmq.LAST_ENDPOINT), flush=True)
     epoch = secrets.randbits(64)
@@ -454,7 +510,7 @@ def serve(endpoint, compat):
         for peer in peers.values():
             peer.expire(time.monotonic())
         routing_id, *frames = socket.recv_multipart() if arrived else [b""]
-        peer = peers.setdefault(routing_id, Peer(epoch, compat)) if frames else None
+        peer = peers.setdefault(routing_id, Peer(epoch, compat, secret)) if frames else None
         for answer in [one for frame in frames[:63] for one in peer.receive(frame, time.monotonic())]:
             try:
                 socket.send_multipart([routing_id, answer], zmq.NOBLOCK)
@@ -472,15 +528,28 @@ def compat_of(path):
         raise argparse.ArgumentTypeError(f"give what `dspark conformance facts` prints: {error}") from None
 
 
+def secret_of(path):
+    """Section 15: the secret comes from a file that only its owner can read."""
+    try:
+        secret = Path(path).read_bytes().strip()
+        is_private = not Path(path).stat().st_mode & 0o077
+    except OSError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+    if len(secret) < 16 or not is_private:
+        raise argparse.ArgumentTypeError("give a file of mode 600, with 16 bytes or more")
+    return secret
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--listen", default="tcp://127.0.0.1:0", help="a loopback address")
+    parser.add_argument("--listen", default="tcp://127.0.0.1:0", help="without a secret, a loopback address")
+    parser.add_argument("--secret-file", type=secret_of, help="a file with the secret that the verifier has too")
     parser.add_argument("--compat", default="", help="hex of the compatibility fields; empty: those of the verifier")
     parser.add_argument("--facts", type=compat_of, help="a facts file with them, instead")
     options = parser.parse_args()
-    if not options.listen.startswith("tcp://127.0.0.1:"):
-        parser.error("it authenticates nobody, so it listens on 127.0.0.1 only")
-    serve(options.listen, options.facts or bytes.fromhex(options.compat))
+    if not options.listen.startswith("tcp://" if options.secret_file else "tcp://127.0.0.1:"):
+        parser.error("it listens on tcp://, and without --secret-file on 127.0.0.1 only")
+    serve(options.listen, options.facts or bytes.fromhex(options.compat), options.secret_file or b"")
 
 
 if __name__ == "__main__":

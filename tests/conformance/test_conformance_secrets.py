@@ -1,6 +1,7 @@
 """`dspark conformance run --drafter` against a drafter that has a secret, CURVE keys or certificates."""
 
 import json
+import ssl
 import threading
 import time
 from contextlib import contextmanager
@@ -24,7 +25,7 @@ from dspark_proto.conformance import (
 )
 from dspark_proto.conformance.peers import DrafterHost
 from dspark_proto.conformance.selftest import reference_factory
-from dspark_proto.transports import Security, opening
+from dspark_proto.transports import Security, curve, opening, secret_keys, tls
 from tests.support.link_keys import make_keys
 
 pytestmark = pytest.mark.system
@@ -38,7 +39,7 @@ def keys(tmp_path_factory):
 
 @contextmanager
 def drafter(scheme, secret, security=None):
-    server = opening.open_server(f"{scheme}://127.0.0.1:0", security or Security())
+    server = opening.open_server(f"{scheme}://127.0.0.1:0", security or Security(pinned_psk=secret.encode() or None))
     facts = replace(reference_facts(secret.encode()), binding=scheme)
     host = DrafterHost(server, reference_factory(Role.DRAFTER, facts))
     ended = threading.Event()
@@ -96,13 +97,34 @@ def test_the_harness_takes_a_verifiers_options(tmp_path, keys, scheme):
 
 @pytest.mark.parametrize(
     ("drafters", "given", "said"),
-    [(SECRET, "", "asks for a secret"), (SECRET, SECRET.upper(), "refuses the proof"), ("", SECRET, "has no secret")],
+    [(SECRET, "", "only the worker has"), (SECRET, SECRET.upper(), "the secret differs"), ("", SECRET, "no secret")],
 )
 def test_a_missing_wrong_or_needless_secret_is_one_message(tmp_path, drafters, given, said):
     with drafter("plain+tcp", drafters) as address:
         result = run_harness(tmp_path, address, given)
     (line,) = result.output.splitlines()
     assert (result.exit_code, said in line, "--secret-file" in line) == (USAGE, True, True)
+
+
+def test_a_drafter_that_only_authenticates_passes_on_a_private_network(tmp_path):
+    with drafter("tcp", SECRET, Security()) as address:
+        assert run_harness(tmp_path, address, SECRET, "--private-network").exit_code == 0
+        assert "refuses the proof" in run_harness(tmp_path, address, SECRET.upper(), "--private-network").output
+
+
+@pytest.mark.parametrize("scheme", ["plain+tcp", "tcp"])
+def test_a_drafter_that_admits_any_key_fails(tmp_path, scheme, monkeypatch):
+    def careless_context(secret, name, *, is_server):
+        context = secret_keys.tls_context(secret, name, is_server=is_server)
+        if is_server:
+            context.verify_mode = ssl.CERT_NONE
+        return context
+
+    monkeypatch.setattr(tls, "tls_context", careless_context)
+    monkeypatch.setattr(curve.CurveGate, "_verdict", lambda _, request, __: [*request[:2], b"200", b"OK", b"", b""])
+    with drafter(scheme, SECRET) as address:
+        result = run_harness(tmp_path, address, SECRET)
+    assert (result.exit_code, "REQ-ENC-3" in result.output) == (1, True)
 
 
 def test_a_case_is_repeated_once_if_its_connection_comes_too_late():

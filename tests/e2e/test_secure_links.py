@@ -91,4 +91,4 @@ def test_a_wrong_secret_serves_the_target_alone(packed_pair: TinyPair, tmp_path:
     with served(packed_pair, "plain+tcp", right, wrong, packed_pair.speculative()) as (url, verifier):
         ask(url)
         assert accepted(url) == 0
-        assert verifier.wait_for("serving without a worker.*refused: (the secret differs)")
+        assert verifier.wait_for("serving without a worker.*: (the secret differs)")

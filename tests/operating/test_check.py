@@ -276,3 +276,16 @@ def test_a_worker_learns_the_name_of_any_verifier_s_target(parts, keys, caplog, 
         with closing(link):
             wait_until(lambda: len(told()) > 1)  # also at the verifier's next attempt
             assert ("give both the same" in link.last_error, link.state) == (True, "refused")
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "plain+tcp"])
+def test_a_running_verifier_follows_a_rotated_secret(parts, own_keys, scheme, monkeypatch):
+    monkeypatch.setattr(zmq, "_RENEW_S", 0.6)
+    ours, theirs = (Security(own_keys.curve / name) for name in ("spark", "worker"))
+    with serving(parts, scheme, theirs) as address:
+        parameters = parts.parameters(authentication=ours.authentication(address))
+        with closing(DraftLink(address, parameters, 1000, open_client(address, ours))) as link:
+            wait_until(lambda: link.pump() or "the secret differs" in str(link.last_error))
+            assert link.state == "refused"
+            shutil.copy(theirs.psk_file, ours.psk_file)
+            wait_until(lambda: link.pump() or link.up)

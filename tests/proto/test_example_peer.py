@@ -44,15 +44,17 @@ from dspark_proto import (
     prefix_digest,
 )
 from dspark_proto.codec_pipe import run_vectors
-from dspark_proto.conformance import all_cases, facts_to_json, reference_facts
+from dspark_proto.conformance import all_cases, facts_to_json, reference_facts, select
 from dspark_proto.conformance.as_codec import CodecAnswer
+from dspark_proto.conformance.intruders import find_admitted_intruder
 from dspark_proto.conformance.record import Level, Role
 from dspark_proto.conformance.runner import run, run_codec
-from dspark_proto.conformance.testees import InProcess
+from dspark_proto.conformance.testees import InProcess, RemoteDrafter
 from dspark_proto.conformance.verdicts import Behaviour
 from dspark_proto.messages import Close, Stats
 from dspark_proto.transports import Security
 from dspark_proto.transports.zmq import ZmqClient
+from tests.support.proxy_faults import write_secret
 
 pytestmark = pytest.mark.system
 
@@ -307,6 +309,7 @@ def test_the_example_shares_no_code_with_the_package() -> None:
         "collections",
         "crc32c",
         "hashlib",
+        "hmac",
         "json",
         "msgpack",
         "pathlib",
@@ -507,7 +510,23 @@ def test_dspark_check_learns_a_drafter_without_taps_from_its_facts_file(tmp_path
     assert "its drafter is a draft model, and small is of another kind" in refused.problem
 
 
-def test_it_listens_on_loopback_only() -> None:
+def test_with_a_secret_it_encrypts_and_passes_the_cases_of_authentication(tmp_path: Path) -> None:
+    secret_file = write_secret(tmp_path)
+    facts = replace(reference_facts(secret_file.read_bytes().strip()), binding="tcp")
+    process, address = start("--secret-file", str(secret_file), "--compat", facts.compatibility.encoded().hex())
+    try:
+        testee = RemoteDrafter(address, facts)
+        results = run(testee, select(Role.DRAFTER, ["AUT"]))
+        assert find_admitted_intruder(testee) is None
+        assert check(address, Security(secret_file), 10).problem is None
+        assert "the worker encrypts" in check(address, Security(secret_file, private_network=True), 10).problem
+    finally:
+        end(process)
+    assert {result.case.id: result.behaviour for result in results if result.behaviour is not Behaviour.PASS} == {}
+    assert results
+
+
+def test_without_a_secret_it_listens_on_loopback_only() -> None:
     command = [sys.executable, str(PEER), "--listen", "tcp://0.0.0.0:0"]
     finished = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     assert finished.returncode == 2

@@ -20,7 +20,7 @@ class Resolver:
         self.address, self.answers, self.threads = None, threading.Event(), set()
         self.answers.set()
 
-    def __call__(self, host, port, **_):
+    def __call__(self, host, port, *_, **__):
         if host != NAME:
             return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port))]
         self.threads.add(threading.current_thread())

@@ -1,14 +1,15 @@
 """`plain+ipc://`: its names, and the knock that wakes a worker ahead of a frame."""
 
+import os
 import secrets
 import socket
 import sys
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
 from transport_ends import context_frame, copies, ping, send_up, spin_until
 
-from dspark_proto.transports import TransportError, open_client, open_server
+from dspark_proto.transports import Security, TransportError, open_client, open_server
 from dspark_proto.transports.base import NOBODY_LISTENS
 from dspark_proto.transports.endpoint import check_peer
 
@@ -72,3 +73,36 @@ def test_a_worker_that_comes_late_or_again_knows_nothing_of_earlier_knocks(clien
         with closing(open_server(client.endpoint)) as server:
             assert send_up(server, client, ping(number))[0][1] == ping(number)
             client.knock()
+
+
+@contextmanager
+def as_nobody():
+    """A Unix socket keeps the user that has called `listen` or `connect`."""
+    if os.geteuid():
+        pytest.skip("a second user needs root")
+    os.seteuid(65534)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+
+
+def test_a_verifier_sends_nothing_to_another_user_that_has_taken_the_name() -> None:
+    name = f"test-{secrets.token_hex(8)}"
+    with as_nobody():
+        impostor = socket.create_server(f"\0{name}", family=socket.AF_UNIX)
+    with impostor, closing(open_client(f"plain+ipc://@{name}")) as client:
+        assert not client.send([ping(1)], 100)
+        assert "another user" in client.trouble
+        with impostor.accept()[0] as accepted:
+            assert accepted.recv(1) == b""
+
+
+@pytest.mark.parametrize("security", [Security(), Security(pinned_psk=b"0123456789abcdef")])
+def test_a_worker_hears_another_user_only_if_it_has_a_secret_to_ask_for(security: Security) -> None:
+    name = f"test-{secrets.token_hex(8)}"
+    with closing(open_server(f"plain+ipc://@{name}", security)) as server, socket.socket(socket.AF_UNIX) as stranger:
+        with as_nobody():
+            stranger.connect(f"\0{name}")
+        stranger.sendall(ping(1))
+        assert len(server.poll(100) or server.poll(100)) == security.has_secret

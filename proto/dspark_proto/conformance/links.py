@@ -107,6 +107,14 @@ class ClientLink(_Waiting):
         super().__init__(clock, host)
         self._client = client
 
+    def await_trouble(self) -> str:
+        """Return why the transport has no connection, which it may need a moment to find out, or an empty text."""
+        for _ in range(1000 // _POLL_MS):
+            if trouble := getattr(self._client, "trouble", None):
+                return str(trouble)
+            self._client.poll(_POLL_MS)
+        return ""
+
     def send(self, *frames: Buffer) -> None:
         """Send whole frames in order. Raises :class:`Unreachable`."""
         self.check(frames)

@@ -87,6 +87,6 @@ def open_client(address: str, security: Security = NO_SECURITY) -> ClientTranspo
     return opening.open_client(address, security)
 
 
-def open_server(address: str) -> ServerTransport:
-    """Listen at ``address``; other interfaces than loopback are refused."""
-    return opening.open_server(address)
+def open_server(address: str, security: Security = NO_SECURITY) -> ServerTransport:
+    """Listen at ``address``; other interfaces than loopback are refused without a secret."""
+    return opening.open_server(address, security)

@@ -14,11 +14,13 @@ from ..errors import RemoteProtocolError
 from ..frame import encode_frame
 from ..hello import Compatibility
 from ..negotiation import compatibility_of, hello_message
+from ..transports import TransportError
 from .as_codec import Codec, CodecUnderTest
 from .as_drafter import HELLO_MS, VerifierUnderTest
 from .as_joiner import Joiner, JoinerUnderTest
 from .as_verifier import DrafterUnderTest
 from .clock import NS_PER_MS
+from .links import ClientLink
 from .record import JOINING, Case, Level, Role
 from .testees import Testee
 from .verdicts import (
@@ -145,12 +147,19 @@ def _is_gone(testee: Testee) -> bool:
 
 
 def reach(testee: Testee) -> None:
-    """A drafter must answer a first HELLO with anything. Raises `Unreachable`."""
+    """A drafter must answer a first HELLO with anything.
+
+    Raises `TransportError` if it differs from the harness in its secret or in encryption, and else `Unreachable`.
+    """
     link = testee.connect()
     try:
         link.send(encode_frame(hello_message(testee.facts.parameters(1), 1)))
         if link.receive(testee.facts.deadline_ms) is None:
             raise Unreachable(f"no answer to HELLO in {testee.facts.deadline_ms} ms")
+    except Unreachable:
+        if isinstance(link, ClientLink) and "--secret-file" in (trouble := link.await_trouble()):
+            raise TransportError(trouble) from None
+        raise
     finally:
         link.close()
 

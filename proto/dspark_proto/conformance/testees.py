@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Protocol
 
 from ..facts_file import Facts
@@ -87,10 +88,15 @@ class InProcess:
         self._server = InprocServer()
 
 
+def _with_secret(security: Security, facts: Facts) -> Security:
+    return replace(security, pinned_psk=facts.secret or None)
+
+
 class RemoteDrafter:
     """A drafter that listens at ``address``; each case is a new connection.
 
-    ``security`` has the harness's TLS or CURVE files. A shared secret belongs in ``facts``.
+    ``security`` has the harness's TLS or CURVE files, and says whether the network is private. A shared secret belongs
+    in ``facts``.
     """
 
     role = Role.DRAFTER
@@ -101,9 +107,14 @@ class RemoteDrafter:
         self.address = address
         self._security = security
 
+    @property
+    def security(self) -> Security:
+        """What protects the link."""
+        return _with_secret(self._security, self.facts)
+
     def connect(self) -> Link:
         """Open a new connection to the drafter."""
-        link = ClientLink(open_client(self.address, self._security), RealClock())
+        link = ClientLink(open_client(self.address, self.security), RealClock())
         link.stream = self.transport in STREAMS
         return link
 
@@ -122,10 +133,10 @@ class RemoteVerifier:
 
     role = Role.VERIFIER
 
-    def __init__(self, address: str, facts: Facts) -> None:
+    def __init__(self, address: str, facts: Facts, security: Security = NO_SECURITY) -> None:
         self.transport = transport_of(address)
         self.facts = facts
-        self._server = open_server(address)
+        self._server = open_server(address, _with_secret(security, facts))
         self._link = ServerLink(self._server, RealClock())
         self._link.stream = self.transport in STREAMS
 

@@ -1,0 +1,64 @@
+"""Checks that a drafter which encrypts with the shared secret answers nobody else (REQ-ENC-3 and REQ-ENC-4).
+
+The cases cannot show that, since each of them runs on a link that the drafter has admitted.
+"""
+
+from __future__ import annotations
+
+import socket
+from contextlib import closing, suppress
+from secrets import token_bytes
+from typing import Final
+
+from ..frame import encode_frame
+from ..negotiation import hello_message
+from ..transports.endpoint import ZEROMQ_TCP, parse_address
+from ..transports.secret_keys import derive_key
+from ..transports.tls_identity import TlsIdentity, authority_certificate
+from .open_transport import open_client
+from .testees import RemoteDrafter
+
+_WAIT_MS: Final = 1000
+
+
+def find_admitted_intruder(drafter: RemoteDrafter) -> str | None:
+    """Return a sentence on the intruder that the drafter has answered, or None if it has answered none."""
+    if not drafter.security.encrypts_with_secret(drafter.address):
+        return None
+    hello = bytes(encode_frame(hello_message(drafter.facts.parameters(1), 1)))
+    with closing(open_client(drafter.address)) as in_clear:
+        if in_clear.send([hello], _WAIT_MS) and in_clear.poll(_WAIT_MS):
+            return "REQ-ENC-4: it answers a HELLO in the clear"
+    answers_foreign_key = _answers_curve if parse_address(drafter.address).scheme == ZEROMQ_TCP else _answers_tls
+    if answers_foreign_key(drafter.address, drafter.facts.secret, hello):
+        return "REQ-ENC-3: it answers a verifier whose key is not derived from the secret"
+    return None
+
+
+def _answers_curve(address: str, secret: bytes, hello: bytes) -> bool:
+    import zmq
+    from zmq.utils import z85
+
+    with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
+        dealer.linger = 0
+        dealer.ipv6 = ":" in parse_address(address).host
+        dealer.curve_serverkey = zmq.curve_public(z85.encode(derive_key(secret, "curve drafter")))
+        dealer.curve_publickey, dealer.curve_secretkey = zmq.curve_keypair()
+        dealer.connect(address)
+        with suppress(zmq.Again):
+            dealer.send(hello, zmq.NOBLOCK)
+        return bool(dealer.poll(_WAIT_MS))
+
+
+def _answers_tls(address: str, secret: bytes, hello: bytes) -> bool:
+    where = parse_address(address)
+    identity = TlsIdentity.generate(authority_key=token_bytes(32))
+    context = identity.create_context(authority_certificate(derive_key(secret, "tls link")), is_server=False)
+    with (
+        suppress(OSError),
+        socket.create_connection((where.host, where.port), _WAIT_MS / 1000) as connection,
+        context.wrap_socket(connection) as encrypted,
+    ):
+        encrypted.sendall(hello)
+        return bool(encrypted.recv(1))
+    return False
