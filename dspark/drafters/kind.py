@@ -216,10 +216,6 @@ class DraftOutput(NamedTuple):
     """The target's token id of each logit, in ascending order, if the logits cover only some of the `draft_ids`."""
 
 
-Outlook = DraftOutput
-"""An alias for the kinds of drafter that were written for dspark 0.6."""
-
-
 class DrafterSlots(Protocol):
     """A loaded drafter with the memory of all its slots. Positions count from the start of a slot's context."""
 

@@ -25,7 +25,6 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 from dspark.pairing import networks
 from dspark.pairing.addresses import ALL_INTERFACES, MAX_LINK_PORT, HostAddress
 from dspark.pairing.networks import Medium, RouteRank
-from dspark.pairing.store import fingerprint
 from dspark.process import logs
 
 logger = logging.getLogger(__name__)
@@ -64,12 +63,8 @@ def compute_tag(host_key: bytes, name: str) -> str:
 
 
 def select_host(host_key: bytes) -> Filter:
-    """Return the filter for a paired host. An earlier release announces its key's fingerprint instead of a tag."""
-
-    def is_host(name: str, properties: Mapping[str, str | None]) -> bool:
-        return properties.get("tag") == compute_tag(host_key, name) or properties.get("key") == fingerprint(host_key)
-
-    return is_host
+    """Return the filter for a paired host."""
+    return lambda name, properties: properties.get("tag") == compute_tag(host_key, name)
 
 
 def select_invitation(number: int) -> Filter:

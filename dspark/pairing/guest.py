@@ -335,7 +335,7 @@ class _LinkClient:
         self._first_link_deadline_s = math.inf
         typed = str(destination.given) if destination.given else None
         self._save_note(destination, reached=str(address), typed=typed, release=hello.release)
-        allowed = self._services if hello.allowed is None else hello.allowed  # an earlier release allows everything
+        allowed = self._services if hello.allowed is None else hello.allowed  # the field is optional
         denied = tuple(service for service in self._services if not permissions.is_permitted(service, allowed))
         self._on_event(Connected(destination.name, address, is_new, hello.release, denied))
 

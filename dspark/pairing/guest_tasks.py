@@ -19,17 +19,12 @@ class GuestTasks:
         self.size_limits: dict[bytes, tuple[float, str]] = {}
         """The most bytes that a guest's task may have, with the reason."""
         self._links = links
-        self._guest_tasks: dict[bytes, Task | None] = {}
         self._exclusion_reasons: dict[bytes, str | None] = {}
 
     def set_common(self, task: Task) -> None:
         self.common = task
         for key in self._links:
             self.send(key)
-
-    def set_for_guest(self, key: bytes, task: Task | None) -> None:
-        self._guest_tasks[key] = task
-        self.send(key)
 
     def exclude(self, key: bytes, reason: str | None) -> None:
         self._exclusion_reasons[key] = reason
@@ -41,7 +36,7 @@ class GuestTasks:
 
     def send(self, key: bytes) -> None:
         """Send a guest its task, if there is one and the guest is connected."""
-        task = self._guest_tasks.get(key) or self.common
+        task = self.common
         if task is None or key not in self._links:
             return
         reason = self._exclusion_reasons.get(key)

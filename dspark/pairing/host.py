@@ -14,8 +14,8 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
+import re
 import socket
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, ExitStack, closing, suppress
@@ -31,7 +31,7 @@ from dspark.pairing.incoming import Gate, IncomingConnection
 from dspark.pairing.link import Link, Service
 from dspark.pairing.ports import InvitationPort, LinkPort, PortError
 from dspark.pairing.sockets import LoopThread
-from dspark.pairing.store import Pairing, Store, fingerprint, machine_name
+from dspark.pairing.store import Pairing, Store, machine_name
 from dspark.process import logs
 from dspark_proto.join.fields import JoinError, Part
 from dspark_proto.join.messages import Bye, Hello, Status, decode
@@ -41,9 +41,10 @@ from dspark_proto.join.task import Task
 
 logger = logging.getLogger(__name__)
 
-_link_numbers = itertools.count(1)
 
 POLL_INTERVAL_S = 0.5
+_REFUSED_RELEASES = re.compile(r"0\.[5-8]\.")
+"""The releases of `dspark join` that cannot run every task: they need llama.cpp for a companion drafter."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,8 +66,6 @@ class GuestState:
     """The services for which it has the permission of this machine's owner. Drafting needs none."""
     denied_services: tuple[str, ...] = ()
     """The services that it offers on its current link without that permission."""
-    link_number: int = 0
-    """The number that tells its link from an earlier one, also from the same address. It is 0 without a link."""
 
 
 class Host:
@@ -104,10 +103,6 @@ class Host:
         """The state of every paired guest, whether connected or not."""
         return self._server.snapshot
 
-    def list_releases(self) -> list[str | None]:
-        """Return the version of dspark that each paired guest had on its latest link, or None if it did not say."""
-        return self._loop.run(self._server.list_releases())
-
     @property
     def code(self) -> Code | None:
         """The invitation's code, or None if no invitation is open."""
@@ -128,10 +123,6 @@ class Host:
     def set_task(self, task: Task) -> None:
         """Send `task` to all connected guests, and to each one that connects later."""
         self._loop.call_soon(self._server.tasks.set_common, task)
-
-    def set_guest_task(self, key: bytes, task: Task | None) -> None:
-        """Give one guest a task of its own in place of the common one. None returns it to the common one."""
-        self._loop.call_soon(self._server.tasks.set_for_guest, key, task)
 
     def tell_unused(self, key: bytes, reason: str) -> None:
         """Tell a connected guest why its worker is not used, or with an empty `reason` that it is used again."""
@@ -225,9 +216,6 @@ class _LinkServer:
             self.invite()
         self._cleanup.callback(asyncio.create_task(self._poll_forever()).cancel)
 
-    async def list_releases(self) -> list[str | None]:
-        return [pairing.release for pairing in self._pairings.values()]
-
     async def stop(self) -> None:
         self._end_invitation()
         self._suspended = set(self._pairings)  # a handshake may still be under way
@@ -256,13 +244,8 @@ class _LinkServer:
                     invitation_requests.answer_if_asked(self._store, self._address, self.invite)
 
     def _mdns_properties(self) -> dict[str, str]:
-        properties = {}
-        # A guest of a release without tags looks for the fingerprint, although anyone can recognise the host by it.
-        if any(pairing.release is None for pairing in self._pairings.values()):
-            properties["key"] = fingerprint(self._public_key)
-        if code := self.code:
-            properties["invitation"] = str(code.number)
-        return properties
+        code = self.code
+        return {"invitation": str(code.number)} if code else {}
 
     def invite(self) -> Code:
         """Open an invitation in place of any other, and return its code. Raises PortError."""
@@ -391,13 +374,16 @@ class _LinkServer:
 
     def _on_message(self, key: bytes, ip: str, message: Part) -> None:
         name = self._states[key].name
-        if isinstance(message, Hello):
+        if isinstance(message, Hello) and _REFUSED_RELEASES.match(message.release or ""):
+            self._end_link(key, Bye(reason="version"))
+            self._mark_away(key, f"it has dspark {message.release}: install 0.9 or later there", "version")
+        elif isinstance(message, Hello):
             allowed = self._pairings[key].allowed
-            self._states[key] = GuestState(name, key, ip, allowed=allowed, link_number=next(_link_numbers))
+            self._states[key] = GuestState(name, key, ip, allowed=allowed)
             logger.info("%s has joined from %s", name, ip, extra=logs.event("guest_joined", guest=name))
-            if message.release != __version__:
-                release = f"dspark {message.release}" if message.release else "an earlier dspark"
-                logger.info("%s has %s", name, release, extra=logs.event("guest_release", guest=name, cause="release"))
+            if message.release not in (None, __version__):
+                extra = logs.event("guest_release", guest=name, cause="release")
+                logger.info("%s has dspark %s", name, message.release, extra=extra)
             self._apply_permissions(key)
             self.tasks.send(key)
         elif isinstance(message, Status):

@@ -23,7 +23,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 
@@ -67,16 +66,6 @@ class DraftModelUnavailableError(NoDrafterError):
     """A small draft model cannot be downloaded, or is incompatible with the target."""
 
 
-class GuestReleases(Enum):
-    """The releases of dspark on the paired machines that may draft for a server."""
-
-    NO_GUESTS = auto()
-    CURRENT = auto()
-    """All of them compute a DSpark or DFlash GGUF on the packed engine."""
-    MAYBE_EARLIER = auto()
-    """One has a release before 0.9, which needs llama.cpp for that, or is only invited so far."""
-
-
 @dataclass(frozen=True, slots=True)
 class CompanionTerms:
     """What a companion file has to suit, besides its target."""
@@ -85,7 +74,8 @@ class CompanionTerms:
     """The options of the local workers. None means that they are the target's."""
     draft_block_size: int | None = None
     """The block size that the user has given those workers."""
-    guests: GuestReleases = GuestReleases.NO_GUESTS
+    has_guests: bool = False
+    """Whether paired machines may draft."""
     refused_file: Path | None = None
     """A companion that was chosen and has then failed. The choice goes on behind it."""
 
@@ -207,16 +197,11 @@ def cached_name(model: Sibling) -> str | None:
     return next(filter(hub.is_cached, model.names), None)
 
 
-def locate_draft_model(model: Sibling, *, retry_hub: bool = False) -> tuple[str, str]:
+def _locate_draft_model(model: Sibling, *, retry_hub: bool) -> tuple[str, str]:
     """Return the name to read a draft model by, and a phrase on its download. Raises DraftModelUnavailableError."""
     if cached := cached_name(model):
         return cached, "already downloaded"
     return _find_downloadable_name(model, retry_hub), f"a download of {model.download_mb:,} MB"
-
-
-def read_small_draft_model(target: TargetOutline) -> tuple[str, DrafterSpec]:
-    """Return the name and the spec of the best small draft model that can be had. Raises NoDrafterError for none."""
-    return _find_small_draft_model(target, _Reporter(_say_nothing, _DRAFTER_OPTION), retry_hub=True)
 
 
 def _find_default_drafter(
@@ -244,7 +229,7 @@ def _find_default_drafter(
         reporter.announce(f"the MTP head in the target's {head.place}")
         return head.location.as_posix(), head
 
-    # 3. Another drafter in or beside the GGUF. A separately started peer may be of an earlier release, or lack it.
+    # 3. Another drafter in or beside the GGUF. A separately started peer may lack it.
     if not without_workers and not chosen_separately:
         graph = _find_gguf_drafter(target_name, target, reporter.say, revision, target_engine, terms)
         if graph is not None:
@@ -360,8 +345,8 @@ def _find_gguf_drafter(
     for method, _, read in drafters:
         try:
             spec = read()
-            if target_engine is not None and target_engine.name != LLAMA:
-                _check_guests_can_run(spec, target, terms.guests)
+            if terms.has_guests and target_engine is not None and target_engine.name != LLAMA:
+                _check_guests_can_run(spec, target)
             return _place(spec, target_engine, terms)
         except NoHeadError:
             continue
@@ -375,24 +360,12 @@ def describe_unused_companion(method: str, reason: str) -> str:
     return f"warning: the target's own {method} drafter is not used, because {reason}"
 
 
-def _check_guests_can_run(spec: GraphSpec, target: TargetOutline, guests: GuestReleases) -> None:
-    """Raise ModelConfigError if a guest without llama.cpp could run the next choice, but not this companion.
-
-    A machine of an earlier release may also be invited after the start. If the next choice is a draft model, it then
-    gets that by itself (`dspark.app.joining.fallback_drafter`). It cannot get a bundled drafter, whose taps differ.
-    """
-    if guests is GuestReleases.NO_GUESTS or spec.graph.is_head:
-        return
-    has_bundled_drafter = model_fingerprint(target) in SHIPPED
-    if not has_bundled_drafter and not small_models(target):
-        return
-    remedy = f"insist with --drafter {spec.location.as_posix()}"
-    if spec.packed is None:
+def _check_guests_can_run(spec: GraphSpec, target: TargetOutline) -> None:
+    """Raise ModelConfigError if a guest without llama.cpp could run the next choice, but not this companion."""
+    needs_llama_cpp = spec.packed is None and not spec.graph.is_head
+    if needs_llama_cpp and (model_fingerprint(target) in SHIPPED or small_models(target)):
+        remedy = f"insist with --drafter {spec.location.as_posix()}"
         raise ModelConfigError(f"a paired machine would need llama.cpp for it: {remedy}")
-    if has_bundled_drafter or guests is GuestReleases.MAYBE_EARLIER:
-        raise ModelConfigError(
-            f"a paired or invited machine may have a dspark before 0.9, which needs llama.cpp for it: {remedy}"
-        )
 
 
 def _place(spec: GraphSpec, target_engine: ModelEngine | None, terms: CompanionTerms) -> GraphSpec:
@@ -422,7 +395,7 @@ def _read_draft_model(
     model: Sibling, target: TargetOutline, reporter: _Reporter, retry_hub: bool
 ) -> tuple[str, DrafterSpec]:
     """Read a draft model and check its tokenizer. Return its name and spec, or raise DraftModelUnavailableError."""
-    name, download = locate_draft_model(model, retry_hub=retry_hub)
+    name, download = _locate_draft_model(model, retry_hub=retry_hub)
     reporter.announce(f"the draft model {name} ({download})")
     try:
         spec = draft_model.read(name, target.config)

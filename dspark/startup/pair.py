@@ -20,10 +20,8 @@ from dspark.models.segments import FINAL_NORM
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup import drafter_choice
 from dspark.startup.described_target import DescribedTarget
-from dspark.startup.drafter_choice import ANY_COMPANION, CompanionTerms, GuestReleases
+from dspark.startup.drafter_choice import ANY_COMPANION, CompanionTerms
 from dspark.startup.encoder_choice import EncoderChoice
-from dspark.startup.larger_drafters import LargerModel, list_larger_models
-from dspark.startup.siblings import small_models
 from dspark.startup.speculative import (
     SUFFIX,
     NoDrafterError,
@@ -83,11 +81,6 @@ class Pair:
         if self.is_named or not isinstance(spec, GraphSpec):
             return None
         return _COMPANION_METHODS.get(spec.graph.form)
-
-    @property
-    def larger_models(self) -> list[LargerModel]:
-        """The draft models that a paired machine may run instead. There are none for a drafter that the user named."""
-        return [] if self.is_named else list_larger_models(self.speculative.model, self.outline)
 
     def with_prompt_lookup(self, reason: str, say: Callable[[str], None]) -> Pair:
         """Return the pair with prompt lookup in place of its drafter, and tell the user why."""
@@ -164,9 +157,7 @@ def find_pair(
     if drafter is None:
         return Pair(target, chosen, None)
 
-    has_guests = terms.guests is not GuestReleases.NO_GUESTS
-    has_fallback = has_guests and companion is not None and not is_named and bool(small_models(target.outline))
-    drafter = replace(drafter, depth=min(drafter.depth, max_depth), has_fallback=has_fallback)
+    drafter = replace(drafter, depth=min(drafter.depth, max_depth))
     pair = Pair(
         target,
         chosen,

@@ -154,8 +154,6 @@ class ResolvedDrafter:
     draft_support: int | None
     """The entries of a sampled draft distribution: a count, `DENSE`, or None to choose by the temperature."""
     rejection_sample_method: RejectionMethod = "block"
-    has_fallback: bool = False
-    """Whether a paired machine that cannot run this drafter gets a draft model instead, in the same pool."""
 
     @property
     def directory(self) -> Path:

@@ -1,4 +1,4 @@
-"""What a command line offers, in the form of `released_options.txt`: one option or argument a line."""
+"""What a command line offers: one option or argument a line."""
 
 import typer
 

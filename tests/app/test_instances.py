@@ -141,24 +141,21 @@ def test_a_server_that_only_shares_the_home_is_neither_asked_nor_stopped(foreign
     assert registry.known() == [elsewhere, here]
 
 
-@pytest.mark.parametrize("has_stamps", [True, False], ids=["today", "release 0.6.0"])
 @pytest.mark.parametrize(
     ("model", "changed"),
     [("", "model.safetensors"), ("", "chat_template.jinja"), ("m-00001-of-00002.gguf", "m-00002-of-00002.gguf")],
 )
-def test_a_server_with_older_files_does_not_answer_for_the_model(tmp_path, capsys, has_stamps, model, changed):
+def test_a_server_with_older_files_does_not_answer_for_the_model(tmp_path, capsys, model, changed):
     for name in ("config.json", "model.safetensors", "m-00001-of-00002.gguf", "m-00002-of-00002.gguf"):
         (tmp_path / name).write_text("old")
     target = str(tmp_path / model)
     instance = publish(target=target)
-    if has_stamps:
-        loaded_model.record_for_this_server()
+    loaded_model.record_for_this_server()
     (tmp_path / "README.md").write_text("no part of the model")
     assert chatting._find_server(target) == instance
 
     (tmp_path / changed).write_text("new")
-    modified_s = 1 if has_stamps else 1 << 32  # stamps also notice a change back to an earlier version
-    os.utime(tmp_path / changed, (modified_s, modified_s))
+    os.utime(tmp_path / changed, (1, 1))  # stamps also notice a change back to an earlier version
     assert chatting._find_server(target) is None
     assert chatting._find_server(None) == instance
     assert capsys.readouterr().err.count("warning:") == 2

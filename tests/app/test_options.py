@@ -12,7 +12,7 @@ from dspark.app.options import binding
 from dspark.app.options.settings import Decoding, Drafting, Http, Link, ModelOptions, RequestGroups
 from dspark.app.serving import process_setup
 from dspark.errors import UserError
-from tests.app.offered import offered, walk
+from tests.app.offered import walk
 
 
 def parsed(*words):
@@ -43,15 +43,6 @@ def test_an_emoji_as_json_escapes_it_is_one_character(config):
     assert http.served_model_name == ["llama 🦙"]
     with pytest.raises(UserError, match=r"line 1: served-model-name: .* half of a character"):
         parsed(config(json.dumps({"served-model-name": "llama \ud83e"})))
-
-
-def test_every_released_command_and_option_is_still_taken():
-    """Commit 83edc55 wrote the list."""
-    released = set(Path(__file__).with_name("released_options.txt").read_text().splitlines())
-    today = set(offered(cli.app))
-    assert released - today == set()
-    newly_required = {line for line in today - released if line.endswith("required")}
-    assert {line for line in newly_required if line.rsplit(" ", 3)[0] in released} == set()
 
 
 def test_settings_reach_a_child_process_unchanged():

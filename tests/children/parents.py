@@ -1,7 +1,4 @@
-"""Every kind of process that has a child server, started as its user would start it, and with one open request.
-
-Nothing here imports the product, so `python` may be that of another release.
-"""
+"""Every kind of process that has a child server, started as its user would start it, and with one open request."""
 
 import json
 import os

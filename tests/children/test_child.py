@@ -130,6 +130,13 @@ def test_measuring_a_child_on_linux_reads_no_command_line(monkeypatch):
     assert _measure_cpu_s(psutil.Process().pid) > 0
 
 
+def test_a_child_refuses_a_parent_with_another_protocol_version(start, monkeypatch):
+    monkeypatch.setattr("dspark.process.children.link.PROTOCOL_VERSION", "0")
+    child = start("link.send(link.Event.READY)")
+    assert child.wait_ready() is None
+    assert "restart the server" in child.explain_end()
+
+
 def test_a_load_that_sends_heartbeats_still_has_its_deadline(start):
     child = start("time.sleep(600)", load_deadline_s=1)
     assert child.wait_ready() is None

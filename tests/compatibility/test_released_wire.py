@@ -199,7 +199,7 @@ def test_released_processes_and_todays_serve_together(tmp_path, commit, models):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("released_side", ["host_tree", "guest_tree"])
-@pytest.mark.parametrize("commit", RELEASES[4:])
+@pytest.mark.parametrize("commit", RELEASES[8:])
 def test_a_released_machine_and_todays_pair_and_draft_together(tmp_path, commit, released_side):
     trees = {released_side: unpacked(tmp_path, commit)}
     with stored_state.joined_server(tmp_path, PAIR, invite=True, **trees) as url:

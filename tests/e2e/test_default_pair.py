@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from dspark.app import cli, console
 from dspark.app.options.settings import Http, ModelOptions
 from dspark.app.serving import endpoints, process_setup
-from dspark.app.serving.default_pair import EARLIER_NAME, TARGET, choose
+from dspark.app.serving.default_pair import TARGET, choose
 from dspark.errors import UserError
 from dspark.startup.speculative import DEFAULT_DRAFTER, EMBEDDED_DRAFTER
 from tests.e2e.served_model import serving
@@ -81,7 +81,7 @@ def test_naming_the_default_model_says_what_that_changes(monkeypatch, target):
 def test_it_answers_sensibly_with_accepted_drafts():
     with serving("--draft-deadline-ms", "60000", target=()) as served:
         assert [model.id for model in served.client.models.list()] == [TARGET]
-        for name, question, wanted in ((TARGET, "What is 17 + 25?", "42"), (EARLIER_NAME, "Where is Rome?", "Italy")):
+        for name, question, wanted in ((TARGET, "What is 17 + 25?", "42"), (TARGET, "Where is Rome?", "Italy")):
             messages = [{"role": "user", "content": question}]
             answer = served.client.chat.completions.create(model=name, messages=messages, temperature=0, max_tokens=40)
             assert wanted in answer.choices[0].message.content

@@ -5,7 +5,6 @@ A third host stands by as impostor and relay. Tiny models stand in for the guide
 
 import re
 import shlex
-import shutil
 import signal
 import socket
 import subprocess
@@ -18,7 +17,6 @@ import pytest
 
 from dspark.pairing.addresses import DEFAULT_PORT
 from dspark.pairing.store import Store, fingerprint
-from tests.drafters.on_llama_cpp import tiny
 from tests.launcher.hosts import Network
 from tests.manual.blocks import commands_in
 from tests.pairing.relays import spoil_pairing
@@ -201,80 +199,3 @@ def test_from_the_code_to_revoking(machines, sibling_pair, stranger_pair):
 def another_model(pair):
     """The stranger becomes the target, and drafts for itself."""
     return type(pair)(pair.drafter, pair.drafter)
-
-
-LARGER_MODEL = """
-from dspark.app.joining import model_choice, model_prediction
-from dspark.startup import larger_drafters, siblings
-default = siblings.Sibling({default!r}, download_mb=0)
-siblings.sibling_of = lambda target: default
-larger_drafters.LARGER_MODELS[default.name] = (larger_drafters.LargerModel(siblings.Sibling({larger!r}, 0), 3),)
-precision = model_prediction.FOUR_BITS
-def choose_once_the_wait_is_measured(models, speed, workload, round_trip_s):
-    return model_prediction.Candidate(models[0], precision) if workload.drafter_s > 0 else None
-model_choice.choose_candidate = choose_once_the_wait_is_measured
-model_choice.ModelChoice._find_loss = lambda *_: None
-"""
-
-
-@pytest.mark.expensive
-@pytest.mark.parametrize("default", ["sibling_pair", pytest.param("stranger_pair", marks=pytest.mark.slow)])
-def test_texts_stay_the_same_while_the_laptop_changes_to_a_larger_model(machines, default, tmp_path, request):
-    pair = request.getfixturevalue(default)
-    larger = str(shutil.copytree(pair.target if default == "sibling_pair" else pair.drafter, tmp_path / "larger"))
-    with (tmp_path / "sitecustomize.py").open("a") as patches:
-        patches.write(LARGER_MODEL.format(default=str(pair.drafter), larger=larger))
-    options = "--threads 1 --max-context 256 --fixed-depth --draft-deadline-ms 600000"
-    server = machines.start(machines.desktop, f"{SERVE} {pair.target} {options}")
-    code = server.wait_for(r"dspark join (\d+-\S+)")
-    guest = machines.start(machines.laptop, f"dspark join 10.77.0.1 {code} --threads 1")
-    server.wait_for("(ready:)")
-    guest.wait_for("(ready to draft)")
-    alone = machines.texts(dspark_speculate=False)
-
-    def is_larger_model_chosen():
-        assert machines.texts() == alone
-        return any("gets the larger draft model" in line for line in server.lines)
-
-    wait_until(is_larger_model_chosen, 120)
-    wait_until(lambda: machines.laptop_row()["draft_model"] == f"{larger} in int4", 120)
-    machines.the_laptop_drafts()
-    assert not [line for line in server.lines if "refused" in line]
-
-
-EARLIER_LAPTOP = """
-import os
-from dspark.app.joining import fallback_drafter
-from dspark.app.joining.paired_machines import PairedMachines
-from dspark.drafters.on_llama_cpp.kind import GraphSpec
-from dspark.startup import drafter_choice, siblings
-os.environ["DSPARK_LLAMA_CPP"] = "0"
-fallback_drafter.PATIENCE_S = 0
-siblings.sibling_of = lambda target: siblings.Sibling({sibling!r}, download_mb=0)
-PairedMachines.find_guest_releases = lambda self: drafter_choice.GuestReleases.CURRENT
-if os.environ["HOME"].endswith("laptop"):
-    GraphSpec.runs_packed = lambda self, options: False
-"""
-"""The laptop needs llama.cpp for a companion, as releases before 0.9 do, and the server's start did not expect it."""
-
-
-@pytest.mark.expensive
-def test_a_laptop_that_cannot_run_the_companion_gets_a_draft_model(machines, tmp_path):
-    for name in ("target", "sibling"):
-        (tmp_path / name).mkdir()
-    target, _ = tiny.dspark(tmp_path / "target")
-    sibling = shutil.copy(target, tmp_path / "sibling")
-    with (tmp_path / "sitecustomize.py").open("a") as patches:
-        patches.write(EARLIER_LAPTOP.format(sibling=sibling))
-    options = "--threads 1 --max-context 256 --fixed-depth --draft-deadline-ms 600000"
-    server = machines.start(machines.desktop, f"{SERVE} {target} {options}")
-    code = server.wait_for(r"dspark join (\d+-\S+)")
-    server.wait_for("(ready:)")
-    assert any("drafts come from the DSpark" in line for line in server.lines), server.lines
-    machines.start(machines.laptop, f"dspark join 10.77.0.1 {code} --threads 1")
-
-    server.wait_for("(laptop gets the draft model)")
-    machines.the_laptop_drafts()
-    assert machines.laptop_row()["draft_model"] == sibling
-    assert machines.laptop_row()["last_error"] is None
-    assert not [line for line in server.lines if "laptop is lost" in line]

@@ -9,8 +9,7 @@ from pathlib import Path
 
 import yaml
 
-from dspark.app.launcher import control, probes, starting, state
-from dspark.app.launcher.agent_session import PROTOCOL
+from dspark.app.launcher import control, probes, protocol, starting, state
 from dspark.app.launcher.backends import Backend
 from dspark.app.launcher.supervisor import Supervisor
 from dspark.app.serving.ports import INHERITED_PORT_VARIABLE
@@ -78,7 +77,7 @@ class Host:
         self.address = f"10.0.0.{number}"
         self.weights = "first"
         self.model_name = "model"
-        self.unknown_calls = set()
+        self.protocol_version = protocol.VERSION
         self.stalled_call = None
         self.has_stalled = False
         self.roles = []
@@ -113,7 +112,7 @@ class Host:
         return [role for role in self.roles if "dspark.app.router.program" in role.words]
 
     def send(self, **message):
-        self._outbox.put_nowait(json.dumps({"agent": PROTOCOL, **message}).encode())
+        self._outbox.put_nowait(json.dumps({"agent": self.protocol_version, **message}).encode())
 
     def write(self, line):
         self._answering.add(asyncio.create_task(self._answer(json.loads(line))))
@@ -125,9 +124,7 @@ class Host:
         pass
 
     async def _answer(self, call):
-        if call["call"] in self.unknown_calls:
-            self.send(id=call["id"], error=repr(call["call"]))
-        elif call["call"] == self.stalled_call:
+        if call["call"] == self.stalled_call:
             self.has_stalled = True
             if self.stalled_call == "hand_over_router":  # it is polled
                 self.send(id=call["id"], result=False)
@@ -166,13 +163,16 @@ class Host:
         return port or next(self._ports)
 
     async def _inspect(self, python, env, questions):
+        if "ram" in questions:
+            return {"free_bytes": 0, "resident_bytes": {}}
         service = {"target": {"digest": self.weights, "name": self.model_name}, "drafters": {}, "keys": {}}
         return {
-            "versions": {"dspark": "0.8.0"},
+            "versions": {"dspark": "0.9.0"},
             "router": {"version": "2.6"},
             "interfaces": {self.address: "lan", "127.0.0.1": "lo"},
             "reached_at": [self.address],
             **{"memory": 1 << 30, "shared_memory": None, "memlock": -1, "cores": 2, "gpus": 0},
+            **{"cards": [], "visible": []},
             "services": dict.fromkeys(questions["services"], service),
         }
 

@@ -125,7 +125,7 @@ def test_systemd_gets_a_router_with_all_replicas_and_groups_that_drain_for_stop_
     assert "TimeoutStopSec=605\n" in units["main-0.service"]
 
 
-def test_apply_asks_neither_a_namesake_nor_a_launcher_that_would_stop(user):
+def test_apply_asks_neither_a_namesake_nor_a_launcher_of_another_version(user):
     file = user.write()
     with pytest.raises(UserError, match="no cluster named test runs"):
         user.run("apply", file)
@@ -134,10 +134,10 @@ def test_apply_asks_neither_a_namesake_nor_a_launcher_that_would_stop(user):
     namesake.write_text(file.read_text())
     folder = state.Folder("test")
     with folder.claim():
-        starting.begin_record(read(file), folder, state="running")  # as 0.6.0 writes it, without `verbs`
+        starting.begin_record(read(file), folder, state="running")  # without a protocol version
         with pytest.raises(UserError, match="add `name: test`"):
             user.run("apply", namesake)
-        with pytest.raises(UserError, match="too old"):
+        with pytest.raises(UserError, match="`dspark stop test`, and launch it again"):
             user.run("apply", file)
     assert folder.take_requests() == []
 
@@ -196,10 +196,10 @@ def test_units_can_reach_a_gpu_after_a_reboot(user):
     assert {"m dspark render", "m dspark video"} <= set(files["dspark.conf"].splitlines())
 
 
-def test_a_launcher_that_would_stop_is_not_asked_to_abort(user):
+def test_a_launcher_of_another_version_is_not_asked_to_abort(user):
     folder = state.Folder("test")
     with folder.claim():
-        starting.begin_record(read(user.write()), folder, state="running", verbs=["restart", "apply", "plan"])
-        with pytest.raises(UserError, match="too old"):
+        starting.begin_record(read(user.write()), folder, state="running", protocol=1)
+        with pytest.raises(UserError, match="`dspark stop test`, and launch it again"):
             user.run("stop", "--rollout")
     assert folder.take_requests() == []

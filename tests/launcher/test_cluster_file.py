@@ -216,10 +216,6 @@ def test_vllm_gets_its_own_mtp_through_args(cluster):
     assert speculative(commands(cluster(f"groups: {{g: {{engine: vllm, args: {args}}}}}"))["g"]) == {"method": "mtp"}
 
 
-def test_a_group_of_the_release_before_is_told_its_one_method(cluster):
-    assert speculative(commands(cluster(ONE + "workers: {p: {}}"), release="0.1.0")["g"]) == {"method": "dspark"}
-
-
 @pytest.mark.parametrize("engine", ["dspark", "vllm"])
 @pytest.mark.parametrize("config", [{"method": "suffix"}, {"model": "ngram", "prompt_lookup_max": 4}])
 def test_a_group_that_copies_leaves_the_pools_to_the_others(cluster, engine, config):
@@ -280,10 +276,9 @@ def test_an_address_is_never_loopback_and_never_a_guess(cluster):
         choose_address(cluster(text), "a", interfaces, ["127.0.1.1"])
 
 
-@pytest.mark.parametrize(("release", "slots"), [("0.1.0", None), ("0.2.0", None), ("0.3.0", 16), ("", 16)])
-def test_a_plugin_gets_only_options_that_its_release_takes(release, slots):
-    made = commands(read(EXAMPLES / "two-sparks.yaml"), release=release)
-    assert speculative(made["main.rank0"])["speculator_options"].get("worker_slots") == slots
+def test_a_plugin_gets_its_share_of_the_workers_slots():
+    made = commands(read(EXAMPLES / "two-sparks.yaml"))
+    assert speculative(made["main.rank0"])["speculator_options"]["worker_slots"] == 16
 
 
 def test_engine_names_vllm_or_what_computes_in_dspark(cluster):

@@ -156,7 +156,7 @@ def test_a_launcher_that_is_killed_after_a_reset_ends_its_roles_before_host_s(us
     wait_until(lambda: gone([role]), PATIENCE_S)
 
 
-@pytest.mark.parametrize(("fields", "shown"), [({"is_renewed": True}, "unknown"), ({}, "running")])
+@pytest.mark.parametrize(("fields", "shown"), [({"protocol": 2}, "unknown"), ({}, "running")])
 def test_an_old_record_is_current_only_if_its_launcher_never_renews_one(tmp_path, monkeypatch, fields, shown):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(control, "RENEWAL_WAIT_S", 0)

@@ -27,7 +27,6 @@ class Machine:
         self.affordable = KvSettings(65536, is_int8=False)
         self.template = "first"
         self.free_bytes = 0
-        self.is_old_release = False
         self.ucx_checks = []
         self._host = host
         self._facts = {}
@@ -48,19 +47,16 @@ class Machine:
     async def _start(self, **arguments):
         pid = await self._wrapped["_start"](**arguments)
         role = self._host.roles[-1]
-        advice = Advice() if self.is_old_release else Advice.read(role.env)
+        advice = Advice.read(role.env)
         settings = advice.settings or self.affordable
         if settings.context_tokens > self.affordable.context_tokens and advice.binding_for != role.weights:
             settings = self.affordable
         self._facts[role.number] = {
             "max_context": int(next(iter(role.values("--max-context")), settings.context_tokens)),
             "kv_cache_dtype": "int8" if settings.is_int8 else "auto",
+            "template_digest": self.template,
+            "defaults_digest": str(role.values("--temperature")),
         }
-        if not self.is_old_release:
-            self._facts[role.number] |= {
-                "template_digest": self.template,
-                "defaults_digest": str(role.values("--temperature")),
-            }
         return pid
 
     async def _look(self, url, **arguments):
@@ -78,7 +74,7 @@ class Machine:
         facts = await self._wrapped["_inspect"](python, env, questions)
         for service in facts["services"].values():
             service["target"]["bytes"] = 1 << 20
-        return facts | ({} if self.is_old_release else {"separate_questions": ["ram", "ucx"]})
+        return facts
 
 
 @pytest.fixture
@@ -163,21 +159,6 @@ async def test_a_new_context_for_all_is_announced_and_ends_alike(cluster, machin
     assert a.serving == b.serving == [(tokens, "auto")]
     assert cluster.log.count("fit only some") == 1
     assert "warning: the contexts may differ while the rollout lasts" in cluster.log
-
-
-@simulated
-async def test_an_earlier_release_serves_beside_a_new_one_and_status_shows_the_difference(cluster, machines):
-    a, b, _ = machines
-    a.is_old_release = True
-    b.affordable = KvSettings(8192, is_int8=False)
-    await cluster.launch()
-    await cluster.until(lambda: "contexts differ between one (65,536 tokens) and two (8,192" in cluster.status_text)
-    assert cluster.routed == ["a", "b"]
-    assert not cluster.is_healthy
-    assert len(a.verifiers) == 1
-    a.is_old_release = False
-    assert await cluster.begin("restart", "one") == ""
-    await cluster.until(lambda: cluster.is_healthy)
 
 
 @simulated

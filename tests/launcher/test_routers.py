@@ -7,7 +7,7 @@ import pytest
 from dspark.app.launcher import inspection, offers, relay_secret, starting, systemd
 from dspark.app.launcher.kubernetes import manifests
 from dspark.app.launcher.kubernetes import plan as kubernetes_plan
-from dspark.app.router import program, takeover
+from dspark.app.router import takeover
 from dspark.errors import UserError
 from tests.launcher.conftest import read
 from tests.launcher.simulation import simulated
@@ -79,19 +79,6 @@ async def test_a_router_takes_over_while_the_old_one_drains_and_a_failure_leaves
 
 
 @simulated
-async def test_with_an_earlier_agent_the_new_router_does_not_wait_for_the_drain(cluster):
-    cluster.a.unknown_calls = {"find_router", "hand_over_router", "make_folder"}
-    await cluster.launch()
-    cluster.a.router_drained.clear()
-    assert await cluster.begin("restart", "router") == ""
-    old, new = cluster.a.routers
-    assert old.is_alive
-    assert new.is_alive
-    assert old.words[:10] == new.words[:10]
-    assert "--take-over" not in new.words
-
-
-@simulated
 async def test_every_router_follows_the_replicas_and_routers_come_and_go(cluster):
     await cluster.launch()
     assert await cluster.apply(router={"nodes": ["a", "b"]}) == ""
@@ -141,7 +128,6 @@ def test_units_read_a_private_secret_that_a_second_generation_keeps(user, tmp_pa
     assert "--tls-key=/run/dspark-test-router/tls-key" in units
     (stop,) = [line for line in units.splitlines() if line.startswith("ExecStop=-")]
     assert stop.endswith(f" -m {takeover.MODULE} /run/dspark-test-router")
-    assert f"Environment={program.UNIT_FLUSHES_VARIABLE}=1" in units
     assert relay_secret.VARIABLE not in units
 
 

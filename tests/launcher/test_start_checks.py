@@ -1,13 +1,15 @@
 """What a role would refuse at its start, `--check` and preflight refuse."""
 
 import json
+import subprocess
+import sys
 from dataclasses import asdict
 
 import pytest
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
-from dspark.app.launcher import inspection
+from dspark.app.launcher import inspection, protocol
 from dspark.app.launcher.start_checks import Demands
 from dspark.errors import UserError
 from tests.support.link_keys import make_keys
@@ -93,9 +95,11 @@ def test_a_host_takes_the_questions_of_earlier_and_later_launchers(packed_pair):
     assert "at most 8192" in facts["new"]["options"]["error"]
 
 
-def test_an_earlier_launcher_names_only_the_option_that_needs_packed_weights(tiny_pair):
-    with pytest.raises(UserError, match=r"^--kv-cache-dtype int8: this target cannot run from packed weights"):
-        Demands("spark", 1, 0, None, None, "--kv-cache-dtype int8").check_target(str(tiny_pair.target))
+@pytest.mark.parametrize("version", [[], [str(protocol.VERSION + 1)]])
+def test_a_host_answers_no_launcher_of_another_protocol_version(version):
+    command = [sys.executable, "-m", "dspark.app.launcher.inspection", '{"ram": {"pids": {}}}', *version]
+    ended = subprocess.run(command, capture_output=True, text=True)
+    assert (ended.returncode, ended.stdout, ended.stderr.strip()) == (1, "", protocol.OTHER_VERSION)
 
 
 @pytest.fixture

@@ -40,11 +40,21 @@ async def test_groups_may_have_other_targets_on_purpose_and_keys_in_another_form
 
 
 @simulated
-async def test_a_host_of_an_earlier_release_is_not_compared(cluster):
-    cluster.b.unknown_calls = {"keys", "names"}
+async def test_a_host_with_another_protocol_version_is_refused_before_anything_starts(cluster):
+    cluster.b.protocol_version -= 1
     await cluster.launch()
-    assert "too old to compare" in cluster.log
-    assert cluster.routed == ["a", "b"]
+    assert "install one release on all hosts" in cluster.log
+    assert cluster.a.roles == cluster.b.roles == []
+
+
+@simulated
+async def test_a_new_host_with_another_protocol_version_stops_no_running_role(cluster):
+    await cluster.launch()
+    cluster.c.protocol_version += 1
+    refusal = await cluster.apply(groups={"one": {"ranks": ["a"]}, "three": {"ranks": ["c"]}})
+    assert "nothing was changed" in refusal
+    assert "install one release on all hosts" in refusal
+    assert all(role.is_alive for role in (*cluster.a.roles, *cluster.b.roles))
 
 
 @simulated

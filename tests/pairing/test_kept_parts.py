@@ -33,7 +33,7 @@ class Guest:
         self.fetched = []
         room_bytes = (file_count + 0.5) * FILE_BYTES
         monkeypatch.setattr(task_cache, "assets_folder", lambda name: tmp_path)
-        monkeypatch.setattr(task_runner, "LocalWorker", mock.Mock(return_value=mock.Mock(speed_json=None)))
+        monkeypatch.setattr(task_runner, "LocalWorker", mock.Mock())
 
         def measure_disk(path):
             used_bytes = sum(one.stat().st_blocks * 512 for one in tmp_path.rglob("*.safetensors"))

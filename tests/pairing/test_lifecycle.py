@@ -38,6 +38,15 @@ def test_a_host_that_stops_does_not_say_that_its_guest_did(machines, caplog):
     assert "is away" not in caplog.text
 
 
+def test_a_guest_before_0_9_is_refused_with_the_remedy(machines, monkeypatch):
+    host, joiner = machines.paired()
+    joiner.guest.close()
+    monkeypatch.setattr("dspark.pairing.link.__version__", "0.8.0")
+    machines.join()
+    wait_until(lambda: host.guests[0].disconnect_reason == "it has dspark 0.8.0: install 0.9 or later there")
+    assert host.guests[0].address is None
+
+
 def test_a_given_port_excludes_the_same_users_other_servers(machines):
     _, joiner = machines.paired()
     joiner.guest.close()

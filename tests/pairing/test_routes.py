@@ -13,7 +13,7 @@ from dspark.pairing import dialing, discovery, guest, networks
 from dspark.pairing.addresses import HostAddress
 from dspark.pairing.guest import Connected, Disconnected
 from dspark.pairing.host import Host
-from dspark.pairing.store import FOLDER_VARIABLE, fingerprint
+from dspark.pairing.store import FOLDER_VARIABLE
 from dspark_proto.join.messages import COMPUTE, MEMORY
 from tests.launcher import hosts
 from tests.pairing.conftest import Joiner, echo, says_back
@@ -84,14 +84,14 @@ def two(machines, monkeypatch):
 
 
 @pytest.mark.parametrize("release", ["0.6", None])
-def test_a_network_learns_only_its_own_address_and_no_fingerprint_unless_an_earlier_guest_needs_it(two, release):
+def test_a_network_learns_only_its_own_address_and_no_fingerprint(two, release):
     store = two.machines.first
     store.update(store.add("guest", b"1" * 32, "laptop").seen_now(release=release))
     two.serve()
     (on_cable,), (on_wifi,) = map(two.announcements, ["10.1.0.2", "10.2.0.2"])
     assert (on_cable.parsed_addresses(), on_wifi.parsed_addresses()) == ([CABLE.host], [WIFI.host])
     shared = dict(on_cable.decoded_properties.items() & on_wifi.decoded_properties.items())
-    assert shared == ({} if release else {"key": fingerprint(store.public_key)})
+    assert shared == {}
 
 
 @pytest.mark.expensive

@@ -1,7 +1,6 @@
 """From the first machine's pair to a worker on the second one, whose cache is empty."""
 
 import json
-import logging
 import shutil
 import socket
 import threading
@@ -28,14 +27,10 @@ from dspark.models.files.weight_digests import END_BYTES
 from dspark.pairing.host import GuestState
 from dspark.process.children.restart import RestartPolicy
 from dspark.random_models import tiny_hybrid
-from dspark.startup import larger_drafters, siblings
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import SourceOutline, open_outline
 from dspark.targets.source import open_target
-from dspark_proto.join.messages import DRAFTS, PIECE, DraftSpeed, Status
-from dspark_spark.drafting.choice.drafter_choice import MachineReport
-from dspark_spark.drafting.choice.gain_meter import Reading
-from dspark_spark.drafting.choice.throughput import Estimate, Workload
+from dspark_proto.join.messages import DRAFTS, PIECE, Status
 from dspark_workers.server import WorkerSettings, build
 from tests.drafters.mtp import qwen4_head
 from tests.drafters.packed_serving import served_with_worker
@@ -47,11 +42,6 @@ from tests.support.processes import wait_until
 pytestmark = pytest.mark.system
 
 OPTIONS = ModelOptions(dtype="packed", threads=1, slots=2, max_context=256)
-SPEED = DraftSpeed(
-    pass_us=5000, batch_pass_us=6000, weight_bytes=100, free_bytes=400, works_ahead=True, can_quantize=True
-)
-"""A guest that is fast enough for a larger model, and has memory for it only in four bits."""
-SLOW_TARGET = Workload(requests=1, batch_tokens=4, target_s=1.0, drafter_s=0.004, rejection_rate=0.3)
 
 
 class Two:
@@ -138,7 +128,6 @@ def workers(monkeypatch):
         def __init__(self, arguments, environment, **_):
             super().__init__(zip(arguments, [*arguments[1:], None], strict=True), **environment)
             self.is_stopped, self.failure = False, None
-            self.speed_json = SPEED.model_dump_json() if "--report-speed" in self else None
             started.append(self)
 
         def start(self):
@@ -442,94 +431,24 @@ def test_a_worker_that_does_not_load_in_time_fails(two, sibling_pair, monkeypatc
     assert "has not loaded within" in two.guest.status.reason
 
 
-@pytest.fixture
-def offer_larger(two, workers, sibling_pair, monkeypatch):
-    """A function that serves with a sibling and a larger model, and returns the guests as the verifier sees them."""
-
-    def serve(larger_name, speculative):
-        default = siblings.Sibling(str(sibling_pair.drafter), download_mb=0)
-        larger = larger_drafters.LargerModel(siblings.Sibling(str(larger_name), download_mb=0), size_ratio=3)
-        monkeypatch.setattr(siblings, "sibling_of", lambda target: default)
-        monkeypatch.setitem(larger_drafters.LARGER_MODELS, default.name, (larger,))
-        two.serve(sibling_pair.target, speculative)
-        two.join()
-        two.wait_for_phase("ready")
-        return DraftingGuests(two.host, two.offer, two.pair)
-
-    return serve
-
-
-def report_until(two, guests, report, condition):
+def report_until(two, guests, reason, condition):
     def is_met():
-        guests()[0].on_report(report)
+        guests()[0].on_verdict(reason)
         return condition(guests()[0])
 
     two.until(is_met)
 
 
-@pytest.mark.expensive_except("slower", "crash")
-@pytest.mark.parametrize("loss", ["slower", "slightly slower", "unmeasured", "set aside", "rejected", "crash"])
-def test_a_larger_model_arrives_while_the_smaller_drafts_and_goes_for_good_if_it_loses(
-    two, workers, offer_larger, sibling_pair, loss, caplog
-):
-    caplog.set_level(logging.INFO)
-    guests = offer_larger(sibling_pair.target, {})
-    promising = MachineReport(Reading(workload=SLOW_TARGET))
-    two.cut_after = 0
-    report_until(two, guests, promising, lambda machine: two.host.guests[0].status.phase == "fetching")
-    assert guests()[0].endpoint
-    assert (guests()[0].drafter, workers[0].is_stopped) == (None, False)
-
-    two.cut_after = None
-    report_until(two, guests, promising, lambda machine: machine.endpoint and machine.drafter)
-    assert (workers[0].is_stopped, workers[1]["--draft-quantization"]) == (True, "int4")
-    assert open_target(workers[1]["--drafter"]).identity() == guests()[0].drafter.config.source.identity()
-
-    reading = Reading(guests()[0].model, SLOW_TARGET, over_default_model=Estimate(0.98, 0.04))
-    guests()[0].on_report(MachineReport(reading))
-    assert guests()[0].drafter, "during the trial, a loss within the noise is none"
-    winning = reading._replace(over_default_model=Estimate(1.02, 0.04), steps=256)
-    guests()[0].on_report(MachineReport(winning))
-    assert guests()[0].drafter
-    if loss == "slower":
-        reading = reading._replace(over_default_model=Estimate(0.9, 0.04))
-    elif loss == "slightly slower":
-        reading = reading._replace(steps=256)
-    elif loss == "unmeasured":
-        reading = reading._replace(over_default_model=None, steps=256)
-    elif loss == "rejected":
-        reading = reading._replace(workload=SLOW_TARGET._replace(rejection_rate=0.9))
-    elif loss == "crash":
-        workers[1].failure = OSError("out of memory")
-    losing = MachineReport(reading, is_set_aside=loss == "set aside")
-    report_until(two, guests, losing, lambda machine: machine.endpoint and not machine.drafter)
-    assert workers[-1]["--drafter"] == workers[0]["--drafter"]
-    guests()[0].on_report(MachineReport(Reading(workload=SLOW_TARGET._replace(target_s=2.0))))
-    assert "larger-drafter" not in [thread.name for thread in threading.enumerate()]
-    assert (caplog.text.count("gets the larger draft model"), caplog.text.count("goes back to")) == (1, 1)
-
-
-def test_a_named_drafter_is_not_replaced(two, workers, offer_larger, sibling_pair):
-    offer_larger(sibling_pair.target, {"model": str(sibling_pair.drafter)})
-    assert (two.pair.larger_models, two.host.guests[0].status.speed) == ([], None)
-
-
-def test_offline_a_guest_keeps_its_model(two, workers, offer_larger, monkeypatch, caplog):
-    caplog.set_level(logging.INFO)
-    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-    guests = offer_larger("org/larger", {})
-    promising = MachineReport(Reading(workload=SLOW_TARGET))
-    report_until(two, guests, promising, lambda machine: "run `dspark pull org/larger`" in caplog.text)
-    assert guests()[0].endpoint
-    assert [worker.is_stopped for worker in workers] == [False]
-
-
-def test_a_guest_says_why_it_is_not_used(two, offer_larger, sibling_pair, monkeypatch):
-    guests = offer_larger(sibling_pair.target, {})
+def test_a_guest_says_why_it_is_not_used(two, workers, sibling_pair, monkeypatch):
+    two.serve(sibling_pair.target, {"model": str(sibling_pair.drafter)})
+    two.join()
+    two.wait_for_phase("ready")
+    guests = DraftingGuests(two.host, two.pair)
+    two.until(lambda: guests()[0].endpoint)
     lines = []
     monkeypatch.setattr("dspark.app.joining.joined.say", lines.append)
-    report_until(two, guests, MachineReport(Reading(), True, "it is slow"), lambda machine: lines)
-    report_until(two, guests, MachineReport(Reading()), lambda machine: len(lines) > 1)
+    report_until(two, guests, "it is slow", lambda machine: lines)
+    report_until(two, guests, None, lambda machine: len(lines) > 1)
     assert lines == ["this drafter is not used, because it is slow", "this drafter is in use"]
 
 
@@ -537,6 +456,5 @@ def test_a_guest_says_why_it_is_not_used(two, offer_larger, sibling_pair, monkey
 def test_a_guest_without_a_worker_is_not_told_how_its_earlier_one_fared(phase):
     guest = GuestState("laptop", b"key", "127.0.0.1", status=Status(task=5, phase=phase))
     host = mock.Mock(guests=[guest], task=mock.Mock(number=5))
-    (machine,) = DraftingGuests(host, None, mock.Mock(companion_method=None, larger_models=[]))()
-    machine.on_report(MachineReport(Reading(), True, "it is slow"))
-    host.tell_unused.assert_not_called()
+    (machine,) = DraftingGuests(host, mock.Mock(companion_method=None))()
+    assert machine.on_verdict is None

@@ -66,19 +66,6 @@ def test_a_release_that_deadlocks_in_its_queue_gets_no_reports_of_slots(tmp_path
     assert ("agent-port" in (tmp_path / program.CONFIG_FILE).read_text()) == has_reports
 
 
-@pytest.mark.parametrize("is_old_unit", [True, False])
-def test_a_unit_that_would_lose_the_queue_gets_none(tmp_path, monkeypatch, capsys, is_old_unit):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(program, "find", lambda: ("haproxy", "2.6.12"))
-    monkeypatch.setenv("RUNTIME_DIRECTORY", str(tmp_path))
-    if not is_old_unit:
-        monkeypatch.setenv(program.UNIT_FLUSHES_VARIABLE, "1")
-    given = Namespace(folder=tmp_path, host="127.0.0.1", port=8000, replica=["0=http://127.0.0.1:8001"], service=[])
-    program._prepare(given, RouterSettings())
-    assert ("agent-port" not in (tmp_path / program.CONFIG_FILE).read_text()) == is_old_unit
-    assert ("write the units again" in capsys.readouterr().err) == is_old_unit
-
-
 def test_conversations_follow_their_replica_to_another_seat(fleet):
     home = fleet.route(*chat("Hi", 0))
     folder = str(fleet.folder)

@@ -5,13 +5,11 @@ A thread reads the worker's counters once a second, so a round pays nothing for 
 
 from __future__ import annotations
 
-import json
 import os
-import sys
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, NamedTuple
 
 from dspark.process import live_line
@@ -23,8 +21,6 @@ if TYPE_CHECKING:
 
 TO_PARENT = "DSPARK_WORKER_TELLS_PARENT"
 """The environment variable that makes a worker report its activity to its parent."""
-PREFIX = "worker activity "
-"""The beginning of the lines from which a parent without a link reads the activity."""
 READINGS = 4
 """The number of readings that the speed is averaged over. A slow target has less than one round per second."""
 
@@ -91,10 +87,7 @@ def shown(worker: Worker) -> AbstractContextManager[None]:
     meter = Meter(worker)
 
     def tell_parent() -> None:
-        activity = meter.read()
-        if not link.send(link.Event.ACTIVITY, values=activity):
-            with suppress(OSError):  # it has ended
-                print(f"{PREFIX}{json.dumps(activity)}\n", end="", file=sys.stdout, flush=True)
+        link.send(link.Event.ACTIVITY, values=meter.read())
 
     if os.environ.get(TO_PARENT):
         return live_line.repeated(tell_parent)

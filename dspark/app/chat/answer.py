@@ -33,7 +33,7 @@ class Answer:
     context_tokens: int = 0
     """The tokens of the last request's prompt and completion together."""
     facts: Mapping[str, Any] = field(default_factory=dict)
-    """The last request's `dspark_chat`, which servers before 0.8 do not send."""
+    """The last request's `dspark_chat`."""
     verified_drafts: int = 0
     accepted_drafts: int = 0
     verified_lookup_drafts: int = 0

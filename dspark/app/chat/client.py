@@ -87,14 +87,6 @@ class Client:
             return dict(dict(json.loads(response.read())).get("dspark_chat") or {})
         return {}
 
-    def fetch_sampling_to_send(self) -> dict[str, Any]:
-        """Return the advised sampling fields, which a server before 0.8 does not add itself.
-
-        There are none if they depend on the reasoning switch, because only the server knows whether the model reasons.
-        """
-        hints = self.chat_hints()
-        return {} if hints.get("sampling_by_reasoning") else dict(hints.get("sampling") or {})
-
     @property
     def _model_query(self) -> str:
         return f"?model={quote(self.chosen_model, errors='replace')}" if self.chosen_model else ""

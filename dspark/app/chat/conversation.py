@@ -311,9 +311,7 @@ class Conversation:
                 is_loaded = not self._has_several_models or self.client.is_model_loaded()
                 if not is_loaded and self.options.shows_statistics:
                     self.display.note(f"loading {self.model.name}")
-                if self.options.temperature is None:
-                    fields |= self.client.fetch_sampling_to_send()
-                else:
+                if self.options.temperature is not None:
                     fields["temperature"] = self.options.temperature
                 with closing(exchange.stream(fields)) as pieces:
                     self.display.show_answer(pieces)

@@ -88,7 +88,7 @@ class Exchange:
         if self.max_tokens:
             body["max_tokens"] = self.max_tokens - self.answer.tokens
         if self.shows_prefill and prefill_line.can_draw(is_within_answer=bool(self.answer.text)):
-            body["return_progress"] = True  # a server before 0.8 ignores it
+            body["return_progress"] = True
         with closing(self.client.stream(body)) as events, closing(prefill_line.PrefillLine()) as line:
             for event in events:
                 stopwatch.follow(event, time.perf_counter())
@@ -103,5 +103,5 @@ class Exchange:
             return False
         if self.answer.facts:
             return bool(self.answer.facts["is_context_full"])
-        max_context = self.client.max_context()  # a server before 0.8
+        max_context = self.client.max_context()  # another make of server sends no facts
         return max_context is not None and self.answer.context_tokens >= max_context

@@ -309,7 +309,7 @@ def _find_target_of_served_name(chat: SavedChat) -> str | None:
     name = chat.record.model
     if name == default_pair.TARGET:
         return None  # naming it would lose the default model's settings
-    if name == default_pair.EARLIER_NAME:
+    if name == default_pair.EMBEDDED_NAME:
         return "embedded"
     # The name may be that of another machine's model, which nobody has asked to download.
     is_downloaded = models.is_resolved(name) and model_names.resolve(name).find_path()

@@ -197,7 +197,7 @@ def _find_cluster(which: str | None) -> Control | None:
 def _find_server(given: str | None, cluster: Control | None, command: str) -> registry.Instance | None:
     """Return the server that `command` is meant for, or None if it is meant for the `cluster`.
 
-    A running cluster comes first, as it did in earlier releases, then a running server, then whichever ran last.
+    A running cluster comes first, then a running server, then whichever ran last.
     """
     candidates = servers.matching(given)
     if cluster and (cluster.is_alive() or not candidates):
@@ -402,7 +402,6 @@ def _may_name_loaded_model(which: str) -> bool:
 
 
 def restart(
-    context: typer.Context,
     role: Annotated[str, Argument(help="A group, a pool, or one of their replicas.")],
     cluster: Which = None,
 ) -> None:
@@ -410,15 +409,4 @@ def restart(
 
     The cluster file is read again, except on Kubernetes. A replica that does not come up gets its old settings back.
     """
-    control = _control(cluster)
-    from dspark.app.launcher import cluster_file, old_launcher
-    from dspark.app.launcher.kubernetes import verbs as kubernetes
-
-    if isinstance(control, kubernetes.KubernetesControl):
-        control.restart(role)
-        return
-    with (
-        old_launcher.take_turn(control, role),
-        old_launcher.keep_port_open(control.status(), role, partial(cluster_file.read, context)),
-    ):
-        control.restart(role)
+    _control(cluster).restart(role)

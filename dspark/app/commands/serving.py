@@ -184,7 +184,6 @@ def worker(
     parent_pid: Annotated[int | None, typer.Option(hidden=True)] = None,
     draft_turns: Annotated[str | None, typer.Option(hidden=True)] = None,
     draft_quantization: Annotated[str | None, typer.Option(hidden=True)] = None,
-    report_speed: Annotated[bool, typer.Option("--report-speed", hidden=True)] = False,
 ) -> None:
     """Run a drafter for one or more verifiers (`dspark serve --worker`, or `dspark spark`).
 
@@ -213,10 +212,6 @@ def worker(
     if draft_quantization is not None:
         engine_options = replace(settings.engine_options, draft_quantization=draft_quantization)
         settings = replace(settings, engine_options=engine_options)
-    if report_speed:
-        from dspark.app.serving import draft_speed
-
-        draft_speed.report_speed(settings)
     groups.run_worker(place, options, link.secret_file, settings)
 
 

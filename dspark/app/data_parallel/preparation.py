@@ -183,11 +183,7 @@ def main() -> None:
                 result = asdict(_divide_and_download(deployment))
         except UserError as error:
             result = {"error": str(error)}
-        if link.is_connected():
-            link.send(link.Event.READY, **result)
-        else:  # release 0.7.0 names a pipe of its own
-            with open(int(sys.argv[2]), "w", encoding="ascii") as pipe:
-                json.dump(result, pipe)
+        link.send(link.Event.READY, **result)
 
 
 if __name__ == "__main__":

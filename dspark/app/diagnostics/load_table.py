@@ -13,7 +13,7 @@ class ReplicaLoad(NamedTuple):
 
     name: str
     load: Mapping[str, float] | None
-    """The field `engine.load` of its /ready route. vLLM and earlier releases have none."""
+    """The field `engine.load` of its /ready route. vLLM has none."""
     seat: Mapping[str, Any] | None
     """Its `SeatStatus`, if a router uses it."""
 

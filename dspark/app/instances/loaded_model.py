@@ -34,9 +34,6 @@ def is_outdated(instance: registry.Instance) -> bool:
     stamps_file = instance.folder / STAMPS_FILE
     try:
         current = _stamp_files(instance.record.target)
-        if not stamps_file.exists():  # a server of release 0.6.0
-            ready_ns = (instance.folder / registry.READY_FILE).stat().st_mtime_ns
-            return any(stamp.modified_ns > ready_ns for stamp in current.values() if stamp)
         loaded = json.loads(stamps_file.read_bytes())
     except (OSError, ValueError):
         return False

@@ -92,9 +92,7 @@ def _get_card(access: Access, model: str) -> dict[str, Any]:
 
 
 def _is_listed_name(model: str, card: dict[str, Any]) -> bool:
-    if "aliases" not in card:  # a server of release 0.7.0 does not tell
-        return True
-    names = [card["id"], card["id"].removesuffix(":latest"), *card["aliases"]]
+    names = [card["id"], card["id"].removesuffix(":latest"), *card.get("aliases", ())]
     return model.casefold() in map(str.casefold, names)
 
 
@@ -105,8 +103,6 @@ def unload(access: Access, name: str) -> None:
     except (OSError, HTTPException, ValueError) as error:
         raise UserError(f"the server at {access.url} does not answer ({error}): see `dspark logs`") from None
     if error_fields := answer.get("error"):
-        if error_fields.get("code") == "not_found":
-            raise UserError(f"the server at {access.url} is of release 0.7.0, which cannot unload a model: restart it")
         raise UserError(f"{access.url}: {error_fields['message']}")
 
 

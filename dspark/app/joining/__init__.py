@@ -13,7 +13,6 @@ On the host:
 - `inviting` opens the port for guests.
 - `offering` publishes the task and serves its pieces, which `task_files` lists.
 - `drafting_guests` presents the guests to the verifier as workers.
-- `model_choice` gives a guest a larger draft model, if `model_prediction` expects that to be faster.
 - `borrowing` offloads layers of the target to guests.
 
 On a guest:

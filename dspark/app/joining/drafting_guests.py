@@ -3,25 +3,18 @@
 from __future__ import annotations
 
 import logging
-import time
-from collections import defaultdict
-from dataclasses import replace
 from functools import cache, partial
 
-from dspark.app.joining.fallback_drafter import FallbackDrafter
-from dspark.app.joining.model_choice import ModelChoice
-from dspark.app.joining.offering import TaskPublisher
 from dspark.pairing.host import GuestState, Host
 from dspark.process import logs
 from dspark.startup.pair import Pair
 from dspark_proto.join.messages import COMPUTE, DRAFTS, Phase, Status
-from dspark_spark.drafting.choice.drafter_choice import MachineReport
 from dspark_spark.drafting.choice.machines import PairedMachine
 from dspark_spark.drafting.leases import WorkerStatus
 
 logger = logging.getLogger(__name__)
 
-_COMPANION_REMEDY = " (update dspark there if it is older, or name another drafter with --drafter)"
+_COMPANION_REMEDY = " (name another drafter with --drafter)"
 
 
 class DraftingGuests:
@@ -30,10 +23,8 @@ class DraftingGuests:
     Only one thread may call it at a time.
     """
 
-    def __init__(self, host: Host, publisher: TaskPublisher, pair: Pair) -> None:
+    def __init__(self, host: Host, pair: Pair) -> None:
         self._host = host
-        self._model_choices: dict[bytes, ModelChoice] = defaultdict(lambda: ModelChoice(host, publisher, pair))
-        self._fallback = FallbackDrafter(host, publisher, pair)
         self._told_unused: set[bytes] = set()
         self._logged_failures: dict[bytes, str] = {}
         self._has_companion = pair.companion_method is not None
@@ -44,22 +35,13 @@ class DraftingGuests:
         return [self._describe_guest(guest) for guest in self._host.guests]
 
     def _describe_guest(self, guest: GuestState) -> PairedMachine:
-        fallback = self._fallback.update(guest, time.monotonic())
         if guest.address is None:
             self._told_unused.discard(guest.key)
             because = f", because {guest.disconnect_reason}" if guest.disconnect_reason else ""
             return PairedMachine(WorkerStatus(guest.name, "away", 0, None, note=f"It is away{because}."))
 
-        substitute = fallback or self._model_choices[guest.key].larger
-        default_task = self._host.task
-        phase: Phase = guest.status.phase
-        if default_task is not None and guest.status.previous_task == default_task.number:
-            phase = "ready"
-            substitute = None
-        elif default_task is not None and guest.status.task == default_task.number:
-            substitute = None
-        elif substitute is None or guest.status.task != substitute.task.number:
-            phase = "idle"
+        task = self._host.task
+        phase: Phase = guest.status.phase if task is not None and guest.status.task == task.number else "idle"
         note = _describe_phase(phase, guest.status)
         round_trip_ms = None if guest.round_trip_ms is None else round(guest.round_trip_ms, 2)
         error = guest.status.reason if phase == "failed" else None
@@ -67,9 +49,9 @@ class DraftingGuests:
             self._log_failure(guest, error)
         status = WorkerStatus(guest.name, "connecting", 0, error, note=note, round_trip_ms=round_trip_ms)
         endpoint = self._endpoint_for(guest.key, DRAFTS) if phase == "ready" else None
-        on_report = partial(self._on_report, guest, has_worker=endpoint is not None)
-        machine = PairedMachine(status, endpoint, joined_for_speed=COMPUTE in guest.services, on_report=on_report)
-        return replace(machine, drafter=substitute.drafter, model=substitute.quality) if substitute else machine
+        # Without a worker, the verdict is about an earlier one, and would hide why this guest has none.
+        on_verdict = partial(self._pass_verdict_on, guest) if endpoint else None
+        return PairedMachine(status, endpoint, joined_for_speed=COMPUTE in guest.services, on_verdict=on_verdict)
 
     def _log_failure(self, guest: GuestState, reason: str) -> None:
         """Say why a guest cannot draft, but not again for each of its retries."""
@@ -80,14 +62,11 @@ class DraftingGuests:
         extra = logs.event("guest_failed", guest=guest.name)
         logger.warning("%s cannot draft: %s%s", guest.name, reason, remedy, extra=extra)
 
-    def _on_report(self, guest: GuestState, report: MachineReport, *, has_worker: bool) -> None:
-        self._model_choices[guest.key].update(guest, report)
-        if not has_worker:  # the report is about an earlier worker, and would hide why this guest has none
-            return
-        if report.rejection_reason and guest.key not in self._told_unused:
+    def _pass_verdict_on(self, guest: GuestState, rejection_reason: str | None) -> None:
+        if rejection_reason and guest.key not in self._told_unused:
             self._told_unused.add(guest.key)
-            self._host.tell_unused(guest.key, report.rejection_reason)
-        elif not report.rejection_reason and guest.key in self._told_unused:
+            self._host.tell_unused(guest.key, rejection_reason)
+        elif not rejection_reason and guest.key in self._told_unused:
             self._told_unused.remove(guest.key)
             self._host.tell_unused(guest.key, "")
 

@@ -2,8 +2,7 @@
 
 The link runs in its own thread and passes events to the main thread through a queue. The main thread alternates between
 handling those events and advancing the task. Only a different task replaces the running one, so the worker stays loaded
-while the link is down or the host restarts. If the new task only brings a larger draft model, the old worker drafts on
-until that is fetched.
+while the link is down or the host restarts.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ import queue
 import socket
 import time
 from collections.abc import Generator, Mapping
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
 from dspark import __version__
@@ -96,8 +95,6 @@ class JoinClient:
         self._events: queue.SimpleQueue[Event] = queue.SimpleQueue()
         self._runner: DraftTaskRunner | None = None
         self._runner_steps: Generator[Status] | None = None
-        self._previous_runner: DraftTaskRunner | None = None
-        self._previous_steps = ExitStack()
         services = {DRAFTS: self._connect_to_worker, **(extra_services or {})}
         self._compute: ComputeService | None = None
         self._shares_cores = False
@@ -124,7 +121,7 @@ class JoinClient:
         self._spare_part_while_wanted()
         self.guest.set_computing(self._compute is not None and self._compute.is_computing)
         if self._runner_steps is not None:
-            self._report_status(self._hand_over(next(self._runner_steps)))
+            self._report_status(next(self._runner_steps))
 
     def format_activity(self) -> str:
         """Return the terminal's status line. Any thread may call this.
@@ -161,7 +158,7 @@ class JoinClient:
 
     def _connect_to_worker(self, request: Open) -> socket.socket:
         """Serve the host's request for a stream of drafts. This runs in the link's thread."""
-        runner = self._previous_runner or self._runner
+        runner = self._runner
         if runner is None:
             raise OSError("there is no task")
         return runner.connect_to_worker()
@@ -234,34 +231,13 @@ class JoinClient:
         is_running = self._runner is not None and self._runner.task == task
         if self._host is None or is_running:
             return
-        if self._is_worker_ready() and task.draft_model:
-            assert self._runner_steps is not None
-            self._previous_runner = self._runner
-            self._previous_steps.callback(self._runner_steps.close)
-        else:
-            self._stop_task()
+        self._stop_task()
         self._runner = DraftTaskRunner(
             task, self._options, self._cache, self.guest.open, self._host, shares_cores=self._shares_cores
         )
         self._runner_steps = self._runner.run()
 
-    def _is_worker_ready(self) -> bool:
-        runner = self._runner
-        return runner is not None and self.status.phase == "ready" and self.status.task == runner.task.number
-
-    def _hand_over(self, status: Status) -> Status:
-        """Add the previous task to the status of a download, and stop that task's worker once the download is over."""
-        if self._previous_runner is not None and status.phase == "fetching":
-            return status.model_copy(update={"previous_task": self._previous_runner.task.number})
-        self._stop_previous_task()
-        return status
-
-    def _stop_previous_task(self) -> None:
-        self._previous_runner = None
-        self._previous_steps.close()
-
     def _stop_task(self) -> None:
-        self._stop_previous_task()
         if self._runner_steps is not None:
             self._runner_steps.close()
 
@@ -270,8 +246,7 @@ def _report_connection(host: Connected) -> None:
     if host.is_new:
         say(f"paired with {host.name}: from now on, `dspark join` needs no code")
     say(f"joined {host.name} at {host.address}")
-    if host.release != __version__:
-        release = f"dspark {host.release}" if host.release else "an earlier dspark"
-        say(f"{host.name} has {release}, and this machine {__version__}")
+    if host.release not in (None, __version__):
+        say(f"{host.name} has dspark {host.release}, and this machine {__version__}")
     for verb in permissions.to_verbs(host.denied_services):
         say(f"this machine may not {verb} until the owner of {host.name} runs `dspark pairings --allow-{verb} NAME`")

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from dspark.pairing.link import Service
     from dspark.startup.pair import Pair
     from dspark_proto.join.messages import Open
-    from dspark_proto.join.task import Options, Quantization, Task
+    from dspark_proto.join.task import Options, Task
 
 logger = logging.getLogger(__name__)
 
@@ -83,18 +83,6 @@ class TaskPublisher:
             yield
         finally:
             stop.set()
-
-    def build_variant(self, pair: Pair, name: str, quantization: Quantization | None) -> Task:
-        """Return the published task with the draft model of `pair`, which is called `name`, and serve its pieces."""
-        assert self.task is not None
-        options = self.task.options.model_copy(update={"draft_quantization": quantization, "report_speed": None})
-        return self._build_task(pair, options).model_copy(update={"draft_model": shown(name)}).numbered()
-
-    def build_fallback(self, pair: Pair) -> Task:
-        """Return a task with the draft model of `pair`, which guests of every release take, and serve its pieces."""
-        assert self.task is not None
-        options = self.task.options.model_copy(update={"draft_block_size": None})
-        return self._build_task(pair, options).numbered()
 
     def _publish_when_needed(
         self, host: Host, pair: Pair, build_options: Callable[[], Options], stop: threading.Event
@@ -208,5 +196,4 @@ def _build_task_options(model: ResolvedModel, drafting: Drafting, remembering: R
         draft_block_size=drafting.draft_block_size,
         draft_shortlist=drafting.draft_shortlist,
         draft_reach=drafting.draft_reach,
-        report_speed=True if model.pair.larger_models else None,
     )

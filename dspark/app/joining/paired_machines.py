@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
@@ -32,9 +31,6 @@ if TYPE_CHECKING:
     from dspark.app.joining.drafting_guests import DraftingGuests
     from dspark.pairing.host import Host
     from dspark.startup.described_target import DescribedTarget
-    from dspark.startup.drafter_choice import GuestReleases
-
-_BEFORE_0_9 = re.compile(r"0\.[0-8]\.")
 
 
 @dataclass(slots=True)
@@ -55,15 +51,6 @@ class PairedMachines:
     @property
     def forces_stages(self) -> bool:
         return self.allows_compute and self.joining.compute is ComputeMode.STAGES
-
-    def find_guest_releases(self) -> GuestReleases:
-        """Return what the choice of a drafter has to know about the machines that may come to run it."""
-        from dspark.startup.drafter_choice import GuestReleases
-
-        releases = self.host.list_releases()
-        if self.joining.invite or any(release is None or _BEFORE_0_9.match(release) for release in releases):
-            return GuestReleases.MAYBE_EARLIER
-        return GuestReleases.CURRENT
 
     def invitation_lines(self) -> list[str]:
         return inviting.invitation_lines(self.host)
@@ -139,7 +126,7 @@ class PairedMachines:
         from dspark.app.joining.drafting_guests import DraftingGuests
 
         with self.publisher.publish(self.host, model, options.drafting, options.remembering):
-            yield DraftingGuests(self.host, self.publisher, model.pair)
+            yield DraftingGuests(self.host, model.pair)
 
 
 @contextmanager

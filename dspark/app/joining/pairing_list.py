@@ -79,6 +79,6 @@ def _describe(pairing: Pairing) -> str:
         role = f"joins this machine, may {' and '.join(verbs)}"
     else:
         role = "is joined by this machine"
-    release = f"dspark {pairing.release}" if pairing.release else "an earlier dspark"
+    release = f"dspark {pairing.release}" if pairing.release else "unknown release"
     details = f"{release}, key {fingerprint(pairing.public_key)}"
     return f"{role}, since {pairing.since}, {pairing.describe_last_seen()} ({details})"

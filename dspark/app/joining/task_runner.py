@@ -35,7 +35,7 @@ from dspark.process import logs
 from dspark.process.children.restart import FailureHistory, RestartPolicy
 from dspark.startup.request import AUTO, Auto, given_or
 from dspark_proto.join.fields import shown
-from dspark_proto.join.messages import DraftSpeed, Status
+from dspark_proto.join.messages import Status
 from dspark_proto.join.task import AS_GIVEN, AS_HEAD, File, Task
 from dspark_workers.activity import TO_PARENT, Activity
 
@@ -146,7 +146,7 @@ class DraftTaskRunner:
 
     def _download(self, folder: Path) -> Iterator[Status]:
         task = self.task
-        say(f"preparing to draft for {_describe_task(task)}")
+        say(f"preparing to draft for {task.target}")
         files = TaskDownload(task, self._cache, folder, self._open_stream)
         with download.bar(task.size) as show_progress, closing(files.run()) as progress:
             for done_bytes in progress:
@@ -173,10 +173,9 @@ class DraftTaskRunner:
                     raise UserError(f"the drafter has not loaded within {LOAD_TIMEOUT_S:g} s")
                 yield from _repeat_status(Status(task=self.task.number, phase="loading"), POLL_INTERVAL_S)
             self._ready_worker = worker
-            say(f"ready to draft for {_describe_task(self.task)}")
-            speed = DraftSpeed.model_validate_json(worker.speed_json) if worker.speed_json else None
+            say(f"ready to draft for {self.task.target}")
             while worker.is_ready():
-                yield from _repeat_status(Status(task=self.task.number, phase="ready", speed=speed), POLL_INTERVAL_S)
+                yield from _repeat_status(Status(task=self.task.number, phase="ready"), POLL_INTERVAL_S)
         except WorkerStartError:
             if self._ready_worker is None:
                 # This machine may lack the memory for the host's context length, so let the next worker choose one.
@@ -222,14 +221,8 @@ class DraftTaskRunner:
         arguments += ["--drafter", f"{_DRAFTER_PREFIXES[task.form]}{drafter}"]
         if task.options.draft_quantization:
             arguments += ["--draft-quantization", task.options.draft_quantization]
-        if task.options.report_speed and not self._shares_cores:
-            arguments.append("--report-speed")
         arguments += logs.child_arguments()
         return arguments
-
-
-def _describe_task(task: Task) -> str:
-    return f"{task.target} with the larger draft model {task.draft_model}" if task.draft_model else task.target
 
 
 def model_path(folder: Path, files: tuple[File, ...]) -> Path:

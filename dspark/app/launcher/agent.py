@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import IO
 
 from dspark import __version__
-from dspark.app.launcher import probes, state
+from dspark.app.launcher import probes, protocol, state
 from dspark.app.launcher.agent_session import Message, Session, forward_to_first_agent, in_thread
 from dspark.app.launcher.held_ports import HeldPorts
 from dspark.app.router import takeover
@@ -162,13 +162,17 @@ class Agent:
     def _inspect(self, python: str, env: dict[str, str], questions: Message) -> object:
         """Run `inspection` in a new process, which sees what a role will see, even after an upgrade of the package."""
         assert self._lock is not None
-        words = [os.path.expanduser(python), "-P", "-m", "dspark.app.launcher.inspection", json.dumps(questions)]
+        program = [os.path.expanduser(python), "-P", "-m", "dspark.app.launcher.inspection"]
+        words = [*program, json.dumps(questions), str(protocol.VERSION)]
         lines: list[str] = []
         child = GuardedProcess(words, env, self._lock.fileno())
         child.follow(lines.append, lambda code: None)
         if child.process.returncode:
             raise UserError(lines[-1] if lines else f"{python} ended with code {child.process.returncode}")
-        return json.loads(next(line for line in reversed(lines) if line.startswith("{")))
+        facts = json.loads(next(line for line in reversed(lines) if line.startswith("{")))
+        if facts.pop("protocol", None) != protocol.VERSION:
+            raise UserError(protocol.OTHER_VERSION)
+        return facts
 
 
 def _write(path: str, text: str) -> None:

@@ -25,11 +25,10 @@ from contextlib import ExitStack, chdir, suppress
 from pathlib import Path
 from typing import Any
 
-from dspark.app.launcher import lifeline
+from dspark.app.launcher import lifeline, protocol
 from dspark.app.launcher.awake_clock import AwakeClock
 from dspark.process.progress import TICK_S
 
-PROTOCOL = 1
 READ_BYTES = 1 << 16
 RESUME_CALL_S = 5.0
 """The time in which a process that has connected to the socket must send its `resume`."""
@@ -39,7 +38,7 @@ Message = dict[str, Any]
 
 
 def encode(message: Message) -> bytes:
-    return json.dumps({"agent": PROTOCOL, **message}).encode() + b"\n"
+    return json.dumps({"agent": protocol.VERSION, **message}).encode() + b"\n"
 
 
 def in_thread(function: Callable[..., object], *arguments: object) -> threading.Thread:

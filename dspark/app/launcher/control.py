@@ -13,7 +13,7 @@ import psutil
 from dspark.app.diagnostics import load_table, pool_table
 from dspark.app.instances.log_view import LogView
 from dspark.app.instances.registry import state_root
-from dspark.app.launcher import slurm, state, tools
+from dspark.app.launcher import protocol, slurm, state, tools
 from dspark.app.launcher.cluster import Cluster
 from dspark.errors import UserError
 from dspark.reports.tables import as_columns
@@ -92,7 +92,7 @@ class Control:
         if launcher := self._find_paused_launcher():
             remedy = f"continue it with `fg` or `kill -CONT {launcher.pid}`, or end the cluster with `dspark stop`"
             return f"its launcher is paused, so nobody watches the roles: {remedy}"
-        if record.get("is_renewed"):  # the launchers of earlier releases write only when something changes
+        if "protocol" in record:  # a record without it is not renewed while nothing changes
             renewed_at_s = self.folder.renewed_at_s()
             age_s = time.time() - renewed_at_s
             if abs(age_s) > OLD_RECORD_S and not self._is_renewed_after(renewed_at_s):
@@ -156,9 +156,6 @@ class Control:
         """End the rollout that is in progress, and return when it has ended. Raises UserError."""
         self._require_running()
         record = self.folder.record()
-        # The launchers of earlier releases take a request that they do not know for a request to stop.
-        if "abort" not in record.get("verbs", ()):
-            raise UserError(f"the launcher of {self.folder.name} is too old to abort a rollout: let it finish")
         if not record["rollout"]:
             print(f"{self.folder.name} has no rollout in progress")
             return
@@ -176,12 +173,6 @@ class Control:
 
     def apply(self, cluster: Cluster, dry_run: bool) -> None:
         """Make the running cluster match `cluster`, or only print what that would change. Raises UserError."""
-        record = self.folder.record()
-        # The launchers of earlier releases take every request but a restart for a request to stop.
-        if record["state"] == "running" and "apply" not in record.get("verbs", ()):
-            raise UserError(
-                f"the launcher of {self.folder.name} is too old for `apply`: stop and launch it again, once"
-            )
         self._roll_out("plan" if dry_run else "apply", str(cluster.file))
 
     def _require_running(self) -> None:
@@ -190,14 +181,17 @@ class Control:
             raise UserError(f"{self.folder.name}: {status['why']}")
         if status["state"] != "running":
             raise UserError(f"{self.folder.name} does not run: see `dspark status`")
+        if status.get("protocol") != protocol.VERSION:
+            raise UserError(
+                f"{self.folder.name} was launched by a release that does not work with this one, so nothing was "
+                f"changed: run `dspark stop {self.folder.name}`, and launch it again"
+            )
 
     def _roll_out(self, verb: str, argument: str) -> None:
         self._require_running()
         view = self.view()
         answer = self.folder.ask(verb, argument)
-        consequence = "the rollout goes on"
-        if "abort" in self.folder.record().get("verbs", ()):
-            consequence += f": `dspark stop --rollout {self.folder.name}` ends it"
+        consequence = f"the rollout goes on: `dspark stop --rollout {self.folder.name}` ends it"
         with _explain_interrupt("nothing was changed" if verb == "plan" else consequence):
             view.follow(until=lambda: answer.exists() or not self.is_alive())
         trouble = answer.read_text("utf-8") if answer.exists() else "the cluster ended meanwhile"

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import AsyncExitStack, suppress
 from typing import Any
 
-from dspark.app.launcher.agent_session import PROTOCOL
+from dspark.app.launcher import protocol
 from dspark.app.launcher.backends import Backend, Channel
 from dspark.app.launcher.cluster import Host
 from dspark.app.launcher.role_commands import Command
@@ -105,8 +105,7 @@ class HostLink:
 
     async def _allow_resume(self) -> None:
         path = f"{self.hello['state']}/{self.host.name}.socket"
-        with suppress(UserError):  # its agent is of an earlier release, and ends with the connection
-            self._resume_arguments = {"path": path, "token": await self.call("allow_resume", path=path)}
+        self._resume_arguments = {"path": path, "token": await self.call("allow_resume", path=path)}
 
     async def close(self) -> None:
         if self._reader is not None:
@@ -215,8 +214,8 @@ class HostLink:
         raise TimeoutError
 
     def _take(self, message: dict[str, Any]) -> None:
-        if message["agent"] != PROTOCOL:
-            raise UserError("its dspark is of another release: install the launcher's there")
+        if message["agent"] != protocol.VERSION:
+            raise UserError(protocol.OTHER_VERSION)
         self._received_serial = message.get("serial", 0)
         if "id" in message:
             self._unanswered.pop(message["id"], None)

@@ -12,7 +12,7 @@ from dspark.errors import UserError
 
 
 class HostQuestions:
-    """The questions to the hosts whose `facts` preflight has collected. Those list what each host can answer."""
+    """The questions to the hosts whose `facts` preflight has collected."""
 
     def __init__(self, cluster: Cluster, links: Mapping[str, HostLink], facts: Mapping[str, Facts]) -> None:
         self._cluster = cluster
@@ -26,16 +26,12 @@ class HostQuestions:
 
     async def measure_ram(self, replica: Replica, host: str, pids: Mapping[str, list[int]]) -> Facts:
         """Return a host's `free_bytes` now, and the `resident_bytes` of these replicas. Raises UserError."""
-        if not self._can_ask(host, "ram"):
-            raise UserError("its dspark is too old")
         return await self._ask(replica.service, host, {"ram": {"pids": pids}})
 
     async def check_ucx(self, host: str) -> list[Finding]:
         """Check UCX for each service that has an end of such a link on this host, since each has its own `env`."""
         leading = [one for one in self._cluster.services.values() if any(ranks[0] == host for ranks in one.placements)]
         services = [service for service in leading if self._cluster.uses_ucx(service)]
-        if services and not self._can_ask(host, "ucx"):
-            return [("ucx", "its dspark is too old to check UCX: run `dspark doctor` there", WARN)]
         answers: dict[frozenset[tuple[str, str]], Facts] = {}
         findings = []
         for service in services:
@@ -47,9 +43,6 @@ class HostQuestions:
                     answers[env] = {"error": f"UCX has crashed or hung: {error}"}
             findings.append(_judge_ucx(service, answers[env]))
         return findings
-
-    def _can_ask(self, host: str, question: str) -> bool:
-        return question in self._facts[host].get("separate_questions", ())
 
     async def _ask(self, service: Service, host: str, question: dict[str, object]) -> Facts:
         settings = self._cluster.hosts[host]

@@ -13,7 +13,7 @@ import socket
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import fields, replace
+from dataclasses import replace
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from typing import Any
 import psutil
 
 from dspark import __version__
+from dspark.app.launcher import protocol
 from dspark.app.launcher.cluster import LENDER, PRIVATE_FILES, SPARK, VLLM, WORKER
 from dspark.app.launcher.probes import clear_key
 from dspark.app.launcher.start_checks import NO_SUCH_FILE, Demands, check_generation_config, check_key_files
@@ -89,7 +90,6 @@ def inspect(services: dict[str, Facts], salt: str, gpus: bool, router: Facts | N
         "visible": visible,
         "cards": nvidia.list_gpus() if gpus else [],
         "services": {name: _service(wanted, salt) for name, wanted in services.items()},
-        "separate_questions": list(_SEPARATE_QUESTIONS),
     }
 
 
@@ -129,7 +129,7 @@ def _count_private_bytes(pid: int) -> int:
 
 
 _SEPARATE_QUESTIONS: dict[str, Callable[..., Facts]] = {"ucx": _check_ucx, "ram": _measure_ram}
-"""The questions that get a process of their own. Launchers ask only those that `inspect` has listed."""
+"""The questions that get a process of their own."""
 
 
 def _service(wanted: Facts, salt: str) -> Facts:
@@ -137,12 +137,11 @@ def _service(wanted: Facts, salt: str) -> Facts:
     if wanted["kind"] == LENDER:
         return {"drafters": {}, "keys": keys, "options": _facts_or_error(_can_spread)}
     target = _facts_or_error(
-        _target, wanted["target"], wanted["kind"], wanted["ranks"], wanted["whole"], wanted.get("demands")
+        _target, wanted["target"], wanted["kind"], wanted["ranks"], wanted["whole"], wanted["demands"]
     )
     drafters = _drafters(wanted)
     facts = {"target": target, "drafters": drafters, "keys": keys}
-    # Earlier launchers make no demands.
-    if "demands" in wanted and not any("error" in one for one in (target, *drafters.values())):
+    if not any("error" in one for one in (target, *drafters.values())):
         facts["options"] = _facts_or_error(_options, wanted, drafters)
     if "error" not in facts.get("options", {}) and not any("error" in one for one in (target, *keys.values())):
         facts["options"] = _facts_or_error(_files, wanted)
@@ -150,8 +149,7 @@ def _service(wanted: Facts, salt: str) -> Facts:
 
 
 def _router(settings: Facts) -> Facts:
-    known: Facts = {field.name: settings[field.name] for field in fields(RouterSettings) if field.name in settings}
-    program.check(RouterSettings(**known))
+    program.check(RouterSettings(**settings))
     _, version = program.find()
     return {"version": version}
 
@@ -171,13 +169,8 @@ def _files(wanted: Facts) -> Facts:
     return {}
 
 
-def _demands(sent: Facts) -> Demands:
-    known: Facts = {field.name: sent.get(field.name) for field in fields(Demands)}
-    return Demands(**known)
-
-
 def _options(wanted: Facts, drafters: dict[str, Facts]) -> Facts:
-    demands = _demands(wanted["demands"])
+    demands = Demands(**wanted["demands"])
     if demands.is_spread:
         _can_spread()
     demands.check_target(wanted["target"])
@@ -256,13 +249,13 @@ def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None
 
 
 def _options_of(demands: Facts | None) -> Options:
-    return _demands(demands).engine_options() if demands else Options()
+    return Demands(**demands).engine_options() if demands else Options()
 
 
 def _weight_bytes(footprint: Callable[[Options], Footprint], demands: Facts | None) -> Facts:
     """Return the size of the weights on the role's device.
 
-    It is the size before `--quantization`, because launchers of all releases allow for that themselves.
+    It is the size before `--quantization`, for which `resources` allows itself.
     """
     with suppress(UserError):  # the check of the options says why no engine takes them
         unquantized = footprint(replace(_options_of(demands), quantization="none"))
@@ -291,7 +284,7 @@ def _bytes_on_gpu(directory: Path) -> int:
 
 
 def _drafters(wanted: Facts) -> dict[str, Facts]:
-    """Return the facts of each drafter by its name. A launcher of release 0.1 does not ask for the default one."""
+    """Return the facts of each drafter by its name."""
     if not wanted.get("chooses"):
         return {name: _facts_or_error(_drafter, name, wanted) for name in wanted["drafters"]}
     try:
@@ -311,7 +304,7 @@ def _drafter(name: str, wanted: Facts) -> Facts:
     inspectors[on_llama_cpp] = _on_llama_cpp
     spec, facts = inspectors.get(kind, _checkpoint)(name, wanted)
     if wanted["kind"] == WORKER:
-        facts |= _weight_bytes(spec.footprint, wanted.get("demands"))
+        facts |= _weight_bytes(spec.footprint, wanted["demands"])
     if method in METHODS and kind.METHOD not in (method, None):
         facts["error"] = f"its method is {kind.METHOD}, and speculative_config says {method}: leave `method` out"
     return facts
@@ -382,4 +375,6 @@ def _key(flag: str, name: str, salt: str, kind: str) -> Facts:
 
 
 if __name__ == "__main__":
-    print("\n" + json.dumps(answer(json.loads(sys.argv[1]))))
+    if sys.argv[2:] != [str(protocol.VERSION)]:
+        sys.exit(protocol.OTHER_VERSION)
+    print("\n" + json.dumps(answer(json.loads(sys.argv[1])) | {"protocol": protocol.VERSION}))

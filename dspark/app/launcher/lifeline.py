@@ -7,8 +7,8 @@ so Ctrl-Z does not stop it. Its stdin is a pipe that only the launcher holds.
 - When the pipe closes, however the launcher has ended, it sends `GOODBYE`. So an agent can tell a dead launcher from a
   connection that was reset.
 
-JSON escapes both bytes, so an agent finds them even in the middle of a call. Agents up to 0.8.0 take `ALIVE` for white
-space, and end at the EOF after `GOODBYE`. This file runs as a script, and imports only the standard library.
+JSON escapes both bytes, so an agent finds them even in the middle of a call.
+This file runs as a script, and imports only the standard library.
 """
 
 import os

@@ -6,10 +6,9 @@ Invariants:
   for its replacement. If no replica has requests, any may, so the comparison never takes the service down.
 - A replica that has requests keeps them. Operators rotate keys on one host after the other, so a difference that
   arises later is only reported.
-- A difference in context, KV cache, chat template or sampling defaults never keeps a new replica out, because earlier
-  releases have launched such clusters. It only holds back a replica that has changed while it restarted by itself.
-- What a replica does not report is not compared. vLLM reports only its names, an older agent no names or keys, and
-  release 0.8.0 neither its template nor its defaults.
+- A difference in context, KV cache, chat template or sampling defaults never keeps a new replica out, because a
+  cluster file may ask for it. It only holds back a replica that has changed while it restarted by itself.
+- What a replica does not report is not compared. vLLM reports only its names.
 - No text here depends on a key, beyond saying which replicas have the same ones.
 
 In a rollout's preflight, a difference from a group that is not being restarted is only a warning. A replica that

@@ -28,7 +28,6 @@ EXPLAIN_AFTER_S = 8.0
 """The time after which a rollout says why a group has not taken a worker yet."""
 OTHER_TAPS = "it taps target layers"
 """What a verifier says of a drafter that only a new process of it can use."""
-_RELEASES_WITH_FIXED_DRAIN = tuple(f"0.{minor}." for minor in range(7))
 
 
 async def enter_service(
@@ -125,9 +124,8 @@ def _can_move_streams(shared: Shared, group: ReplicaRunner) -> bool:
 
 
 def _drains_by_itself(group: ReplicaRunner) -> bool:
-    """Return whether a group keeps to `stop_s` after SIGTERM. vLLM and earlier releases cut their streams sooner."""
-    release = group.layout.sites[group.replica.ranks[0]].release
-    return group.replica.service.kind == SPARK and not release.startswith(_RELEASES_WITH_FIXED_DRAIN)
+    """Return whether a group keeps to `stop_s` after SIGTERM. vLLM cuts its streams sooner."""
+    return group.replica.service.kind == SPARK
 
 
 async def _tell_groups(shared: Shared, worker: ReplicaRunner, outdated: Collection[ReplicaRunner]) -> None:

@@ -7,7 +7,7 @@ import ipaddress
 import secrets
 import time
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -18,7 +18,6 @@ from dspark.app.launcher.host_questions import HostQuestions
 from dspark.app.launcher.resources import FAIL, OK, WARN
 from dspark.app.launcher.role_commands import Layout, Site, router_settings
 from dspark.app.launcher.start_checks import Demands
-from dspark.app.router.settings import DEFAULT_SETTINGS
 from dspark.errors import UserError
 from dspark.process import nvidia
 from dspark.process.streams import escape_line
@@ -150,14 +149,7 @@ class Preflight:
             wanted = {service.name: self._questions(service, name) for service in services.values()}
             questions = {"services": wanted, "salt": self._salt, "gpus": cluster.gpus_on(name) > 0}
             questions |= self._router_questions(name)
-            try:
-                facts = await link.call("inspect", python=host.python, env={**env, **host.env}, questions=questions)
-            except UserError as error:
-                if "unexpected keyword argument 'router'" not in str(error):
-                    raise
-                text = "its dspark is too old for these keys of `router`: install the launcher's there"
-                self._note(name, "router", text, FAIL)
-                return
+            facts = await link.call("inspect", python=host.python, env={**env, **host.env}, questions=questions)
             self._facts[name] = facts
             self._note(name, "versions", ", ".join(" ".join(item) for item in facts["versions"].items()))
             for service, found in facts["services"].items():
@@ -174,9 +166,8 @@ class Preflight:
     async def _fingerprint_keys(self, host: str) -> None:
         leader = next((one for one in self._cluster.routed_replicas if one.ranks[0] == host), None)
         if leader is not None:  # all groups behind the router name the same file
-            with suppress(UserError):  # its agent is of an earlier release
-                key_file = leader.service.option("--api-key-file")
-                self._key_fingerprints[host] = await self._links[host].call("keys", key_file=key_file, salt=self._salt)
+            key_file = leader.service.option("--api-key-file")
+            self._key_fingerprints[host] = await self._links[host].call("keys", key_file=key_file, salt=self._salt)
 
     def _compare_routed(self, starting: Collection[Replica]) -> None:
         """Check that the replicas behind the router will be alike.
@@ -210,24 +201,21 @@ class Preflight:
             self._agree("weights", "the digest of target", found, "copy one over the other", verdict)
         hosts = list(dict.fromkeys(replica.ranks[0] for replica in replicas))
         known_hosts = [host for host in hosts if host in self._key_fingerprints]
-        for host in hosts if len(hosts) > 1 else ():
-            if host not in known_hosts:
-                self._note(host, "secrets", "its dspark is too old to compare its API keys with other hosts'", WARN)
-            elif self._key_fingerprints[host] != self._key_fingerprints[known_hosts[0]]:
+        for host in known_hosts:
+            if self._key_fingerprints[host] != self._key_fingerprints[known_hosts[0]]:
                 text = f"its API keys differ from those on {known_hosts[0]}: give both the same api_key_file"
                 self._note(host, "secrets", text, verdict)
 
     def _router_questions(self, host: str) -> dict[str, object]:
-        """Return the settings to check on a router's host, unless they are all that release 0.7.0 can do."""
+        """Return the settings to check on a router's host."""
         router = self._cluster.router
         if router is None or (host,) not in router.placements:
             return {}
         site = Site("", "", home=self._links[host].hello["home"])
-        settings = router_settings(router, site.expanded)
-        return {} if settings == DEFAULT_SETTINGS and len(router.placements) == 1 else {"router": asdict(settings)}
+        return {"router": asdict(router_settings(router, site.expanded))}
 
     def _check_router(self, host: str, facts: dict[str, Any]) -> None:
-        found = facts.get("router", {"error": "its dspark is too old to run the router: install the launcher's there"})
+        found = facts["router"]
         if "error" in found:
             self._note(host, "router", found["error"], FAIL)
         else:
@@ -288,7 +276,7 @@ class Preflight:
         facts = self._facts[host]
         if site := self.layout.sites.get(host):
             site.drafters.update(self._drafters(host))  # in place, since the running groups must find new drafters
-            self.layout.sites[host] = replace(site, gpus=facts["gpus"], release=facts["versions"]["dspark"])
+            self.layout.sites[host] = replace(site, gpus=facts["gpus"])
             return
         hello = self._links[host].hello
         address = choose_address(self._cluster, host, facts["interfaces"], [*hints, *facts["reached_at"]])
@@ -302,7 +290,6 @@ class Preflight:
             facts["cores"],
             facts["gpus"],
             self._drafters(host),
-            facts["versions"]["dspark"],
         )
         self._note(host, "interface", f"{address} on {interface}")
 

@@ -145,7 +145,7 @@ class ReplicaRunner:
         try:
             async with asyncio.timeout(self.layout.cluster.deadlines.health_s):
                 self._keys_fingerprint = await self._leader.call("keys", key_file=key_file, salt=self._shared.salt)
-        except (UserError, TimeoutError):  # the host is lost, or its agent is of an earlier release
+        except (UserError, TimeoutError):  # the host is lost, or the file is being replaced
             self._keys_fingerprint = None
 
     def rename(self, name: str) -> None:
@@ -305,10 +305,8 @@ class ReplicaRunner:
                         break
                     await asyncio.sleep(PROBE_INTERVAL_S)
                 if service.is_group:
-                    self._model_names = None
-                    with suppress(UserError):  # its agent is of an earlier release
-                        names = await self._leader.call("names", **access, timeout_s=deadlines.health_s)
-                        self._model_names = names and tuple(names)
+                    names = await self._leader.call("names", **access, timeout_s=deadlines.health_s)
+                    self._model_names = names and tuple(names)
                     await self.read_keys()
         except TimeoutError:
             raise UserError(f"was not ready after {deadlines.load_s} s (deadlines.load_s)") from None

@@ -26,7 +26,7 @@ Finding = tuple[str, str, str]
 def findings(layout: Layout, host: str, facts: Facts, running: Collection[str] = ()) -> Iterator[Finding]:
     """Yield the findings of a host. The replicas named in `running` have their memory already."""
     cluster = layout.cluster
-    cards = facts.get("cards", [])  # older releases do not list them
+    cards = facts["cards"]
     ram_bytes = 0.0
     on_cards: defaultdict[int, list[tuple[str, float]]] = defaultdict(list)
     for replica, rank in cluster.ranks_on(host):
@@ -39,7 +39,7 @@ def findings(layout: Layout, host: str, facts: Facts, running: Collection[str] =
             ram_bytes += weights
             continue
         visible = cluster.visible_gpus(service, host)
-        names = facts.get("visible", [""] * facts["gpus"]) if visible is None else nvidia.names_in(visible)
+        names = facts["visible"] if visible is None else nvidia.names_in(visible)
         named = (service.option("--device") or "").partition(":")[2]
         if len(names) < replica.ranks.count(host):
             yield "gpus", f"{len(names)} found: each rank of {replica.name} needs its own", FAIL

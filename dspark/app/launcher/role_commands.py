@@ -44,7 +44,6 @@ class Site:
         state: the folder of its workers files.
         cores, gpus: their numbers, or 0 where unknown.
         drafters: the directory or GGUF that each drafter's name stands for, which may be in the hub's cache.
-        release: the version of its dspark.
     """
 
     address: str
@@ -55,7 +54,6 @@ class Site:
     cores: int = 0
     gpus: int = 0
     drafters: dict[str, str] = field(default_factory=dict)
-    release: str = ""
 
     def expanded(self, word: str) -> str:
         return self.home + word[1:] if word.startswith("~/") else word
@@ -177,7 +175,7 @@ class Layout:
             words = [*python, "dspark.app.launcher.vllm_role", *self._vllm(replica, site, options), *service.args]
         else:
             if service.kind != WORKER:
-                options["--speculative-config"] = (json.dumps(self._speculative(service, site)),)
+                options["--speculative-config"] = (json.dumps(self._speculative(service)),)
             words = [*python, "dspark.cli", service.kind, *_words(options)]
         return Command(words, {**env, **service.env, **host.env})
 
@@ -245,15 +243,13 @@ class Layout:
             flags["--device"] = f"cuda:{self.gpu_index(replica, rank) % count}"
         return flags
 
-    def _speculative(self, group: Service, site: Site) -> dict[str, object]:
+    def _speculative(self, group: Service) -> dict[str, object]:
         if group.uses_prompt_lookup:
             return group.speculative
         if not group.pools:
             return {"method": "dspark", "num_speculative_tokens": 0}
-        # Release 0.1 has one method, and insists on its name.
-        config = ({"method": "dspark"} if site.release.startswith("0.1.") else {}) | group.speculative
         drafters = self.drafters(group)
-        return config | ({"model": drafters[0]} if drafters else {})
+        return group.speculative | ({"model": drafters[0]} if drafters else {})
 
     def _worker_slots(self, group: Service) -> int:
         """A replica's share of the slots of its pools."""
@@ -278,8 +274,7 @@ class Layout:
         contexts = [self.cluster.services[pool].option("--max-context") for pool in replica.service.pools]
         if contexts and all(contexts):
             plugin["worker_context"] = min(int(context or 0) for context in contexts)
-        # The plugins of earlier releases refuse an option that they do not know.
-        if (slots := self._worker_slots(replica.service)) and not site.release.startswith(("0.1.", "0.2.")):
+        if slots := self._worker_slots(replica.service):
             plugin["worker_slots"] = slots
         if options.pop("--digest-whole-files", None) is not None:
             plugin["digest_whole_files"] = True

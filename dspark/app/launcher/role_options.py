@@ -97,7 +97,7 @@ class RoleOptions:
         return options, places
 
     def _fold(self, flag: str, options: Options, places: dict[str, Value]) -> None:
-        """Move a shorthand flag into --speculative-config, which the launcher reads and every release accepts."""
+        """Move a shorthand flag into --speculative-config, which the launcher reads."""
         (text,) = options.pop(flag)
         name = _SHORTHANDS[flag]
         fields = json.loads(options.get("--speculative-config", ("{}",))[0])
@@ -124,7 +124,7 @@ class RoleOptions:
         if isinstance(parsed, bool):
             flags = option.opts if parsed != (flag in option.secondary_opts) else option.secondary_opts
             return dict.fromkeys(flags[:1], ())
-        if flag in ("--max-context", "--dtype"):  # in our spelling, which hosts of every release take
+        if flag in ("--max-context", "--dtype"):  # in our spelling
             texts = [str(parsed)] if parsed else []
         elif type(parsed) is int or flag in ("--n-gpu-layers", "--n-gpu-layers-draft"):  # as the checks read them
             texts = [str(parsed)]

@@ -110,8 +110,7 @@ class RouterRunner(ReplicaRunner):
         """
         old_pid = None
         if self.is_serving and _listening_place(replica, layout) == _listening_place(self.replica, self.layout):
-            with suppress(UserError):  # its agent is of an earlier release
-                old_pid = await self._leader.call("find_router", folder=self._folder)
+            old_pid = await self._leader.call("find_router", folder=self._folder)
         if old_pid is None or not self.is_serving:
             return False
         await self._stop_watching()
@@ -223,7 +222,7 @@ class RouterRunner(ReplicaRunner):
 
 async def _stop_softly(process: Process, folder: str, grace_s: float) -> None:
     if grace_s:  # or it has failed, and may not answer
-        with suppress(UserError):  # its agent is of an earlier release, whose router has no queue
+        with suppress(UserError):  # it must be stopped even if it no longer answers
             await process.link.call("release_queue", folder=folder, pid=process.pid)
     # HAProxy finishes its streams after SIGUSR1, and cuts them after SIGTERM.
     await process.link.call("stop", number=process.number, grace_s=grace_s, signal_name="SIGUSR1")

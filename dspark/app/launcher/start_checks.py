@@ -106,8 +106,7 @@ def check_generation_config(choice: str, target: str | None, directory: Path, ov
 class Demands:
     """What a service requires of its models, as plain data that is sent to the hosts.
 
-    `context` is 0 for the model's own. `options` holds the fields of `Options`. Earlier releases know only
-    `packed_for`, which is the option that needs packed weights, if any.
+    `context` is 0 for the model's own. `options` holds the fields of `Options`.
     """
 
     kind: str
@@ -115,8 +114,7 @@ class Demands:
     context: int
     depth: int | None
     method: str | None
-    packed_for: str | None
-    options: dict[str, Any] | None = None
+    options: dict[str, Any]
     is_spread: bool = False
 
     @classmethod
@@ -125,16 +123,10 @@ class Demands:
         method = service.method
         options = _engine_options(service)
         given = asdict(replace(options, rpc=""))  # a check must not take a server, which has one client at a time
-        packed_for = options.needs_packed
-        return cls(
-            service.kind, options.ranks, service.max_context, depth, method, packed_for, given, service.is_spread
-        )
+        return cls(service.kind, options.ranks, service.max_context, depth, method, given, service.is_spread)
 
     def engine_options(self) -> Options:
-        """Return the engine options, without those of a later launcher that this release does not know."""
-        flag, _, value = (self.packed_for or "").partition(" ")
-        given = self.options or {flag[2:].replace("-", "_"): value, "ranks": self.ranks}
-        return Options(**{one.name: given[one.name] for one in fields(Options) if one.name in given})
+        return Options(**self.options)
 
     def check_target(self, target: str) -> None:
         """Raise UserError if a verifier cannot serve the target. Workers and vLLM take targets of any family."""

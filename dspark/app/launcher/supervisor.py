@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dspark import system
-from dspark.app.launcher import alignment, likeness, membership, offers, prometheus_targets, state
+from dspark.app.launcher import alignment, likeness, membership, offers, prometheus_targets, protocol, state
 from dspark.app.launcher.backends import Backend
 from dspark.app.launcher.cluster import Cluster
 from dspark.app.launcher.host_link import HostLink
@@ -273,12 +273,11 @@ class Supervisor:
         all_deadlines = [self._cluster.deadlines, *(runner.layout.cluster.deadlines for runner in runners)]
         record = self._initial_record | {
             "file": str(self._cluster.file),
-            "verbs": [*ROLLOUT_VERBS, ABORT],
+            "protocol": protocol.VERSION,
             "rollout": self._rollout.describe() if self._rollout else None,
             "rollout_error": self._rollout_error,
             "differences": self._differences,
             "silent_hosts": self._silent_hosts,
-            "is_renewed": True,
             "intended_differences": self._intended_differences,
             "roles": self._roles,
             "longest_stop_s": max(deadlines.longest_stop_s for deadlines in all_deadlines),

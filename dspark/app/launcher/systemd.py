@@ -149,7 +149,6 @@ def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -
         words = ["/bin/sh", "-c", 'exec "$@"', "sh", *words]
     if replica.service.kind == ROUTER:  # systemd runs this before it sends the signal
         python = words[: words.index(program.MODULE)]
-        lines.append(f"Environment={program.UNIT_FLUSHES_VARIABLE}=1")
         lines.append(f"ExecStop=-{_format_command([*python, takeover.MODULE, f'/run/{unit}'])}")
     return [*lines, f"ExecStart={_format_command(words)}"]
 

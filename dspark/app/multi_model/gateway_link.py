@@ -5,8 +5,7 @@ During the start they exchange lines of JSON over the model server's standard in
 1. The gateway sends `{"free_ram_bytes"}`, and gets the fields of a `Fit`. It repeats this after each eviction.
 2. The gateway sends `{"secret"}`. The model server loads the weights, and answers `{"port"}`.
 
-After that, SIGTERM makes the model server drain, and the end of its input makes it end its requests at once. The
-gateway of an earlier release, whose package has been upgraded while it runs, speaks the same.
+After that, SIGTERM makes the model server drain, and the end of its input makes it end its requests at once.
 
 Invariant: that port is on loopback, and answers no request without the secret, which only the two processes know.
 """

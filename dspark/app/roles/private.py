@@ -18,10 +18,9 @@ _WARNING_PREFIXES = ("warning:", "this machine's GPU")
 
 
 def run(request: ServeRequest) -> None:
-    if link.is_connected():  # an earlier release reads standard output
-        request.context.with_resource(redirect_stdout(_Notices()))
+    request.context.with_resource(redirect_stdout(_Notices()))
     start = single.Start(request, request.options.http)
-    start.endpoint = replace(start.endpoint, on_ready=_silence_warnings, prints_ready_lines=not link.is_connected())
+    start.endpoint = replace(start.endpoint, on_ready=_silence_warnings, prints_ready_lines=False)
     start.choose_model()
     start.configure_process()
     start.serve()

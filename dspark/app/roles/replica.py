@@ -15,9 +15,8 @@ def run(request: ServeRequest) -> None:
     assert request.options.replica_ram_bytes is not None
     host_memory.assign_share(request.options.replica_ram_bytes)
     start = single.Start(request, request.options.http)
-    if link.is_connected():  # an earlier release reads the ready lines, and ends a drain by a second signal
-        interruption = link.watch_for_interruption(sys.stdin.fileno())
-        start.endpoint = replace(start.endpoint, prints_ready_lines=False, interruption=interruption)
+    interruption = link.watch_for_interruption(sys.stdin.fileno())
+    start.endpoint = replace(start.endpoint, prints_ready_lines=False, interruption=interruption)
     start.choose_model()
     start.configure_process()
     start.serve_any_kind()

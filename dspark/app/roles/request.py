@@ -87,7 +87,7 @@ Detach = Annotated[
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServeOptions(binding.Bundle):
-    """All options of `dspark serve`. The hidden ones are given by a parent, which may be of an earlier release."""
+    """All options of `dspark serve`. The hidden ones are given by a parent."""
 
     model_options: ModelOptions
     http: Http

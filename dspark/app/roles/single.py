@@ -173,7 +173,7 @@ class Start:
             has_remote_workers=self._has_remote_workers,
             draft_shortlist=self.verifier_options.drafting.draft_shortlist,
             draft_block_size=self.verifier_options.drafting.draft_block_size,
-            guests=paired.find_guest_releases() if paired else None,
+            has_guests=paired is not None,
             free=split.memory if split else None,
             has_paired_rank=split is not None and split.has_ranks,
             may_get_stages=paired is not None and paired.forces_stages,

@@ -266,14 +266,6 @@ class Process:
     """How many of the open requests may have passed its queue."""
     reporting_seats: int
     """How many of its first seats can report their slots."""
-    listener_fd: int | None = None
-    """A socket that it inherits, and that listens on the endpoint already."""
-    is_launched: bool = False
-    """Whether a launcher's agent fills its seats.
-
-    An agent of 0.8.0 knows only one backend, and would leave outdated addresses in the other. So the other starts
-    empty. It is filled at once by a newer agent, and until then the router balances by open requests.
-    """
 
 
 def render(
@@ -297,7 +289,7 @@ def render(
     ]
     # The limits count connections, so a connection must not carry many requests at once, as it does with HTTP/2.
     tls = f" ssl crt {CERTIFICATE_LINK} ssl-min-ver TLSv1.2 alpn http/1.1" if settings.tls_certificate else ""
-    endpoint = _address(host, port) if process.listener_fd is None else f"fd@{process.listener_fd}"
+    endpoint = _address(host, port)
     idle_hops = process.max_connections // 16  # they count as connections of the private frontend
     text = _TEMPLATE.format(
         router_id=router_id,
@@ -326,8 +318,7 @@ def render(
         health_check=_HEALTH_CHECK,
         replica_rules=_indent(replica_rules),
     )
-    taken_seats = {} if process.is_launched else replicas
-    slots = seats.server_lines(seats.SLOTS_BACKEND, router_id, taken_seats, dns_names, family, process.reporting_seats)
+    slots = seats.server_lines(seats.SLOTS_BACKEND, router_id, replicas, dns_names, family, process.reporting_seats)
     text += _render_queue(router_id, slots)
     text += limits.COUNTER_SECTIONS
     if settings.relay_socket:
@@ -345,8 +336,7 @@ def render(
 
 def render_state_file(replicas: Mapping[int, str], dns_names: Sequence[str], process: Process) -> str:
     """Return the file that belongs to the result of `render` with the same arguments."""
-    taken_seats = {} if process.is_launched else replicas
-    free_seats = [seat for seat in range(process.reporting_seats) if seat not in taken_seats]
+    free_seats = [seat for seat in range(process.reporting_seats) if seat not in replicas]
     return seats.render_free_seats([] if dns_names else free_seats)
 
 

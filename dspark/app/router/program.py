@@ -9,15 +9,12 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
-import psutil
-
 from dspark import system
-from dspark.app.router import config, errors, held_port, limits, seats, takeover, tls
+from dspark.app.router import config, errors, limits, seats, takeover, tls
 from dspark.app.router.relay import keeper
 from dspark.app.router.settings import DEFAULT_SETTINGS, RouterSettings
 from dspark.errors import UserError
@@ -29,10 +26,7 @@ MIN_VERSION = (2, 4)
 """The first release that can read JSON."""
 DEADLOCKING_VERSIONS = ("2.4.0", "2.4.1")
 """These hang when a server's limit changes while a request is queued. So they get no reports of slots, and no queue."""
-UNIT_FLUSHES_VARIABLE = "_DSPARK_UNIT_FLUSHES_QUEUE"
-"""A systemd unit sets this if it gives the router's queue to the replicas before it stops the router."""
 REMEDY = "install HAProxy 2.4 or newer, with `apt install haproxy`, `dnf install haproxy` or `brew install haproxy`"
-_AGENT_MODULE = "dspark.app.launcher.agent"
 _SYSTEM_FOLDERS = ("/usr/local/sbin", "/usr/sbin")
 """Packages put HAProxy into these folders, which are not on an ordinary user's PATH."""
 _ALLOCATOR_SETTINGS = {
@@ -104,30 +98,8 @@ def _max_open_files() -> int | None:
     return None if hard_limit == resource.RLIM_INFINITY else hard_limit
 
 
-def _is_started_by_agent() -> bool:
-    """Return whether a launcher's agent has started this process, directly or through a guard."""
-    with suppress(psutil.Error):
-        parent = psutil.Process().parent()
-        grandparent = parent.parent() if parent else None
-        return any(_AGENT_MODULE in one.cmdline() for one in (parent, grandparent) if one)
-    return False
-
-
-def _may_queue(version: str, folder: Path) -> bool:
-    """Return whether requests may wait in this router. A unit that 0.8.0 wrote would lose them when it stops."""
-    is_generated_unit = os.environ.get("RUNTIME_DIRECTORY") == str(folder)
-    if is_generated_unit and UNIT_FLUSHES_VARIABLE not in os.environ:
-        remedy = "write the units again with `dspark launch --systemd`"
-        print(f"warning: under this old unit, the router does not route by load: {remedy}", file=sys.stderr, flush=True)
-        return False
-    return version not in DEADLOCKING_VERSIONS
-
-
-def _prepare(given: argparse.Namespace, settings: RouterSettings) -> tuple[list[str], config.Process]:
-    """Enter the router's folder and write its files. Raises UserError or OSError.
-
-    Return HAProxy's command, and what its configuration assumes of the process.
-    """
+def _prepare(given: argparse.Namespace, settings: RouterSettings) -> list[str]:
+    """Enter the router's folder, write its files, and return HAProxy's command. Raises UserError or OSError."""
     path, version = find()
     check(settings)
     if settings.metrics_port == given.port:
@@ -153,9 +125,7 @@ def _prepare(given: argparse.Namespace, settings: RouterSettings) -> tuple[list[
         version=(int(major), int(minor)),
         max_connections=limits.connections_for(_max_open_files()),
         max_queued=limits.queue_places_for(_max_open_files()),
-        reporting_seats=limits.reporting_seats_for(_max_open_files()) if _may_queue(version, given.folder) else 0,
-        listener_fd=held_port.take(given.host, given.port),
-        is_launched=_is_started_by_agent(),
+        reporting_seats=limits.reporting_seats_for(_max_open_files()) if version not in DEADLOCKING_VERSIONS else 0,
     )
     Path(seats.STATE_FILE).write_text(config.render_state_file(replicas, dns_names, process), "utf-8")
     Path(CONFIG_FILE).write_text(config.render(given.host, given.port, replicas, dns_names, settings, process), "utf-8")
@@ -163,7 +133,7 @@ def _prepare(given: argparse.Namespace, settings: RouterSettings) -> tuple[list[
         Path(error.file_name).write_bytes(error.as_file())
     if dns_names:  # for the pod's preStop hook
         Path(PID_FILE).write_text(f"{os.getpid()}\n", "utf-8")
-    return command, process
+    return command
 
 
 def main() -> None:
@@ -181,9 +151,9 @@ def main() -> None:
         settings = RouterSettings.from_options(given)
         starts_relay = settings.has_relay and settings.relay_socket is None
         relay_socket = keeper.SOCKET.format(pid=os.getpid())
-        command, process = _prepare(given, replace(settings, relay_socket=relay_socket) if starts_relay else settings)
+        command = _prepare(given, replace(settings, relay_socket=relay_socket) if starts_relay else settings)
         if starts_relay:
-            keeper.start(relay_socket, process.listener_fd)
+            keeper.start(relay_socket)
     except (UserError, OSError) as error:
         raise SystemExit(f"dspark: {error}") from None
     os.execve(command[0], command, _ALLOCATOR_SETTINGS | dict(os.environ))

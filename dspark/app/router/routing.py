@@ -19,7 +19,7 @@ should wait for one certain replica.
 A request that does not fit into the router's buffer cannot be retried. It waits at a replica, unless it is a moved
 stream, which needs no check. So does any request if the router lacks the open files for further passes.
 
-**By open requests.** While any replica does not report its slots, as vLLM and dspark 0.8.0 do not, the router has no
+**By open requests.** While any replica does not report its slots, as vLLM does not, the router has no
 queue. A new conversation then goes to the replica with the fewest open requests. It leaves a replica that has at least
 two more than 125 % of the average. By load, that rule holds only for a conversation with several requests at once,
 such as a popular few-shot prompt, which would otherwise fill one replica while the others are idle.

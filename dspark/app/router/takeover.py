@@ -39,7 +39,7 @@ _MAX_RELEASE_ROUNDS = 64
 
 
 def running_pid(folder: str) -> int | None:
-    """Return the id of the HAProxy process that offers its sockets in `folder`. That of dspark 0.7.0 offers none."""
+    """Return the id of the HAProxy process that offers its sockets in `folder`."""
     return next(_answering_pids(folder), None)
 
 

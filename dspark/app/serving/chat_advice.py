@@ -30,7 +30,7 @@ def advise(
     model_name: str, generation_config: str, defaults: SamplingDefaults, *, reasons_by_default: bool = True
 ) -> ChatAdvice:
     """Return the advice for a model. `model_name` is its own name, whatever --served-model-name says."""
-    is_demonstration = model_name in (default_pair.TARGET, default_pair.EARLIER_NAME)
+    is_demonstration = model_name in (default_pair.TARGET, default_pair.EMBEDDED_NAME)
     note = _write_demonstration_note() if is_demonstration else None
     if generation_config != AUTO or defaults.is_sampling_chosen_by_operator:
         return ChatAdvice({}, note)

@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     Planner = Callable[[Pair, MemoryRequest, Callable[[str], None]], tuple[Pair, Plan]]
 
 VARIABLE = "DSPARK_COMMON_KV_CACHE"
-"""This is a variable and no option, because a host with an earlier release would refuse an option."""
 WEIGHTS_FACT = "target_identity"
 """The field of a verifier's /ready with the digest of its weights, which it also sends in HELLO."""
 TEMPLATE_FACT = "template_digest"
@@ -102,7 +101,7 @@ class Advice:
 
     @classmethod
     def read(cls, environment: Mapping[str, str] = os.environ) -> Advice:
-        """Return the advice in this process's environment. Fields of a later release are ignored. Raises UserError."""
+        """Return the advice in this process's environment. Raises UserError."""
         try:
             fields = json.loads(environment.get(VARIABLE) or "{}")
             given = fields.get("settings")

@@ -23,7 +23,7 @@ from dspark.app import console, interrupts
 from dspark.app.console import say
 from dspark.app.options.common import DEFAULT_URL
 from dspark.app.options.settings import Http
-from dspark.app.serving import common_kv, default_pair, ports
+from dspark.app.serving import common_kv, ports
 from dspark.errors import HungError, UserError, describe_error
 from dspark.process import certificates, device_health, garbage, logs, packages, progress
 from dspark.process.api_keys import KEY_VARIABLE, check_api_key, read_api_keys, read_key_variable
@@ -261,7 +261,6 @@ def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapp
         system_fingerprint=get_fingerprint,
         defaults=defaults,
         model_aliases=tuple(http.served_model_name or ())[1:],
-        unlisted_model_names=default_pair.unlisted_names(http),
         api_key=http.api_key,
         api_key_file=http.api_key_file,
         is_loopback=is_local(f"tcp://[{http.host}]" if ":" in http.host else f"tcp://{http.host}"),

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from dspark.models.engines.engine import ModelEngine
 
 VARIABLE = "DSPARK_REPLICAS_ON_HOST"
-"""This is a variable and no option, because a host with an earlier release would refuse an option."""
 
 Plan = TypeVar("Plan")
 

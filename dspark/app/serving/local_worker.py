@@ -154,7 +154,6 @@ class LocalWorker:
         self.endpoint = f"{scheme}://{address}"
         self.activity: Activity | None = None
         """The worker's report on its last second. It sends one only if `environment` sets `TO_PARENT`."""
-        self.speed_json: str | None = None
         """The `DraftSpeed` that a worker with `--report-speed` reports before it is ready."""
 
     @property
@@ -263,8 +262,6 @@ class LocalWorker:
             self.was_ready_since_start = True
         elif message["event"] == Event.ACTIVITY:
             self.activity = Activity(*message["values"])
-        elif message["event"] == Event.SPEED:
-            self.speed_json = message["json"]
 
     def _note_end(self) -> None:
         self.activity = None

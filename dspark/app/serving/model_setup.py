@@ -24,7 +24,6 @@ from dspark.startup.worker_origin import WorkerOrigin
 if TYPE_CHECKING:
     from dspark.app.serving.placement import RankPlacement
     from dspark.startup.described_target import DescribedTarget
-    from dspark.startup.drafter_choice import GuestReleases
     from dspark.startup.encoder_choice import ImageRequest
     from dspark.startup.memory_use import Memory
     from dspark.startup.pair import Pair
@@ -141,7 +140,7 @@ def resolve(
     has_remote_workers: bool = False,
     draft_shortlist: int | None = None,
     draft_block_size: int | None = None,
-    guests: GuestReleases | None = None,
+    has_guests: bool = False,
     free: Memory | None = None,
     has_paired_rank: bool = False,
     may_get_stages: bool = False,
@@ -150,17 +149,15 @@ def resolve(
 
     `workers` counts the local workers, and `has_remote_workers` says that other machines can draft if those do not
     fit. `free` replaces this machine's free memory in the plan, because paired machines compute parts of the target:
-    as pipeline stages, unless it `has_paired_rank`. `draft_block_size` and `guests` may rule out a companion file.
+    as pipeline stages, unless it `has_paired_rank`. `draft_block_size` and `has_guests` may rule out a companion.
     With `may_get_stages`, paired machines become pipeline stages whenever they come, so the caches can grow with them.
     """
     from dspark.startup import encoder_choice, steps
-    from dspark.startup.drafter_choice import CompanionTerms, GuestReleases
+    from dspark.startup.drafter_choice import CompanionTerms
     from dspark.startup.speculative import parse
 
     llama_workers = workers if draft_shortlist is None else 0  # llama.cpp cannot draft from a shortlist
-    terms = CompanionTerms(
-        process_setup.draft_engine_options(options), draft_block_size, guests or GuestReleases.NO_GUESTS
-    )
+    terms = CompanionTerms(process_setup.draft_engine_options(options), draft_block_size, has_guests)
     pair = steps.choose(
         target, parse(speculative), say, worker_origin=worker_origin, local_workers=llama_workers, terms=terms
     )

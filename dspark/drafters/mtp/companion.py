@@ -209,7 +209,7 @@ def _list_on_hub(repository: str, model: Path, method: str = _MTP) -> list[Compa
             whole = (one for one in ranked(cached, name, method) if hub_cache.is_whole(snapshot, one))
             return [Companion(snapshot / one) for one in whole]
         names = ranked(listed.files, name, method)
-        if method == _MTP:  # earlier releases read this note too, as one name
+        if method == _MTP:  # the stored note of a head has one name
             names = names[:1]
         with suppress(OSError):  # a cache may be read-only
             shared_files.put_bytes(note, "\n".join(names).encode())

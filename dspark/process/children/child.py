@@ -266,6 +266,7 @@ def _start_with_link(command: Sequence[str], options: dict[str, Any]) -> tuple[s
     try:
         name, inheritance = system.pass_pipe_to_child(write_end)
         environment = {**options.pop("env", os.environ), link.VARIABLE: name}
+        environment[link.PROTOCOL_VARIABLE] = link.PROTOCOL_VERSION
         process = system.Subprocess(command, env=environment, **inheritance, **options)
     except BaseException:
         os.close(read_end)

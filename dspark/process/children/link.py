@@ -1,9 +1,8 @@
 """A child's side of the contract with its parent: it reports its state, and it ends when the parent has.
 
 The *link* is a pipe of its own from the child to the parent, so nothing that a library prints can disturb it. Each
-message is a line of JSON with an `Event`. A parent ignores events and fields that it does not know, because the
-package may have been upgraded since its own start. A parent of release 0.7.0 or earlier opens no link. Every message
-is then dropped, and the child prints the lines that such a parent reads.
+message is a line of JSON with an `Event`. The package may have been upgraded since the parent's start, so a child
+refuses a parent with another `PROTOCOL_VERSION`. A process without a parent has no link, and its messages are dropped.
 """
 
 from __future__ import annotations
@@ -22,6 +21,9 @@ from dspark.process import progress
 
 VARIABLE = "DSPARK_PARENT_LINK"
 """The environment variable that tells a child where its link is."""
+PROTOCOL_VERSION = "1"
+"""The version of a child's hidden options and messages. Raise it with a change that the last release cannot follow."""
+PROTOCOL_VARIABLE = "_DSPARK_PARENT_PROTOCOL"
 ORPHAN_TIMEOUT_S = 30.0
 """The time that a child gets to clean up after its parent's death."""
 
@@ -43,8 +45,6 @@ class Event(StrEnum):
     """The child exits for this `reason`."""
     NOTICE = "notice"
     """A start-up line for the parent to show: its `text`, and whether it `is_warning`."""
-    SPEED = "speed"
-    """A worker's `DraftSpeed`, as `json`."""
     ACTIVITY = "activity"
     """The fields of a worker's `Activity`, as `values`."""
 
@@ -59,12 +59,11 @@ def connect() -> None:
     global _descriptor
     if name := os.environ.pop(VARIABLE, None):  # removed, so that no grandchild takes it
         _descriptor = system.open_inherited_pipe(name)
+        if os.environ.pop(PROTOCOL_VARIABLE, None) != PROTOCOL_VERSION:
+            reason = "another release of dspark was installed while this server ran: restart the server"
+            send(Event.FAILURE, reason=reason)
+            raise SystemExit(f"dspark: {reason}")
         threading.Thread(target=_send_heartbeats, name="dspark-heartbeat", daemon=True).start()
-
-
-def is_connected() -> bool:
-    """Return whether this process's parent has opened a link."""
-    return _descriptor is not None
 
 
 def send(event: Event, **fields: object) -> bool:

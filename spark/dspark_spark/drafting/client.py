@@ -20,7 +20,6 @@ from dspark_spark.drafting.images import limit_salt
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftRound
 from dspark_spark.drafting.reply_reader import Answers, ReplyReader
-from dspark_spark.drafting.scopes import ScopedText, Scopes
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
 from dspark_spark.drafting.token_contexts import TokenContexts
@@ -87,7 +86,6 @@ class DraftClient:
         self._resumes = self.reads_tokens and store is not None and positions_read(spec) is None
         self.contexts = self.taps or TokenContexts(window)
         self.reader = ReplyReader(link, drafter.config.vocab_size, audit_rate, fillers=self.reads_tokens)
-        self._fallback_scopes = Scopes() if drafter.has_fallback else None
         self.last_session = 0
         self._deferred_taps: dict[int, list[bytes]] = {}
         self._held_back: set[int] = set()
@@ -129,8 +127,6 @@ class DraftClient:
             self.contexts.begin(lease, computed, (limit_salt(salt, 0), owner))
         else:
             self.taps.begin(lease, computed, salt, owner)
-            if self._fallback_scopes is not None:
-                lease.fallback_text = ScopedText(self._fallback_scopes((limit_salt(salt, 0), owner)))
         self._held_back.add(slot)
         if not held_back:
             self._place(lease)

@@ -131,8 +131,8 @@ def open_with_local_drafter(
     """
     here = replace(maker, security=NO_SECURITY)
 
-    def member_at(endpoint: str, drafter: ResolvedDrafter | None = None) -> Member:
-        return replace(here, drafter=drafter or here.drafter).make([WorkerLine(endpoint)])[0]
+    def member_at(endpoint: str) -> Member:
+        return here.make([WorkerLine(endpoint)])[0]
 
     if local_drafter is not None and not named and joined is None:
         return _link_or_pool([replace(member_at(endpoint), place="own") for endpoint in local_drafter.endpoints]), None

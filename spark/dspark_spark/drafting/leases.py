@@ -15,7 +15,6 @@ from typing import Literal, Protocol
 
 from dspark.models.segments import Taps
 from dspark_proto import EMPTY_DIGEST, Lane, ProposalReady
-from dspark_spark.drafting.scopes import ScopedText
 
 LOSS_PAUSE_S = 0.2
 LOSS_PAUSE_MAX_S = 2.0
@@ -87,8 +86,6 @@ class DraftLease:
     text_start: int = 0
     """The position at which the text begins for a drafter without taps. Earlier tokens are neither sent nor digested.
     """
-    fallback_text: ScopedText | None = None
-    """The digests for a draft model beside workers that read taps. It needs a scope, which their wire version lacks."""
     opening: TapRows | None = None
     """The taps of the first `opening_rows` positions, which the drafter reads however late `start` is."""
     opening_rows: int = 0
@@ -104,10 +101,6 @@ class DraftLease:
     """Whether the worker holds the slot."""
     is_length_limited: bool = False
     """Whether its worker fails at the end of its context, as those up to 0.4.0 do. Later ones slide a window."""
-    has_draft_model: bool = False
-    """Whether its worker reads no taps, and so may end a chain early. In one pool, other workers may read them."""
-    asked_draft_model: bool = False
-    """Whether such a worker got its last STEP. The lease can move between the reply's arrival and its reading."""
     lost: bool = False
     """Whether the slot's generation has died. A reset is then due at `retry_ns`."""
     losses: int = 0
@@ -138,12 +131,6 @@ class DraftLease:
         """`wire` of a lease that is open."""
         assert self.wire is not None
         return self.wire
-
-    def find_worker_digest(self) -> bytes:
-        """Return the digest of the tokens before `known`, as the lease's present worker has it."""
-        if self.has_draft_model and self.fallback_text is not None:
-            return self.fallback_text.digest_up_to(self.tokens, self.known)
-        return self.digest
 
     def raw_taps(self, first: int, end: int | None = None) -> memoryview | bytes:
         """The bytes of the taps from position `first` to `end`, by default to the last known one."""
@@ -211,7 +198,6 @@ class WorkerStatus:
 
     `drafted`, `verified` and `accepted` count tokens since the start. `gain` is its speedup over the local drafter,
     once that is known precisely. `freed_bytes` is the memory of the local drafter that was stopped in its favour.
-    `draft_model` names the model of a paired machine that runs another one than the local drafter.
     """
 
     address: str
@@ -230,4 +216,3 @@ class WorkerStatus:
     accepted: int = 0
     gain: float | None = None
     freed_bytes: int | None = None
-    draft_model: str | None = None

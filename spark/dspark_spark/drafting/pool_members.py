@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from dspark.process.refusals import ModelNames
 from dspark_proto import HelloParameters
 from dspark_proto.transports.base import ClientTransport
-from dspark_spark.drafting.choice.throughput import SAME_MODEL, ModelQuality
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import NS, DraftLease, WorkerPlace, WorkerState, WorkerStatus
 from dspark_spark.drafting.link.records import LinkCounts
@@ -30,7 +29,6 @@ class Member:
     `address` names it, also in metrics. `parameters` is the HELLO for the checkpoint that it serves, and `drafter`
     labels that checkpoint, for example by its directory. The same address with another `drafter` is another member.
     `connect` opens the transport. `target` is the target's name, for messages. `is_attended` is passed to `Journal`.
-    `model` compares its draft model with the local one.
     """
 
     address: str
@@ -41,7 +39,6 @@ class Member:
     target: str = ""
     place: WorkerPlace = "remote"
     is_attended: bool = False
-    model: ModelQuality = SAME_MODEL
 
     @property
     def key(self) -> tuple[str, str]:

@@ -71,7 +71,7 @@ class ReplyReader:
                 self._link.invalid(request.lease, str(error))
             else:
                 keeps_length = keep_fillers and reply.confidences[0] > 0
-                if self._may_fill(request) and not keeps_length and 0 in reply.confidences:
+                if self._fillers and not keeps_length and 0 in reply.confidences:
                     proposal = proposal.cut(reply.confidences.index(0))
                 if not (rows and proposal.tokens) or self._passes_audit(request, proposal, answers):
                     answers.proposals[slot] = proposal
@@ -99,15 +99,12 @@ class ReplyReader:
             answers.audits_passed = self._audits.wants_of(drafts)
         return answers
 
-    def _may_fill(self, request: DraftRequest) -> bool:
-        return self._fillers or request.lease.asked_draft_model
-
     def _holds(self, table: RowTable, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady]) -> bool:
         chains = []
         for slot, start in table.starts.items():
             request = asked[slot]
             confidences = ready[slot].confidences
-            drafts = confidences.index(0) if self._may_fill(request) and 0 in confidences else len(confidences)
+            drafts = confidences.index(0) if self._fillers and 0 in confidences else len(confidences)
             inputs = self._link.proposal_keys(request).inputs(Domain.PROPOSAL, request.anchor_position + 1)
             chains.append((start, drafts, inputs))
         return all_sound(table.tokens, table.entries, table.ids, table.q, self._vocab, chains)

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable
 
-from dspark_proto import DIGEST_BYTES, prefix_digest
+from dspark_proto import DIGEST_BYTES
 
 
 class Scopes:
@@ -20,18 +20,3 @@ class Scopes:
     def __call__(self, salt: Hashable) -> bytes:
         """The digest before position 0."""
         return hashlib.blake2b(repr(salt).encode(), key=self._key, digest_size=DIGEST_BYTES).digest()
-
-
-class ScopedText:
-    """The digests of a growing text, which begin with `scope`."""
-
-    def __init__(self, scope: bytes) -> None:
-        self.scope = scope
-        self._digest = scope
-        self._end = 0
-
-    def digest_up_to(self, tokens: Sequence[int], end: int) -> bytes:
-        """Return the digest of the first `end` tokens. `end` must not fall from one call to the next."""
-        self._digest = prefix_digest(tokens[self._end : end], self._digest)
-        self._end = end
-        return self._digest

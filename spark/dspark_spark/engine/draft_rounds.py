@@ -42,7 +42,7 @@ class DraftRounds:
     ) -> None:
         self._lookup_settings = lookup_settings
         # A drafter that reads tokens may end a chain early, so its drafts are counted when they come.
-        self._counts_late = client is not None and (client.reads_tokens or client.drafter.has_fallback)
+        self._counts_late = client is not None and client.reads_tokens
         self.in_flight: list[GroupRound] = []
         self.backoff = Backoff(self._is_verification_expensive)
         self._client = client
@@ -128,16 +128,10 @@ class DraftRounds:
             if self._counts_late:
                 tally.drafted += depth
                 sequence.counters.drafted += depth
-                is_chain = depth and self._may_end_early(sequence)
-                if is_chain and self._planner is not None and sequence.lane is Lane.GREEDY and not round_.holds_size:
+                if depth and self._planner is not None and sequence.lane is Lane.GREEDY and not round_.holds_size:
                     asked = round_.asked[sequence.slot].depth
                     self._planner.record_greedy_chain(asked, proposals[sequence.slot].confidences)
         return deepest
-
-    def _may_end_early(self, sequence: Sequence) -> bool:
-        """Return whether the request's worker may end a chain early. In a pool with a fallback, only some may."""
-        reads_tokens = self._client is not None and self._client.reads_tokens
-        return reads_tokens or (sequence.lease is not None and sequence.lease.asked_draft_model)
 
     def leave(self, sequence: Sequence, tally: Tally) -> None:
         """Drop the drafts in flight of a request that loses its slot. Call this before its lease is released."""

@@ -145,7 +145,6 @@ class Step:
             expected_rejections=expected_rejections,
             is_neutral=is_neutral,
             context_tokens=sum(len(sequence.tokens) for sequence, _ in self.batch.decoding) // len(self.batch.decoding),
-            drafter_s=laps.get("drafter", 0.0),
         )
 
     def decide(self, method: RejectionMethod) -> None:

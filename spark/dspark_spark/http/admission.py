@@ -39,17 +39,11 @@ def checked_model(engine: EngineStatus, settings: EndpointSettings, asked: str |
         return engine.model_name
     if not settings.checks_model_names:
         return asked
-    names = (*model_names(engine, settings), *settings.unlisted_model_names, _without_folder(engine.model_name))
+    names = model_names(engine, settings)
     if asked.casefold() in map(str.casefold, names) or is_name_of(asked, engine.model_name):
         return asked
     message = f"the model {clip(asked)!r} does not exist; this server has {engine.model_name!r}"
     raise ApiError(404, message, param="model", code="model_not_found")
-
-
-def _without_folder(name: str) -> str:
-    """Return ORG/NAME:FILE for ORG/NAME:FOLDER/FILE. Release 0.6.0 served a file's address under that shorter name."""
-    repository, colon, tag = name.partition(":")
-    return repository + colon + tag.rpartition("/")[2]
 
 
 def require_engine(engine: EngineStatus, settings: EndpointSettings) -> None:

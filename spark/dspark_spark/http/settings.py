@@ -43,8 +43,6 @@ class EndpointSettings:
     chat_advice: ChatAdvice = field(default_factory=ChatAdvice)
     model_aliases: tuple[str, ...] = ()
     """Further names that a request's `model` may have."""
-    unlisted_model_names: tuple[str, ...] = ()
-    """Names that a request may use too, but that /v1/models does not list."""
     checks_model_names: bool = True
     """Whether a request with any other name is refused. Behind a gateway, the name has been resolved already."""
     api_key_file: Path | None = None

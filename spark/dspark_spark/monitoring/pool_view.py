@@ -1,6 +1,6 @@
 """Formats the status of a server's workers, for `dspark status`, `dspark chat` and the web page alike.
 
-It reads the workers as /ready lists them. A server of an earlier release lists fewer fields.
+It reads the workers as /ready lists them.
 """
 
 from __future__ import annotations
@@ -79,8 +79,8 @@ def _add_rank(drafter: WorkerView | None, rank: Mapping[str, Any]) -> WorkerView
     note = escape_line(f"{rank['note']}.")
     if drafter and rank["state"] in ("standby", "declined", "lost"):
         return replace(drafter, why=f"{note} {drafter.why}".strip())
-    # Users are shown what their answers gain. A server of an earlier release knows only the gain of a pass.
-    figures = _figures({**rank, "decode_gain": rank.get("chat_gain", rank.get("decode_gain"))})
+    # Users are shown what their answers gain.
+    figures = _figures({**rank, "decode_gain": rank.get("chat_gain")})
     is_drafting = drafter is not None and drafter.is_drafting
     if drafter and is_drafting:
         figures |= {title: value for title, value in drafter.figures.items() if value}
@@ -117,10 +117,7 @@ def _figures(worker: Mapping[str, Any]) -> dict[str, str]:
     slots, trip, gain, freed = map(worker.get, ("slots", "round_trip_ms", "gain", "freed_bytes"))
     verified = worker.get("verified")
     accepted = worker.get("accepted", 0)
-    if verified:
-        acceptance = f"{accepted:,} of {verified:,} ({accepted / verified:.0%})"
-    else:  # a server of an earlier release does not count verified drafts by worker
-        acceptance = f"{accepted:,}" if accepted else ""
+    acceptance = f"{accepted:,} of {verified:,} ({accepted / verified:.0%})" if verified else ""
     share, decode_gain, prefill_gain, turn_gain = map(worker.get, ("share", "decode_gain", "prefill_gain", "turn_gain"))
     return {
         "requests": f"{worker['leases']} of {slots}" if slots else "",

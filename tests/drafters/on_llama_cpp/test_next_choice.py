@@ -9,8 +9,7 @@ import numpy as np
 import pytest
 
 from dspark.app.joining.drafting_guests import DraftingGuests
-from dspark.app.joining.paired_machines import PairedMachines
-from dspark.app.options.settings import Joining, ModelOptions
+from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import common_kv, model_setup
 from dspark.app.storage import pulling
 from dspark.drafters.on_llama_cpp import kind, weight_check
@@ -20,7 +19,7 @@ from dspark.models.engines.llama_cpp import llama_install, probe
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.pairing.host import GuestState
 from dspark.startup import drafter_choice, siblings, steps
-from dspark.startup.drafter_choice import CompanionTerms, GuestReleases
+from dspark.startup.drafter_choice import CompanionTerms
 from dspark.startup.memory_use import Memory
 from dspark.startup.request import MemoryRequest
 from dspark_proto.join.messages import Status
@@ -213,37 +212,18 @@ def test_eagle3_in_a_worker_drafts_for_a_target_on_the_packed_engine(files):
         assert server.answers(letters(1, 9))[0].last.stats.accepted
 
 
-@pytest.mark.parametrize(
-    ("releases", "invite", "takes_companion"),
-    [
-        (["0.9.0.dev0", "0.10.1"], False, True),
-        (["0.9.0", "0.8.0"], False, False),
-        ([None], False, False),
-        ([], True, False),
-    ],
-)
-def test_a_guest_of_an_earlier_release_keeps_its_drafter(releases, invite, takes_companion, target, monkeypatch):
-    paired = PairedMachines(SimpleNamespace(list_releases=lambda: releases), Joining(invite=invite), None)
-    terms = CompanionTerms(guests=paired.find_guest_releases())
-    assert choose(target, terms=terms)[0].companion_method == "dspark"  # there is nothing else that it could run
+def test_a_server_with_guests_prefers_the_companion_to_a_draft_model_and_the_bundled_drafter(target, monkeypatch):
     monkeypatch.setattr(siblings, "sibling_of", lambda _: siblings.Sibling(str(target), download_mb=0))
-    pair, said = choose(target, terms=terms)
-    assert (pair.companion_method == "dspark") == takes_companion
-    assert pair.drafter.has_fallback == takes_companion  # for a machine that is invited later
-    assert (f"insist with --drafter dspark:{target}" in said[0]) != takes_companion
-
-
-@pytest.mark.parametrize("guests", GuestReleases)
-def test_a_server_with_guests_prefers_the_bundled_drafter_which_no_guest_can_get_by_itself(guests, target, monkeypatch):
     monkeypatch.setitem(drafter_choice.SHIPPED, drafter_choice.model_fingerprint(str(target)), target.parent / "absent")
-    _, said = choose(target, terms=CompanionTerms(guests=guests))
-    assert any("the bundled DSpark drafter" in line for line in said) == (guests is not GuestReleases.NO_GUESTS)
+    pair, said = choose(target, terms=CompanionTerms(has_guests=True))
+    assert pair.companion_method == "dspark"
+    assert not any(line.startswith("warning") for line in said)
 
 
 def test_the_host_logs_once_why_a_guest_cannot_draft(target, caplog):
     guest = GuestState("laptop", b"key", "127.0.0.1", status=Status(task=5, phase="failed", reason="no llama.cpp"))
     host = SimpleNamespace(guests=[guest], task=SimpleNamespace(number=5), endpoint_for=print)
-    list_guests = DraftingGuests(host, None, choose(target)[0])
+    list_guests = DraftingGuests(host, choose(target)[0])
     list_guests()
     list_guests()
     (line,) = caplog.messages

@@ -52,7 +52,7 @@ class Served:
         row = WorkerStatus("laptop", "away" if self.is_away else "connecting", 0, None, note="Not yet.")
         return [PairedMachine(row, None if self.is_away else "laptop")]
 
-    def member_at(self, endpoint, drafter):
+    def member_at(self, endpoint):
         self.wires[endpoint] = Wire(self.parts.worker(step_deadline_ms=600_000))
         return replace(self.rig.member(self.wires[endpoint]), address=endpoint)
 

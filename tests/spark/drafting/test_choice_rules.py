@@ -7,7 +7,7 @@ import pytest
 
 from dspark_spark.drafting.choice import rules
 from dspark_spark.drafting.choice.rules import LOCAL, Rules
-from dspark_spark.drafting.choice.throughput import Estimate, ModelQuality, StepSample
+from dspark_spark.drafting.choice.throughput import Estimate, StepSample
 
 PASS_S, DRAFT_S, LOADING_S = 0.35, 0.015, 4.0
 
@@ -209,7 +209,6 @@ def test_a_slowdown_of_the_target_counts_if_it_comes_with_the_machine_and_not_if
 def test_a_machine_is_set_aside_if_its_announced_gain_is_too_low_even_within_the_error(gain, verdict):
     server = Server().kept().rounds(1000)
     meter = server.rules.standings["far"].meter
-    assert meter.reading.steps > 700
     meter.reading = meter.reading._replace(over_local=Estimate(gain, 0.035), gain=gain)
     assert server.rounds(1).rules.standings["far"].verdict == verdict
 
@@ -221,13 +220,10 @@ def test_a_machine_with_short_waits_but_few_drafts_is_set_aside():
     assert "answers were at most 0." in server.rules.standings["far"].rejection_reason
 
 
-@pytest.mark.parametrize(
-    "change", [Rules.change_target, lambda choice: choice.set_model("far", ModelQuality("larger", 0.8))]
-)
-def test_another_target_or_draft_model_earns_a_new_trial(change):
+def test_another_target_earns_a_new_trial():
     server = Server()
     server.links["far"] = 1
     server.slowness["far"] = 3
     assert server.rounds(50).rules.standings["far"].verdict == "aside"
-    change(server.rules)
+    server.rules.change_target()
     assert server.look() == ["far"]

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from dspark.models.segments import Segment
-from dspark_proto import EMPTY_DIGEST, Lane, prefix_digest
+from dspark_proto import Lane, prefix_digest
 from dspark_spark.drafting.client import Ask, DraftClient
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
@@ -55,17 +55,6 @@ def test_a_cached_prefix_drafts_like_a_fresh_one(parts, computed):
     assert client.contexts.count_cached_tokens(TEXT) == 80
     assert opinion(client, prefill(client, 90, computed=computed)) == fresh_opinion(parts, 90)
     assert +client.contexts.positions == {"restored": computed}
-
-
-def test_only_the_fallback_of_a_drafter_with_taps_gets_a_scope(parts):
-    client = DraftClient(replace(parts.drafter, has_fallback=True), connect(parts)[0].link, TapStore(1024, 128, 1024))
-    first = prefill(client, 85, owner="one key")
-    second = prefill(client, 85, slot=1, owner="another key")
-    assert first.find_worker_digest() == prefix_digest(TEXT[:85], EMPTY_DIGEST)  # wire 2.0 has no scopes
-
-    first.has_draft_model = second.has_draft_model = True
-    assert first.find_worker_digest() == prefix_digest(TEXT[:85], first.fallback_text.scope)
-    assert first.find_worker_digest() != second.find_worker_digest()
 
 
 @pytest.mark.parametrize("computed", [64, 70])

@@ -14,7 +14,6 @@ from dspark_spark.drafting.link.liveness import PROBE_MS, Liveness
 from dspark_spark.drafting.link.records import LinkCounts
 from dspark_spark.drafting.link.rounds import Rounds
 from dspark_spark.drafting.link.slot_table import SlotTable
-from dspark_spark.drafting.reply_reader import ReplyReader
 from tests.proto.wire_pairs import MS, TAP_ROW_BYTES, connect, parameters
 
 
@@ -113,14 +112,3 @@ def test_the_dispatcher_makes_one_late_round_of_two_late_slots(bench):
     Dispatcher(bench.channel, bench.handshake, bench.credit, bench.slots, bench.rounds, bench.liveness).expire()
     assert (bench.channel.health.late_rounds, bench.channel.counts.discards) == (1, {"late": 2})
     assert [lease.lost for lease in leases] == [True, True]
-
-
-def test_a_lease_remembers_that_it_asked_a_draft_model_though_it_moves_before_the_reply_is_read(bench):
-    lease = bench.lease(0)
-    lease.has_draft_model = True
-    bench.ask(lease)
-    bench.slots.remove(lease)
-    Bench().slots.add(lease)
-    assert (lease.has_draft_model, lease.asked_draft_model) == (False, True)
-    reader = ReplyReader(bench, 256, 0.0, fillers=False)
-    assert reader._may_fill(DraftRequest(lease, 1, 1, 0, 5, None, 0))

@@ -4,9 +4,8 @@ from random import Random
 
 import pytest
 
-from dspark_spark.drafting.choice.gain_meter import UPDATE_STEPS, GainMeter
 from dspark_spark.drafting.choice.interference import estimate_slowdown
-from dspark_spark.drafting.choice.throughput import ModelQuality, StepLog, StepSample, estimate_speedup, summarize
+from dspark_spark.drafting.choice.throughput import StepLog, StepSample, estimate_speedup
 
 
 def simulate(count, rejection_rate, *, works_ahead, seed=0, slowness=1.0, requests=1):
@@ -21,7 +20,7 @@ def simulate(count, rejection_rate, *, works_ahead, seed=0, slowness=1.0, reques
         target_s = slowness * (1 + 0.1 * depth) * rng.uniform(0.9, 1.1)
         wait_s = 0 if is_hit else slowness * 0.1 * depth
         step = StepSample(target_s + wait_s, target_s, requests, depth + 1, accepted + 1, judged, judged - accepted)
-        steps.append(step._replace(drafter_s=wait_s))
+        steps.append(step)
     return steps
 
 
@@ -36,15 +35,14 @@ def speed(steps):
     return sum(step.committed_tokens for step in steps) / sum(step.step_s for step in steps)
 
 
-@pytest.mark.parametrize("rejection_ratio", [1.0, 0.8])
 @pytest.mark.parametrize(("baseline_rate", "baseline_slowness"), [(0.2, 0.7), (0.4, 1.4)])
-def test_neither_another_text_nor_drift_misleads_it(rejection_ratio, baseline_rate, baseline_slowness):
+def test_neither_another_text_nor_drift_misleads_it(baseline_rate, baseline_slowness):
     local_speed = speed(simulate(10_000, 0.3, works_ahead=False))
-    true_gain = speed(simulate(10_000, 0.3 * rejection_ratio, works_ahead=True)) / local_speed
+    true_gain = speed(simulate(10_000, 0.3, works_ahead=True)) / local_speed
     for seed in range(5):
         local = simulate(192, baseline_rate, works_ahead=False, seed=seed, slowness=baseline_slowness)
-        remote = simulate(500, 0.3 * rejection_ratio, works_ahead=True, seed=seed)
-        estimate = estimate_speedup(log_of(remote), log_of(local), ModelQuality("model", rejection_ratio))
+        remote = simulate(500, 0.3, works_ahead=True, seed=seed)
+        estimate = estimate_speedup(log_of(remote), log_of(local))
         assert abs(speed(remote) / speed(local) - true_gain) > 0.3
         assert estimate.value == pytest.approx(true_gain, abs=0.07)
         assert estimate.bound(-3) < true_gain < estimate.bound(3)
@@ -70,27 +68,3 @@ def test_neither_a_busy_moment_nor_a_longer_context_counts_as_a_slowdown_by_the_
     remote += [step._replace(context_tokens=4000) for step in simulate(500, 0.3, works_ahead=True, slowness=2)]
     assert estimate_slowdown(log_of(remote), log_of(local)).value == pytest.approx(1.1, abs=0.03)
     assert estimate_slowdown(log_of(remote), StepLog()).value == 1
-
-
-@pytest.mark.parametrize("gets_new_trial", [False, True])
-def test_the_transfer_of_a_larger_model_does_not_count_against_the_default_one(gets_new_trial):
-    meter = GainMeter()
-
-    def record(steps):
-        for step in steps:
-            meter.record("far", step, StepLog())
-
-    usual = simulate(UPDATE_STEPS, 0.3, works_ahead=True)
-    record(usual)
-    if gets_new_trial:
-        meter.restart(meter.reading.model)
-    record(step._replace(step_s=step.step_s + 2) for step in usual)
-    meter.restart(meter.reading.model._replace(name="larger, and no better"))
-    record(usual)
-    assert meter.reading.over_default_model.value == pytest.approx(1, abs=0.02)
-
-
-def test_the_workload_is_that_of_the_latest_steps():
-    steps = simulate(700, 0.6, works_ahead=True, slowness=3) + simulate(1024, 0.3, works_ahead=True)
-    workload = summarize(log_of(steps))
-    assert (workload.target_s, workload.drafter_s, workload.rejection_rate) == pytest.approx((1.37, 0.045, 0.3), 0.1)

@@ -32,7 +32,7 @@ class LocalRecord:
 
     @contextmanager
     def claimed(self) -> Iterator[None]:
-        """Hold the folder's lock, which also keeps out earlier releases and accounts that may not use Leases."""
+        """Hold the folder's lock, which also keeps out accounts that may not use Leases."""
         if self.has_namesake():
             yield
             return

@@ -12,7 +12,7 @@ from dspark.app.options import common
 from dspark.process import progress
 
 SHUTDOWN_TIMEOUT_VARIABLE = "DSPARK_SHUTDOWN_TIMEOUT"
-"""The launcher sets this variable instead of the option, which a host with an earlier release would refuse."""
+"""The launcher gives its `stop_s` to each verifier in this variable."""
 
 
 def _sampling_option(text: str, minimum: float, maximum: float | None) -> Any:

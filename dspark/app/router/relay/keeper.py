@@ -35,11 +35,8 @@ START_TIMEOUT_S = 10.0
 STOP_TIMEOUT_S = 1.0
 
 
-def start(socket_path: str, listener_fd: int | None = None) -> None:
-    """Fork the keeper, and return once the relay listens or has failed. The caller must then become HAProxy.
-
-    `listener_fd` is the endpoint's socket, if the caller has it already. The keeper must not keep that port open.
-    """
+def start(socket_path: str) -> None:
+    """Fork the keeper, and return once the relay listens or has failed. The caller must then become HAProxy."""
     if sys.platform == "win32":
         raise NotImplementedError("HAProxy does not run on Windows")
     else:
@@ -49,8 +46,6 @@ def start(socket_path: str, listener_fd: int | None = None) -> None:
         if os.fork() == 0:
             try:
                 os.close(router_end)
-                if listener_fd is not None:
-                    os.close(listener_fd)
                 signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1))
                 _keep(socket_path, lifeline, keeper_end)
             finally:

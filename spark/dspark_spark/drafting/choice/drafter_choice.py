@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import NamedTuple
 
 from dspark_spark.drafting.choice.gain_meter import Reading
 from dspark_spark.drafting.choice.rules import LOCAL, Rules
@@ -12,15 +11,6 @@ from dspark_spark.drafting.choice.throughput import StepSample
 from dspark_spark.drafting.choice.waits import ERRORS
 from dspark_spark.drafting.leases import NS, DraftLease, WorkerStatus, WorkerTotals
 from dspark_spark.drafting.pool_members import PoolWorker
-
-
-class MachineReport(NamedTuple):
-    """What the choice has found out about a machine. Reports with different `target_changes` cannot be compared."""
-
-    reading: Reading
-    is_set_aside: bool = False
-    rejection_reason: str | None = None
-    target_changes: int = 0
 
 
 class DrafterChoice:
@@ -43,8 +33,6 @@ class DrafterChoice:
         for worker in workers:
             if worker.state(now_ns) in ("up", "late"):
                 up[_name(worker.link.health.totals)] = self._round_trip_ms(worker)
-                if worker.member.place != "own":
-                    self.rules.set_model(worker.member.address, worker.member.model)
             elif worker.link.state == "draining":
                 leaving.append(worker.member.address)
         has_changed = self.rules.update(now_ns / NS, up, leaving)
@@ -81,14 +69,6 @@ class DrafterChoice:
         """Measure all drafters anew, because the target has gained or lost a rank."""
         self.rules.change_target()
 
-    def report_on(self, name: str) -> MachineReport | None:
-        """Return what is known about a machine, or None if it has never been up. Any thread may call this."""
-        target_changes = self.rules.target_changes
-        record = self.rules.standings.get(name)
-        if record is None:
-            return None
-        return MachineReport(record.meter.reading, record.verdict == "aside", record.rejection_reason, target_changes)
-
     def statuses(self, members: Sequence[WorkerStatus]) -> tuple[WorkerStatus, ...]:
         """Return the status of every known worker, with why it is or is not used. Any thread may call this."""
         outside = dict(self.outside)
@@ -116,19 +96,14 @@ class DrafterChoice:
         if note is None and is_kept:
             note = _describe_reading(reading)
         freed = self.freed_bytes if is_kept else None
-        return replace(
-            status, is_used=is_used, note=note, gain=reading.gain, freed_bytes=freed, draft_model=reading.model.name
-        )
+        return replace(status, is_used=is_used, note=note, gain=reading.gain, freed_bytes=freed)
 
 
 def _describe_reading(reading: Reading) -> str | None:
-    """Return what the figures of a machine in use do not show: another model, and a gain that is still uncertain."""
-    facts = []
-    if reading.model.name is not None:
-        facts.append(f"drafts with {reading.model.name}")
+    """Return the range of a gain that is still too uncertain for the figures of the status."""
     if reading.gain is None and (gain := reading.over_local) is not None:
-        facts.append(f"has a gain between {gain.bound(-ERRORS):.2f} and {gain.bound(ERRORS):.2f}")
-    return f"It {', and '.join(facts)}." if facts else None
+        return f"It has a gain between {gain.bound(-ERRORS):.2f} and {gain.bound(ERRORS):.2f}."
+    return None
 
 
 def _name(worker: WorkerTotals) -> str:

@@ -1,9 +1,7 @@
 """Keeps the measured gain of one remote machine up to date, and announces it once it is precise.
 
 The gain covers the machine's last 1,024 steps, including those without its drafts. There is a figure only for a number
-of concurrent requests, within a power of two, that both drafters have served. How much less often a larger draft model
-is wrong follows from its size. That rule has been checked only for SmolLM2-360M, so with the others the status keeps
-giving a range.
+of concurrent requests, within a power of two, that both drafters have served.
 """
 
 from __future__ import annotations
@@ -13,7 +11,7 @@ from typing import NamedTuple
 
 from dspark.process import logs
 from dspark_spark.drafting.choice import interference, throughput
-from dspark_spark.drafting.choice.throughput import SAME_MODEL, Estimate, ModelQuality, StepLog, StepSample, Workload
+from dspark_spark.drafting.choice.throughput import Estimate, StepLog, StepSample
 
 logger = logging.getLogger(__name__)
 
@@ -28,18 +26,12 @@ CORRECTED_CHANGE = 0.07
 
 
 class Reading(NamedTuple):
-    """What is known about a machine with the draft model that it runs now."""
+    """What is known about a machine."""
 
-    model: ModelQuality = SAME_MODEL
-    workload: Workload | None = None
     over_local: Estimate | None = None
     """Its speedup over the local drafter."""
-    over_default_model: Estimate | None = None
-    """Its speedup over the same machine with the local drafter's model, if it runs another."""
     gain: float | None = None
     """The value of `over_local`, if that is precise enough to show."""
-    steps: int = 0
-    """The number of steps that it has drafted with this model."""
 
 
 class GainMeter:
@@ -48,15 +40,13 @@ class GainMeter:
     def __init__(self) -> None:
         self.reading = Reading()
         self._steps = StepLog()
-        self._default_model_steps = StepLog()
-        self._has_reported_workload = False
         self._slowdown = interference.NO_SLOWDOWN
         self._announced_gain = 0.0
         self._announced_at_step = 0
 
-    def restart(self, model: ModelQuality) -> None:
-        """Begin a new measurement, in which the machine runs `model`."""
-        self.reading = Reading(model)
+    def restart(self) -> None:
+        """Begin a new measurement."""
+        self.reading = Reading()
         self._steps = StepLog()
         self._announced_gain = 0.0
         self._announced_at_step = 0
@@ -64,30 +54,19 @@ class GainMeter:
     def record(self, name: str, sample: StepSample, local_steps: StepLog) -> None:
         """Record a step of the machine `name`, and renew the `reading` if that is due."""
         self._steps.append(sample)
-        # Only the steps up to the first workload are sure to precede the transfer of a larger model. That transfer
-        # takes the link and the guest's processor, and would make the default model look slow.
-        if self.reading.model == SAME_MODEL and not self._has_reported_workload:
-            self._default_model_steps.append(sample)
         if self._steps.count % UPDATE_STEPS:
             return
         if self._steps.count <= throughput.WINDOW_STEPS:  # later steps are too far from the baseline
             self._slowdown = interference.estimate_slowdown(self._steps, local_steps)
-        model = self.reading.model
-        over_local = throughput.estimate_speedup(self._steps, local_steps, model)
+        over_local = throughput.estimate_speedup(self._steps, local_steps)
         if over_local is not None:
             over_local = over_local.divided_by(self._slowdown)
-        over_default_model = None
-        if model != SAME_MODEL:
-            over_default_model = throughput.estimate_speedup(self._steps, self._default_model_steps, model)
         max_error = MAX_ANNOUNCED_ERROR if self.reading.gain is None else MAX_SHOWN_ERROR
         gain = None
         if over_local is not None and over_local.relative_error <= max_error:
             gain = round(over_local.value, 3)
             self._announce(name, gain)
-        workload = throughput.summarize(self._steps)
-        if workload is not None:
-            self._has_reported_workload = True
-        self.reading = Reading(model, workload, over_local, over_default_model, gain, self._steps.count)
+        self.reading = Reading(over_local, gain)
 
     def _announce(self, name: str, gain: float) -> None:
         if abs(gain - self._announced_gain) > CORRECTED_CHANGE and self._steps.count >= 2 * self._announced_at_step:

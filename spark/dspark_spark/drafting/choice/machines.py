@@ -12,9 +12,6 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from dspark.process import logs
-from dspark.startup.speculative import ResolvedDrafter
-from dspark_spark.drafting.choice.drafter_choice import MachineReport
-from dspark_spark.drafting.choice.throughput import SAME_MODEL, ModelQuality
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.leases import WorkerStatus
 from dspark_spark.drafting.pool_members import Member
@@ -49,18 +46,15 @@ class PairedMachine:
     endpoint: str | None = None
     joined_for_speed: bool = False
     """Whether it has offered to compute, and so should not draft at any loss of speed."""
-    drafter: ResolvedDrafter | None = None
-    """The drafter that its worker runs, if that is not the server's."""
-    model: ModelQuality = SAME_MODEL
-    on_report: Callable[[MachineReport], None] | None = None
-    """A function that receives the machine's measurements at every sync."""
+    on_verdict: Callable[[str | None], None] | None = None
+    """A function that is told at every sync why the machine is not used, or None if it is."""
 
 
 class MemberSync:
     """The background thread that updates a pool's members.
 
     `named` are the members that are always present. `joined` returns the paired machines. `member_at` creates a member
-    for an endpoint on this machine and a `PairedMachine.drafter`.
+    for an endpoint on this machine.
     """
 
     def __init__(
@@ -69,7 +63,7 @@ class MemberSync:
         local_drafter: LocalDrafter | None,
         named: Sequence[Member],
         joined: Callable[[], Sequence[PairedMachine]],
-        member_at: Callable[[str, ResolvedDrafter | None], Member],
+        member_at: Callable[[str], Member],
     ) -> None:
         """Add the `named` members to the pool. Raises TransportError if one of them cannot be used."""
         assert pool.choice is not None
@@ -113,16 +107,16 @@ class MemberSync:
             self._pool.set_members([*self._named, *listed.values()])
             self._listed = listed
         for machine in machines:
-            if machine.on_report and (report := self._choice.report_on(machine.row.address)):
-                machine.on_report(report)
+            if machine.on_verdict and (record := self._choice.rules.standings.get(machine.row.address)):
+                machine.on_verdict(record.rejection_reason)
 
     def _member_for(self, machine: PairedMachine, endpoint: str) -> Member:
         row = machine.row
         member = self._listed.get(row.address)
-        if member is not None and member.model == machine.model:
+        if member is not None:
             return member
-        member = self._member_at(endpoint, machine.drafter)
-        return replace(member, address=row.address, place=row.place, is_attended=True, model=machine.model)
+        member = self._member_at(endpoint)
+        return replace(member, address=row.address, place=row.place, is_attended=True)
 
     def _sync_local_drafter(self) -> list[PairedMachine]:
         """Start or stop the local drafter, and return its workers. To lose no round, it stops after leaving the

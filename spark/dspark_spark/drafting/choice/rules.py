@@ -34,7 +34,7 @@ from typing import Literal
 
 from dspark.process import logs
 from dspark_spark.drafting.choice.gain_meter import UPDATE_STEPS, GainMeter
-from dspark_spark.drafting.choice.throughput import ModelQuality, StepLog, StepSample
+from dspark_spark.drafting.choice.throughput import StepLog, StepSample
 from dspark_spark.drafting.choice.waits import ERRORS, Ranking, Wait, Waits, estimate_gain, mean_share
 
 logger = logging.getLogger(__name__)
@@ -56,7 +56,7 @@ ROUNDS = 12
 BASELINE_STEPS = 192
 """The number of the local drafter's steps that measure its speed to about 2 %."""
 STEPS_BEFORE_BASELINE = UPDATE_STEPS
-"""The number of remote steps before the baseline. They show whether a larger model would pay, which loads meanwhile."""
+"""The number of remote steps before the baseline. A machine that has just joined is seen to draft at once."""
 MAX_DRAFTLESS_STEPS = 16
 """The number of steps without drafts that end a measurement early. Over a very bad link, speculation soon pauses."""
 LAST_ROUNDS = 3
@@ -113,8 +113,6 @@ class Rules:
         """The machines that must reach `MIN_SPEED_GAIN`. Any thread may replace this set."""
         self.ranking = Ranking(ROUNDS)
         self.on_change: Callable[[], None] = lambda: None
-        self.target_changes = 0
-        """The number of calls of `change_target`."""
         self._in_passes = in_passes
         self._local_steps = StepLog()
         self._baseline_steps = 0  # those of `_local_steps` that are not neutral
@@ -168,14 +166,6 @@ class Rules:
             (name,) = drafters
             self.standings[name].meter.record(name, sample, self._local_steps)
 
-    def set_model(self, name: str, model: ModelQuality) -> None:
-        """Record the draft model that a machine runs. With another one than before, it gets a new trial."""
-        record = self._record_of(name)
-        if record.meter.reading.model != model:
-            record.verdict = "untried"
-            record.waits.clear()
-            record.meter.restart(model)
-
     def change_target(self) -> None:
         """Forget all measurements and give every machine a new trial, because the target's speed has changed."""
         self.standings = {name: MachineRecord() for name in self.standings}
@@ -186,14 +176,13 @@ class Rules:
         self._baseline_steps = 0
         self._remote_steps = 0
         self._target_s = 0.0
-        self.target_changes += 1
 
     def rank(self, name: str) -> float:
         """Return a number that is lower for a faster drafter, and 0 for one that the next request should measure."""
         expected_wait = self.ranking.expected_wait(name)
         if not expected_wait or name not in self.used or len(self.used) == 1:
             return expected_wait
-        # Waits alone would favour the machine with the smaller model.
+        # Waits alone would favour a worker with a smaller model.
         gains = {one: gain for one in self.used if (gain := self.standings[one].meter.reading.over_local)}
         return 1 / gains[name].value if len(gains) == len(self.used) else expected_wait
 
@@ -223,7 +212,7 @@ class Rules:
                 record.verdict = "kept"
             elif record.verdict == "aside" and _is_retry_due(record, now_s, up[name]):
                 record.verdict = "untried"
-                record.meter.restart(record.meter.reading.model)
+                record.meter.restart()
             elif record.verdict == "kept":
                 self._review_gain(name, now_s, up[name])
         if self.trial not in remotes or not remotes[self.trial].waits.seen:
@@ -311,7 +300,7 @@ class Rules:
             local_ms = 1e3 * self._target_s * mean_share(self._local_waits.seen)
             why = f"its drafts cost a round {remote_ms:.1f} ms, and the local drafter's {local_ms:.1f} ms"
             _set_aside(name, record, why, now_s, up[name])
-            record.meter.restart(record.meter.reading.model)  # its gain is from before it became slow
+            record.meter.restart()  # its gain is from before it became slow
         else:
             return
         self.trial = None

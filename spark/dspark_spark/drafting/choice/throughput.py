@@ -9,9 +9,7 @@ their speeds is therefore off by about 0.15. Both sources of that noise are remo
 - **The machine.** A step's time is divided by the slowness of the target's passes around it. That cancels drift and
   the length of the context, but keeps the cost of verifying more drafts.
 
-Two things come from elsewhere. One is how much less often another model is wrong on the same text, which would take
-thousands of steps with each. `ModelQuality` supplies it, and its uncertainty enters the error. The other is a slowdown
-of the target's passes by the drafter itself, which looks like drift here (`interference`).
+A slowdown of the target's passes by the drafter itself looks like drift here, and `interference` estimates it.
 """
 
 from __future__ import annotations
@@ -31,8 +29,6 @@ DRIFT_BLOCK_STEPS = 8
 DRIFT_FIT_ITERATIONS = 8
 EXTRAPOLATION_ERROR = 0.15
 """The relative error per unit of difference between the two texts' rejection rates, since the regression is linear."""
-REJECTION_ELASTICITY = 0.5
-"""The relative change of the time per token with the rejection rate. It only scales the error of a `ModelQuality`."""
 
 Floats = NDArray[np.float64]
 Steps = NDArray[np.void]
@@ -57,20 +53,6 @@ class StepSample(NamedTuple):
     """Whether the step would have been the same with any drafter, as one with only prompt lookup is."""
     context_tokens: int = 0
     """The mean length of the requests' texts."""
-    drafter_s: float = 0.0
-    """The part of `step_s` in which the target waited for the drafter's passes, without the link."""
-
-
-class ModelQuality(NamedTuple):
-    """A draft model's rejection rate over that of the local drafter on the same text, with its relative error."""
-
-    name: str | None = None
-    """The model and its precision, or None for the local drafter's."""
-    rejection_ratio: float = 1.0
-    relative_error: float = 0.0
-
-
-SAME_MODEL = ModelQuality()
 
 
 class Estimate(NamedTuple):
@@ -84,22 +66,6 @@ class Estimate(NamedTuple):
 
     def divided_by(self, other: Estimate) -> Estimate:
         return Estimate(self.value / other.value, hypot(self.relative_error, other.relative_error))
-
-
-class Workload(NamedTuple):
-    """A typical step with one drafter, from which the speed with another draft model can be predicted."""
-
-    requests: float
-    batch_tokens: float
-    target_s: float
-    drafter_s: float
-    """The mean wait for the drafter's passes. Rounds whose reply was prepared ahead count too."""
-    rejection_rate: float
-
-    @property
-    def depth(self) -> float:
-        """The mean number of drafts that are verified for a request."""
-        return self.batch_tokens / self.requests - 1
 
 
 class StepLog:
@@ -124,11 +90,10 @@ class StepLog:
         return {load: steps[loads == load] for load, count in enumerate(counts) if count >= MIN_STEPS}
 
 
-def estimate_speedup(subject: StepLog, reference: StepLog, quality: ModelQuality = SAME_MODEL) -> Estimate | None:
+def estimate_speedup(subject: StepLog, reference: StepLog) -> Estimate | None:
     """Estimate the speed with `subject` over the speed that `reference` would have had on the same texts.
 
-    `quality` is that of the subject's model. The result holds for the subject's most frequent load among those that
-    both have seen, and is None if there is none.
+    The result holds for the subject's most frequent load among those that both have seen, and is None if there is none.
     """
     subject_steps = subject.split_by_load()
     reference_steps = reference.split_by_load()
@@ -136,22 +101,7 @@ def estimate_speedup(subject: StepLog, reference: StepLog, quality: ModelQuality
     if not common_loads:
         return None
     load = max(common_loads, key=lambda load: len(subject_steps[load]))
-    return _compare(*_remove_drift(subject_steps[load], reference_steps[load]), quality)
-
-
-def summarize(log: StepLog) -> Workload | None:
-    """Return a typical step of the most frequent load, or None if too few drafts have been judged."""
-    steps = max(log.split_by_load().values(), key=len, default=None)
-    if steps is None or steps["judged_drafts"].sum() < MIN_STEPS:
-        return None
-    steps = steps[steps["is_neutral"] == 0]
-    return Workload(
-        requests=float(steps["requests"].mean()),
-        batch_tokens=float(steps["batch_tokens"].mean()),
-        target_s=float(np.median(steps["target_s"])),  # the median is free of stalls
-        drafter_s=float(steps["drafter_s"].mean()),
-        rejection_rate=float(_rejection_rates(steps)[0]),
-    )
+    return _compare(*_remove_drift(subject_steps[load], reference_steps[load]))
 
 
 def _remove_drift(first: Steps, second: Steps) -> tuple[Steps, Steps]:
@@ -180,14 +130,14 @@ def _group_means(values: Floats, groups: NDArray[np.int64]) -> Floats:
     return means
 
 
-def _compare(subject: Steps, reference: Steps, quality: ModelQuality) -> Estimate | None:
+def _compare(subject: Steps, reference: Steps) -> Estimate | None:
     total_s = subject["step_s"].sum()
     subject = subject[subject["is_neutral"] == 0]
     reference = reference[reference["is_neutral"] == 0]
     subject_rates = _rejection_rates(subject)
     seen_rates = _rejection_rates(reference)
     has_drafts = subject["judged_drafts"].any() and reference["judged_drafts"].any()
-    wanted_rates = np.minimum(1.0, subject_rates / quality.rejection_ratio) if has_drafts else seen_rates
+    wanted_rates = subject_rates if has_drafts else seen_rates
 
     subject_time = _estimate_time_per_token(subject, subject_rates)
     reference_time = _estimate_time_per_token(reference, wanted_rates)
@@ -198,7 +148,6 @@ def _compare(subject: Steps, reference: Steps, quality: ModelQuality) -> Estimat
         subject_time.relative_error,
         reference_time.relative_error,
         EXTRAPOLATION_ERROR * (wanted_rates[0] - seen_rates[0]),
-        REJECTION_ELASTICITY * quality.relative_error,
     )
     if relative_error > 1:
         return None

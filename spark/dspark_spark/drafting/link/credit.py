@@ -96,8 +96,6 @@ class ContextCredit:
 
     def origin(self, lease: DraftLease) -> tuple[int, bytes]:
         """Where a new context of the lease begins, and the digest before that."""
-        if lease.fallback_text is not None and self._takes_any_text():
-            return 0, lease.fallback_text.scope
         if self._takes_whole_text():
             return lease.text_start, lease.scope
         return lease.start, lease.start_digest

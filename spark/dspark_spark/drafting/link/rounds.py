@@ -118,7 +118,6 @@ class Rounds:
             self._channel.counts.discards["round_used"] += 1
             return False
         lease.asked_round = request.round
-        lease.asked_draft_model = lease.has_draft_model
         lease.worker = self._channel.health.totals
         lease.steps += 1
         if lease.asked_ns is None:
@@ -143,7 +142,7 @@ class Rounds:
             request.round,
             request.anchor_token,
             request.anchor_position,
-            lease.find_worker_digest(),
+            lease.digest,
             request.depth,
             lease.lane,
             0,  # context_version
@@ -151,7 +150,7 @@ class Rounds:
             request.commit_token,
             end,
             lease.known - end,
-            b"" if lease.has_draft_model else lease.raw_taps(end),
+            lease.raw_taps(end),
             lease.raw_tokens(end) if self._reads_tokens else b"",
         )
 

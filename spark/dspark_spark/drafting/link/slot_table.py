@@ -163,7 +163,6 @@ class SlotTable:
         lease.open = True
         terms = self._channel.connection.negotiated
         lease.is_length_limited = terms is not None and not terms.bare_tokens
-        lease.has_draft_model = terms is not None and not terms.reads_taps
         if self._resumes(lease):
             lease.resumed = self._credit.kept.take(lease, free_slots=self.capacity - len(self.by_wire))
         if self._channel.send([frame]):

@@ -1,0 +1,16 @@
+"""The version of the launcher's private protocol.
+
+It covers all that the parts of a cluster say to each other: the calls to the agents, the questions of preflight, the
+roles' command lines, and the requests of `dspark apply` and `dspark restart`. Parts with the same version work
+together, whatever their releases. Any other part is refused before a running role is stopped.
+
+`status`, `logs` and `stop` need only the cluster's stored record, and work with a launcher of any version.
+"""
+
+VERSION = 2
+"""Raise this with every change that a part of the previous release would not follow."""
+
+OTHER_VERSION = (
+    "its dspark and the launcher's are releases that do not work together: install one release on all hosts, and "
+    "launch the cluster with it, after `dspark stop` if it runs"
+)
