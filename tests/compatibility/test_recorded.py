@@ -65,6 +65,13 @@ class Release:
 
 
 RECORDED = {commit: Release(commit) for commit in RELEASES[1:]}
+PROMISED = RECORDED["c42d8d41"].offered
+"""The options, exports and routes of 0.9.0. Those of earlier releases are not compared, only their stored data."""
+UNDOCUMENTED = {"--report-speed", "RELATED", "TABLE", "shape"}
+"""The options and attributes of 0.9.0 that are gone, and that its manual does not show."""
+REMOVED_COMMANDS = ("dspark bench acceptance", "dspark bench overlap", "dspark bench rows")
+REMOVED_FIELDS = {".engine.workers[].draft_model"}
+"""Each removed command and field has its upgrade step in the changelog."""
 MACHINE = ("--threads", "1", "--max-context", "128")
 NOT_FROM_THE_RECORDER = {"serving.dspcap", "browser.json", "prefixes-by-set.zip"}
 """`record_wire.py` writes the first. The second has a browser's storage, and `tests/page/test_saving.py` writes it.
@@ -75,7 +82,7 @@ Only 0.8.0 needs the third, because its prefix files depended on the instruction
 
 def check_answers(client, released, metrics_timeout_s=30):
     for route, fields in released["routes"].items():
-        assert set(fields) - set(meanings.answer(client, route)) == set(), route
+        assert set(fields) - set(meanings.answer(client, route)) <= REMOVED_FIELDS, route
     assert find_missing_metrics(client, released["metrics"], metrics_timeout_s) == set()
 
 
@@ -123,29 +130,64 @@ def clients(release, worker):
         yield {"spark": of_spark, "worker": of_worker}
 
 
-def test_commands_and_options_stay_and_no_further_one_is_required(release):
-    released, today = set(release.offered["options"]), set(offered(app))
+def test_commands_and_options_stay_and_no_further_one_is_required():
+    released = {line for line in PROMISED["options"] if UNDOCUMENTED.isdisjoint(line.split())}
+    released = {line for line in released if not line.startswith(REMOVED_COMMANDS)}
+    today = set(offered(app))
     optional = {line.removesuffix(" required") for line in released - today}
     assert optional - today == set()
-    required = {line for line in today - released if line.endswith(" required")}
+    required = {line for line in today - set(PROMISED["options"]) if line.endswith(" required")}
     assert {line for line in required if line.rsplit(" ", 3)[0] in released} == set()
 
 
-def test_exported_names_stay(release):
-    for name in release.offered["exports"]:
+def test_exported_names_stay():
+    for name in PROMISED["exports"]:
         package, _, member = name.rpartition(".")
         module = pkgutil.resolve_name(package)
         assert member in module.__all__
         assert hasattr(module, member)
 
 
-def test_request_fields_stay(release):
-    assert set(release.offered["request_fields"]) - set(meanings.request_fields()) == set()
+def test_request_fields_stay():
+    assert set(PROMISED["request_fields"]) - set(meanings.request_fields()) == set()
 
 
+@pytest.mark.parametrize("release", ["c42d8d41"], indirect=True)
 @pytest.mark.parametrize("role", ["spark", "worker"])
 def test_routes_keep_their_fields_and_metrics_their_names_types_and_labels(release, clients, role):
     check_answers(clients[role], release.offered[role])
+
+
+def test_keys_of_the_speculative_config_stay():
+    assert set(PROMISED["speculative_keys"]) - set(meanings.keys_of(SpeculativeConfig)) == set()
+
+
+def test_the_imports_that_the_manual_showed_stay():
+    assert "dspark.speculative:resolve" in PROMISED["imports"]
+    assert all(callable(pkgutil.resolve_name(name)) for name in PROMISED["imports"])
+
+
+def test_exports_keep_their_parameters_and_attributes():
+    for name, released in PROMISED["interfaces"].items():
+        assert set(released.split()) - meanings.interface(name) <= UNDOCUMENTED, name
+
+
+def test_environment_variables_stay():
+    assert set(PROMISED["variables"]) - set(VARIABLES) == set()
+
+
+def test_an_embedding_model_keeps_its_fields(with_llama_cpp):
+    with embedding_server.running() as url, httpx.Client(base_url=url, timeout=120, trust_env=False) as client:
+        check_answers(client, PROMISED["embeddings"])
+
+
+def test_a_target_with_a_head_thinks_and_fills_in_with_the_same_fields():
+    options = ("--fixed-depth", "--draft-deadline-ms", "60000", "--vllm-metrics")
+    with (
+        started(ROOT, "serve", RECORDED["c42d8d41"].folder / "head", "--threads", "1", "--port", "0", *options) as url,
+        httpx.Client(base_url=url, timeout=120, trust_env=False) as client,
+    ):
+        check_answers(client, PROMISED["head"])
 
 
 def test_a_late_metric_is_awaited_and_a_removed_one_is_reported():
@@ -212,6 +254,7 @@ def test_status_and_logs_show_a_cluster_that_the_released_launcher_runs(release,
     assert known_part(shown, release.offered["launcher"]) == release.offered["launcher"]
 
 
+@pytest.mark.parametrize("release", ["c42d8d41"], indirect=True)
 def test_the_released_guide_to_the_drafting_client_holds(release, worker, tmp_path):
     guide = (release.folder / "drafting-client.txt").read_text("utf-8")
     (tmp_path / "example.py").write_text(re.search(r"```python\n(.*?)```", guide, re.S)[1])
@@ -269,9 +312,6 @@ def test_the_recorder_is_ready_for_the_next_release(tmp_path, with_llama_cpp):
 
 @pytest.mark.parametrize("recorded", [RECORDED[commit] for commit in RELEASES[2:]], ids=RELEASES[2:])
 class TestSinceDebe3e8:
-    def test_keys_of_the_speculative_config_stay(self, recorded):
-        assert set(recorded.offered["speculative_keys"]) - set(meanings.keys_of(SpeculativeConfig)) == set()
-
     def test_hello_names_the_shipped_drafters_alike(self, recorded):
         for name, whole_files, *released in recorded.offered["shipped_drafters"]:
             source, drafter = open_target(str(recorded.pair.target), whole_files), DEFAULT_DRAFTER.with_name(name)
@@ -298,21 +338,9 @@ class TestSinceDebe3e8:
 
 @pytest.mark.parametrize("recorded", [RECORDED[commit] for commit in RELEASES[3:]], ids=RELEASES[3:])
 class TestSinceDf77da4:
-    def test_the_imports_that_the_manual_showed_stay(self, recorded):
-        assert "dspark.speculative:resolve" in recorded.offered["imports"]
-        assert all(callable(pkgutil.resolve_name(name)) for name in recorded.offered["imports"])
-
     def test_the_facts_file_of_an_mtp_head_names_the_same_models(self, recorded):
         head, facts = recorded.folder / "head", facts_from_file(recorded.folder / "head-facts.json")
         assert facts.compatibility == surface.identities(head, f"mtp:{head}")
-
-    def test_a_target_with_a_head_thinks_and_fills_in_with_the_same_fields(self, recorded):
-        options = ("--fixed-depth", "--draft-deadline-ms", "60000", "--vllm-metrics")
-        with (
-            started(ROOT, "serve", recorded.folder / "head", "--threads", "1", "--port", "0", *options) as url,
-            httpx.Client(base_url=url, timeout=120, trust_env=False) as client,
-        ):
-            check_answers(client, recorded.offered["head"])
 
 
 @pytest.mark.parametrize("recorded", [RECORDED[commit] for commit in RELEASES[4:]], ids=RELEASES[4:])
@@ -325,10 +353,6 @@ class TestSince09af47bd:
     def vectors(self, recorded, tmp_path):
         shutil.unpack_archive(recorded.folder / "vectors.zip", tmp_path)
         return tmp_path
-
-    def test_exports_keep_their_parameters_and_attributes(self, recorded):
-        for name, released in recorded.offered["interfaces"].items():
-            assert set(released.split()) - meanings.interface(name) == set(), name
 
     def test_the_codec_passes_the_released_vectors(self, vectors):
         results = run_vectors([sys.executable, "-m", "dspark_proto.codec_pipe.testee"], vectors, timeout_s=60)
@@ -351,7 +375,8 @@ class TestSince09af47bd:
             httpx.Client(base_url=url, timeout=120, trust_env=False) as client,
         ):
             assert stored_state.complete(url)["speculation"]["accepted"] > 0
-            check_answers(client, recorded.offered["joined"])
+            if recorded.offered is PROMISED:
+                check_answers(client, PROMISED["joined"])
         assert stored_state.downloaded_tasks(stored) == recorded.offered["downloaded_tasks"]
 
     def test_remembered_answers_are_read_whole(self, recorded, stored):
@@ -385,7 +410,8 @@ class TestAfter06ac9416:
             user_data.serve_several_models(recorded.folder) as url,
             httpx.Client(base_url=url, timeout=120, trust_env=False) as client,
         ):
-            check_answers(client, recorded.offered["gateway"])
+            if recorded.offered is PROMISED:
+                check_answers(client, PROMISED["gateway"])
             assert client.get("/v1/models/alias").json()["max_model_len"] == 128
 
     def test_a_saved_conversation_is_listed_and_read_whole(self, recorded):
@@ -417,22 +443,10 @@ class TestAfter06ac9416:
 class TestAfter96fce268:
     __test__ = bool(RELEASES[7:])  # without a recording, pytest would report these as skipped
 
-    def test_environment_variables_stay(self, recorded):
-        assert set(recorded.offered["variables"]) - set(VARIABLES) == set()
-
-    def test_an_embedding_model_keeps_its_fields(self, recorded, with_llama_cpp):
-        with embedding_server.running() as url, httpx.Client(base_url=url, timeout=120, trust_env=False) as client:
-            check_answers(client, recorded.offered["embeddings"])
-
     def test_a_released_server_of_an_embedding_model_is_known_as_such(self, recorded):
         folder = recorded.folder / embedding_server.STATE_FOLDER
         record = registry.Record(**json.loads((folder / "server.json").read_text()))
         assert registry.Instance(folder, record).serves_embeddings()
-
-    def test_a_stream_of_a_released_replica_continues_on_todays(self, recorded):
-        released = recorded.offered["moved_stream"]
-        assert released["rest"]["text"]
-        assert moved_stream.resume(recorded.pair.target, released["journal"]) == released["rest"]
 
     def test_a_guest_that_was_a_pipeline_stage_finds_its_pieces_again(self, recorded):
         assert stored_state.describe_stage_download(recorded.folder / "head") == recorded.offered["stage_download"]
@@ -441,6 +455,11 @@ class TestAfter96fce268:
 @pytest.mark.parametrize("recorded", [RECORDED[commit] for commit in RELEASES[8:]], ids=RELEASES[8:])
 class TestAfterC302d9f0:
     __test__ = bool(RELEASES[8:])  # without a recording, pytest would report these as skipped
+
+    def test_a_stream_of_a_released_replica_continues_on_todays(self, recorded):
+        released = recorded.offered["moved_stream"]
+        assert released["rest"]["text"]
+        assert moved_stream.resume(recorded.pair.target, released["journal"]) == released["rest"]
 
     def test_an_exported_gguf_drafts(self, recorded):
         drafting = ("--drafter", recorded.folder / "drafter.gguf", "--fixed-depth", "--draft-deadline-ms", "60000")

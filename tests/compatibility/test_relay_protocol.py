@@ -1,4 +1,4 @@
-"""The bytes that the relay and the replicas of 0.8.0 exchange. In a rollout, both meet those of today.
+"""The bytes that the relay and the replicas of the last release exchange. In a rollout, both meet those of today.
 
 The values are written out, because tests that import them would follow any change.
 """

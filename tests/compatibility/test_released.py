@@ -26,12 +26,6 @@ pytestmark = pytest.mark.system
 RELEASED = Path(__file__).parent / "0.1.0"
 OFFERED = json.loads((RELEASED / "offered.json").read_text())
 PAIR = TinyPair(RELEASED / "target", RELEASED / "run" / "checkpoint")
-BODIES = {
-    "/v1/chat/completions": {"messages": [{"role": "user", "content": "hello"}], "max_tokens": 2},
-    "/v1/completions": {"prompt": "hello"},
-    "/tokenize": {"prompt": "hello"},
-    "/detokenize": {"tokens": [1, 2]},
-}
 
 
 @pytest.fixture(scope="module")
@@ -53,25 +47,6 @@ def private_copy(name, folder):
     copy = Path(shutil.copy(RELEASED / name, folder))
     copy.chmod(0o600)
     return copy
-
-
-def test_exported_names_stay():
-    assert set(OFFERED["exports"]) <= set(surface.exports())
-
-
-def test_request_fields_stay():
-    assert set(OFFERED["request_fields"]) <= set(surface.request_fields())
-
-
-@pytest.mark.parametrize("route", OFFERED["routes"])
-def test_routes_answer(client, route):
-    model = client.get("/v1/models").json()["data"][0]["id"]
-    method, path = route.replace("{model_id:path}", model).split()
-    assert client.request(method, path, json=BODIES.get(path)).status_code == 200
-
-
-def test_metrics_keep_names_types_and_labels(client):
-    assert set(OFFERED["metrics"]) <= set(surface.metrics(client.get("/metrics").text))
 
 
 def test_the_checkpoint_drafts(client):

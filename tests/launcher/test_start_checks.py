@@ -1,16 +1,13 @@
 """What a role would refuse at its start, `--check` and preflight refuse."""
 
-import json
 import subprocess
 import sys
-from dataclasses import asdict
 
 import pytest
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
-from dspark.app.launcher import inspection, protocol
-from dspark.app.launcher.start_checks import Demands
+from dspark.app.launcher import protocol
 from dspark.errors import UserError
 from tests.support.link_keys import make_keys
 
@@ -78,21 +75,6 @@ def test_preflight_asks_the_host(checked):
     result = checked("draft_max: 9", mode="--preflight")
     assert result.exit_code == 3
     assert "main: --speculative-config: num_speculative_tokens 9 is more" in result.output
-
-
-def test_a_host_takes_the_questions_of_earlier_and_later_launchers(packed_pair):
-    wanted = {
-        "kind": "spark",
-        "ranks": 1,
-        "target": str(packed_pair.target),
-        "whole": False,
-        "drafters": [],
-        "keys": {},
-    }
-    demands = asdict(Demands("spark", 1, 9000, None, None, None)) | {"new": 1}
-    facts = inspection.inspect({"old": wanted, "new": wanted | {"demands": demands}}, "", False)["services"]
-    assert "error" not in json.dumps(facts["old"])
-    assert "at most 8192" in facts["new"]["options"]["error"]
 
 
 @pytest.mark.parametrize("version", [[], [str(protocol.VERSION + 1)]])

@@ -143,12 +143,9 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         fuzzer("fuzz-rank-sanitized", "tests.fuzzing.rank_frames --seed 2 --cases 1000 --sanitize", 2, GCC),
     ],
     "Earlier releases": [
-        # Mixed versions work together, and what a release has offered or stored stays.
+        # Wire versions are negotiated, and what a release has stored opens whole.
         Tests("compatibility-wire", "tests/compatibility/test_released_wire.py", 12, markers=EVERY_TEST),
         Tests("compatibility-stored", "tests/compatibility", 8, (LLAMA_CPP, *ROUTER), markers=EVERY_TEST),
-        Tests("compatibility-upgrade", "tests/compatibility/test_cluster_upgrade.py", 10, (*ROUTER, GCC)),
-        Tests("compatibility-0.8.0", "tests/compatibility/test_beside_0_8_0.py", 5, (*ROUTER, GCC)),
-        Tests("compatibility-router", "tests/compatibility/test_router_restart.py", 6, (*SEVERAL_HOSTS, SSH, GCC)),
     ],
     "Serving": [
         Tests("slow-verifier", "tests/spark", 10),

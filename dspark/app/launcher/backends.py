@@ -139,11 +139,7 @@ class Backend:
 
     def words(self, host: Host) -> list[str]:
         """Return the command that starts a host's agent."""
-        return self.module_words(host, AGENT_MODULE)
-
-    def module_words(self, host: Host, module: str) -> list[str]:
-        """Return the command that runs one of dspark's modules with a host's interpreter."""
-        return [host.python, "-P", "-m", module]
+        return [host.python, "-P", "-m", AGENT_MODULE]
 
     async def connect(self, host: Host) -> Channel:
         return await ProcessChannel.start(self.words(host))
@@ -154,8 +150,8 @@ class Ssh(Backend):
 
     can_resume = True
 
-    def module_words(self, host: Host, module: str) -> list[str]:
+    def words(self, host: Host) -> list[str]:
         python = "~/" + shlex.quote(host.python[2:]) if host.python.startswith("~/") else shlex.quote(host.python)
         *options, destination = map(os.path.expanduser, host.ssh)
         ours = ["-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10"]
-        return ["ssh", *options, *ours, "--", destination, python, "-P", "-m", module]
+        return ["ssh", *options, *ours, "--", destination, python, "-P", "-m", AGENT_MODULE]

@@ -227,7 +227,7 @@ def test_the_host_logs_once_why_a_guest_cannot_draft(target, caplog):
     list_guests()
     list_guests()
     (line,) = caplog.messages
-    assert line.startswith("laptop cannot draft: no llama.cpp (update dspark there")
+    assert line.startswith("laptop cannot draft: no llama.cpp (name another drafter")
 
 
 def test_a_refused_companion_is_not_chosen_again_in_a_folder_with_its_methods_name(target, start):
