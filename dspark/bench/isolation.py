@@ -1,57 +1,53 @@
-"""Calls a function in a process of its own, so that its memory is freed afterwards and its crash can be reported.
+"""Runs a measurement in a new process, so that its memory is freed afterwards and its crash can be reported.
 
-This file is also the child's script. The call and its result travel as JSON through a private temporary folder,
-which leaves the standard streams to progress lines and to the messages of native libraries.
+This file is also the child's script.
 """
 
 from __future__ import annotations
 
-import json
-import subprocess
+import math
 import sys
+from contextlib import closing
 from functools import partial
-from pathlib import Path
 from pkgutil import resolve_name
-from tempfile import TemporaryDirectory
 from typing import Any, TypeVar, cast, get_type_hints
 
 from pydantic import TypeAdapter, validate_call
 
 from dspark import system
 from dspark.errors import UserError
+from dspark.process.calls.child import serve
+from dspark.process.calls.messages import Reply
+from dspark.process.calls.parent import ChildEndedError, ChildError, ChildTimeoutError, Connection
 
 Result = TypeVar("Result")
+
+_TITLE = "the measuring process"
 
 
 class CrashError(UserError):
     """The child has ended without a result. The text says how, and holds nothing private."""
 
 
-def call_isolated(call: partial[Result], timeout_s: float | None = None) -> Result:
+def call_isolated(call: partial[Result], timeout_s: float = math.inf) -> Result:
     """Call a module's function in a new process, and return its result once that process has ended.
 
     The arguments and the result are rebuilt from JSON by the function's type annotations.
-    Raises the function's UserError, CrashError for any other failure, and `subprocess.TimeoutExpired`.
+    Raises the function's UserError, ChildTimeoutError, and CrashError for any other failure.
     """
-    with TemporaryDirectory(prefix="dspark-call-", ignore_cleanup_errors=True) as folder:
-        call_file = Path(folder) / "call"
-        result_file = Path(folder) / "result"
-        name = f"{call.func.__module__}:{call.func.__name__}"
-        _write_json(call_file, {"function": name, "args": call.args, "keywords": call.keywords})
-        command = [sys.executable, "-P", "-m", __name__, str(call_file), str(result_file)]
-        with system.Subprocess(command, stdin=subprocess.DEVNULL) as child:
-            try:
-                status = child.wait(timeout_s)
-            finally:
-                child.kill()
-        if status != 0 or not result_file.exists():
-            cause = system.describe_crash(status) or f"exit status {status}"
-            raise CrashError(f"the measuring process crashed ({cause})")
-        reply = json.loads(result_file.read_bytes())
-    if "error" in reply:
-        raise UserError(reply["error"])
+    name = f"{call.func.__module__}:{call.func.__name__}"
+    try:
+        with closing(Connection(_TITLE, __name__, expected_errors=[UserError], on_log=log_from_child)) as child:
+            reply = child.call("call", name, _to_plain(call.args), _to_plain(call.keywords), timeout_s=timeout_s)
+    except ChildTimeoutError:
+        raise
+    except ChildEndedError as error:
+        raise CrashError(f"{_TITLE} crashed ({error.cause})") from None
+    except ChildError as error:  # its text may hold a private path, so only the terminal gets it
+        log_from_child("\n".join([str(error), *getattr(error, "__notes__", ())]))
+        raise CrashError(f"{_TITLE} has failed with an error, which the terminal shows") from None
     result_type = get_type_hints(call.func)["return"]
-    return cast(Result, TypeAdapter(result_type).validate_python(reply["result"]))
+    return cast(Result, TypeAdapter(result_type).validate_python(reply.value))
 
 
 def log_from_child(line: str) -> None:
@@ -59,22 +55,15 @@ def log_from_child(line: str) -> None:
     sys.stderr.write(f"{line}\n")
 
 
-def _write_json(file: Path, value: object) -> None:
-    """Write a value that may hold dataclasses. pydantic's own encoder would turn NaN into null."""
-    file.write_text(json.dumps(TypeAdapter(Any).dump_python(value)), "utf-8")
+def _to_plain(value: object) -> object:
+    """Turn the dataclasses in a value into dicts. pydantic's own JSON encoder would turn NaN into null."""
+    return TypeAdapter(Any).dump_python(value)
 
 
-def _answer_call(call_file: Path, result_file: Path) -> None:
-    system.prepare_process()
-    system.disable_crash_reports()  # a core dump would be as large as the model
-    call = json.loads(call_file.read_bytes())
-    function = validate_call(resolve_name(call["function"]))
-    try:
-        reply = {"result": function(*call["args"], **call["keywords"])}
-    except UserError as error:
-        reply = {"error": str(error)}
-    _write_json(result_file, reply)
+def _call(_: bytes, name: str, arguments: list[object], keywords: dict[str, object]) -> Reply:
+    return Reply(_to_plain(validate_call(resolve_name(name))(*arguments, **keywords)))
 
 
 if __name__ == "__main__":
-    _answer_call(Path(sys.argv[1]), Path(sys.argv[2]))
+    system.prepare_process()
+    serve(lambda: {"call": _call})

@@ -11,7 +11,6 @@ margins.
 from __future__ import annotations
 
 import math
-import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -26,6 +25,7 @@ from dspark.bench.streamed_completions import Answer
 from dspark.errors import UserError
 from dspark.models.engines.engine import LLAMA
 from dspark.native import step_library
+from dspark.process.calls.parent import ChildTimeoutError
 from dspark.reports.tables import Rows
 
 MAX_PERPLEXITY = 100.0
@@ -107,7 +107,7 @@ def _run(
     log(f"scoring {len(model.text_ids)} tokens on {backend}, {purpose}")
     try:
         measured = call_isolated(partial(measure, model, backend, timing_s, rope_change), _RUN_TIMEOUT_S)
-    except subprocess.TimeoutExpired:
+    except ChildTimeoutError:
         return Finding(Verdict.NOT_CHECKED, f"it hangs or is too slow: stopped after {_RUN_TIMEOUT_S // 60} minutes")
     except UserError as error:
         return report_error(error, str(backend), log)

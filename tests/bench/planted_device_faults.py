@@ -4,7 +4,6 @@ A test copies this file to `sitecustomize.py` on the PYTHONPATH, so that every p
 """
 
 import ctypes
-import json
 import os
 import pkgutil
 import subprocess
@@ -49,10 +48,9 @@ def shrink():
 
 def plant_in_check():
     resolve_name = pkgutil.resolve_name
-    function = json.loads(Path(sys.orig_argv[-1], "call.json").read_text())["function"]
 
     def resolve_with_faults(name):
-        if name == function and "tests.benchmarks" in name:
+        if ":" in name and "dspark.bench" in name:
             shrink()
         return {CRASHING: crash, HANGING: hang}.get(name.partition(":")[2]) or resolve_name(name)
 

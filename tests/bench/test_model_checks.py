@@ -19,6 +19,7 @@ from dspark.bench.streamed_completions import Answer
 from dspark.errors import UserError
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.native import step_library
+from dspark.process.calls.parent import ChildTimeoutError
 from dspark.targets.source import open_target
 
 pytestmark = pytest.mark.system
@@ -74,7 +75,7 @@ def check_with_results(monkeypatch, results, obstacles=()):
         ("packed (avx2)", replace(HEALTHY, distributions=[[0.5, 0, 0.5]]), "Does packed (avx2)", "FAILED"),
         ("packed (plain)", replace(HEALTHY, perplexity=np.nan), "Does packed (plain)", "FAILED"),
         ("llama.cpp", UserError("cannot read /home/secret"), "Does llama.cpp", "FAILED"),
-        ("torch", subprocess.TimeoutExpired("/home/secret", 1), "Does torch", "not checked"),
+        ("torch", ChildTimeoutError("/home/secret"), "Does torch", "not checked"),
         ("ten times the base", replace(HEALTHY, perplexity=8.0), ROPE, "FAILED"),
         ("the other layout", CrashError("crashed"), ROPE, "not checked"),
     ],
@@ -135,7 +136,7 @@ def test_every_ending_of_a_child_reaches_its_caller(tmp_path, monkeypatch):
         call_isolated(partial(act, "refuse"))
     with pytest.raises(CrashError, match="Abort"):
         call_isolated(partial(act, "crash"))
-    with pytest.raises(subprocess.TimeoutExpired):
+    with pytest.raises(ChildTimeoutError):
         call_isolated(partial(act, "hang"), timeout_s=0.01)
 
 

@@ -13,12 +13,9 @@ The child is `dspark doctor --check-folder`, since the mock CUDA device follows 
 from __future__ import annotations
 
 import faulthandler
-import json
-import os
-import subprocess
-import sys
 import time
 import traceback
+from collections import deque
 from contextlib import suppress
 from dataclasses import asdict, replace
 from itertools import takewhile
@@ -29,19 +26,15 @@ from typing import NoReturn
 
 import psutil
 
-from dspark import system
 from dspark.app import interrupts
 from dspark.app.doctor.checks import CannotCheckError, Check, MismatchError, Outcome, Verdict
 from dspark.errors import UserError
-from dspark.process import child_processes, shared_files
-from dspark.process.children import link
-from dspark.process.children.child import Child
-from dspark.process.signals import exit_on_signals
+from dspark.process.calls.child import serve
+from dspark.process.calls.messages import Reply
+from dspark.process.calls.parent import ChildEndedError, ChildError, ChildTimeoutError, Connection
 
-_CALL_FILE = "call.json"
-_OUTCOME_FILE = "outcome.json"
 _STACKS_FILE = "stacks.txt"
-_POLL_INTERVAL_S = 0.5
+_DESCENDANTS_INTERVAL_S = 0.5
 _STACK_DUMP_LEAD_S = 1.0
 """How long before its limit a child writes down where it hangs."""
 _SHOWN_FRAMES = 8
@@ -50,45 +43,44 @@ _SHOWN_OUTPUT_LINES = 15
 
 def run_check(check: Check) -> Outcome:
     """Run a check in a new process, and return its outcome once that process has ended."""
-    with TemporaryDirectory(prefix="dspark-check-", ignore_cleanup_errors=True) as name:
-        folder = Path(name)
-        call = {
-            "function": check.function,
-            "arguments": check.arguments,
-            "parent_pid": os.getpid(),
-            "dump_stacks_at_s": time.time() + check.limit_s - _STACK_DUMP_LEAD_S,
-        }
-        (folder / _CALL_FILE).write_text(json.dumps(call), "utf-8")
-        child = Child(
-            child_processes.module_command("dspark.cli", "doctor", "--check-folder", name),
-            on_output=lambda line: None,  # `Child.tail` keeps the last lines
-            has_link=False,  # the limit also covers a child that is frozen
-            stdin=subprocess.DEVNULL,
-            stderr=subprocess.STDOUT,
-            env=os.environ | {"TMPDIR": name, "PYTHONUNBUFFERED": "1"},
-        )
-        has_ended_in_time = _wait_and_kill(child, check.limit_s)
-        outcome = _read_outcome(folder) or _explain_missing_outcome(child, folder, check.limit_s, has_ended_in_time)
+    last_output: deque[str] = deque(maxlen=_SHOWN_OUTPUT_LINES)
+    with TemporaryDirectory(prefix="dspark-check-", ignore_cleanup_errors=True) as folder:
+        command = ("dspark.cli", "doctor", "--check-folder", folder)
+        environment = {"TMPDIR": folder, "PYTHONUNBUFFERED": "1"}
+        try:
+            child = Connection("its process", *command, environment=environment, on_log=last_output.append)
+            outcome = _call_and_kill(child, check)
+        except ChildTimeoutError:
+            summary = f"it hangs or is too slow, and was stopped after {check.limit_s:.0f} s"
+            outcome = Outcome(Verdict.FAILED, summary, _read_stack(Path(folder, _STACKS_FILE)), has_timed_out=True)
+        except ChildEndedError as error:
+            stack = _read_stack(Path(folder, _STACKS_FILE))
+            outcome = Outcome(Verdict.FAILED, f"its process crashed ({error.cause})", stack)
+        except ChildError as error:
+            outcome = Outcome(Verdict.FAILED, str(error))
     if outcome.verdict is Verdict.PASSED:
         return outcome
-    last_output = "\n".join(list(child.tail)[-_SHOWN_OUTPUT_LINES:])
-    return replace(outcome, details="\n\n".join(filter(None, [outcome.details.strip(), last_output.strip()])))
+    details = [outcome.details.strip(), "\n".join(last_output).strip()]
+    return replace(outcome, details="\n\n".join(filter(None, details)))
 
 
-def _wait_and_kill(child: Child, limit_s: float) -> bool:
-    """Return whether the child has ended within the limit. Then, and on Ctrl-C, kill it and all that it has started.
+def _call_and_kill(child: Connection, check: Check) -> Outcome:
+    """Run a check in the child. Then, and on Ctrl-C, kill the child and all that it has started. Raises ChildError.
 
     Its descendants are noted while it lives, because after its crash nothing shows whose they were.
     """
-    deadline_s = time.monotonic() + limit_s
     descendants: set[psutil.Process] = set()
+    noted_at_s = time.monotonic()
+
+    def note_descendants() -> None:
+        nonlocal noted_at_s
+        if child.is_alive and time.monotonic() - noted_at_s >= _DESCENDANTS_INTERVAL_S:
+            descendants.update(_list_descendants(child.pid))
+            noted_at_s = time.monotonic()
+
+    arguments = (check.function, dict(check.arguments), time.time() + check.limit_s - _STACK_DUMP_LEAD_S)
     try:
-        while not child.wait(min(_POLL_INTERVAL_S, deadline_s - time.monotonic())):
-            if time.monotonic() >= deadline_s:
-                return False
-            if child.is_available:
-                descendants.update(_list_descendants(child.pid))
-        return True
+        fields = child.call("check", *arguments, timeout_s=check.limit_s, while_waiting=note_descendants).value
     finally:
         with interrupts.ignored():
             child.kill()
@@ -96,28 +88,14 @@ def _wait_and_kill(child: Child, limit_s: float) -> bool:
                 for process in (orphan, *_list_descendants(orphan.pid)):
                     with suppress(psutil.Error):
                         process.kill()
-            child.wait()
+            child.close()
+    return Outcome(**fields | {"verdict": Verdict(fields["verdict"])})
 
 
 def _list_descendants(pid: int) -> list[psutil.Process]:
     with suppress(psutil.Error):
         return list(psutil.Process(pid).children(recursive=True))
     return []
-
-
-def _read_outcome(folder: Path) -> Outcome | None:
-    if not (folder / _OUTCOME_FILE).exists():
-        return None
-    fields = json.loads((folder / _OUTCOME_FILE).read_bytes())
-    return Outcome(**fields | {"verdict": Verdict(fields["verdict"])})
-
-
-def _explain_missing_outcome(child: Child, folder: Path, limit_s: float, has_ended_in_time: bool) -> Outcome:
-    stack = _read_stack(folder / _STACKS_FILE)
-    if has_ended_in_time:
-        return Outcome(Verdict.FAILED, f"its process crashed ({child.explain_end()})", stack)
-    summary = f"it hangs or is too slow, and was stopped after {limit_s:.0f} s"
-    return Outcome(Verdict.FAILED, summary, stack, has_timed_out=True)
 
 
 def _read_stack(file: Path) -> str:
@@ -132,17 +110,15 @@ def _read_stack(file: Path) -> str:
 
 
 def answer_call(folder: Path) -> NoReturn:
-    """Run the check that `run_check` has described in `folder`, write its outcome there, and exit."""
-    call = json.loads((folder / _CALL_FILE).read_bytes())
-    system.disable_crash_reports()
-    link.end_with_parent(call["parent_pid"])
-    with (folder / _STACKS_FILE).open("w", encoding="utf-8") as stacks, exit_on_signals():
-        faulthandler.enable(stacks)
-        faulthandler.dump_traceback_later(max(call["dump_stacks_at_s"] - time.time(), 0.01), file=stacks)
-        outcome = _call(call["function"], call["arguments"])
-        shared_files.replace_text(folder / _OUTCOME_FILE, json.dumps(asdict(outcome)))
-        sys.stdout.flush()
-        os._exit(0)  # freeing a GPU that has failed can hang
+    """Run the check that `run_check` asks for. If it crashes or hangs, its stacks go into a file in `folder`."""
+
+    def check(_: bytes, function: str, arguments: dict[str, object], dump_stacks_at_s: float) -> Reply:
+        with (folder / _STACKS_FILE).open("w", encoding="utf-8") as stacks:
+            faulthandler.enable(stacks)
+            faulthandler.dump_traceback_later(max(dump_stacks_at_s - time.time(), 0.01), file=stacks)
+            return Reply(asdict(_call(function, arguments)))
+
+    serve(lambda: {"check": check})
 
 
 def _call(function: str, arguments: dict[str, object]) -> Outcome:
