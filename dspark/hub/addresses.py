@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from urllib.parse import parse_qs, unquote, urlsplit
+from urllib.parse import parse_qs, quote, unquote, urlsplit
 
 from dspark.hub import gguf_names
 from dspark.models.config import ModelConfigError
@@ -23,7 +23,7 @@ def to_name(address: str) -> str | None:
     Raise ModelConfigError for an address of the hub that no name can stand for.
     """
     parts = _ADDRESS.fullmatch(address.strip())
-    if parts is None or (parts["host"] and not _is_hub(parts["host"])):
+    if parts is None or (parts["host"] and parts["host"].lower() not in _list_hub_hosts()):
         return None
     repository = parts["repository"].removesuffix(".git")
     if repository.partition("/")[0] in _NOT_MODELS:
@@ -50,8 +50,22 @@ def to_name(address: str) -> str | None:
     return name
 
 
-def _is_hub(host: str) -> bool:
+def list_addresses(name: str) -> list[str]:
+    """Return the addresses of ORG/NAME[:TAG] that the hub's pages and other programs show."""
+    repository, _, tag = name.partition(":")
+    if not tag:
+        endings = ["", "/", ":latest", ".git", "/tree/main"]
+    elif tag.endswith(".gguf"):
+        pages = [f"/blob/main/{tag}", f"/resolve/main/{tag}", f"/resolve/main/{tag}?download=true"]
+        endings = [f":{tag}", f"/{tag}", f"?show_file_info={tag}", f"?show_file_info={quote(tag, safe='')}", *pages]
+    else:
+        endings = [f":{tag}", f"/tree/main/{tag}"]
+    schemes = ("", "https://", "http://", "www.", "https://www.")
+    beginnings = ["hf://", *(f"{scheme}{host}/" for scheme in schemes for host in _list_hub_hosts())]
+    return [beginning + repository + ending for beginning in beginnings for ending in endings]
+
+
+def _list_hub_hosts() -> list[str]:
     from huggingface_hub import constants
 
-    hosts = [urlsplit(url).netloc for url in (constants.HUGGINGFACE_CO_URL_HOME, constants.ENDPOINT)]
-    return host.lower() in ("hf.co", *hosts)
+    return ["hf.co", *(urlsplit(url).netloc for url in (constants.HUGGINGFACE_CO_URL_HOME, constants.ENDPOINT))]

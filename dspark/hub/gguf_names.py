@@ -124,6 +124,14 @@ def is_quantisation(word: str) -> bool:
     return QUANTISATION.match(f"-{word}", 1) is not None
 
 
+def list_quantisations(name: str) -> set[str]:
+    """Return the quantisations in a GGUF's name, such as `UD-Q4_K_XL` and `Q4_K_XL`, also where words follow them."""
+    stem = short_name(name)
+    starts = [0, *(separator.end() for separator in re.finditer(r"[-._]", stem))]
+    ends = [*(separator.start() for separator in re.finditer(r"[-.]", stem)), len(stem)]
+    return {stem[start:end] for start in starts for end in ends if is_quantisation(stem[start:end])}
+
+
 def short_name(name: str) -> str:
     """Return a GGUF's name without its folder, its part number and its suffix."""
     return PurePosixPath(GGUF_PART.sub("", name)).stem

@@ -65,6 +65,21 @@ def find_listed_name(name: str) -> str | None:
     return file.relative_to(_models(home)).as_posix() if file and home else None
 
 
+def list_spellings(listed_name: str) -> list[str]:
+    """Return the names that may select a file of `list_models`. Without a quantisation, some may select a neighbour."""
+    home = _home()
+    if home is None or listed_name.count("/") < 2:
+        return []
+    catalogue = home / "hub" / "models"
+    entries = [file.parent.relative_to(catalogue).as_posix() for file in visible_files(catalogue, "*/*/model.yaml")]
+    path = f"{listed_name.lower()}/"
+    keys = [
+        *_keys(listed_name),
+        *(key for key in entries if path.startswith(tuple(_bases(home, key, _MAX_BASE_DEPTH)))),
+    ]
+    return [*keys, *(f"{key}@{tag}" for key in keys for tag in gguf_names.list_quantisations(listed_name))]
+
+
 def list_models(only: str | None = None) -> dict[str, list[Path]]:
     """Return the files of each GGUF by its path in LM Studio's folder, which `find` accepts as a name.
 

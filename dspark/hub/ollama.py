@@ -59,6 +59,12 @@ def find_listed_name(name: str) -> str | None:
     return found.name if found else None
 
 
+def list_spellings(listed_name: str) -> list[str]:
+    """Return a name of `ollama list` with and without the default namespace and tag."""
+    prefixes = [""] if "/" in listed_name else ["", "library/"]
+    return [prefix + name for prefix in prefixes for name in (listed_name, listed_name.removesuffix(":latest"))]
+
+
 def find_manifest_file(name: str) -> Path | None:
     found = _find_manifest(name)
     return found.path if found else None

@@ -1,7 +1,6 @@
 """Short names such as `qwen3.5:4b`: what they stand for, what wins over them, and what `rm` deletes by them."""
 
 import json
-from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
@@ -11,12 +10,10 @@ from dspark.app.storage import inventory
 from dspark.errors import UserError
 from dspark.hub import catalog, family_names, short_names
 from dspark.hub.hub import canonical_name, locate
+from dspark.hub.spellings import list_spellings
 from dspark.startup import speculative
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
-from dspark_spark.http import EndpointSettings
-from dspark_spark.http.admission import checked_model
-from dspark_spark.requests.errors import ApiError
 from tests.hub.other_programs import OWN_HOST, pulled, put
 
 QWEN = "unsloth/Qwen3.5-4B-MTP-GGUF:Q4_K_M"
@@ -96,10 +93,7 @@ def test_a_short_name_works_in_every_role(download):
 
 
 def test_a_request_may_use_the_short_name_of_the_served_model():
-    engine = SimpleNamespace(model_name=QWEN)
-    assert checked_model(engine, EndpointSettings(), "qwen3.5:4b") == "qwen3.5:4b"
-    with pytest.raises(ApiError):
-        checked_model(engine, EndpointSettings(), "qwen3.5:9b")
+    assert list_spellings(QWEN) & {"qwen3.5:4b", "qwen3.5:9b"} == {"qwen3.5:4b"}
 
 
 @pytest.mark.parametrize("layers", [("model",), ("model", "adapter")])

@@ -17,7 +17,9 @@ def cache_files(cache, repository, files):
     for name, content in files.items():
         blob = put(folder / "blobs" / hashlib.sha256(content).hexdigest())
         blob.write_bytes(content)
-        (snapshot / name).symlink_to(os.path.relpath(blob, snapshot))
+        link = snapshot / name
+        link.parent.mkdir(exist_ok=True)
+        link.symlink_to(os.path.relpath(blob, link.parent))
     return snapshot
 
 

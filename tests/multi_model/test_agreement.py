@@ -20,6 +20,7 @@ from dspark.app.serving import model_setup
 from dspark.app.storage import inventory, removal
 from dspark.errors import UserError
 from dspark.hub import ollama
+from dspark.hub.spellings import list_spellings
 from dspark.models.engines.llama_cpp import library
 from dspark.targets import source
 from dspark_spark.http.admission import checked_model
@@ -127,8 +128,9 @@ def none_if_refused(ask):
 def list_single_servers_that_accept(name, served_names):
     accepting = []
     for served_name in served_names:
+        settings = EndpointSettings(model_spellings=list_spellings(served_name))
         try:
-            checked_model(SimpleNamespace(model_name=served_name), EndpointSettings(), name)
+            checked_model(SimpleNamespace(model_name=served_name), settings, name)
         except ApiError:
             continue
         accepting.append(served_name)

@@ -87,7 +87,7 @@ class EmbeddingServer:
         engine = EmbeddingEngine(embedder, name, facts, metrics)
         engine.on_hang = endpoints.prepare_exit
         settings = endpoints.endpoint_settings(endpoint.http, SamplingDefaults(), facts)
-        settings = replace(settings, checks_model_names=endpoint.checks_model_names)
+        settings = endpoints.with_model_names(settings, endpoint, name)
         app = build_app(engine, self._tokenizer, metrics, settings, auto_truncate=self._options.auto_truncate)
         engine.start()
         try:

@@ -279,6 +279,15 @@ def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapp
     )
 
 
+def with_model_names(settings: EndpointSettings, endpoint: Endpoint, served_name: str) -> EndpointSettings:
+    """Return the settings with the names that a request's `model` may have."""
+    from dspark.hub.spellings import list_spellings
+
+    if not endpoint.checks_model_names:
+        return replace(settings, checks_model_names=False)
+    return replace(settings, model_spellings=list_spellings(served_name))
+
+
 def _digest_request_defaults(settings: EndpointSettings, template: str) -> dict[str, object]:
     """Return the facts by which the replicas of an endpoint are compared. /ready needs no key, so they are digests."""
     values = {
@@ -314,7 +323,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
     advice = chat_advice.advise(
         spark.model_name, endpoint.http.generation_config, defaults, reasons_by_default=reasons_by_default
     )
-    settings = replace(settings, chat_advice=advice, checks_model_names=endpoint.checks_model_names)
+    settings = with_model_names(replace(settings, chat_advice=advice), endpoint, name)
     settings = replace(settings, slots=spark.engine.settings.slots, queue_limit=spark.engine.settings.queue_limit)
     digests = _digest_request_defaults(settings, spark.tokenizer.template_source)
     facts = ChainMap(spark.group_facts, spark.facts, digests)  # the first two follow the target

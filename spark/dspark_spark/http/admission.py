@@ -5,7 +5,6 @@ Purpose: the checks that every generating route makes before it spends time on t
 
 from __future__ import annotations
 
-from dspark.hub.model_names import is_name_of
 from dspark_spark.engine.api import EngineStatus
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests.errors import ApiError, clip, unavailable
@@ -39,8 +38,8 @@ def checked_model(engine: EngineStatus, settings: EndpointSettings, asked: str |
         return engine.model_name
     if not settings.checks_model_names:
         return asked
-    names = model_names(engine, settings)
-    if asked.casefold() in map(str.casefold, names) or is_name_of(asked, engine.model_name):
+    spelling = asked.casefold()
+    if spelling in map(str.casefold, model_names(engine, settings)) or spelling in settings.model_spellings:
         return asked
     message = f"the model {clip(asked)!r} does not exist; this server has {engine.model_name!r}"
     raise ApiError(404, message, param="model", code="model_not_found")

@@ -43,6 +43,8 @@ class EndpointSettings:
     chat_advice: ChatAdvice = field(default_factory=ChatAdvice)
     model_aliases: tuple[str, ...] = ()
     """Further names that a request's `model` may have."""
+    model_spellings: frozenset[str] = frozenset()
+    """The other names, case-folded, that stand for the model, such as its short name. /v1/models lists none."""
     checks_model_names: bool = True
     """Whether a request with any other name is refused. Behind a gateway, the name has been resolved already."""
     api_key_file: Path | None = None
