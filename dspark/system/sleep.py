@@ -6,11 +6,12 @@ process, so it ends with this process however that ends. Windows forgets the req
 
 from __future__ import annotations
 
-import subprocess
+import os
 import sys
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from subprocess import DEVNULL
 
 from dspark.system.processes import Subprocess
 
@@ -50,8 +51,13 @@ def _list_inhibitors(reason: str) -> list[list[str]]:
 
 
 def _run_until_closed(command: list[str], stack: ExitStack) -> None:
-    child = Subprocess([*command, "cat"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    assert child.stdin is not None
-    stack.callback(child.stdin.close)
+    read_end, write_end = os.pipe()
+    stack.callback(os.close, write_end)
+    # kde-inhibit replaces its command's standard input, but passes other descriptors on. systemd-inhibit closes those.
+    arguments = [*command, "cat", f"/dev/fd/{read_end}"] if command[0] == "kde-inhibit" else [*command, "cat"]
+    try:
+        child = Subprocess(arguments, stdin=read_end, stdout=DEVNULL, stderr=DEVNULL, pass_fds=[read_end])
+    finally:
+        os.close(read_end)
     stack.callback(child.terminate)  # it may still wait for a desktop that does not answer
     threading.Thread(target=child.wait, name="dspark-inhibitor", daemon=True).start()

@@ -1,5 +1,6 @@
 """A guest keeps its machine awake through the system's programs, for which scripts stand in here."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -47,4 +48,20 @@ def test_the_inhibitor_ends_with_a_process_that_is_killed(log):
     with subprocess.Popen([sys.executable, "-c", HOLD_AND_DIE], stdin=subprocess.PIPE):
         wait_until(log.read_text)
         assert "ended" not in log.read_text()
+    wait_until(lambda: "ended" in log.read_text())
+
+
+@pytest.mark.system
+@pytest.mark.skipif(sys.platform != "linux", reason="KDE's program is used only on Linux")
+def test_the_command_of_kde_inhibit_ends_although_it_gets_another_input(tmp_path, monkeypatch):
+    log = tmp_path / "log"
+    os.mkfifo(endless_input := tmp_path / "input")
+    (tmp_path / "cat").symlink_to(shutil.which("cat"))
+    script = tmp_path / "kde-inhibit"
+    script.write_text(f'#!/bin/sh\nshift\necho began > {log}\n"$@" <> {endless_input}\necho ended > {log}\n')
+    script.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with subprocess.Popen([sys.executable, "-c", HOLD_AND_DIE], stdin=subprocess.PIPE):
+        wait_until(lambda: log.exists() and log.read_text())
+        assert log.read_text() == "began\n"
     wait_until(lambda: "ended" in log.read_text())
