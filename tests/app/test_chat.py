@@ -7,17 +7,20 @@ import json
 import os
 import re
 import select
+import socket
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from contextlib import nullcontext
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
-from dspark.app.chat import session
+from dspark.app.chat import piped_text, session
 from dspark.app.chat.answer import Answer, verdict
 from dspark.app.chat.client import Client
 from dspark.app.chat.conversation import ChatOptions, Conversation
@@ -86,7 +89,7 @@ def test_reasoning_stands_apart_and_counts_in_a_comparison(monkeypatch):
 
 
 def test_an_answer_goes_on_past_the_end_of_a_real_servers_context(tiny_endpoint, capsys):
-    conversation = Conversation(options(tiny_endpoint.url, max_tokens=48), Console(), Console())
+    conversation = Conversation(replace(options(tiny_endpoint.url, max_tokens=48), prompt=None), Console(), Console())
     conversation.history = History(turns=(Turn(Question("x" * 220), "y"),))
     conversation.ask("hi")
     assert conversation.history.dropped_turns == 1
@@ -244,17 +247,24 @@ def test_piped_text_joins_a_question_and_only_the_answer_is_output(canned):
     assert questions(canned) == [["/new\nPELICAN\n\nWhich word?"]]
 
 
-def test_prompt_leaves_a_loops_input_unread_and_says_so(canned, monkeypatch, tmp_path, capsys):
-    (tmp_path / "questions").write_text("next\n")
-    with (tmp_path / "questions").open() as file:
-        monkeypatch.setattr(sys, "stdin", file)
-        app(["chat", "--url", f"127.0.0.1:{canned.server_port}", "--prompt", "hi"], standalone_mode=False)
-        assert file.read() == "next\n"
-    assert "--prompt does not send piped text" in capsys.readouterr().err
+@pytest.mark.parametrize("kind", ["pipe", "socket"])
+@pytest.mark.parametrize(("text", "is_closed"), [(b"text\n", True), (b"text\n", False), (b"", False), (b"", True)])
+def test_prompt_is_refused_if_piped_text_would_be_lost(canned, monkeypatch, kind, text, is_closed):
+    monkeypatch.setattr(piped_text, "_END_OF_PIPE_TIMEOUT_S", 30 if text or is_closed else 0.01)
+    reading, writing = os.pipe() if kind == "pipe" else [end.detach() for end in socket.socketpair()]
+    is_refused = bool(text) or (kind == "pipe" and not is_closed)
+    with open(reading) as stdin, open(writing, "wb", buffering=0) as writer:
+        monkeypatch.setattr(sys, "stdin", stdin)
+        writer.write(text)
+        if is_closed:
+            writer.close()
+        with pytest.raises(UserError, match="does not send piped text") if is_refused else nullcontext():
+            app(["chat", "--url", f"127.0.0.1:{canned.server_port}", "--prompt", "hi"], standalone_mode=False)
+    assert questions(canned) == ([] if is_refused else [["hi"]])
 
 
 @pytest.mark.parametrize(
-    ("words", "status"), [("hi", 3), ("hi --max-tokens 9", 3), ("hi --max-tokens 5", 0), ("--prompt hi", 0)]
+    ("words", "status"), [("hi", 3), ("hi --max-tokens 9", 3), ("hi --max-tokens 5", 0), ("--prompt hi", 3)]
 )
 def test_the_status_reports_a_limit_that_was_not_asked_for(canned, words, status):
     event = {"choices": [{"delta": {}, "finish_reason": "length"}], "usage": {"completion_tokens": 5}}
@@ -266,7 +276,7 @@ def test_the_status_reports_a_limit_that_was_not_asked_for(canned, words, status
 def test_a_named_image_is_said_not_to_be_sent(canned, monkeypatch, tmp_path, path):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "my cat.PNG").touch()
-    assert ("is not sent" in typed(canned, "", f"What is in {path}?")) == ("cat" in path)
+    assert ("is not sent" in typed(canned, f"What is in {path}?\n")) == ("cat" in path)
 
 
 def with_images(text, *urls):

@@ -1,6 +1,7 @@
 """What the terminal chat sends: the turns that fit, text files, the reasoning switch, sampling and the model."""
 
 import os
+import re
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -121,7 +122,7 @@ def sources():
         ("--file src/a.py src/lib src/z.py", "src/lib is a folder"),
         ("--file=src/a.py src/lib", "src/lib is a folder"),
         ("--file src/a.py model src/z.py", "would not be attached"),
-        ("--file src/a.py typo.py src/z.py", "src/z.py would not be attached"),
+        ("--file src/a.py typo.py src/z.py", "would not be attached|no file typo.py"),
         ("--file src/a.py --temperature 0 name src/z.py", "src/z.py would not be attached"),
         ("--image src/a.py src/z.py", "is not a PNG"),
     ],
@@ -149,22 +150,32 @@ def test_pipes_network_paths_and_any_names_are_attached(server, sources):
 
 
 @pytest.mark.parametrize(
-    ("words", "warning"),
+    ("words", "problem"),
     [
-        (["Review this:", "src/z.py"], "the file src/z.py is not sent"),
+        (["Review this:", "src/z.py"], "src/z.py would not be attached"),
         (["--file", "src/a.py", "*.rs", "Why?"], "there is no file *.rs"),
         (["Compare these.", "--file", "src/a.py", "typo.py"], "there is no file typo.py"),
         (["Compare these.", "--file", "src/a.py", "docs/*.md"], "there is no file docs/*.md"),
         (["Compare these.", "--file", "src/a.py", "Makefil"], "there is no file Makefil"),
         (["--file", "src/a.py", "typo.py"], "there is no file typo.py"),
-        (["--file", "src/a.py", "typo.py", "../typo", "Why?"], "there is no file ../typo"),
-        (["请看图片.png里的字"], "the image 图片.png is not sent"),
-        (["--file", "src/a.py"], "ended without an answered question about a.py"),
+        (["--file", "src/a.py", "../typo", "Why?"], "there is no file ../typo"),
+        (["请看图片.png里的字"], "the image 图片.png would not be sent"),
     ],
 )
-def test_a_file_that_is_not_sent_gets_a_warning(server, sources, words, warning):
+def test_a_single_question_is_refused_if_a_named_file_would_not_be_sent(server, sources, words, problem):
     Path("图片.png").touch()
-    assert warning in server.chat("", *words).stderr
+    with pytest.raises(UserError, match=re.escape(problem)):
+        server.chat("", *words)
+    assert server.accepted == []
+
+
+def test_piped_text_may_name_any_file(server):
+    Path("logo.png").touch()
+    assert "warning" not in server.chat("![](logo.png)", "Summarise this.").stderr
+
+
+def test_a_chat_says_if_it_ends_before_its_attachment_is_sent(server, sources):
+    assert "ended without an answered question about a.py" in server.chat("", "--file", "src/a.py").stderr
 
 
 @pytest.mark.parametrize("words", [["Why?"], ["What", "is", "os.path"], ["What is in a.py"]])

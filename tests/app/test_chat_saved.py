@@ -72,6 +72,18 @@ def test_dropped_turns_return_in_a_larger_context_that_only_the_answer_reveals(s
     assert server.last_prompt[0] == "q1"
 
 
+def test_a_single_question_drops_no_turn_of_a_resumed_conversation(server):
+    server.max_context = 6
+    server.chat("q1\nq2\nq3\nq4\n/save long\n")
+    assert "q1" not in server.last_prompt
+    assert "--max-context" in server.chat("", "--resume", "long", "q5", status=3).stderr
+    assert server.last_prompt[-1] == "q4"
+    server.max_context = 10
+    server.answer = "too many words"
+    assert server.chat("", "--resume", "long", "q5", status=3).stdout.split() == ["too"]
+    assert server.last_prompt[::2] == ["q1", "q2", "q3", "q4", "q5"]
+
+
 def test_dropped_turns_are_saved_and_return_in_a_larger_context(server):
     server.max_context = 8
     server.chat("q1\nq2\nq3\nq4\nq5\n/save long\n")
@@ -161,7 +173,7 @@ def test_a_file_of_0_7_0_is_untouched_by_reading_and_whole_after_a_turn(server, 
     assert [path.name for path in folder.iterdir()] == ["trip-2.json"]
     assert (folder / "trip-2.json").read_bytes() == released
     for question in ("q3", "q4"):
-        server.chat("", "--resume", "trip-2", question)
+        server.chat(f"{question}\n", "--resume", "trip-2")
         image, text = server.accepted[-1]["messages"][1]["content"]
         assert image["image_url"]["url"] == "data:image/png;base64,iVBORw0KGgo="
         assert "Köln\n你好" in text["text"]
@@ -197,7 +209,9 @@ def test_a_damaged_attachment_is_named_keeps_its_place_and_is_repaired_by_its_or
     saved.create(with_file("whole"), "trip")
     (stored,) = (folder / "attachments").iterdir()
     stored.write_text("other")
-    assert "no longer sees notes.txt" in server.chat("", "--resume", "trip", "q3").stderr
+    with pytest.raises(UserError, match=r"no longer sees notes\.txt"):
+        server.chat("", "--resume", "trip", "q3")
+    assert "no longer sees notes.txt" in server.chat("q3\n", "--resume", "trip").stderr
     assert server.last_prompt[0] == "q"
     saved.create(with_file("whole"), "again")
     assert saved.load("trip").record.history.turns[0].question.files[0].text == "whole"

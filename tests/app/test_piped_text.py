@@ -72,6 +72,7 @@ def test_a_cut_character_costs_only_itself(capsys):
         (gzip.compress(b"text", mtime=0), None, "not text"),
         (b"\x7fELF\x02\x01\x01\0\0\0\0\0", None, "not text"),
         (b"y\n" * 60, None, "more than"),
+        (b"caf\xe9 au lait", "utf-8", "not valid utf-8 at byte 3"),
         (b"text", "klingon", "--encoding klingon"),
     ],
 )

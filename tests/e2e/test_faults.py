@@ -389,7 +389,7 @@ def test_serve_says_how_to_use_it_and_sigterm_ends_it_with_its_workers(packed_pa
         workers = running.workers()
         assert len(workers) == 2
         command = ready_lines(Http(port=int(running.url.rpartition(":")[2])), "target")[1].partition(":")[2]
-        shown = subprocess.run(f"{command} --prompt abc --max-tokens 8", shell=True, capture_output=True, text=True)
+        shown = subprocess.run(f"{command} abc --max-tokens 8 < /dev/null", shell=True, capture_output=True, text=True)
         assert (shown.returncode, "tokens/s" in shown.stderr) == (0, True), shown
         client = OpenAI(base_url=f"{running.url}/v1", api_key="none", max_retries=0)
         answer = client.completions.create(

@@ -1,7 +1,7 @@
 """Reads the paths that follow `--file` and `--image` on a command line, where a shell has expanded a pattern.
 
-Invariant: an existing path after these options is attached, is the model, or is refused. It never becomes a word of
-the question.
+Invariant: an argument that is a file's path is attached, is the model, or is refused. It never becomes a word of the
+question.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from collections.abc import Sequence, Set
 from itertools import dropwhile, takewhile
 from pathlib import Path
 
-from dspark.app import console
 from dspark.app.chat import attachments, typed_paths
 from dspark.errors import UserError
 
 _OPTIONS = ("--file", "--image")
+_QUOTING_ADVICE = "If it is a word of the question, put the whole question in quotes."
 _FILE_NAME = re.compile(r"\S*(\w\.[A-Za-z]\w*|[\w*.~][/\\][\w*.]\S*|[*?\]]\.\w+)|\.\w\S*")
 
 
@@ -41,7 +41,7 @@ def repeat_for_following_paths(words: Sequence[str]) -> list[str]:
 
 
 def check_question(question_words: Sequence[str], attached: Sequence[str | Path], command_line: Sequence[str]) -> None:
-    """Raise UserError if a path after the attachments would become a word of the question, and warn of any other."""
+    """Raise UserError if a path, even a mistyped one, would become a word of the question."""
     attached_paths = {attachments.real_path(Path(path)) for path in attached}
     later_words = set(dropwhile(lambda word: word.partition("=")[0] not in _OPTIONS, command_line))
     intended_paths = _guess_intended_paths(question_words, later_words)
@@ -49,16 +49,13 @@ def check_question(question_words: Sequence[str], attached: Sequence[str | Path]
         is_named_path = bool(re.search(r"\w", word)) and typed_paths.exists_locally(word)  # unlike the / of `1 / 2`
         if not is_named_path:
             if word in intended_paths:
-                console.note(f"warning: there is no file {word}, so that word is sent as part of the question")
+                raise UserError(f"there is no file {word}: correct that name. {_QUOTING_ADVICE}")
         elif attachments.real_path(Path(word)) in attached_paths:
             continue
-        elif word in later_words:
+        elif word in later_words or not typed_paths.is_folder(word):
             raise UserError(
-                f"{word} would not be attached: put only existing files directly after --file or --image. "
-                "If it is a word of the question, put the whole question in quotes."
+                f"{word} would not be attached: put files directly after --file or --image. {_QUOTING_ADVICE}"
             )
-        elif not typed_paths.is_folder(word) and not typed_paths.find_images(word):  # the chat warns of images
-            console.note(f"warning: the file {word} is not sent, so the model sees only its name. Use --file FILE.")
 
 
 def _guess_intended_paths(question_words: Sequence[str], later_words: Set[str]) -> list[str]:

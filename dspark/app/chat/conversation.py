@@ -36,8 +36,6 @@ class ChatOptions:
     shows_statistics: bool = True
     shows_prefill: bool = True
     """Whether a line may show a prefill's progress. A server's log on the same terminal would run into it."""
-    fails_if_cut: bool = True
-    """Whether the exit status reports an answer that was cut off by a limit other than `max_tokens`."""
     images: Sequence[attachments.Image] = ()
     """The images of the first question."""
     files: Sequence[attachments.TextFile] = ()
@@ -92,6 +90,8 @@ class Conversation:
         if resumed:
             self._take_up(resumed)
             self._apply_options(resumed)
+        if self.options.prompt is not None:
+            self.history = self.history.with_all_turns_sent()
 
     def resume(self, chat: saved.SavedChat) -> None:
         """Go on with a saved conversation, with its own settings but with the present model."""
@@ -141,7 +141,7 @@ class Conversation:
         """Add one turn. Raises ChatError, and then the conversation stays as it was."""
         self._unanswered_text = text
         self._follow_restarted_server()
-        exchange = Exchange(self.client, self.history, self._build_question(text), self.options.max_tokens)
+        exchange = self._build_exchange(self.history, self._build_question(text))
         earlier_history = self.history
         self._stream(exchange)
         self._keep(exchange)  # before anything is printed, so that a late Ctrl-C cannot lose the turn
@@ -158,7 +158,7 @@ class Conversation:
         self._follow_restarted_server()
         earlier_history = self.history
         question = earlier_history.turns[-1].question
-        exchange = Exchange(self.client, earlier_history.without_last_turn(), question, self.options.max_tokens)
+        exchange = self._build_exchange(earlier_history.without_last_turn(), question)
         self._stream(exchange)
         is_answered = bool(exchange.answer.text) and not exchange.answer.is_stopped
         if is_answered:
@@ -184,7 +184,7 @@ class Conversation:
         answers = []
         for title, speculate in (("Without drafts:", False), ("With drafts:", True)):
             self.display.console.print(title, style="bold")
-            exchange = Exchange(self.client, history, question, self.options.max_tokens, may_continue=False)
+            exchange = self._build_exchange(history, question, may_continue=False)
             # One seed makes the texts equal. A salt for each keeps the second from finding its prompt in the cache.
             self._stream(exchange, seed=seed, cache_salt=secrets.token_hex(8), dspark_speculate=speculate)
             if text and speculate and not exchange.answer.is_stopped:
@@ -267,8 +267,8 @@ class Conversation:
         self._unanswered_text = None
         self.history = chat.record.history
         self.think = chat.record.think
-        for warning in saved.describe_lost_attachments(chat):
-            self.display.warn(warning)
+        for loss in saved.describe_lost_attachments(chat):
+            self.display.warn(f"warning: {loss}")
 
     def _apply_options(self, chat: saved.SavedChat) -> None:
         """Let the command line change the conversation that it opens, and announce each change."""
@@ -289,16 +289,23 @@ class Conversation:
             self.display.warn(f"From its next turn on, {chat.name!r} has {' and '.join(changes)}.")
 
     def _build_question(self, text: str) -> Question:
-        """Add the attachments to `text`, and warn of each image file that it only names."""
+        if self.options.prompt is None:  # the command has checked a single question, and refuses it instead
+            self._warn_of_unsent_images(text)
+        return Question(text, tuple(self.attached_images), tuple(self.attached_files))
+
+    def _warn_of_unsent_images(self, text: str) -> None:
         sent_images = [image for turn in self.history.sent_turns for image in turn.question.images if image.url]
         visible_paths = {image.path for image in sent_images + self.attached_images}
-        remedy = "/image FILE" if self.options.prompt is None else "--image FILE"
         for path in typed_paths.find_images(text):
             if attachments.real_path(path) not in visible_paths:
                 self.display.warn(
-                    f"warning: the image {path} is not sent, so the model sees only its name. Use {remedy}."
+                    f"warning: the image {path} is not sent, so the model sees only its name. Use /image FILE."
                 )
-        return Question(text, tuple(self.attached_images), tuple(self.attached_files))
+
+    def _build_exchange(self, history: History, question: Question, *, may_continue: bool = True) -> Exchange:
+        """A single question drops no turns, because a script would never notice."""
+        may_drop = self.options.prompt is None
+        return Exchange(self.client, history, question, self.options.max_tokens, may_drop, may_drop and may_continue)
 
     def _stream(self, exchange: Exchange, **fields: object) -> None:
         """Stream one answer to the console. Ctrl-C stops it, which cancels it at the server."""

@@ -19,13 +19,22 @@ from dspark.app.chat.timing import Stopwatch
 
 _TOO_LONG_CODES = ("context_length_exceeded", "body_too_large")
 _QUESTION_TOO_LONG = "This question is too long by itself. Shorten it, or start the model with a larger --max-context."
+_CONVERSATION_TOO_LONG = (
+    "The saved conversation does not fit. Start the model with a larger --max-context, or resume without a question: "
+    "a chat drops its oldest turns."
+)
 _REASONING_RESTARTS = "\n\n[The context is full, so the reasoning begins again with fewer turns.]\n\n"
+
+
+class ConversationTooLong(ChatError):
+    """The earlier turns and the question exceed the context, and no turn may be dropped."""
 
 
 @dataclass(slots=True)
 class Exchange:
     """A question on its way to an answer. Afterwards, `history` says which turns had to be dropped for it.
 
+    Without `may_drop`, a conversation that does not fit raises `ConversationTooLong`.
     With `may_continue`, an answer that reaches the end of the context goes on after a drop.
     """
 
@@ -33,6 +42,7 @@ class Exchange:
     history: History
     question: Question
     max_tokens: int | None
+    may_drop: bool = True
     may_continue: bool = True
     shows_prefill: bool = True
     answer: Answer = field(default_factory=Answer)
@@ -65,6 +75,8 @@ class Exchange:
                     if self.answer.text:  # only its continuation was refused, so the answer stays cut off
                         return
                     raise ChatError(f"{error}\n{_QUESTION_TOO_LONG}") from None
+                if not self.may_drop:
+                    raise ConversationTooLong(f"{error}\n{_CONVERSATION_TOO_LONG}") from None
             else:
                 if not self._should_continue():
                     return

@@ -6,7 +6,9 @@ chardet detects any encoding other than UTF-8. For a legacy code page, a note na
 from __future__ import annotations
 
 import codecs
+import errno
 import os
+import queue
 import re
 import stat
 import sys
@@ -19,19 +21,36 @@ from dspark.errors import UserError
 MAX_INPUT_BYTES = 16 << 20
 """A bound far above any model's context, so that an endless pipe cannot fill the memory."""
 _WAIT_NOTE_AFTER_S = 3.0
+_END_OF_PIPE_TIMEOUT_S = 1.0
 _MIN_CONFIDENCE = 0.01
 """chardet's confidence is low for short texts even when it is right. Below this, it has recognised no language."""
 _UTF_16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _NOT_TEXT = "is not text: attach an image with --image or /image, and convert a PDF or Word file to text first"
 
 
-def is_redirected() -> bool:
-    """Return whether standard input is a pipe or a file with content, without reading it."""
+def may_have_text() -> bool:
+    """Return whether standard input has text, or is a pipe that may still bring some. This consumes up to one byte."""
     try:
-        status = os.fstat(sys.stdin.fileno())
+        descriptor = sys.stdin.fileno()
+        is_socket = stat.S_ISSOCK(os.fstat(descriptor).st_mode)
     except (OSError, ValueError):
         return False
-    return stat.S_ISFIFO(status.st_mode) or status.st_size > 0
+    if os.isatty(descriptor):
+        return False
+    first_byte: queue.SimpleQueue[bytes] = queue.SimpleQueue()
+
+    def read_first_byte() -> None:
+        try:
+            first_byte.put(os.read(descriptor, 1))
+        except OSError:  # nohup leaves a standard input that cannot be read
+            first_byte.put(b"")
+
+    # Windows cannot poll a pipe, so a thread waits for it.
+    threading.Thread(target=read_first_byte, daemon=True).start()
+    try:
+        return bool(first_byte.get(timeout=_END_OF_PIPE_TIMEOUT_S))
+    except queue.Empty:
+        return not is_socket  # Node gives each child a socket that stays open, while a shell's `|` makes a pipe
 
 
 def read_all(encoding: str | None) -> str:
@@ -43,9 +62,10 @@ def read_all(encoding: str | None) -> str:
     reminder.start()
     try:
         raw = sys.stdin.buffer.read(MAX_INPUT_BYTES + 1)
-    except OSError as error:  # nohup leaves a standard input that cannot be read
-        note(f"warning: standard input cannot be read: {error}")
-        return ""
+    except OSError as error:
+        if error.errno == errno.EBADF:  # nohup leaves a standard input that is not open for reading
+            return ""
+        raise UserError(f"standard input cannot be read: {error.strerror}") from None
     finally:
         reminder.cancel()
     return decode(raw, encoding)
@@ -65,12 +85,15 @@ def decode(raw: bytes, encoding: str | None = None, source: str = "standard inpu
         raise UserError(f"{source} has more than {MAX_INPUT_BYTES >> 20} MiB: send a part of it")
     if raw.startswith(b"%PDF-"):  # it may be valid UTF-8
         raise UserError(f"{source} {_NOT_TEXT}")
+    is_named = encoding is not None
     encoding = encoding or ("utf-8" if _is_utf8(raw) else _detect_encoding(raw, source))
     try:
         text = raw.decode(encoding)
     except LookupError:
         raise UserError(f"--encoding {encoding}: give a name such as utf-8, utf-16, cp1252 or shift_jis") from None
     except UnicodeDecodeError as error:
+        if is_named:
+            raise UserError(f"{source} is not valid {encoding} at byte {error.start}: correct --encoding") from None
         note(f"warning: {source}: bytes that are not valid {encoding} were replaced, the first at offset {error.start}")
         text = raw.decode(encoding, "replace")
     if "\0" in text:

@@ -5,9 +5,13 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
-from dspark.app.chat import piped_text
+from dspark.app.chat import attachments, piped_text, typed_paths
 from dspark.errors import UserError
+
+if TYPE_CHECKING:
+    from dspark.app.chat.saved import SavedChat
 
 _MODEL_NAME = re.compile(r"[\w.:/\\@~+-]*[\w/\\]|https?://\S+|\S+\.gguf", re.ASCII)
 
@@ -17,6 +21,23 @@ def split_model(first: str | None, rest: Sequence[str]) -> tuple[str | None, Seq
     if first is None or _MODEL_NAME.fullmatch(first) or os.path.exists(os.path.expanduser(first)):
         return first, rest
     return None, [first, *rest]
+
+
+def refuse_unsent_files(words: Sequence[str], images: Sequence[attachments.Image], resumed: SavedChat | None) -> None:
+    """Raise UserError if the model would lack an attachment of `resumed`, or an image file that `words` name."""
+    visible_paths = {image.path for image in images}
+    if resumed:
+        from dspark.app.chat import saved
+
+        if lost := saved.describe_lost_attachments(resumed):
+            raise UserError(f"{lost[0]} To go on without it, resume the chat without a question.")
+        visible_paths |= {image.path for turn in resumed.record.history.turns for image in turn.question.images}
+    for path in typed_paths.find_images(" ".join(words)):
+        if attachments.real_path(path) not in visible_paths:
+            raise UserError(
+                f"the image {path} would not be sent: attach it with --image FILE. "
+                "To send only its name, pipe the question into `dspark run`."
+            )
 
 
 def compose(words: Sequence[str], encoding: str | None) -> str:

@@ -108,10 +108,10 @@ def is_same_name(first: str, second: str) -> bool:
 
 
 def describe_lost_attachments(chat: SavedChat) -> list[str]:
-    """Return a warning for each attachment whose content is not in the store."""
+    """Return a message for each attachment whose content is not in the store."""
     store_folder = AttachmentStore(folder()).folder
     return [
-        f"warning: the model no longer sees {name}, because {store_folder / digest} is missing or damaged. "
+        f"the model no longer sees {name}, because {store_folder / digest} is missing or damaged. "
         "Restore that file, or attach the original again."
         for name, digest, content in dict.fromkeys(chat.record.history.list_attachments())
         if not content

@@ -12,6 +12,7 @@ from rich.text import Text
 from dspark.app.chat import piped_text, slash_commands
 from dspark.app.chat.client import ChatError
 from dspark.app.chat.conversation import ChatOptions, Conversation
+from dspark.app.chat.exchange import ConversationTooLong
 from dspark.app.chat.markdown import DRAFT_STYLE
 from dspark.app.chat.screen import can_redraw
 from dspark.errors import UserError
@@ -41,6 +42,9 @@ def run(options: ChatOptions) -> int:
         return status
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
+    except ConversationTooLong as error:
+        conversation.display.complain(str(error))
+        return EXIT_CUT_OFF
     except ChatError as error:
         conversation.display.complain(str(error))
     except OSError as error:  # the client reports its own as ChatError
@@ -63,7 +67,7 @@ def _answer_once(conversation: Conversation, prompt: str) -> int:
     if not is_saved:
         return EXIT_FAILED
     _show_demonstration_note(conversation)
-    return EXIT_CUT_OFF if conversation.options.fails_if_cut and conversation.is_cut_by_server(answer) else 0
+    return EXIT_CUT_OFF if conversation.is_cut_by_server(answer) else 0
 
 
 def _answer_piped_lines(conversation: Conversation) -> int:

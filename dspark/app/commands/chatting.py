@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 import time
@@ -151,7 +152,7 @@ def run(
     output. A base model, which has no chat template, continues the text.
 
     The exit status is 1 if the server refuses or fails, 2 if the command or its input is wrong, 3 if the server's limit
-    cuts the answer off, and 130 after Ctrl-C.
+    cuts the answer off or leaves no room for a resumed conversation, and 130 after Ctrl-C.
     """
     model, question_words = question.split_model(model, words or ())
     resumed = _load_saved_chat(resume)
@@ -162,6 +163,8 @@ def run(
     if api_key_file and settings_files.is_transient(api_key_file):
         key_to_send(api_key_file)
     is_interactive = not question_words and sys.stdin.isatty()
+    if not is_interactive:
+        question.refuse_unsent_files(question_words, attached_images, resumed)
     prompt = None if is_interactive else question.compose(question_words, encoding)
     shows_progress = verbose or sys.stderr.isatty()
     server_options = {
@@ -414,7 +417,7 @@ def chat(
     max_tokens: MaxTokens = None,
     system: SystemPrompt = None,
     encoding: Encoding = None,
-    prompt: Annotated[str | None, Option(help="Ask this one question and exit, without reading piped text.")] = None,
+    prompt: Annotated[str | None, Option(help="Ask this one question and exit. Piped text is refused.")] = None,
     compare: Annotated[
         bool, Option("--compare", help="With a question: answer without and with drafts, and compare the times.")
     ] = False,
@@ -432,11 +435,16 @@ def chat(
     attached_images = [attachments.read_image(path) for path in images or ()]
     attached_files = attachments.read_text_files(files or (), encoding)
     key = key_to_send(api_key_file) if api_key_file else api_key
+    if words or prompt is not None:
+        question.refuse_unsent_files(words or [prompt or ""], attached_images, resumed)
     if words:
         prompt = question.compose(words, encoding)
-    elif prompt is not None and piped_text.is_redirected():
-        # Reading it would break scripts of earlier releases, such as `while read line; do dspark chat --prompt ...`.
-        console.note('warning: --prompt does not send piped text. To send it, leave the option out: dspark chat "..."')
+    elif prompt is not None and piped_text.may_have_text():
+        # Reading it would swallow the input of `while read line; do dspark chat --prompt ...`.
+        raise UserError(
+            '--prompt does not send piped text. To send it, leave the option out: dspark chat "QUESTION". '
+            f"To ask without it, add `< {os.devnull}`."
+        )
     if compare and prompt is None:
         raise typer.BadParameter("give a question too, or type /compare in the chat", param_hint="--compare")
     options = conversation.ChatOptions(
@@ -448,7 +456,6 @@ def chat(
         key,
         compare,
         encoding=encoding,
-        fails_if_cut=bool(words),
         model=model,
         names_model=model is not None,
         images=attached_images,
