@@ -281,6 +281,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
     ],
     "Installation and other platforms": [
         Tests("installed-packages", "tests/installation/test_installed.py", 20, resource=INSTALLATION),
+        Tests("lowest-versions", "tests/installation/test_lowest_versions.py", 2, resource=INSTALLATION),
         Tests("installed-tools", "tests/installation/test_tool_installation.py", 12, resource=INSTALLATION),
         Tests(
             "installed-debian",
