@@ -88,7 +88,7 @@ class Pairing(BaseModel):
 
     def is_namesake(self, other: Pairing) -> bool:
         """Return whether `other` may be the same machine with another key, to whose name `Store.add` gave a number."""
-        stems = [{pairing.name, re.sub(r"-[0-9]+$", "", pairing.name)} for pairing in (self, other)]
+        stems = [{pairing.name, re.sub(r"-([2-9]|[1-9][0-9]+)$", "", pairing.name)} for pairing in (self, other)]
         return self.role == other.role and self.key != other.key and bool(stems[0] & stems[1])
 
 

@@ -16,7 +16,7 @@ from dspark.errors import UserError
 from dspark.pairing import codes, guest, invitation_requests, ports
 from dspark.pairing.guest import Connected, Disconnected
 from dspark.pairing.host import Host
-from dspark.pairing.store import Store
+from dspark.pairing.store import Store, fingerprint
 from dspark_proto.join import pairing
 from dspark_proto.join.messages import MEMORY
 from dspark_proto.join.task import File, Task
@@ -100,9 +100,21 @@ def test_after_a_lost_key_join_needs_no_name_and_revoking_names_the_other_entry(
     assert f"join {new.name}" in "".join(capsys.readouterr())
 
     monkeypatch.setattr(guest, "REVOKE_TIMEOUT_S", 0.1)
-    output = run_pairings(machines.second, "--revoke", old.name).output
-    assert "could not be told" in output
-    assert f"{new.name} is still paired (last seen " in output
+    assert "could not be told" in run_pairings(machines.second, "--revoke", fingerprint(old.public_key)).output
+    assert [one.name for one in machines.second.pairings()] == [new.name]
+
+
+def test_revoking_a_name_leaves_none_of_its_keys_paired(tmp_path):
+    store = Store(tmp_path)
+    names = ["laptop", "laptop", "laptop", "node-1", "node-2"]
+    old, middle, new, *_ = (store.add("guest", bytes([number]) * 32, name) for number, name in enumerate(names))
+    refusal = str(run_pairings(store, "--revoke", middle.name).exception)
+    assert all(f"--revoke {fingerprint(one.public_key)}" in refusal for one in (old, middle, new))
+    assert len(store.pairings()) == 5
+    assert run_pairings(store, "--revoke", fingerprint(middle.public_key)).output.count("is revoked") == 1
+    assert "laptop-3 is revoked" in run_pairings(store, "--revoke", "laptop").output
+    assert run_pairings(store, "--revoke", "node-1").exit_code == 0
+    assert [one.name for one in store.pairings()] == ["node-2"]
 
 
 def test_revoking_on_a_guest_that_is_not_joined_reaches_the_host(machines, monkeypatch):

@@ -125,7 +125,7 @@ def _choose_host(store: Store, arguments: str, *, lends: bool) -> tuple[HostChoi
 def pairings(
     revoke: Annotated[
         str | None,
-        typer.Option(metavar="NAME", help="End the pairing with this machine. A running link to it ends at once."),
+        typer.Option(metavar="NAME", help="End the pairing that has this name or key. Its link ends at once."),
     ] = None,
     allow_lend: Annotated[
         str | None,

@@ -22,22 +22,37 @@ def set_permission(store: Store, name: str, service: str, *, is_allowed: bool) -
         store.set_allowed(guest, allowed | {service} if is_allowed else allowed - {service})
 
 
-def revoke(store: Store, name: str) -> str:
-    """Revoke the pairings with the machine `name`, and return the message for the user. Raises UserError."""
-    lines = [f"the pairing with {name} is revoked"]
-    for pairing in _find(store, name, "--revoke"):
+def revoke(store: Store, name_or_key: str) -> str:
+    """Revoke the pairings with a machine, and return the message for the user. Raises UserError."""
+    with_key = [pairing for pairing in store.pairings() if fingerprint(pairing.public_key) == name_or_key]
+    lines = []
+    for pairing in with_key or _find_with_namesakes(store, name_or_key):
+        name = pairing.name
+        lines.append(f"the pairing with {name} is revoked")
         # The host is told first. A running `dspark join` would otherwise do that, and this attempt be refused.
         try:
             if pairing.role == "host" and not tell_revoked(store, pairing):
                 lines.append(f"{name} could not be told, and still trusts this machine: revoke the pairing there too")
         finally:
             store.revoke(pairing)
-        for other in filter(pairing.is_namesake, store.pairings()):
-            lines.append(
-                f"warning: {other.name} is still paired ({other.describe_last_seen()}). "
-                f"If that is the same machine with another key, run: dspark pairings --revoke {other.name}"
-            )
-    return "\n".join(lines)
+    return "\n".join(dict.fromkeys(lines))  # a machine may be both a host and a guest
+
+
+def _find_with_namesakes(store: Store, name: str) -> list[Pairing]:
+    """Return the pairings with the machine `name` under all its keys. Raises UserError if the name is ambiguous.
+
+    A machine `laptop` that pairs again becomes `laptop-2`, and `laptop` stands for both. But `node-2` and `node-3` may
+    as well be two machines.
+    """
+    named = _find(store, name, "--revoke")
+    namesakes = [other for other in store.pairings() if any(pairing.is_namesake(other) for pairing in named)]
+    if all(other.name.startswith(f"{name}-") for other in namesakes):
+        return [*named, *namesakes]
+    lines = [f"--revoke {name}: nothing is revoked, since these may be one machine. Revoke each by its key:"]
+    for pairing in (*named, *namesakes):
+        key = fingerprint(pairing.public_key)
+        lines.append(f"  dspark pairings --revoke {key}  # {pairing.name}, {pairing.describe_last_seen()}")
+    raise UserError("\n".join(lines))
 
 
 def _find(store: Store, name: str, option: str) -> list[Pairing]:
