@@ -240,7 +240,7 @@ class CorpusWriter:
 
     def run(self, answer_tokens: int, report: Callable[[CorpusProgress], None]) -> None:
         """Write until the corpus holds `answer_tokens`. Conversations under way go on at the next call."""
-        self._directory.mkdir(parents=True, exist_ok=True)
+        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)  # its shards hold the prompts
         saved_at = time.monotonic()
         self._report = report
         while not self.progress.has_reached(answer_tokens):

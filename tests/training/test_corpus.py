@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -262,3 +263,8 @@ def test_a_packed_target_writes_the_rows_of_torchs_network(tmp_path: Path) -> No
     network = load_target(source, device="cpu", dtype=torch.float32)
     for s in Corpus(tmp_path / "corpus", SETTINGS.tap_layers, no_head).training:
         assert_rows_of(s, network, taps_error=0.02, rtol=0.05)
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX modes")
+def test_only_its_owner_can_read_a_corpus(written):
+    assert written.corpus.stat().st_mode & 0o077 == 0
