@@ -274,18 +274,10 @@ def test_a_bad_text_file_is_refused_by_name(server, content, problem):
         CliRunner().invoke(app, ["run", "--file", "bad", "Why?"], catch_exceptions=False)
 
 
-def test_the_fallback_sampling_yields_to_the_users_temperature(server):
-    server.props = {"dspark_chat": {"sampling": {"temperature": 0.8, "top_k": 40}}}
+def test_sampling_is_left_to_the_server_unless_the_user_gives_a_temperature(server):
     server.chat("q1\n")
     server.chat("q1\n", "--temperature", "0")
-    assert [(body["temperature"], body.get("top_k")) for body in server.accepted] == [(0.8, 40), (0, None)]
-
-
-def test_sampling_that_depends_on_reasoning_is_left_to_the_server(server):
-    by_reasoning = {"on": {"temperature": 1.0}, "off": {"temperature": 0.7}}
-    server.props = {"dspark_chat": {"sampling": by_reasoning["on"], "sampling_by_reasoning": by_reasoning}}
-    server.chat("q1\n", "--no-think")
-    assert "temperature" not in server.accepted[0]
+    assert [body.get("temperature") for body in server.accepted] == [None, 0]
 
 
 @pytest.mark.parametrize("prompt", ["q1", None])
