@@ -26,7 +26,7 @@ workers:
     drafter: deepseek-ai/DeepSeek-V4-Flash-0731   # the release that the GGUF was made from
     hosts: [desk, desk]   # the host of each rank
     ranks_per_worker: 2
-    transport: tcp        # or ucx, on an isolated RoCE or InfiniBand network
+    transport: tcp        # or ucx, with `private_network: true` on an isolated RoCE or InfiniBand network
     port: 7777
     slots: 4
     max_context: 2048     # enough for requests of any length: the drafter reads the last 128 positions

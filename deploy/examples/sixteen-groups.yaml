@@ -6,6 +6,7 @@ target: /models/target
 device: cuda
 max_context: 8192
 log_format: json
+private_network: true            # NCCL cannot be encrypted, so nobody else may be on the nodes' network
 secrets:
   secret_file: /etc/dspark/link.secret
   api_key_file: /etc/dspark/api-keys

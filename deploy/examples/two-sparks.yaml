@@ -11,6 +11,7 @@ hosts:
   spark-a: {ssh: spark-a, address: 192.168.1.11}
   spark-b: {ssh: spark-b, address: 192.168.1.12}
   desk: {ssh: desk, address: 192.168.1.20}
+private_network: true            # vLLM's ranks talk in the clear, so nobody else may be on this network
 secrets:
   secret_file: ~/dspark/link.secret
   api_key_file: ~/dspark/api-keys

@@ -8,7 +8,7 @@ from typing import Any
 
 from dspark.app.options import aliases
 
-_SERVER_OPTIONS = ("host", "port", "api_key", "api_key_file", "allowed_host", "allowed_origins", "detach")
+_SERVER_OPTIONS = ("host", "port", "api_key", "api_key_file", "no_api_key", "allowed_host", "allowed_origins", "detach")
 _PAIRING_OPTIONS = ("invite", "join_listen", "lenders", "compute")
 
 

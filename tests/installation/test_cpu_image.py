@@ -37,7 +37,7 @@ SERVE_ONE_REQUEST = """
         kill -0 $!
         sleep 1
     done
-    curl --silent --noproxy '*' --json "$3" "http://127.0.0.1:8000$2"
+    curl --silent --noproxy '*' --oauth2-bearer "$(cat /models/api-key)" --json "$3" "http://127.0.0.1:8000$2"
     kill $!
     wait $!
 """

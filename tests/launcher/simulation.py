@@ -13,6 +13,7 @@ from dspark.app.launcher import control, probes, protocol, starting, state
 from dspark.app.launcher.backends import Backend
 from dspark.app.launcher.supervisor import Supervisor
 from dspark.app.serving.ports import INHERITED_PORT_VARIABLE
+from dspark.process import secret_files
 from tests.launcher.conftest import PATIENT, read
 
 TWO_HOSTS = {
@@ -148,6 +149,9 @@ class Host:
 
     async def _move_conversations(self, folder, old_seat, new_seat):
         self.conversation_moves.append((old_seat, new_seat))
+
+    async def _write_key(self, path, text):
+        secret_files.replace(Path(path), text)
 
     async def _accept(self, **arguments):
         return "yes"

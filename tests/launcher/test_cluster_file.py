@@ -56,7 +56,6 @@ def parsed(command):
         ("groups: [main]", "groups: .*not a list: write `groups: {NAME: {replicas: 2}}`"),
         ("groups: {main: 2}", "write `main: {replicas: 2}`"),
         ("groups: {main: {env: [A=1]}}", "write `env: {NAME: VALUE}`"),
-        ("groups: {g: {lenders: 1}}", "groups.g.lenders: their link needs a secret"),
         ("groups: {g: {lenders: 1, ranks: 2, secret_file: s}}", "lenders: they serve a group of one rank"),
         ("groups: {g: {lenders: 1, engine: packed, secret_file: s}}", "g.engine: .*only llama.cpp spreads"),
         ("groups: {g: {lenders: 1, secret_file: s}, g-lender: {}}", "g-lender: a group's lenders have this name"),
@@ -94,7 +93,6 @@ def parsed(command):
         (ONE + "deadlines: {load_s: 5m}", "whole number"),
         ("hosts: {a: {}}\ngroups: {g: {ranks: [b]}}", "no host is named b"),
         ("backend: ssh\nhosts: {a: {address: 127.0.1.1}, b: {}}\ngroups: {g: {ranks: [a, b]}}", "cannot reach"),
-        ("backend: ssh\nworkers: {p: {hosts: [a, b]}}", "secret_file"),
         (ONE + "model: other", "line 3: model: line 1 has it too"),
         (ONE + "api_key: hush", "line 3: api_key: .*api_key_file"),
         ("groups: {g: {api-key: hush}}", "groups.g.api-key: .*api_key_file"),
@@ -243,6 +241,7 @@ def test_a_vllm_group(tmp_path, monkeypatch):
     assert options == {
         "workers_file": "/state/main.workers",
         "secret_file": "/home/u/dspark/link.secret",
+        "private_network": True,
         "worker_context": 2048,
         "worker_slots": 16,
     }

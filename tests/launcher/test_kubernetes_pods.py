@@ -20,7 +20,8 @@ ODD_TEXT = "a$$b $(POD_IP) $$(POD_IP) $(UNKNOWN) $"
 
 def make_workloads(user, kind="LeaderWorkerSet", **fields):
     settings = {"image": "ours", "kind": kind}
-    cluster = read(user.write(backend="kubernetes", kubernetes=settings, secrets={"secret_file": "/s"}, **fields))
+    fields |= {"secrets": {"secret_file": "/s"}, "no_api_key": True}
+    cluster = read(user.write(backend="kubernetes", kubernetes=settings, **fields))
     return {one.body["metadata"]["name"]: one for one in workloads.among(manifests.objects(cluster))}
 
 

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 def serves_and_recovers(user, host, **fields):
     user.prefix = host.prefix
-    fields |= {"router": {}, "workers": {"pool": {"hosts": ["y"]}}, "secrets": {"secret_file": str(user.secret)}}
+    fields |= {"router": {}, "workers": {"pool": {"hosts": ["y"]}}, "no_api_key": True}
     groups = {"main": {"ranks": ["x", "y"]}}
     launcher = user.launch("--detach", groups=groups, **fields)
     assert launcher.wait() == 0

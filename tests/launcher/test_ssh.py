@@ -42,7 +42,7 @@ def cluster(user, network):
         "python": sys.executable,
         "hosts": hosts,
         "env": {"ODD": ODD},
-        "secrets": {"secret_file": str(user.secret)},
+        "no_api_key": True,
         "groups": {"main": {"ranks": ["a", "b"], "fixed_depth": True}},
         "workers": {"pool": {"hosts": ["b", "c"]}},
     }

@@ -39,7 +39,8 @@ class RealReplicas:
 
     def start_replica(self, number):
         machine = self.machines[number]
-        options = ["--host", machine.address, "--threads", "1", "--join-listen", "off", *self._arguments]
+        options = ["--host", machine.address, "--no-api-key", "--threads", "1", "--join-listen", "off"]
+        options += self._arguments
         with machine.enter():
             self.replicas[number] = self._start(
                 [sys.executable, "-m", "dspark.cli", "serve", *options], f"{number}.log"

@@ -75,7 +75,7 @@ def launch(
     if check:
         cluster, unchecked = cluster_file.check(context, file, backend)
     else:
-        cluster = cluster_file.read(context, file, backend)
+        cluster = cluster_file.read_to_run(context, file, backend)
     printed = {"slurm": slurm.script, "kubernetes": manifests.text}.get(cluster.backend, starting.dry_run)
     if check:
         printed(cluster)
@@ -93,7 +93,7 @@ def launch(
     elif cluster.backend == "kubernetes":
         raise typer.Exit(kubernetes.launch(cluster, detach))
     else:
-        read_file = partial(cluster_file.read, context, backend=cluster.backend)
+        read_file = partial(cluster_file.read_to_run, context, backend=cluster.backend)
         raise typer.Exit(starting.launch(cluster, read_file, detach, in_allocation))
 
 
@@ -135,18 +135,21 @@ def _warn(warnings: list[str]) -> None:
 
 
 def _write_units(cluster: Cluster, folder: Path) -> None:
-    from dspark.app.launcher import alignment, likeness, systemd, unit_access
+    from dspark.app.launcher import alignment, generated_keys, likeness, systemd, unit_access
 
     try:
         for name, text in systemd.files(cluster).items():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_text(text, "utf-8")
-        systemd.write_relay_secret(cluster, folder)
+        systemd.write_secrets(cluster, folder)
     except OSError as error:
         raise UserError(f"--systemd {folder}: {error.strerror}") from None
     _warn(unit_access.list_warnings(cluster))
     _warn(likeness.describe_unlike_groups(cluster))
     _warn(alignment.warn_without_launcher(cluster))
+    key_file = generated_keys.original(cluster.name, generated_keys.API_KEY)
+    for line in generated_keys.describe_access(systemd.as_units(cluster), f"in {key_file}"):
+        typer.echo(line)
     typer.echo(
         f"on each host, copy {folder}/HOST/etc to /etc, then run: "
         f"systemd-sysusers && systemctl enable --now dspark-{cluster.name}.target"

@@ -14,6 +14,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
@@ -24,6 +25,7 @@ from dspark.app.launcher.held_ports import HeldPorts
 from dspark.app.router import takeover
 from dspark.app.router.control import set_replicas
 from dspark.errors import UserError
+from dspark.process import secret_files
 
 ORPHAN_GRACE_S = 1.0
 KILL_WAIT_S = 10.0
@@ -89,6 +91,7 @@ class Agent:
             "ping": time.time,
             "start": self._start,
             "write": _write,
+            "write_key": _write_key,
             "make_folder": _make_folder,
             "hold": ports.hold,
             "hand_over": ports.hand_over,
@@ -177,6 +180,13 @@ class Agent:
 
 def _write(path: str, text: str) -> None:
     state.write_whole(Path(path), text)
+
+
+def _write_key(path: str, text: str) -> None:
+    with suppress(OSError, ValueError):
+        if Path(path).read_text("utf-8") == text:  # so that a cluster can restart even if the disk is full
+            return
+    secret_files.replace(Path(path), text)
 
 
 def _make_folder(path: str) -> None:

@@ -27,6 +27,9 @@ PRIVATE_FILES = ("--secret-file", "--api-key-file", "--curve-secret-key", "--tls
 PLUGIN_FIELDS = ("draft_temperature", "draft_support", "draft_reach")
 """The fields of a speculative config that vLLM does not know. They reach the plugin as its options."""
 KEY_FILES = (*PRIVATE_FILES, "--curve-server-key", "--curve-clients", "--tls-ca", "--tls-certificate")
+LINK_PROTECTIONS = frozenset(("--secret-file", "--curve-secret-key", "--tls-key"))
+GENERATED = "GENERATED-KEYS"
+"""Stands for the folder of the keys that the launcher generates, which differs from host to host."""
 NO_RELAY = "--no-relay"
 """The router's option for `move_streams: false`."""
 FOLLOWED_FILES = ("--api-key-file", "--curve-clients")
@@ -254,6 +257,11 @@ class Cluster:
     @property
     def router(self) -> Service | None:
         return next((service for service in self.services.values() if service.kind == ROUTER), None)
+
+    @property
+    def spans_hosts(self) -> bool:
+        """Whether its roles may run on different machines."""
+        return self.backend == "kubernetes" or (self.backend != "local" and len(self.hosts) > 1)
 
     @property
     def allows_relay(self) -> bool:

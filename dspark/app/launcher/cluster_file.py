@@ -15,11 +15,12 @@ from typing import Any
 
 import typer
 
-from dspark.app.launcher import offers, packing, role_options, router_section, start_checks
+from dspark.app.launcher import generated_keys, offers, packing, role_options, router_section, start_checks
 from dspark.app.launcher.cluster import (
     BACKENDS,
     KEY_FILES,
     LENDER,
+    LINK_PROTECTIONS,
     ROUTER,
     SPARK,
     VLLM,
@@ -40,7 +41,7 @@ from dspark.models.engines.engine import AUTO
 from dspark.models.engines.register import ENGINES
 
 TRANSPORTS = ("tcp", "plain+tcp", "tls+tcp", "ucx")
-_LINK_PROTECTIONS = {"--secret-file", "--curve-secret-key", "--tls-key"}
+_STATE_PRIVATE_NETWORK = "if nobody else can read or change this network's traffic, add `private_network: true`"
 MAX_RANKS = 64
 MAX_REPLICAS = 1024
 MAX_WORKERS = 64
@@ -52,6 +53,14 @@ def read(context: typer.Context, path: Path, backend: str | None = None) -> Clus
     return _Reader(context, path, backend).cluster()
 
 
+def read_to_run(context: typer.Context, path: Path, backend: str | None = None) -> Cluster:
+    """Read a cluster file as `read` does, and refuse it if its links would be unprotected."""
+    reader = _Reader(context, path, backend)
+    cluster = reader.cluster()
+    reader.check_encryption(cluster)
+    return cluster
+
+
 def check(context: typer.Context, path: Path, backend: str | None = None) -> tuple[Cluster, list[str]]:
     """Read a cluster file, and check it against the models and files that this machine has.
 
@@ -59,6 +68,7 @@ def check(context: typer.Context, path: Path, backend: str | None = None) -> tup
     """
     reader = _Reader(context, path, backend)
     cluster = reader.cluster()
+    reader.check_encryption(cluster)
     elsewhere = []
     # Pools first: what is wrong with a drafter stands there, and not in the groups that read it too.
     for service in sorted(cluster.services.values(), key=lambda service: service.kind != WORKER):
@@ -167,7 +177,7 @@ class _Reader:
         for service in (one for one in services.values() if one.kind not in (LENDER, ROUTER)):
             with self.at_its_line(service):
                 start_checks.check_options(service)
-        return offers.with_one_model_name(cluster)
+        return generated_keys.add_missing(offers.with_one_model_name(cluster))
 
     def _restart(self) -> Restart:
         section = self._top.section("restart")
@@ -279,11 +289,10 @@ class _Reader:
     def _add_lenders(self, group: Service, section: Section, hosts: tuple[str, ...]) -> None:
         if len(group.placements) > 1 or len(group.placements[0]) > 1 or group.option("--rpc"):
             raise section.error("lenders", "they serve a group of one rank and one replica, and without `rpc`")
-        if not (secret := group.options.get("--secret-file")):
-            raise section.error("lenders", "their link needs a secret: add `secrets: {secret_file: PATH}`")
         name = f"{group.name}-lender"
         options = self._options[LENDER].read(self._top.rest, {})[0]
-        options["--secret-file"] = secret
+        if secret := group.options.get("--secret-file"):
+            options["--secret-file"] = secret
         placements = tuple((host,) for host in hosts)
         self._lenders[name] = Service(name, LENDER, placements, options, {}, self._env, lends_to=group.name)
 
@@ -347,16 +356,24 @@ class _Reader:
                 owners[host, port] = replica.name
 
     def _check_links(self, cluster: Cluster) -> None:
-        spans_hosts = cluster.backend == "kubernetes" or (cluster.backend != "local" and len(cluster.hosts) > 1)
         for host in cluster.hosts.values():
-            if spans_hosts and host.address and ipaddress.ip_address(host.address).is_loopback:
+            if cluster.spans_hosts and host.address and ipaddress.ip_address(host.address).is_loopback:
                 raise self._host_sections[host.name].error("address", "other hosts cannot reach it: give another")
-        for name, section in self._pools.items():
-            if spans_hosts and not _LINK_PROTECTIONS & cluster.services[name].options.keys():
-                raise section.value.error("other machines reach these workers: add `secrets: {secret_file: PATH}`")
         for name, section in self._groups.items():
-            self._check_method(cluster, cluster.services[name], section)
-            self._check_pools(cluster, cluster.services[name], section)
+            group = cluster.services[name]
+            self._check_method(cluster, group, section)
+            self._check_pools(cluster, group, section)
+
+    def check_encryption(self, cluster: Cluster) -> None:
+        """Refuse links between hosts that cannot be encrypted, unless the file states that the network is private."""
+        for name, section in (self._groups | self._pools).items():
+            service = cluster.services[name]
+            if not cluster.spans_hosts or "--private-network" in service.options:
+                continue
+            if service.transport == "ucx":
+                raise section.error("transport", f"UCX cannot be encrypted: {_STATE_PRIVATE_NETWORK}")
+            if service.kind == VLLM and any(len(set(ranks)) > 1 for ranks in service.placements):
+                raise section.error("ranks", f"vLLM does not encrypt the links of its ranks: {_STATE_PRIVATE_NETWORK}")
 
     def _check_method(self, cluster: Cluster, group: Service, section: Section) -> None:
         """Refuse a group whose speculative method lacks its workers or its drafter."""
@@ -375,7 +392,7 @@ class _Reader:
         if len(cluster.workers_of(group)) > MAX_WORKERS:
             raise section.error("workers", f"a group uses at most {MAX_WORKERS} workers: name fewer pools")
         for pool in (cluster.services[pool] for pool in group.pools):
-            for flag in _LINK_PROTECTIONS & (group.options.keys() ^ pool.options.keys()):
+            for flag in (LINK_PROTECTIONS | {"--private-network"}) & (group.options.keys() ^ pool.options.keys()):
                 raise section.value.error(f"give {flag[2:]} to both this group and {pool.name}, or to neither")
             if cluster.drafters(group) and not cluster.drafters(pool):
                 problem = f"{group.name} does not leave the choice to dspark: name it"

@@ -17,8 +17,8 @@ from typing import Any
 
 from dspark.app.launcher import protocol
 from dspark.app.launcher.backends import Backend, Channel
-from dspark.app.launcher.cluster import Host
-from dspark.app.launcher.role_commands import Command
+from dspark.app.launcher.cluster import GENERATED, Host
+from dspark.app.launcher.role_commands import Command, Site
 from dspark.errors import UserError
 
 RESUME_INTERVAL_S = 1.0
@@ -63,6 +63,8 @@ class HostLink:
         self._heard_at_s = 0.0
         self._processes: dict[int, Process] = {}
         self._held: dict[int, dict[str, object]] = {}
+        self.sent_keys: dict[str, str] = {}
+        """The text that the host has of each generated key, by its file name."""
 
     @property
     def is_up(self) -> bool:
@@ -133,6 +135,15 @@ class HostLink:
     def _encode_call(self, number: int, name: str, arguments: Mapping[str, object]) -> bytes:
         call = {"id": number, "call": name, "with": arguments, "received": self._received_serial}
         return json.dumps(call).encode() + b"\n"
+
+    def expanded(self, word: str) -> str:
+        """Return a path of the cluster file as this host needs it. It must have been connected."""
+        return Site("", self.hello["state"], home=self.hello["home"]).expanded(word)
+
+    async def send_key(self, file_name: str, text: str) -> None:
+        """Give the host a private copy of a generated key. Raises UserError."""
+        await self.call("write_key", path=self.expanded(f"{GENERATED}/{file_name}"), text=text)
+        self.sent_keys[file_name] = text
 
     async def hold(self, address: str, port: int, shared: bool) -> int:
         port = int(await self.call("hold", address=address, port=port, shared=shared))

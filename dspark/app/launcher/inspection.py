@@ -249,7 +249,7 @@ def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None
 
 
 def _options_of(demands: Facts | None) -> Options:
-    return Demands(**demands).engine_options() if demands else Options()
+    return Options(**demands["options"]) if demands else Options()
 
 
 def _weight_bytes(footprint: Callable[[Options], Footprint], demands: Facts | None) -> Facts:
@@ -304,7 +304,7 @@ def _drafter(name: str, wanted: Facts) -> Facts:
     inspectors[on_llama_cpp] = _on_llama_cpp
     spec, facts = inspectors.get(kind, _checkpoint)(name, wanted)
     if wanted["kind"] == WORKER:
-        facts |= _weight_bytes(spec.footprint, wanted["demands"])
+        facts |= _weight_bytes(spec.footprint, wanted.get("demands"))
     if method in METHODS and kind.METHOD not in (method, None):
         facts["error"] = f"its method is {kind.METHOD}, and speculative_config says {method}: leave `method` out"
     return facts

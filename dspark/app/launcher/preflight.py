@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from dataclasses import asdict, replace
 from typing import Any
 
-from dspark.app.launcher import likeness, offers, resources
-from dspark.app.launcher.cluster import KEY_FILES, LENDER, ROUTER, SPARK, VLLM, WORKER, Cluster, Replica, Service
+from dspark.app.launcher import generated_keys, likeness, offers, resources
+from dspark.app.launcher.cluster import KEY_FILES, LENDER, ROUTER, SPARK, VLLM, Cluster, Replica, Service
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.host_questions import HostQuestions
 from dspark.app.launcher.resources import FAIL, OK, WARN
@@ -143,10 +143,14 @@ class Preflight:
             verdict = FAIL if skew_s > CLOCK_FAIL_S else WARN if skew_s > CLOCK_WARN_S else OK
             remedy = "" if verdict == OK else ": run NTP"
             self._note(name, "clock", f"{skew_s:.1f} s apart{remedy}", verdict)
+            for file_name in generated_keys.list_names_on(cluster, name):
+                await link.send_key(file_name, generated_keys.read_or_create(cluster.name, file_name))
             services = {replica.service.name: replica.service for replica, _ in cluster.ranks_on(name)}
             env = {key: value for service in services.values() for key, value in service.env.items()}
             env.pop(nvidia.VISIBLE, None)  # one service's choice says nothing of the host
             wanted = {service.name: self._questions(service, name) for service in services.values()}
+            for asked in wanted.values():
+                asked["keys"] = {flag: link.expanded(path) for flag, path in asked["keys"].items()}
             questions = {"services": wanted, "salt": self._salt, "gpus": cluster.gpus_on(name) > 0}
             questions |= self._router_questions(name)
             facts = await link.call("inspect", python=host.python, env={**env, **host.env}, questions=questions)
@@ -166,7 +170,8 @@ class Preflight:
     async def _fingerprint_keys(self, host: str) -> None:
         leader = next((one for one in self._cluster.routed_replicas if one.ranks[0] == host), None)
         if leader is not None:  # all groups behind the router name the same file
-            key_file = leader.service.option("--api-key-file")
+            path = leader.service.option("--api-key-file")
+            key_file = path and self._links[host].expanded(path)
             self._key_fingerprints[host] = await self._links[host].call("keys", key_file=key_file, salt=self._salt)
 
     def _compare_routed(self, starting: Collection[Replica]) -> None:
@@ -211,8 +216,7 @@ class Preflight:
         router = self._cluster.router
         if router is None or (host,) not in router.placements:
             return {}
-        site = Site("", "", home=self._links[host].hello["home"])
-        return {"router": asdict(router_settings(router, site.expanded))}
+        return {"router": asdict(router_settings(router, self._links[host].expanded))}
 
     def _check_router(self, host: str, facts: dict[str, Any]) -> None:
         found = facts["router"]
@@ -221,7 +225,7 @@ class Preflight:
         else:
             self._note(host, "router", f"HAProxy {found['version']}")
 
-    def _questions(self, service: Service, host: str) -> dict[str, object]:
+    def _questions(self, service: Service, host: str) -> dict[str, Any]:
         if service.kind == LENDER:
             return {"kind": LENDER, "keys": {"--secret-file": service.option("--secret-file")}}
         leads = any(ranks[0] == host for ranks in service.placements)
@@ -303,10 +307,6 @@ class Preflight:
             port = await self._links[host].hold(address, replica.ports[key], service.transport != "ucx")
             self.layout.ports.setdefault(replica.name, {})[key] = port
             self._note(host, "ports", str(port))
-        exposed = key == "port" and service.kind != WORKER and not address.startswith(("127.", "::1", "localhost"))
-        guarded = self._cluster.services[service.routes_to[0]] if service.kind == ROUTER else service
-        if exposed and "--api-key-file" not in guarded.options:
-            self._note(host, "secrets", f"whoever reaches {address} may use {service.name}: add api_key_file", WARN)
 
     def _routes(self, listening: Collection[tuple[str, str]]) -> Iterator[tuple[str, str, int]]:
         """Yield who will connect to which port of whom. `listening` has the replica and key of each held port."""

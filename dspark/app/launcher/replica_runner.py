@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from dspark.app.launcher import advising, relay_secret
+from dspark.app.launcher import advising
 from dspark.app.launcher.cluster import EXIT_S, LENDER, ROUTER, SPARK, VLLM, WORKER, Replica
 from dspark.app.launcher.host_link import HostLink, Process
 from dspark.app.launcher.likeness import Profile, find_objection
@@ -20,7 +20,9 @@ from dspark.app.launcher.role_commands import Command, Layout
 from dspark.app.launcher.state import POLL_S, Folder
 from dspark.app.serving.common_kv import WEIGHTS_FACT, Advice
 from dspark.errors import GroupBrokenError, UserError
+from dspark.process import secret_files
 from dspark.process.children.restart import FailureHistory, RestartPolicy
+from dspark_spark.requests import relay_protocol
 
 PROBE_INTERVAL_S = 0.5
 RECONNECT_S = 2.0
@@ -51,7 +53,7 @@ class Shared:
     runners: list[ReplicaRunner] = field(default_factory=list)
     seat_watchers: set[asyncio.Event] = field(default_factory=set)
     salt: str = field(default_factory=secrets.token_hex)
-    relay_secret: str = field(default_factory=relay_secret.generate, repr=False)
+    relay_secret: str = field(default_factory=secret_files.generate, repr=False)
 
     def wake_routers(self) -> None:
         """Tell the routers' runners that a replica has been admitted or has ended."""
@@ -62,7 +64,7 @@ class Shared:
         """Add the secret to the environment of a router or a verifier, even of one that has no router yet."""
         if replica.service.kind not in (SPARK, ROUTER) or not layout.cluster.allows_relay:
             return command
-        return Command(command.words, command.env | {relay_secret.VARIABLE: self.relay_secret})
+        return Command(command.words, command.env | {relay_protocol.SECRET_VARIABLE: self.relay_secret})
 
 
 class ReplicaRunner:
@@ -141,7 +143,7 @@ class ReplicaRunner:
 
     async def read_keys(self) -> None:
         """Renew the fingerprint of a group's API keys, whose file may change at any time."""
-        key_file = self.replica.service.option("--api-key-file")
+        key_file = self.layout.api_key_file(self.replica)
         try:
             async with asyncio.timeout(self.layout.cluster.deadlines.health_s):
                 self._keys_fingerprint = await self._leader.call("keys", key_file=key_file, salt=self._shared.salt)
@@ -292,7 +294,7 @@ class ReplicaRunner:
         deadlines = self.layout.cluster.deadlines
         access = {
             "url": self.layout.url(self.replica),
-            "key_file": service.option("--api-key-file"),
+            "key_file": self.layout.api_key_file(self.replica),
             "allowed_host": service.option("--allowed-host"),
         }
         try:

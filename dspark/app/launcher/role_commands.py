@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from dspark.app.launcher import gpus
 from dspark.app.launcher.cluster import (
+    GENERATED,
     KEY_FILES,
     LENDER,
     NO_RELAY,
@@ -56,6 +57,9 @@ class Site:
     drafters: dict[str, str] = field(default_factory=dict)
 
     def expanded(self, word: str) -> str:
+        """Return a value of the cluster file as this host needs it."""
+        if word.startswith(f"{GENERATED}/"):
+            return f"{self.state}/generated{word.removeprefix(GENERATED)}"
         return self.home + word[1:] if word.startswith("~/") else word
 
 
@@ -108,6 +112,11 @@ class Layout:
         url = str(Address("http", host, ports.get("http_port", ports["port"])))
         has_tls = replica.service.kind == ROUTER and "--tls-certificate" in replica.service.options
         return url.replace("http", "https", 1) if has_tls else url
+
+    def api_key_file(self, group: Replica) -> str | None:
+        """Return the path of a group's API keys on its first host."""
+        path = group.service.option("--api-key-file")
+        return path and self.sites[group.ranks[0]].expanded(path)
 
     def workers_file(self, group: Replica) -> str:
         suffix = "spare.workers" if self.uses_spare_files else "workers"
@@ -276,8 +285,10 @@ class Layout:
             plugin["worker_context"] = min(int(context or 0) for context in contexts)
         if slots := self._worker_slots(replica.service):
             plugin["worker_slots"] = slots
-        if options.pop("--digest-whole-files", None) is not None:
-            plugin["digest_whole_files"] = True
+        for switch in ("--digest-whole-files", "--private-network"):
+            if options.pop(switch, None) is not None:
+                plugin[switch[2:].replace("-", "_")] = True
+        options.pop("--no-api-key", None)
         plugin |= {key: config.pop(key) for key in PLUGIN_FIELDS if key in config}
         if replica.service.uses_prompt_lookup:
             options["--speculative-config"] = (json.dumps(replica.service.speculative),)

@@ -35,6 +35,8 @@ _OF_VLLM = (
     "--speculative-config",
     "--served-model-name",
     "--digest-whole-files",
+    "--private-network",
+    "--no-api-key",
     *KEY_FILES,
 )
 _OF_LENDERS = ("--secret-file", "--threads", "--lend-cache-gib", "--log-level", "--log-format")

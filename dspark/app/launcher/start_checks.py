@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, get_args, get_type_hints
 
 from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, WORKER, Cluster, Service
+from dspark.app.launcher.generated_keys import is_generated
 from dspark.app.options import conflicts, llama_options
 from dspark.app.options.settings import Link, ModelOptions
 from dspark.app.serving import endpoints, link_keys, process_setup
@@ -204,7 +205,7 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
 
 def _check_files(cluster: Cluster, service: Service, target: str | None) -> list[str]:
     """Check the files that a service names. Return the keys of those that are on other machines."""
-    keys = {flag: name for flag in KEY_FILES if (name := service.option(flag))}
+    keys = {flag: name for flag in KEY_FILES if (name := service.option(flag)) and not is_generated(name)}
     choice = service.option("--generation-config") or "auto"
     template = service.option("--chat-template-file")
     if cluster.backend != "local":

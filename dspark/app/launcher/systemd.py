@@ -5,18 +5,29 @@ The ranks of a broken group all end by themselves, so restarting each unit on it
 
 from __future__ import annotations
 
-import os
 import posixpath
 import re
 from dataclasses import replace
 from pathlib import Path
 
-from dspark.app.launcher import gpus, relay_secret
-from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, ROUTER, SPARK, VLLM, Cluster, Host, Replica
+from dspark.app.launcher import generated_keys, gpus
+from dspark.app.launcher.cluster import (
+    FOLLOWED_FILES,
+    GENERATED,
+    KEY_FILES,
+    ROUTER,
+    SPARK,
+    VLLM,
+    Cluster,
+    Host,
+    Replica,
+)
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
 from dspark.app.router import program, takeover
 from dspark.app.serving.common_kv import MAX_PEER_URLS, Advice
 from dspark.errors import UserError
+from dspark.process import secret_files
+from dspark_spark.requests import relay_protocol
 
 USER = "dspark"
 HOME = "/var/lib/dspark"
@@ -58,10 +69,14 @@ _USERS = f'u {USER} - "dspark" {HOME}\nm {USER} render\nm {USER} video\n'
 _TARGET = "[Unit]\nDescription=dspark {name}\nWants={units}\n\n[Install]\nWantedBy=multi-user.target\n"
 
 
+def as_units(cluster: Cluster) -> Cluster:
+    """Return the cluster as its units run it. The local backend puts all hosts on one machine, but units run apart."""
+    return generated_keys.add_missing(replace(cluster, backend="ssh")) if cluster.backend == "local" else cluster
+
+
 def files(cluster: Cluster) -> dict[str, str]:
     """Texts by HOST/PATH, where PATH is the place below the host's root. Raises UserError."""
-    if cluster.backend == "local":  # the default backend puts all hosts on one machine, but their units run apart
-        cluster = replace(cluster, backend="ssh")
+    cluster = as_units(cluster)
     sites = {name: _site(cluster, host) for name, host in cluster.hosts.items()}
     layout = Layout(cluster, sites, fixed_ports(cluster.replicas))
     found = {}
@@ -84,21 +99,23 @@ def files(cluster: Cluster) -> dict[str, str]:
     return found
 
 
-def write_relay_secret(cluster: Cluster, folder: Path) -> None:
-    """Write the relay's secret for each host that needs it, beside the `files` in `folder`. Raises OSError.
+def write_secrets(cluster: Cluster, folder: Path) -> None:
+    """Write the generated secrets for each host that needs them, beside the `files` in `folder`.
 
-    A secret that is there already is kept, so that hosts agree while they get new units one after the other.
+    They keep their values, so that hosts agree while they get new units one after the other.
+    Raises OSError or UserError.
     """
+    cluster = as_units(cluster)
+    for name, host in cluster.hosts.items():
+        for file_name in generated_keys.list_names_on(cluster, name):
+            path = _site(cluster, host).expanded(f"{GENERATED}/{file_name}").removeprefix("/")
+            secret_files.replace(folder / name / path, generated_keys.read_or_create(cluster.name, file_name))
     replicas = [replica for replica in cluster.replicas if cluster.uses_relay(replica.service)]
     relative_path = _relay_secret_file(cluster).removeprefix("/")
     earlier_texts = (file.read_text("utf-8") for file in sorted(folder.glob(f"*/{relative_path}")))
-    text = next(filter(None, earlier_texts), f"{relay_secret.VARIABLE}={relay_secret.generate()}\n")
+    text = next(filter(None, earlier_texts), f"{relay_protocol.SECRET_VARIABLE}={secret_files.generate()}\n")
     for host in {host for replica in replicas for host in replica.ranks}:
-        file = folder / host / relative_path
-        file.parent.mkdir(parents=True, exist_ok=True)
-        with open(file, "w", encoding="utf-8", opener=lambda path, flags: os.open(path, flags, 0o600)) as output:
-            os.fchmod(output.fileno(), 0o600)  # it may have existed
-            output.write(text)
+        secret_files.replace(folder / host / relative_path, text)
 
 
 def working_directory(host: Host) -> str:
@@ -121,7 +138,9 @@ def _site(cluster: Cluster, host: Host) -> Site:
 def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -> list[str]:
     options = dict(replica.service.options)
     lines = [f"RuntimeDirectory={unit}"]
-    for flag in (flag for flag in KEY_FILES if flag in options and flag not in FOLLOWED_FILES):
+    for flag in KEY_FILES:
+        if flag not in options or (flag in FOLLOWED_FILES and not generated_keys.is_generated(options[flag][0])):
+            continue
         path = posixpath.join(site.directory, site.expanded(options.pop(flag)[0]))
         name = flag[2:]
         if rank == 0 or flag == "--secret-file":

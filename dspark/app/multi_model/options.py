@@ -58,6 +58,7 @@ class ModelSection:
 ACCESS_OPTIONS = (
     "api_key",
     "api_key_file",
+    "no_api_key",
     "allowed_host",
     "allowed_origins",
     "max_requests_per_key",

@@ -69,7 +69,8 @@ def test_a_launcher_finds_it_on_a_host(dense):
     assert "runs on one rank" in inspection._drafters(wanted | {"ranks": 2})["drafter"]["error"]
 
     # A head has no directory of its own, so the check of the options must open it by name.
-    wanted |= {"keys": {}, "demands": {"kind": WORKER, "ranks": 1, "method": "mtp"}}
+    demands = {"kind": WORKER, "ranks": 1, "context": 0, "depth": None, "method": "mtp", "options": {}}
+    wanted |= {"keys": {}, "demands": demands}
     for choice in ({}, {"chooses": False, "drafters": ["mtp"]}):
         assert inspection._service(wanted | choice, "salt")["options"] == {}
 

@@ -18,7 +18,7 @@ from typing import Any
 
 import yaml
 
-from dspark.app.launcher import alignment, likeness, relay_secret
+from dspark.app.launcher import alignment, generated_keys, likeness
 from dspark.app.launcher.cluster import (
     FOLLOWED_FILES,
     KEY_FILES,
@@ -36,6 +36,8 @@ from dspark.app.router import program, takeover
 from dspark.app.router.config import SEATS
 from dspark.app.serving.common_kv import Advice
 from dspark.errors import UserError
+from dspark.process import secret_files
+from dspark_spark.requests import relay_protocol
 
 Object = dict[str, Any]
 
@@ -46,6 +48,7 @@ POD_INDEX = "apps.kubernetes.io/pod-index"
 WORKER_INDEX = "leaderworkerset.sigs.k8s.io/worker-index"
 GROUP_INDEX = "leaderworkerset.sigs.k8s.io/group-index"
 SECRET = "/run/dspark/secret"
+GENERATED_SECRET = "/run/dspark/generated"
 KEYS = "/run/dspark/keys"
 WORKERS = "/run/dspark/workers"
 MODELS = "/models"
@@ -122,6 +125,25 @@ def new_relay_secret(cluster: Cluster) -> Object:
     return _Router(cluster, cluster.router).relay_secret()
 
 
+def generated_secret_name(cluster: Cluster) -> str:
+    return f"{cluster.name}-generated-keys"
+
+
+def new_generated_secret(cluster: Cluster) -> Object:
+    """Return a Secret with a new link secret and API key. Like the relay's, it is not among the `objects`."""
+    labels = {MANAGED_BY: "dspark", INSTANCE: cluster.name}
+    metadata = {"name": generated_secret_name(cluster), "namespace": cluster.kubernetes.namespace, "labels": labels}
+    values = {name: secret_files.generate() for name in (generated_keys.LINK_SECRET, generated_keys.API_KEY)}
+    return {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": values}
+
+
+def describe_secret_creation(cluster: Cluster) -> str:
+    """Return the command that creates the Secret of the generated keys without the launcher."""
+    names = (generated_keys.LINK_SECRET, generated_keys.API_KEY)
+    files = " ".join(f"--from-file={name}=<(openssl rand -hex 32)" for name in names)
+    return f"kubectl -n {cluster.kubernetes.namespace} create secret generic {generated_secret_name(cluster)} {files}"
+
+
 def name_of(manifest: Object) -> str:
     """Return an object's KIND/NAME, by which kubectl knows it."""
     return f"{manifest['kind']}/{manifest['metadata']['name']}"
@@ -133,8 +155,11 @@ def service_of(manifest: Object) -> str:
 
 
 def text(cluster: Cluster) -> str:
+    heading = ""
+    if generated_keys.list_names(cluster.services.values()):
+        heading = f"# Unless you use `dspark launch`, first run:\n# {describe_secret_creation(cluster)}\n"
     # Through JSON, or shared parts would be printed as YAML anchors.
-    return yaml.safe_dump_all(json.loads(json.dumps(objects(cluster))), sort_keys=False, width=120)
+    return heading + yaml.safe_dump_all(json.loads(json.dumps(objects(cluster))), sort_keys=False, width=120)
 
 
 class _Component:
@@ -165,15 +190,14 @@ class _Component:
 
     def _key_volume(self, names: list[str]) -> Object:
         """Return the volume with these files of the user's Secret."""
-        items = [{"key": name, "path": name} for name in names]
-        return {"name": "secret", "secret": {"secretName": self._settings.secret or self._cluster.name, "items": items}}
+        return _secret_volume("secret", self._settings.secret or self._cluster.name, names)
 
     def _relay_variables(self) -> list[Object]:
         """Return the variable with the relay's secret, if the service needs it. Pods also start without that Secret."""
         if not self._cluster.uses_relay(self._service):
             return []
         reference = {"name": f"{self._cluster.name}-{ROUTER}", "key": RELAY_SECRET_KEY, "optional": True}
-        return [{"name": relay_secret.VARIABLE, "valueFrom": {"secretKeyRef": reference}}]
+        return [{"name": relay_protocol.SECRET_VARIABLE, "valueFrom": {"secretKeyRef": reference}}]
 
     def _http_service(self, name: str, selector: dict[str, str], **spec: object) -> Object:
         port = {"name": "http", "port": self._ports["port"], "targetPort": "http"}
@@ -213,7 +237,7 @@ class _Router(_Component):
         return [deployment, service, *([self._disruption_budget()] if replica_count > 1 else [])]
 
     def relay_secret(self) -> Object:
-        return self._object("v1", "Secret", self._name, stringData={RELAY_SECRET_KEY: relay_secret.generate()})
+        return self._object("v1", "Secret", self._name, stringData={RELAY_SECRET_KEY: secret_files.generate()})
 
     def _tls_file_names(self) -> list[str]:
         paths = {path for flag in KEY_FILES if (path := self._service.option(flag))}
@@ -267,8 +291,13 @@ class _Service(_Component):
 
     def __init__(self, cluster: Cluster, service: Service) -> None:
         super().__init__(cluster, service)
-        self._keys = {flag: posixpath.basename(path) for flag in KEY_FILES if (path := service.option(flag))}
-        mounted = {flag: (f"{SECRET if flag in FOLLOWED_FILES else KEYS}/{name}",) for flag, name in self._keys.items()}
+        paths = {flag: path for flag in KEY_FILES if (path := service.option(flag))}
+        self._keys = {flag: _path_in_secret(path) for flag, path in paths.items()}
+        """The path of each key file in its mounted Secret."""
+        mounted = {
+            flag: (path if flag in FOLLOWED_FILES else f"{KEYS}/{posixpath.basename(path)}",)
+            for flag, path in self._keys.items()
+        }
         self._service = replace(service, options={**service.options, **mounted})
         self._first = self._service.replicas[0]
         self._size = len(self._first.roles)
@@ -358,19 +387,25 @@ class _Service(_Component):
         }
         if self._keys:
             # A mounted Secret is root's or the group's to read; dspark wants keys that only their owner can read.
-            names = sorted(set(self._keys.values()))
-            spec["volumes"].append(self._key_volume(names))
-            mounts = [{"name": "secret", "mountPath": SECRET}, {"name": "keys", "mountPath": KEYS}]
-            container["volumeMounts"].append(mounts[0])
-            spec["initContainers"] = [self._key_copier(names, overrides) | {"volumeMounts": mounts}]
+            paths = sorted(set(self._keys.values()))
+            mounts = []
+            if names := [posixpath.basename(path) for path in paths if posixpath.dirname(path) == SECRET]:
+                spec["volumes"].append(self._key_volume(names))
+                mounts.append({"name": "secret", "mountPath": SECRET})
+            if names := [posixpath.basename(path) for path in paths if posixpath.dirname(path) == GENERATED_SECRET]:
+                spec["volumes"].append(_secret_volume("generated", generated_secret_name(self._cluster), names))
+                mounts.append({"name": "generated", "mountPath": GENERATED_SECRET})
+            container["volumeMounts"] += mounts
+            mounts.append({"name": "keys", "mountPath": KEYS})
+            spec["initContainers"] = [self._key_copier(paths, overrides) | {"volumeMounts": mounts}]
         if rights := self._security_context(overrides.get("securityContext") or {}):
             spec["securityContext"] = rights
         _override(spec, overrides)
         return {"metadata": {"labels": labels}, "spec": spec}
 
-    def _key_copier(self, names: list[str], overrides: Mapping[str, Any]) -> Object:
+    def _key_copier(self, paths: list[str], overrides: Mapping[str, Any]) -> Object:
         """Return the init container that copies the keys. A namespace's policies and quotas apply to it too."""
-        copy = ["install", "-m", "600", *(f"{SECRET}/{name}" for name in names), KEYS]
+        copy = ["install", "-m", "600", *paths, KEYS]
         return {
             "name": "keys",
             # In the role's own image, and so by its user: nobody else may read the copies.
@@ -482,6 +517,16 @@ class _Service(_Component):
             url = f"http://localhost:{self._ports.get('http_port', self._ports['port'])}{route}"
             how = {"exec": {"command": ["sh", "-c", f'[ "$DSPARK_RANK" != 0 ] || curl -fs --noproxy "*" {url}']}}
         return how | _probe_timing(within_s)
+
+
+def _path_in_secret(path: str) -> str:
+    """Return where a pod has a key file that the cluster file names."""
+    return f"{GENERATED_SECRET if generated_keys.is_generated(path) else SECRET}/{posixpath.basename(path)}"
+
+
+def _secret_volume(volume_name: str, secret_name: str, file_names: list[str]) -> Object:
+    items = [{"key": name, "path": name} for name in file_names]
+    return {"name": volume_name, "secret": {"secretName": secret_name, "items": items}}
 
 
 def _escaped(text: str) -> str:

@@ -5,13 +5,14 @@ Kubernetes also knows what a cluster consists of, so the commands work from any 
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from dspark.app.launcher import control, state
+from dspark.app.launcher import control, generated_keys, state
 from dspark.app.launcher.cluster import Cluster
 from dspark.app.launcher.control import Control
 from dspark.app.launcher.kubernetes import location as kubernetes_location
@@ -106,6 +107,7 @@ class KubernetesControl(Control):
                 return plan
             if plan.obstacles:
                 print(f"changing all objects at once, because {'; '.join(plan.obstacles)}", flush=True)
+            _provide_generated_keys(self._objects, cluster)
             self.record.write(cluster, plan)
             self._objects.delete(plan.removed)
             _provide_relay_secret(self._objects, cluster)
@@ -217,11 +219,29 @@ class KubernetesControl(Control):
 
 def _roll_out(objects: ClusterObjects, record: LocalRecord, cluster: Cluster, plan: Plan) -> None:
     _print_plan(plan)
+    _provide_generated_keys(objects, cluster)
     _provide_relay_secret(objects, cluster)
     Rollout(objects).apply(plan)
     objects.write_notes(plan.names, str(cluster.file))
     objects.delete(plan.removed)
     record.write(cluster, plan)
+
+
+def _provide_generated_keys(objects: ClusterObjects, cluster: Cluster) -> None:
+    """Create the Secret of the generated keys if pods need it and it is missing, and say how to read the API key."""
+    secret = manifests.new_generated_secret(cluster)
+    try:
+        if generated_keys.list_names(cluster.services.values()) and objects.create_if_missing(secret):
+            print(f"created {name_of(secret)}, which outlives the cluster", flush=True)
+    except UserError as error:
+        if "forbidden" not in str(error).lower():
+            raise
+        remedy = f"pods wait until somebody has run: {manifests.describe_secret_creation(cluster)}"
+        print(f"warning: you may not create {name_of(secret)}: unless it exists, {remedy}", flush=True)
+    read_secret = shlex.join([*objects.kubectl.words, "get", name_of(secret)])
+    read_key = f"{read_secret} -o jsonpath='{{.data.{generated_keys.API_KEY}}}' | base64 -d"
+    for line in generated_keys.describe_access(cluster, read_key):
+        print(line, flush=True)
 
 
 def _provide_relay_secret(objects: ClusterObjects, cluster: Cluster) -> None:

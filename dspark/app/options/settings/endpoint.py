@@ -33,14 +33,18 @@ class Http:
     api_key_file: Annotated[
         Path | None,
         Option(
-            help="A file with one API key, or its hash as sha256:HEX, on each line. Without keys the server asks for "
-            "none."
+            help="A file with one API key, or its hash as sha256:HEX, on each line. Beyond loopback, the default is a "
+            "generated key."
         ),
     ] = None
     api_key: Annotated[
         list[str] | None,
         Option(help="An API key; repeat it for more. Other users of this machine can read it: prefer --api-key-file."),
     ] = field(default=None, repr=False)
+    no_api_key: Annotated[
+        bool,
+        Option("--no-api-key", help="Generate no API key, so that whoever reaches --host may use the server."),
+    ] = False
     allowed_host: Annotated[
         list[str] | None,
         Option(help="Answer only requests for this host name, such as '*.example.org'; repeat it for more."),

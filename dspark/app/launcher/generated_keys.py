@@ -1,0 +1,139 @@
+"""The link secret and the API key that the launcher generates for a cluster file that names none.
+
+A service that needs one gets the usual option, with a path in `GENERATED`. Each backend maps that folder to a private
+place, so no secret appears in a command line, a log or a manifest:
+
+- A supervisor keeps the originals in the cluster's folder, and sends copies to the hosts through their agents.
+- systemd's units get copies of the same originals as credentials.
+- On Kubernetes they are in a Secret.
+
+Both keys outlive the cluster, so clients keep working after a new launch.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import posixpath
+from collections.abc import Collection
+from dataclasses import replace
+from pathlib import Path
+
+from dspark.app.launcher import state
+from dspark.app.launcher.cluster import GENERATED, LINK_PROTECTIONS, SPARK, WORKER, Cluster, Service
+from dspark.errors import UserError
+from dspark.process import secret_files
+from dspark.process.api_keys import read_key_variable
+
+LINK_SECRET = "link-secret"
+API_KEY = "api-key"
+_FILE_NAMES = {"--secret-file": LINK_SECRET, "--api-key-file": API_KEY}
+
+
+def add_missing(cluster: Cluster) -> Cluster:
+    """Return the cluster with a generated key for each link and endpoint that is beyond loopback and has none."""
+    services = dict(cluster.services)
+    for flag, names in (("--secret-file", _find_open_links(cluster)), ("--api-key-file", _find_open_groups(cluster))):
+        for name in names:
+            path = f"{GENERATED}/{_FILE_NAMES[flag]}"
+            services[name] = replace(services[name], options={flag: (path,), **services[name].options})
+    return replace(cluster, services=services)
+
+
+def is_generated(path: str | None) -> bool:
+    """Return whether the value of an option stands for a generated key."""
+    return path is not None and posixpath.dirname(path) == GENERATED
+
+
+def list_names(services: Collection[Service]) -> list[str]:
+    """Return the file names of the generated keys that any of these services uses."""
+    return [name for flag, name in _FILE_NAMES.items() if any(is_generated(one.option(flag)) for one in services)]
+
+
+def list_names_on(cluster: Cluster, host: str) -> list[str]:
+    """Return the file names of the generated keys that a host needs."""
+    return list_names([replica.service for replica, _ in cluster.ranks_on(host)])
+
+
+def original(cluster_name: str, file_name: str) -> Path:
+    """Return the file on the launcher's machine that holds a generated key."""
+    return state.Folder(cluster_name).path / file_name
+
+
+def read_or_create(cluster_name: str, file_name: str) -> str:
+    """Return the text of an original, which is generated at its first use. Raises UserError."""
+    path = original(cluster_name, file_name)
+    try:
+        secret_files.create_if_missing(path)
+        return path.read_text("utf-8")
+    except (OSError, UnicodeDecodeError) as error:
+        raise UserError(f"{path}: {error}: delete that file, or set XDG_STATE_HOME to a folder of yours") from None
+
+
+def describe_access(cluster: Cluster, key_place: str) -> list[str]:
+    """Return the start's lines on endpoints beyond loopback. `key_place` says where a generated API key is."""
+    lines = [f"the API key: {key_place}"] if API_KEY in list_names(cluster.services.values()) else []
+    router = cluster.router
+    has_tls = router is not None and "--tls-certificate" in router.options
+    routed_with_tls = router.routes_to if router and has_tls else ()
+    exposed = [one for one in cluster.services.values() if one.is_group and _is_exposed(cluster, one)]
+    if any(group.name not in routed_with_tls for group in exposed):
+        lines.append("the endpoint is plain HTTP, so the network can read requests: give `router` a `tls_certificate`")
+    if open_names := [group.name for group in exposed if "--no-api-key" in group.options]:
+        lines.append(f"warning: whoever reaches {', '.join(open_names)} may use it, since the file says `no_api_key`")
+    return lines
+
+
+def _is_loopback(address: str) -> bool:
+    try:
+        return ipaddress.ip_network(address).is_loopback
+    except ValueError:
+        return address == "localhost"
+
+
+def _leaves_loopback(cluster: Cluster) -> bool:
+    """Return whether preflight will choose an address for some host that other machines can reach."""
+    given = [address for host in cluster.hosts.values() if (address := host.address or cluster.network)]
+    return cluster.spans_hosts or not all(map(_is_loopback, given))
+
+
+def _is_exposed(cluster: Cluster, group: Service) -> bool:
+    """Return whether other machines can reach a group's endpoint, directly or through the router."""
+    router = cluster.router
+    for service in (group, router) if router and group.name in router.routes_to else (group,):
+        listen = service.option("--host") if cluster.backend != "kubernetes" else None
+        if not _is_loopback(listen) if listen else _leaves_loopback(cluster):
+            return True
+    return False
+
+
+def _find_open_groups(cluster: Cluster) -> set[str]:
+    """Return the groups that need a generated API key. Behind the router, all groups must take the same keys."""
+    groups = {name: service for name, service in cluster.services.items() if service.is_group}
+    exposed = {name for name, group in groups.items() if _is_exposed(cluster, group)}
+    if cluster.router and exposed.intersection(cluster.router.routes_to):
+        exposed.update(cluster.router.routes_to)
+    return {name for name in exposed if not _has_chosen_access(cluster, groups[name])}
+
+
+def _has_chosen_access(cluster: Cluster, group: Service) -> bool:
+    """Return whether the user has given a group its API keys, or has opened it."""
+    if "--api-key-file" in group.options or "--no-api-key" in group.options:
+        return True
+    return cluster.backend == "local" and read_key_variable() is not None  # its roles inherit the variable
+
+
+def _find_open_links(cluster: Cluster) -> set[str]:
+    """Return the services that need the generated secret, with all that are linked to them."""
+    services = cluster.services.values()
+    names = {one.name for one in services if one.lenders and "--secret-file" not in one.options}
+    if _leaves_loopback(cluster):
+        for service in services:
+            has_ranks = service.kind in (SPARK, WORKER) and len(service.placements[0]) > 1
+            is_open_pool = service.kind == WORKER and not LINK_PROTECTIONS & service.options.keys()
+            if is_open_pool or (has_ranks and "--secret-file" not in service.options):
+                names.add(service.name)
+    # Both ends of a link need the secret, or neither may have it.
+    links = [{one.name, partner} for one in services for partner in filter(None, (*one.pools, one.lends_to))]
+    while joined := {name for ends in links if ends & names for name in ends} - names:
+        names |= joined
+    return names
