@@ -32,11 +32,14 @@ RESPONSES = "/v1/responses"
 MESSAGES = "/v1/messages"
 
 _KNOWN_FIELDS = {
-    CHAT: {*ChatRequest.model_fields, *refusals.CHAT},
-    RESPONSES: {*ResponseRequest.model_fields, *refusals.RESPONSE},
-    MESSAGES: {*MessageRequest.model_fields, *refusals.MESSAGES},
+    CHAT: {*ChatRequest.model_fields, *refusals.UNSUPPORTED_FEATURES[ChatRequest]},
+    RESPONSES: {*ResponseRequest.model_fields, *refusals.UNSUPPORTED_FEATURES[ResponseRequest]},
+    MESSAGES: {*MessageRequest.model_fields, *refusals.UNSUPPORTED_FEATURES[MessageRequest]},
 }
-_DATA_SET_FIELDS = {"messages", "system", "metadata", "user", "seed", "reasoning", "thinking", "prediction", "priority"}
+_DATA_SET_FIELDS = {
+    *("messages", "system", "documents", "metadata", "user", "seed"),
+    *("reasoning", "thinking", "prediction", "priority"),
+}
 """The fields of the APIs that data sets have too, and that therefore do not show a record to be a request."""
 _REQUEST_FIELDS = {*ChatRequest.model_fields, *MessageRequest.model_fields} - _DATA_SET_FIELDS
 _DROPPED_FIELDS = {

@@ -1,22 +1,30 @@
-"""Parameters that clients of OpenAI or vLLM know and that this server does not honour.
+"""The request fields that would change an answer, and that a route does not obey.
 
-Purpose: refuse them by name, so that no client believes in a grammar or a beam search that was silently left out.
-Invariants: null and a parameter's neutral value (the one that asks for nothing) pass; any other value is a
-400.
+They are refused by name, so that no client believes in a sampler or a system prompt that was left out. Null passes, and
+so do a field's neutral values, which ask for nothing. A field that no table here knows is taken to be harmless.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-from dspark_spark.requests.errors import unsupported_parameter
+import msgspec
+
+from dspark_spark.http.anthropic.request import MessageRequest
+from dspark_spark.http.infill.request import InfillRequest
+from dspark_spark.http.responses.request import ResponseRequest
+from dspark_spark.requests.errors import ApiError, ErrorFields, MessagesErrorBody, unsupported_parameter
+from dspark_spark.requests.field_types import StrictModel
+from dspark_spark.requests.schema import ChatRequest, CompletionRequest
 
 Neutral = tuple[object, ...]
+"""The values of a field that ask for nothing."""
 
+_EMPTY: Neutral = ([], {}, "")
 _MEDIA_FIELDS = ("images", "image_data", "audio_data", "video_data", "multi_modal_data")
 """Where Ollama, SGLang and vLLM take media beside a prompt."""
 
-_COMMON: dict[str, Neutral] = {
+_UNSUPPORTED_EVERYWHERE: dict[str, Neutral] = {
     # vLLM: sampling
     "length_penalty": (1,),
     "logits_processors": ([],),
@@ -24,65 +32,176 @@ _COMMON: dict[str, Neutral] = {
     # Grammars of other backends, and under the names of SGLang and llama.cpp
     "guided_decoding_backend": ("auto", "guidance"),
     "structural_tag": (),
-    "grammar": (),
-    "regex": (),
-    "ebnf": (),
-    "json_schema": (),
+    **dict.fromkeys(("grammar", "regex", "ebnf", "json_schema"), ("",)),
     # vLLM: prompts and answers
     "prompt_embeds": (),
     "spaces_between_special_tokens": (True,),
     "kv_transfer_params": (),
     "vllm_xargs": (),
     "lora_path": (),
-    **dict.fromkeys(_MEDIA_FIELDS, ([], {}, "")),
+    **dict.fromkeys(_MEDIA_FIELDS, _EMPTY),
 }
 
-CHAT: dict[str, Neutral] = _COMMON | {
-    "functions": ([],),
-    "function_call": ("none", "auto"),
-    "modalities": (["text"],),
-    "audio": (),
-    "web_search_options": (),
-    "chat_template": (),
-    "documents": ([],),
-    "mm_processor_kwargs": (),
+UNSUPPORTED_FEATURES: dict[type[StrictModel], dict[str, Neutral]] = {
+    ChatRequest: {
+        **_UNSUPPORTED_EVERYWHERE,
+        "functions": ([],),
+        "function_call": ("none", "auto"),
+        "modalities": (["text"],),
+        "audio": (),
+        "web_search_options": (),
+        "chat_template": (),
+        "mm_processor_kwargs": (),
+    },
+    CompletionRequest: {**_UNSUPPORTED_EVERYWHERE, "thinking_token_budget": ()},
+    InfillRequest: {**_UNSUPPORTED_EVERYWHERE, "thinking_token_budget": ()},
+    ResponseRequest: {
+        **_UNSUPPORTED_EVERYWHERE,
+        "background": (False,),
+        "previous_response_id": (),
+        "conversation": (),
+        "prompt": (),
+        "context_management": ([],),
+        "max_tool_calls": (),
+    },
+    MessageRequest: {**_UNSUPPORTED_EVERYWHERE, "container": (), "thread": (), "compaction": (), "mcp_servers": ([],)},
+}
+"""What each route's own API offers, and dspark lacks."""
+
+_UNSUPPORTED_SAMPLERS: dict[str, Neutral] = {
+    **dict.fromkeys(("typical_p", "typical", "typ_p", "tfs_z", "tfs"), (1,)),
+    **dict.fromkeys(("mirostat", "mirostat_mode", "dynatemp_range", "top_a", "smoothing_factor"), (0,)),
+    **dict.fromkeys(("epsilon_cutoff", "eta_cutoff", "penalty_alpha", "no_repeat_ngram_size"), (0,)),
+    **dict.fromkeys(("num_beams", "guidance_scale", "encoder_repetition_penalty"), (1,)),
+    **dict.fromkeys(("banned_strings", "banned_tokens", "custom_token_bans", "custom_logit_processor"), _EMPTY),
+    "dynamic_temperature": (False,),
+    "adaptive_target": (-1, -0.01),
+    "min_keep": (0, 1),
+}
+"""The switches of the samplers of llama.cpp, transformers, SGLang and their relatives, with the values for off."""
+
+_OTHER_NAMES = {
+    **dict.fromkeys(("max_output_tokens", "max_new_tokens", "max_tokens_to_sample", "num_predict"), "max_tokens"),
+    **dict.fromkeys(("stop_sequences", "stopping_strings"), "stop"),
+    **dict.fromkeys(("random_seed", "sampling_seed"), "seed"),
+    "min_new_tokens": "min_tokens",
+    "rep_pen": "repetition_penalty",
+}
+"""Other APIs' names for fields that all routes have. Some front ends send a value under every name, which passes."""
+
+_OF_ANY_API: dict[str, Neutral] = {
+    # Text for the model
+    **dict.fromkeys(("messages", "prompt", "input", "system", "instructions", "documents"), _EMPTY),
+    **dict.fromkeys(("suffix", "input_prefix", "input_suffix", "input_extra"), _EMPTY),
+    **dict.fromkeys(("previous_response_id", "conversation", "thread"), ()),
+    # Tools, the format, and Ollama's object of sampling parameters
+    **dict.fromkeys(("tools", "functions", "text", "output_config", "output_format", "format", "options"), _EMPTY),
+    "tool_choice": ("none", "auto"),
+    # Choices and their logprobs
+    **dict.fromkeys(("n", "n_cmpl", "best_of"), (1,)),
+    **dict.fromkeys(("top_logprobs", "n_probs", "n_indent"), (0,)),
+    **dict.fromkeys(("logprobs", "echo"), (False,)),
+    "prompt_logprobs": (),
+    # Others
+    "truncation": ("disabled",),
+    "lora": ([],),
+    "moderation": (),
+    # The values that stand for no limit, no stop, no seed and no penalty
+    **dict.fromkeys(_OTHER_NAMES, ()),
+    **dict.fromkeys(("num_predict", "random_seed", "sampling_seed"), (-1,)),
+    **dict.fromkeys(("stop_sequences", "stopping_strings"), ([],)),
+    "min_new_tokens": (0,),
+    "rep_pen": (1,),
+}
+"""The fields that a route refuses unless its request has them, since they are another route's or another server's."""
+
+_OF_CHAT_APIS: dict[str, Neutral] = {
+    **dict.fromkeys(("thinking", "reasoning", "reasoning_effort", "enable_thinking", "think"), ()),
+    **dict.fromkeys(("thinking_budget_tokens", "reasoning_budget_tokens"), (-1,)),
+    **dict.fromkeys(("continue_final_message", "add_special_tokens"), (False,)),
+    **dict.fromkeys(("add_generation_prompt", "parallel_tool_calls"), (True,)),
+}
+"""The same for the fields that steer a chat template. They mean nothing to a route that applies none."""
+
+
+def _list_refused(model: type[StrictModel], foreign_fields: Mapping[str, Neutral]) -> dict[str, Neutral]:
+    lacking = {name: neutral for name, neutral in foreign_fields.items() if name not in model.model_fields}
+    return lacking | _UNSUPPORTED_SAMPLERS | UNSUPPORTED_FEATURES[model]
+
+
+CHAT = _list_refused(ChatRequest, _OF_ANY_API | _OF_CHAT_APIS)
+RESPONSE = _list_refused(ResponseRequest, _OF_ANY_API | _OF_CHAT_APIS)
+MESSAGES = _list_refused(MessageRequest, _OF_ANY_API | _OF_CHAT_APIS)
+COMPLETION = _list_refused(CompletionRequest, _OF_ANY_API)
+INFILL = _list_refused(InfillRequest, _OF_ANY_API)
+
+COUNT_TOKENS = {name: neutral for name, neutral in MESSAGES.items() if name != "compaction"}
+"""Anthropic's API documents that a count ignores `compaction`."""
+TOKENIZE = {name: neutral for name, neutral in CHAT.items() if name != "prompt"}
+DETOKENIZE: dict[str, Neutral] = {"skip_special_tokens": (True,)}
+_EMBEDDING_PREFIXES = ("input_type", "task", "task_type", "prompt_name", "instruction")
+"""The fields by which other servers are asked to put a prefix before each text."""
+EMBEDDINGS: dict[str, Neutral] = {
+    **dict.fromkeys((*_EMBEDDING_PREFIXES, "messages", "lora", "lora_path", *_MEDIA_FIELDS), _EMPTY),
+    **dict.fromkeys(("normalize", "use_activation"), (True,)),
+    **dict.fromkeys(("embed_dtype", "output_dtype"), ("float32", "float")),
+    "embd_normalize": (2,),
+    "endianness": ("native", "little"),
+    "output_dimension": (),
 }
 
-COMPLETION: dict[str, Neutral] = _COMMON | {"thinking_token_budget": ()}
-
-INFILL: dict[str, Neutral] = COMPLETION | {"n": (1,), "n_cmpl": (1,), "n_probs": (0,), "lora": ([],)}
-
-RESPONSE: dict[str, Neutral] = _COMMON | {
-    "background": (False,),
-    "previous_response_id": (),
-    "conversation": (),
-    "prompt": (),
-    "context_management": ([],),
-    "max_tool_calls": (),
-    "n": (1,),
-}
-
-MESSAGES: dict[str, Neutral] = _COMMON | {"container": (), "n": (1,)}
-
+_WHOLE_CONVERSATION = "nothing is stored, so send the whole conversation"
 _REMEDIES = {
+    **{name: f"this route calls it {own_name}" for name, own_name in _OTHER_NAMES.items()},
     **dict.fromkeys(_MEDIA_FIELDS, "send images as content parts of a chat message, and no other media"),
     **dict.fromkeys(("grammar", "regex", "ebnf", "json_schema"), "use structured_outputs"),
     **dict.fromkeys(("functions", "function_call"), "use tools and tool_choice"),
-    **dict.fromkeys(("previous_response_id", "conversation"), "nothing is stored: send the earlier items in input"),
+    **dict.fromkeys(("previous_response_id", "conversation"), _WHOLE_CONVERSATION),
+    **dict.fromkeys(("messages", "prompt", "input"), "chat takes messages, completions a prompt, and Responses input"),
+    **dict.fromkeys(("system", "instructions"), "send the text as a message with the role system, or in the prompt"),
+    **dict.fromkeys(("text", "output_config", "output_format", "format"), "ask for a format with response_format"),
+    **dict.fromkeys(("lora", "lora_path"), "merge the adapter into the model, and serve that"),
+    **dict.fromkeys(_EMBEDDING_PREFIXES, "begin each text with the prefix that the model's card names"),
+    "options": "give each of them as a field of its own, such as temperature",
+    "mcp_servers": "call the MCP servers from the client, and list their functions in tools",
+    "compaction": "ask the model for a summary in a message",
+    "output_dimension": "this route calls it dimensions",
 }
 
 
-def without_refusals(body: Mapping[str, object], refusals: Mapping[str, Neutral]) -> dict[str, object]:
-    """The body without the fields of the table, all of which are neutral here.
+class _DetailedErrorFields(ErrorFields, kw_only=True):
+    details: dict[str, str]
 
-    Raises ApiError 400 `unsupported_parameter` for the first that asks for something this server leaves out.
+
+class _ThreadUnsupportedError(ApiError):
+    """400 with the code on which Anthropic's clients send the whole conversation in place of a thread's newest turn."""
+
+    def __init__(self) -> None:
+        message = f"thread is not supported by this server; {_WHOLE_CONVERSATION}"
+        super().__init__(400, message, param="thread", code="unsupported_parameter")
+
+    @property
+    def anthropic_body(self) -> MessagesErrorBody:
+        fields = msgspec.structs.asdict(super().anthropic_body.error)
+        return MessagesErrorBody(_DetailedErrorFields(**fields, details={"error_code": "thread_unsupported_request"}))
+
+
+def without_refusals(body: Mapping[str, object], refusals: Mapping[str, Neutral]) -> dict[str, object]:
+    """Return the body without the fields of a route's table, all of which ask for nothing.
+
+    Raises ApiError 400 `unsupported_parameter` for the first that asks for something.
     """
+    # This comes first, so that a client that falls back learns of the other fields from its second try.
+    if "thread" in refusals and body.get("thread") is not None:
+        raise _ThreadUnsupportedError
     for name, value in body.items():
-        if name in refusals and value is not None and not _is_neutral(value, refusals[name]):
-            raise unsupported_parameter(name, refusals[name], _REMEDIES.get(name, ""))
+        if name in refusals and value is not None:
+            repeated = (body.get(_OTHER_NAMES[name]),) if name in _OTHER_NAMES else ()
+            if not _is_among(value, refusals[name] + repeated):
+                raise unsupported_parameter(name, refusals[name], _REMEDIES.get(name, ""))
     return {name: value for name, value in body.items() if name not in refusals}
 
 
-def _is_neutral(value: object, neutral: Neutral) -> bool:
-    """Equality in JSON's sense: true is not 1, but 0.0 is 0."""
-    return any(value == other and isinstance(value, bool) == isinstance(other, bool) for other in neutral)
+def _is_among(value: object, others: Neutral) -> bool:
+    """Compare in JSON's sense: true is not 1, but 0.0 is 0."""
+    return any(value == other and isinstance(value, bool) == isinstance(other, bool) for other in others)

@@ -1,23 +1,17 @@
-"""Translates the sampling fields of llama.cpp's server into the engine's parameters.
-
-Front ends send all of these fields to any server, whether their user has set them or not. So none of them fails a
-request. A sampler that dspark lacks is named in the log instead.
-"""
+"""Translates the sampling fields of llama.cpp's server into the engine's parameters."""
 
 from __future__ import annotations
 
-import logging
 import re
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import cache, lru_cache
+from functools import lru_cache
 
 from dspark_spark.engine.api import MAX_TAIL_TOKENS, Breakers, DryPenalty, SamplingParams
+from dspark_spark.requests.errors import unsupported_parameter
 from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
-
-logger = logging.getLogger(__name__)
 
 _DEFAULT_BREAKERS = ("\n", ":", '"', "*")
 _MAX_BREAKER_BYTES = 40
@@ -25,30 +19,18 @@ DEFAULT_REPEAT_LAST_N = 64
 _NEARLY_GREEDY = 1e-6
 """The temperature that stands for 0 under XTC, whose coin makes a text random even then."""
 
-_IGNORED_SAMPLERS: dict[str, tuple[object, ...]] = {
-    "typical_p": (1,),
-    "mirostat": (0,),
-    "mirostat_mode": (0,),
-    "dynatemp_range": (0,),
-    "adaptive_target": (-1,),
-    "min_keep": (0, 1),
-    "samplers": (),
-    "tfs_z": (1,),
-    "top_a": (0,),
-    "smoothing_factor": (0,),
-}
-"""The fields that switch on a sampler which dspark lacks, each with the values that leave it off."""
+_USUAL_SAMPLERS = ({"top_k", "k"}, {"top_p", "p"}, {"min_p", "m"})
+_TEMPERATURE = ("temperature", "temp", "t")
+"""Samplers of llama.cpp's chain, each by its names and its letter."""
 
 
 def add_llama_cpp_samplers(
     params: SamplingParams, fields: GenerationFields, tokenizer: ChatTokenizer
 ) -> SamplingParams:
-    """Return `params` with what the request asks for under llama.cpp's names."""
-    unknown_fields = fields.model_extra or {}
-    for name, off_values in _IGNORED_SAMPLERS.items():
-        if unknown_fields.get(name) not in (None, *off_values):
-            _warn_once(name)
-    if fields.n_predict is not None and fields.n_predict > 0 and fields.asked_tokens() is None:
+    """Return `params` with what the request asks for under llama.cpp's names. Raises ApiError 400."""
+    if (chain := (fields.model_extra or {}).get("samplers")) and not _is_default_chain(chain):
+        raise unsupported_parameter("samplers", remedy="remove it, and switch a sampler off by its own field")
+    if fields.n_predict is not None and fields.n_predict >= 0 and fields.asked_tokens() is None:
         params = replace(params, max_tokens=max(fields.n_predict, params.min_tokens))
     if fields.repeat_penalty is not None and fields.repetition_penalty is None:
         penalty = min(fields.repeat_penalty, 1e30)  # logits must stay finite in FP32
@@ -71,9 +53,18 @@ def add_llama_cpp_samplers(
     return params
 
 
-@cache
-def _warn_once(name: str) -> None:
-    logger.warning("a request sets the sampling parameter %s, which dspark does not implement: it is ignored", name)
+def _is_default_chain(chain: object) -> bool:
+    """Return whether `samplers` is what clients send unasked: the chain of any release of llama.cpp, or of its editors.
+
+    Another value leaves out a sampler, or reorders them.
+    """
+    if isinstance(chain, str):
+        chain = chain.strip(";").split(";") if ";" in chain else list(chain)
+    if not isinstance(chain, list) or not chain or not all(isinstance(name, str) for name in chain):
+        return False
+    is_complete = all(names.intersection(chain) for names in _USUAL_SAMPLERS)
+    # `adaptive_p` can only stand last, and does nothing unless `adaptive_target` switches it on.
+    return "infill" in chain or (is_complete and [name for name in chain if name != "adaptive_p"][-1] in _TEMPERATURE)
 
 
 def _make_dry_penalty(multiplier: float, fields: GenerationFields, tokenizer: ChatTokenizer) -> DryPenalty:

@@ -7,7 +7,7 @@ import pytest
 
 from dspark_spark.http.anthropic.request import MessageRequest
 from dspark_spark.http.infill.request import InfillRequest
-from dspark_spark.http.refusals import CHAT, COMPLETION, INFILL, MESSAGES, RESPONSE
+from dspark_spark.http.refusals import UNSUPPORTED_FEATURES
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests.schema import ChatRequest, CompletionRequest, EmbeddingRequest
@@ -43,7 +43,8 @@ def test_parameters_are_documented(model, own_page):
 
 
 def test_refused_parameters_are_documented():
-    assert missing({*CHAT, *COMPLETION, *RESPONSE, *MESSAGES, *INFILL}, section("http.md", "Refused parameters")) == []
+    names = {name for features in UNSUPPORTED_FEATURES.values() for name in features}
+    assert missing(names, section("http.md", "Refused parameters") + page("http-anthropic.md")) == []
 
 
 def test_series_are_documented():

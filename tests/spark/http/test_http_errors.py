@@ -242,7 +242,7 @@ def test_a_wrong_type_is_answered_with_what_is_allowed(endpoint: Any, name: str)
     assert not [word for word in CLASS_NAMES if word in error["message"]]
 
 
-NAMED = [("length_penalty", 2, "1"), ("tool_choice", "required", '"none" or "auto"'), ("lora_path", "a", "null")]
+NAMED = [("length_penalty", 2, "1"), ("tool_choice", "required", '"none" or "auto"'), ("vllm_xargs", {}, "null")]
 
 
 @pytest.mark.parametrize(("name", "value", "neutral"), NAMED)

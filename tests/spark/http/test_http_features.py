@@ -191,7 +191,8 @@ WRONG = [
 @pytest.mark.parametrize(("route", "fields", "param"), WRONG)
 def test_wrong_requests_name_their_field(endpoint, route, fields, param):
     endpoint.engine.max_context = 2000
-    answer = endpoint.post(f"/v1/{route}", {"messages": USER, "input": "hi"} | fields)
+    required = {"chat/completions": {"messages": USER}, "responses": {"input": "hi"}}.get(route, {})
+    answer = endpoint.post(f"/v1/{route}", required | fields)
     assert (answer.status_code, answer.json()["error"]["param"]) == (400, param)
 
 

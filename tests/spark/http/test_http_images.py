@@ -296,8 +296,9 @@ PREFILL = {"role": "assistant", "content": "The total is $"}
     ],
 )
 def test_only_an_answer_turns_a_question_into_history(server, api, ending, part):
-    assert "[0].content[0]" in error_of(ask(server, api, user(part), *ending, continue_final_message=True))["param"]
-    assert ask(server, api, user(part), ANSWER, user("a"), *ending, continue_final_message=True).status_code == 200
+    fields = {"continue_final_message": api == "chat/completions"}
+    assert "[0].content[0]" in error_of(ask(server, api, user(part), *ending, **fields))["param"]
+    assert ask(server, api, user(part), ANSWER, user("a"), *ending, **fields).status_code == 200
 
 
 def test_a_question_before_a_prefill_may_have_loose_content(server):
@@ -361,8 +362,8 @@ def test_every_route_prepares_images_in_the_scope_of_the_prefix_cache():
     messages = [user(image("messages"))]
     with running_endpoint(EndpointSettings(api_key=["a", "b"]), tokenizer=TOKENIZER, image_encoder=ENCODER) as server:
         for key, salt in (("a", None), ("b", None), ("b", "salt")):
-            body = {"messages": messages, "input": messages, "max_tokens": 1, "cache_salt": salt}
             for route in routes:
+                body = {"input" if "responses" in route else "messages": messages, "max_tokens": 1, "cache_salt": salt}
                 assert server.http.post(route, json=body, headers={"x-api-key": key}).status_code == 200
                 assert ENCODER.last_scope == server.engine.requests[-1].cache_salt
 

@@ -78,13 +78,6 @@ def test_many_long_breakers_do_not_multiply_the_search_of_the_vocabulary():
     assert count_calls_for_breakers(many) < 3 * count_calls_for_breakers(many[:1])
 
 
-def test_a_sampler_that_is_missing_is_logged_once(endpoint, caplog):
-    llama_cpp_samplers._warn_once.cache_clear()
-    for _ in range(2):
-        assert endpoint.chat(mirostat=2, typical_p=1.0).headers[IGNORED] == "mirostat, typical_p"
-    assert (caplog.text.count("mirostat"), caplog.text.count("typical_p")) == (1, 0)
-
-
 @pytest.mark.parametrize("route", ["chat", "complete"])
 def test_an_answer_ends_with_its_timings(endpoint, route):
     ask = getattr(endpoint, route)

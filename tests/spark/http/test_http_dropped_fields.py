@@ -1,0 +1,118 @@
+"""A field that would change the answer is obeyed or refused on every route, and clients' defaults pass."""
+
+import anthropic
+import pytest
+
+from dspark_spark.http import refusals
+from dspark_spark.http.anthropic.request import MessageRequest
+from dspark_spark.http.infill.request import InfillRequest
+from dspark_spark.http.responses.request import ResponseRequest
+from dspark_spark.requests.schema import ChatRequest, CompletionRequest
+
+USER = [{"role": "user", "content": "hi"}]
+CHAT, TEXT, RESPONSES, MESSAGES = "/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages"
+BODIES = {
+    CHAT: {"messages": USER},
+    TEXT: {"prompt": "hi"},
+    RESPONSES: {"input": "hi"},
+    MESSAGES: {"messages": USER, "max_tokens": 9},
+}
+SWITCHED_ON = {
+    "typical_p": 0.1,
+    "mirostat": 2,
+    "dynatemp_range": 0.5,
+    "no_repeat_ngram_size": 3,
+    "samplers": ["top_k"],
+    "lora": [{"id": 0, "scale": 1}],
+    "max_new_tokens": 2,
+    "options": {"temperature": 0},
+}
+FRONT_END_DEFAULTS = {
+    **{"typical_p": 1.0, "typ_p": 1, "mirostat": 0, "mirostat_tau": 5.0, "dynatemp_range": 0, "dynatemp_exponent": 1},
+    **{"adaptive_target": -0.01, "min_keep": 0, "banned_strings": [], "grammar": "", "lora": [], "n_probs": 0},
+    **{"max_tokens": 9, "max_new_tokens": 9, "stop": ["x"], "stopping_strings": ["x"], "cache_prompt": True},
+}
+
+
+def ask(endpoint, path, **fields):
+    return endpoint.post(path, BODIES.get(path, {"messages": USER}) | fields)
+
+
+def refused_param(answer):
+    assert answer.status_code == 400, answer.text
+    return answer.json()["error"]["param"]
+
+
+def last_prompt(endpoint):
+    return endpoint.tokenizer.decode_bytes(endpoint.engine.requests[-1].prompt_ids).decode()
+
+
+@pytest.mark.parametrize("path", BODIES)
+def test_what_is_switched_on_and_unsupported_is_refused(endpoint, path):
+    for name, value in SWITCHED_ON.items():
+        assert refused_param(ask(endpoint, path, **{name: value})) == name
+    assert endpoint.engine.requests == []
+
+
+@pytest.mark.parametrize("path", BODIES)
+def test_the_defaults_of_front_ends_pass(endpoint, path):
+    usual = ["penalties", "dry", "top_n_sigma", "top_k", "typ_p", "top_p", "min_p", "xtc", "temperature"]
+    for samplers in (usual, [*usual, "adaptive_p"], ";".join(usual), "edkypmxt", ["top_k", "top_p", "infill"], []):
+        assert ask(endpoint, path, **FRONT_END_DEFAULTS, samplers=samplers).status_code == 200
+    for samplers in (usual[::-1], "kt", ";", [1], 7):
+        assert refused_param(ask(endpoint, path, samplers=samplers)) == "samplers"
+
+
+@pytest.mark.parametrize(
+    ("path", "name", "value"),
+    [
+        (CHAT, "system", "Answer in one word."),
+        (CHAT, "stop_sequences", ["France"]),
+        (CHAT, "max_output_tokens", 2),
+        (CHAT, "previous_response_id", "resp_1"),
+        (TEXT, "system", "Answer in one word."),
+        (RESPONSES, "reasoning_effort", "none"),
+        (RESPONSES, "messages", USER),
+        (MESSAGES, "instructions", "Answer in one word."),
+        (MESSAGES, "compaction", {"type": "summarize"}),
+        (MESSAGES, "mcp_servers", [{"name": "files"}]),
+    ],
+)
+def test_a_field_that_the_route_lacks_is_refused(endpoint, path, name, value):
+    assert refused_param(ask(endpoint, path, **{name: value})) == name
+
+
+def test_no_route_drops_a_field_of_another_that_changes_the_answer():
+    """A new field must enter the tables of `refusals`, or the harmless ones here."""
+    harmless = {
+        *("cache_control", "prediction", "verbosity", "dspark_chat", "dspark_token_origins", "include"),
+        *("include_reasoning", "return_progress", "return_token_ids", "return_tokens", "response_fields"),
+    }
+    for_templates = {*refusals._OF_CHAT_APIS, "chat_template_kwargs"}
+    covered_by_model = {
+        ChatRequest: {*refusals.CHAT},
+        ResponseRequest: {*refusals.RESPONSE},
+        MessageRequest: {*refusals.MESSAGES},
+        CompletionRequest: {*refusals.COMPLETION, *for_templates},
+        InfillRequest: {*refusals.INFILL, *for_templates},
+    }
+    all_fields = {name for model in covered_by_model for name in model.model_fields}
+    for model, covered in covered_by_model.items():
+        assert all_fields - {*model.model_fields, *covered, *harmless} == set(), model.__name__
+
+
+@pytest.fixture
+def anthropic_client(endpoint):
+    with anthropic.Anthropic(
+        base_url=endpoint.url, api_key="none", max_retries=0, _strict_response_validation=True
+    ) as client:
+        yield client
+
+
+def test_anthropics_client_falls_back_from_a_thread_to_the_whole_conversation(endpoint, anthropic_client):
+    thread = anthropic_client.beta.messages.thread(
+        model="toy", max_tokens=8, system="Be careful.", unsupported_request_behavior="continue_unthreaded"
+    )
+    for text in ("It is PELICAN.", "What is it?"):
+        thread.send({"role": "user", "content": text})
+    assert last_prompt(endpoint) == "<system>Be careful.<user>It is PELICAN.<assistant>ok<user>What is it?<assistant>"
