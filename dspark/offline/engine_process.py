@@ -43,8 +43,8 @@ logger = logging.getLogger(__name__)
 POLL_INTERVAL_S = 0.2
 LAST_REPLIES_S = 2.0
 """The time that running requests get to report the engine's failure themselves."""
-_BUSY_CODES = ("engine_busy", "server_busy", "rate_limit_exceeded")
-"""The errors of a request that only has to wait: for a limit, or for cancelled requests to leave the engine's queue."""
+_BUSY_CODES = ("server_busy", "rate_limit_exceeded")
+"""The errors of a request that only has to wait for a limit."""
 
 
 class PipeTransport:

@@ -154,18 +154,20 @@ async def test_keys_limits_and_origins_hold():
 
 
 async def test_a_large_request_blocks_neither_health_nor_a_small_request(monkeypatch):
-    monkeypatch.setattr(embedding_engine, "MAX_QUEUED_INPUTS", 100)
+    monkeypatch.setattr(embedding_engine, "MAX_ACTIVE_INPUTS", 100)
     async with serving() as rig:
         large = await begin_blocked(rig, [[number] for number in range(100)])
         assert (await rig.client.get("/health")).is_success
-        assert (await rig.ask([[1]] * 17)).json()["error"]["code"] == "engine_busy"
+        held = rig.ask([[150]] * 17)
         small = rig.ask([200])
-        await wait_until_async(lambda: count_requests(rig) == 2)
+        await wait_until_async(lambda: count_requests(rig) == 3)
         rig.model.may_run.set()
         assert (await small).is_success
         firsts = [one["embedding"][0] / one["embedding"][1] for one in (await large).json()["data"]]
         assert firsts == pytest.approx(list(range(100)))
         assert rig.model.passes[:2] == [[0, 1, 2], [3, 200, 4]]
+        assert len((await held).json()["data"]) == 17
+        assert [first for inputs in rig.model.passes for first in inputs][-17:] == [150] * 17
 
 
 async def test_a_pass_is_filled_up_to_its_tokens_and_a_longer_input_has_its_own():

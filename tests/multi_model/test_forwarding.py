@@ -75,7 +75,7 @@ async def test_a_local_shortage_is_not_blamed_on_the_model(monkeypatch, number, 
 
 async def test_busy_models_stay_below_the_limit_on_open_files_and_block_no_idle_one(monkeypatch):
     monkeypatch.setattr(system, "max_open_files", lambda: 1024)
-    limit = descriptors.ForwardingLimit()
+    limit = descriptors.ForwardingLimit(max_requests=1024)
     forwarded = []
     may_finish = asyncio.Event()
 

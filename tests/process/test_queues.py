@@ -16,7 +16,7 @@ PASSED_LIMIT_S = 1e-9
 
 
 def test_the_engine_s_wait_for_requests_ends_after_an_earlier_one_has_come():
-    inbox = RequestQueue(limit=1)
+    inbox = RequestQueue()
 
     def receive_often():
         for _ in range(10_000):

@@ -51,7 +51,7 @@ class Cluster:
         for count in slots:
             tokenizer = ByteChatTokenizer()
             self.engines.append(ScriptedEngine(tokenizer))
-            endpoint = EndpointSettings(**{"slots": count, "queue_limit": 128} | settings)
+            endpoint = EndpointSettings(**{"slots": count} | settings)
             self.metrics.append(Metrics(num_speculative_tokens=3))
             app = build_app(self.engines[-1], tokenizer, self.metrics[-1], endpoint)
             self.ledgers.append(app.state.slot_ledger)
@@ -205,14 +205,14 @@ def test_a_full_cluster_answers_errors_and_other_routes_at_once(start):
         assert cluster.refusal("busy", three, stream=stream) == (503, "server_busy")
 
 
-def test_a_waiting_request_counts_once_against_the_rate_and_the_engines_queue(start):
-    cluster = start(1, api_key=["one", "two"], requests_per_minute=2, queue_limit=2)
+def test_a_waiting_request_counts_once_against_the_rate_and_the_limit_on_requests(start):
+    cluster = start(1, api_key=["one", "two"], requests_per_minute=2, max_requests=3)
     one, two = ({"x-api-key": key} for key in ("one", "two"))
     cluster.run("a", one)
     cluster.queue("b", one)
     assert cluster.refusal("too soon", one) == (429, "rate_limit_exceeded")
     cluster.queue("c", two)
-    assert cluster.refusal("busy", two) == (503, "engine_busy")
+    assert cluster.refusal("busy", two) == (503, "server_busy")
     cluster.ends["a"].set()
     cluster.await_start("b")
 
@@ -223,9 +223,8 @@ def test_a_waiting_request_counts_once_against_the_rate_and_the_engines_queue(st
         ({"max_requests_per_key": 2}, (429, "rate_limit_exceeded")),
         ({"requests_per_minute": 2}, (429, "rate_limit_exceeded")),
         ({"max_requests": 3}, (503, "server_busy")),
-        ({"queue_limit": 2}, (503, "engine_busy")),
     ],
-    ids=["requests of a key", "rate", "requests in all", "queue"],
+    ids=["requests of a key", "rate", "requests in all"],
 )
 def test_the_limits_count_requests_that_are_still_on_their_way_to_the_queue(start, monkeypatch, limit, refusal):
     cluster = start(1, 1, api_key=["one", "two"], **limit)
@@ -544,7 +543,7 @@ def test_a_replaced_router_gives_its_queue_to_the_replicas_so_that_no_younger_re
 
 
 def test_a_router_that_has_released_its_queue_queues_nothing_more(start):
-    cluster = start(1, queue_limit=512)
+    cluster = start(1)
     cluster.run("first")
     names = [f"request {number}" for number in range(250)]  # more than HAProxy takes out of its queue at once
     for name in names:
@@ -587,7 +586,7 @@ def test_without_the_relay_a_stream_waits_where_it_gets_heartbeats(start, monkey
 def test_with_few_open_files_requests_beyond_the_queue_wait_at_a_replica(start):
     open_files = 1024
     places = limits.queue_places_for(open_files)
-    cluster = start(1, queue_limit=256, wrap_command=lambda command: ["prlimit", f"--nofile={open_files}", *command])
+    cluster = start(1, wrap_command=lambda command: ["prlimit", f"--nofile={open_files}", *command])
     cluster.run("first")
     names = [f"request {number}" for number in range(120)]  # one address gets seven eighths of the connections
     connections = [cluster.send(name) for name in names]

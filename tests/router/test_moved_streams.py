@@ -24,7 +24,7 @@ from dspark.app.router.relay import server as relay_server
 from dspark.app.router.relay.outgoing_request import Relay
 from dspark.app.serving import standalone
 from dspark.models.text import chat_template
-from dspark_spark.engine.api import EngineBusyError
+from dspark_spark.engine.api import EngineUnavailableError
 from dspark_spark.engine.async_engine import EngineBridge
 from dspark_spark.http import EndpointSettings, build_app, completions
 from dspark_spark.requests.defaults import SamplingDefaults
@@ -432,9 +432,9 @@ def test_a_wait_in_the_routers_queue_is_no_loss_and_keeps_the_client_alive(rig):
     assert '"finish_reason":"length"' in answer.text
 
 
-def test_a_moved_stream_passes_a_replica_whose_engine_is_busy(rig):
+def test_a_moved_stream_passes_a_replica_whose_engine_has_stopped(rig):
     def refuse(request, sink):
-        raise EngineBusyError("full")
+        raise EngineUnavailableError
 
     engine = copy.copy(rig.spark.engine)
     engine.submit = refuse

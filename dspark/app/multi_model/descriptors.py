@@ -9,15 +9,14 @@ Invariant: a request waits only while its own model is answering others, so busy
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from dspark import system
-from dspark_spark.http.connection import ConnectionLimits
+from dspark_spark.http.connection import count_affordable_connections
 
-WANTED_OPEN_FILES = 32_768
-"""The soft limit that the gateway asks for. It holds the most connections that a server takes, and as many again."""
 _RESERVED_FILES = 96
 """The descriptors that are left for logs, pipes, scans of the disk, probes, and each model's guaranteed requests."""
 _MIN_FORWARDED_REQUESTS = 8
@@ -27,9 +26,9 @@ _MIN_FORWARDED_REQUESTS = 8
 class ForwardingLimit:
     """Makes a request wait while the limit on open files leaves no descriptor for its connection to a model server."""
 
-    def __init__(self) -> None:
-        open_files = system.max_open_files() or WANTED_OPEN_FILES
-        self._spare_files = open_files - ConnectionLimits().max_connections - _RESERVED_FILES
+    def __init__(self, max_requests: int) -> None:
+        max_connections = count_affordable_connections(max_requests)
+        self._spare_files = (system.max_open_files() or math.inf) - max_connections - _RESERVED_FILES
         self._forwarded_counts: Counter[str] = Counter()
         """The number of descriptors that each model holds, by its name."""
         self._waiting: dict[asyncio.Event, str] = {}

@@ -33,12 +33,14 @@ if TYPE_CHECKING:
 SECRET_HEADER = b"x-dspark-gateway-secret"
 KEY_HEADER = b"x-dspark-gateway-key"
 """The header with the id of the client's API key, which is the scope of its cached prefixes."""
+_NO_LIMIT = 2**20
+"""A model server's limit on requests, which is never reached: the gateway has admitted each of them."""
 
 
 def without_access_rules(http: Http) -> Http:
     """Return the options without the keys and limits that the gateway enforces."""
     unset: dict[str, Any] = dict.fromkeys(ACCESS_OPTIONS)
-    return replace(http, **unset)
+    return replace(http, max_requests=_NO_LIMIT, **unset)
 
 
 class GatewayLink:
@@ -77,7 +79,7 @@ class GatewayLink:
         """Answer the gateway until a signal. This is the model server's `Transport`."""
         # numpy must not be imported before its threads are set.
         from dspark_spark.http import serve
-        from dspark_spark.http.connection import ConnectionLimits
+        from dspark_spark.http.connection import ConnectionLimits, count_affordable_connections
         from dspark_spark.http.middleware import access_record
         from dspark_spark.requests.errors import ApiError
 
@@ -104,7 +106,7 @@ class GatewayLink:
             interruption=link.watch_for_interruption(self._input.fileno()),
             is_alive=is_alive,
             on_signal=on_signal,
-            limits=ConnectionLimits(self._http.client_timeout),
+            limits=ConnectionLimits(self._http.client_timeout, max_connections=count_affordable_connections(_NO_LIMIT)),
         )
 
     def _send(self, message: Mapping[str, object]) -> None:

@@ -15,7 +15,6 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import Message, Receive, Scope, Send
 
-from dspark import system
 from dspark.app.instances import served_models
 from dspark.app.multi_model import descriptors, forwarding, metrics
 from dspark.app.multi_model.cards import Cards, FixedContexts, describe_status
@@ -54,10 +53,9 @@ def build_app(
     catalog: Catalog, pool: ModelPool, settings: EndpointSettings, fixed_contexts: FixedContexts, *, has_page: bool
 ) -> Starlette:
     """Build the application, and raise this process's limit on open files for it."""
-    system.raise_max_open_files(descriptors.WANTED_OPEN_FILES)
     cards = Cards(pool, fixed_contexts)
     pool.on_loaded = cards.remember  # a load goes on when its clients have left
-    gateway = _GatewayRoutes(catalog, pool, settings, cards, descriptors.ForwardingLimit())
+    gateway = _GatewayRoutes(catalog, pool, settings, cards, descriptors.ForwardingLimit(settings.max_requests))
     documented = [
         *(Route(path, gateway.forward_post, methods=["POST"], name=path) for path in _POST_PATHS),
         *(Route(path, gateway.forward_get, name=path) for path in DESCRIBING_PATHS),

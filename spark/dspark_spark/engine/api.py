@@ -142,6 +142,8 @@ class GenerateRequest:
     """Whether deltas with `progress` precede the first token."""
     is_moved: bool = False
     """Whether its stream has begun on another replica. It then goes before the other requests of its priority."""
+    is_admitted: bool = False
+    """Whether the engine has taken earlier choices of the same answer. It then waits out an outage, as they do."""
     on_queue_state: Callable[[QueueState], None] | None = None
     """A function that an `AsyncEngine` calls in the caller's event loop with each new state."""
 
@@ -202,11 +204,11 @@ class Delta:
     """The tokens of the prompt and the most that fit, if the error is that the prompt is too long."""
 
 
-class EngineBusyError(RuntimeError):
-    """The queue is full; the endpoint answers 503 with Retry-After."""
+class EngineUnavailableError(RuntimeError):
+    """The engine takes no requests, since it has stopped. The endpoint answers 503 with Retry-After."""
 
 
-class OutageError(EngineBusyError):
+class OutageError(EngineUnavailableError):
     """The target waits for another machine. The text says which, and is meant for the client."""
 
 
@@ -246,7 +248,7 @@ class AsyncEngine(EngineStatus, GrammarEngine, Protocol):
     """What the endpoint needs from an engine that generates text."""
 
     def generate(self, request: GenerateRequest) -> AsyncIterator[Delta]:
-        """Yield deltas until one has a finish_reason. Raises EngineBusyError before the first delta.
+        """Yield deltas until one has a finish_reason. Raises EngineUnavailableError before the first delta.
 
         Closing the iterator (``aclose``) or cancelling the task that reads it aborts the request within one round.
         """

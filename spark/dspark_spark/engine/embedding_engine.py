@@ -26,16 +26,15 @@ from numpy.typing import NDArray
 
 from dspark.errors import HungError
 from dspark.process import progress
-from dspark_spark.engine.api import EngineBusyError
 from dspark_spark.engine.expected_times import ExpectedTimes, estimate_chunk_work
 from dspark_spark.monitoring.metrics import Metrics
 
 logger = logging.getLogger(__name__)
 
-MAX_QUEUED_INPUTS = 16_384
-"""The most inputs that all requests may have together. It bounds the memory of their vectors."""
+MAX_ACTIVE_INPUTS = 16_384
+"""The most inputs of the requests that take turns. It bounds the memory of their vectors, and further requests wait."""
 SMALL_REQUEST_INPUTS = 16
-"""The size up to which a request is admitted even then, so that indexing cannot lock a search out."""
+"""The size up to which a request takes turns even then, so that indexing cannot lock a search out."""
 
 TokenIds: TypeAlias = NDArray[np.int32]
 Vectors: TypeAlias = NDArray[np.float32]
@@ -85,6 +84,8 @@ class EmbeddingEngine:
         self._jobs: set[_Job] = set()
         self._turns: deque[_Job] = deque()
         """The jobs that have unscheduled inputs, in the order of their next turns."""
+        self._held: deque[_Job] = deque()
+        """The jobs that wait for room below `MAX_ACTIVE_INPUTS`."""
         self._scheduler: asyncio.Task[None] | None = None
         self._passes: queue.SimpleQueue[tuple[list[TokenIds], Future[Vectors]] | None] = queue.SimpleQueue()
         self._watchdog = progress.Watchdog("the engine", self._report_hang)
@@ -107,24 +108,34 @@ class EmbeddingEngine:
         return {**self._facts, "load": self._metrics.describe_load()}
 
     async def embed(self, inputs: Sequence[TokenIds]) -> Vectors:
-        """Return a pooled vector for each input. Raises EngineBusyError or EmbeddingError.
+        """Return a pooled vector for each input. Raises EmbeddingError.
 
         Cancelling the call drops the inputs that no pass has begun.
         """
-        queued_count = sum(len(job.inputs) for job in self._jobs)
-        if len(inputs) > SMALL_REQUEST_INPUTS and queued_count + len(inputs) > MAX_QUEUED_INPUTS:
-            raise EngineBusyError
         job = _Job(inputs, asyncio.get_running_loop().create_future())
         self._jobs.add(job)
-        self._turns.append(job)
-        self._report_load()
-        if self._scheduler is None or self._scheduler.done():
-            self._scheduler = asyncio.create_task(self._schedule_passes())
+        if len(inputs) <= SMALL_REQUEST_INPUTS:
+            self._turns.append(job)
+        else:
+            self._held.append(job)
+        self._activate_held_jobs()
         try:
             return await job.result
         finally:
             self._jobs.remove(job)
-            self._report_load()
+            if job in self._held:
+                self._held.remove(job)
+            self._activate_held_jobs()
+
+    def _activate_held_jobs(self) -> None:
+        """Let held jobs take turns, in their order of arrival and as far as their vectors have room."""
+        active_inputs = sum(len(job.inputs) for job in self._jobs.difference(self._held))
+        while self._held and (not active_inputs or active_inputs + len(self._held[0].inputs) <= MAX_ACTIVE_INPUTS):
+            active_inputs += len(self._held[0].inputs)
+            self._turns.append(self._held.popleft())
+        self._report_load()
+        if self._turns and (self._scheduler is None or self._scheduler.done()):
+            self._scheduler = asyncio.create_task(self._schedule_passes())
 
     async def _schedule_passes(self) -> None:
         while turns := self._take_turns():

@@ -32,14 +32,20 @@ class QueueWatch:
 
     def __init__(self) -> None:
         self._watched: dict[str, _Watched] = {}
+        self._untold: set[str] = set()
+        """The ids of those whose streams are yet to learn that they wait. A step must not visit the whole queue."""
+        self._queue_state = QueueState.WAITING
 
     def add(self, request: GenerateRequest) -> None:
         """Follow a request that is about to be submitted from the running event loop."""
         loop = asyncio.get_running_loop()
         self._watched[request.request_id] = _Watched(time.monotonic(), loop, request.on_queue_state)
+        if request.on_queue_state is not None:
+            self._untold.add(request.request_id)
 
     def remove(self, request_id: str) -> None:
         self._watched.pop(request_id, None)
+        self._untold.discard(request_id)
 
     def update(self, scheduler: Scheduler, metrics: Metrics, is_draining: bool) -> None:
         """Report what the scheduler has decided. Call it before each forward pass, which may end the process."""
@@ -50,6 +56,13 @@ class QueueWatch:
                 metrics.queue_time.observe(time.monotonic() - started.submitted_s)
                 started.set_state(QueueState.RUNNING)
         state = QueueState.DRAINING if is_draining else QueueState.WAITING
-        for sequence, _ in (*scheduler.waiting, *scheduler.parked.values()):
-            if (waiting := self._watched.get(sequence.request.request_id)) is not None:
+        if state is not self._queue_state:
+            self._queue_state = state
+            self._untold.update(self._watched.copy())
+        for request_id in self._untold.copy():  # the event loop changes the set meanwhile
+            waiting = self._watched.get(request_id)
+            if waiting is None:
+                self._untold.discard(request_id)
+            elif scheduler.is_queued(request_id):
+                self._untold.discard(request_id)
                 waiting.set_state(state)

@@ -1,6 +1,7 @@
-"""The way into the engine: requests and cancellations from any thread, in order, bounded, refused once it is closed.
+"""The way into the engine: requests and cancellations from any thread, in order, refused once it is closed.
 
-One queue carries both, so that a cancellation is never seen before the request that it names.
+One queue carries both, so that a cancellation is never seen before the request that it names. It has no limit:
+the endpoint admits a request once, with all its choices, against `--max-requests`.
 """
 
 from __future__ import annotations
@@ -10,28 +11,23 @@ import threading
 from contextlib import suppress
 
 from dspark.process.queues import get_within
-from dspark_spark.engine.api import EngineBusyError, GenerateRequest
+from dspark_spark.engine.api import EngineUnavailableError, GenerateRequest
 from dspark_spark.engine.events import Cancel, Sink, Submit
 
 
 class RequestQueue:
-    """The engine's inbox. `limit` bounds the requests that were submitted and have not ended, wherever they are."""
+    """The engine's inbox."""
 
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
+    def __init__(self) -> None:
         self._items: queue.SimpleQueue[Submit | Cancel | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
-        self._pending = 0
         self._closed = False
 
     def submit(self, request: GenerateRequest, sink: Sink) -> None:
-        """Put a request in. Raises EngineBusyError when it is full or closed."""
+        """Put a request in. Raises EngineUnavailableError once it is closed."""
         with self._lock:
             if self._closed:
-                raise EngineBusyError("the engine has stopped")
-            if self._pending >= self._limit:
-                raise EngineBusyError(f"{self._pending} requests are running or waiting")
-            self._pending += 1
+                raise EngineUnavailableError("the engine has stopped")
             self._items.put(Submit(request, sink))
 
     def cancel(self, request_id: str) -> None:
@@ -53,11 +49,6 @@ class RequestQueue:
         while not self._items.empty():
             items.append(self._items.get_nowait())
         return [item for item in items if item is not None] if items else []
-
-    def ended(self) -> None:
-        """Record that one request has got its last delta."""
-        with self._lock:
-            self._pending -= 1
 
     def close(self) -> None:
         """Refuse whatever comes from now on."""

@@ -88,7 +88,7 @@ class EngineRunner:
         """Whether idle time refines the planner's profile. A request or `stop` may then wait for one trial pass."""
         self._tasks = TargetTasks(core)
         self.trace = RoundTrace()
-        self._inbox = RequestQueue(core.settings.queue_limit + core.settings.slots)
+        self._inbox = RequestQueue()
         core.embeddings.on_encoded = self._inbox.wake
         core.has_arrivals = lambda: not self._is_idle()
         outlast_idle_silence(core)
@@ -178,8 +178,8 @@ class EngineRunner:
         return self._tasks.submit(call)
 
     def submit(self, request: GenerateRequest, sink: Sink) -> None:
-        """Queue a request; `sink` is called from the engine thread. Raises EngineBusyError if it cannot wait here."""
-        if (outage := self.outage) is not None:
+        """Queue a request; `sink` is called from the engine thread. Raises EngineUnavailableError."""
+        if (outage := self.outage) is not None and not request.is_admitted:
             raise OutageError(outage)
         self._inbox.submit(request, sink)
 
@@ -374,8 +374,6 @@ class EngineRunner:
     def _deliver(self) -> None:
         while self._deltas:
             sink, delta = self._deltas.popleft()
-            if delta.finish_reason is not None:
-                self._inbox.ended()
             sink(delta)
         for notify in self.on_delivered:
             notify()

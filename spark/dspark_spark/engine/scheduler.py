@@ -20,7 +20,7 @@ slots, or else truncates them.
 
 from __future__ import annotations
 
-from bisect import insort
+from bisect import bisect_left, insort
 from collections.abc import Callable
 from itertools import count
 from typing import TypeAlias
@@ -66,6 +66,8 @@ class Scheduler:
         on_stop: Callable[[Sequence, bool], None],
     ) -> None:
         self.waiting: list[Entry] = []
+        self._waiting_by_id: dict[str, Entry] = {}
+        """The same requests. Thousands may wait, so none is searched for in the list."""
         self.running: dict[str, Entry] = {}
         """The requests that have a slot, by request id and in their order of admission."""
         self.parked: dict[str, Entry] = {}
@@ -94,7 +96,7 @@ class Scheduler:
         for sequence, sink in self.running.values():
             self._on_stop(sequence, False)
             sequence.suspend()
-            insort(self.waiting, (sequence, sink), key=_scheduling_order)
+            self._enqueue((sequence, sink))
         self.running.clear()
         del self._cache
 
@@ -132,12 +134,11 @@ class Scheduler:
     def add(self, sequence: Sequence, sink: Sink) -> None:
         """Queue a new request. Raises ValueError for an id that is in use."""
         name = sequence.request.request_id
-        is_waiting = name in self.parked or any(other.request.request_id == name for other, _ in self.waiting)
-        if name in self.running or is_waiting:
+        if name in self.running or self.is_queued(name):
             raise ValueError(f"request_id {name!r} is running already: give every request its own")
         sequence.arrival = next(self._arrivals)
         self._may_start = True
-        insort(self.waiting, (sequence, sink), key=_scheduling_order)
+        self._enqueue((sequence, sink))
 
     def admit(self, has_transfer_time: bool) -> None:
         """Start the waiting requests that fit, and keep all within the KV pool.
@@ -154,11 +155,20 @@ class Scheduler:
 
     def withdraw(self, request_id: str) -> Entry | None:
         """Take the request of this id out of the waiting list, or out of the parked ones."""
-        for index, (sequence, _) in enumerate(self.waiting):
-            if sequence.request.request_id == request_id:
-                self._may_start = True
-                return self.waiting.pop(index)
-        return self.parked.pop(request_id, None)
+        if (entry := self._waiting_by_id.get(request_id)) is None:
+            return self.parked.pop(request_id, None)
+        self._may_start = True
+        return self._dequeue(bisect_left(self.waiting, _scheduling_order(entry), key=_scheduling_order))
+
+    def drop_queue(self) -> None:
+        """Forget the waiting and the parked requests."""
+        self.waiting.clear()
+        self._waiting_by_id.clear()
+        self.parked.clear()
+
+    def is_queued(self, request_id: str) -> bool:
+        """Return whether the request of this id is waiting or parked."""
+        return request_id in self._waiting_by_id or request_id in self.parked
 
     def park(self, sequence: Sequence) -> None:
         """Keep a request from running until `unpark_within` finds that it fits."""
@@ -172,7 +182,7 @@ class Scheduler:
         """Give each parked request that fits a KV pool of this size its old place in the queue."""
         for request_id, (sequence, _) in list(self.parked.items()):
             if len(sequence.tokens) <= pool_tokens:
-                insort(self.waiting, self.parked.pop(request_id), key=_scheduling_order)
+                self._enqueue(self.parked.pop(request_id))
                 self._may_start = True
 
     def release(self, sequence: Sequence, keep: bool = True) -> Sink:
@@ -186,7 +196,15 @@ class Scheduler:
         self._on_stop(sequence, preempted)
         sink = self.release(sequence, keep=preempted)
         sequence.suspend()
-        insort(self.waiting, (sequence, sink), key=_scheduling_order)
+        self._enqueue((sequence, sink))
+
+    def _enqueue(self, entry: Entry) -> None:
+        insort(self.waiting, entry, key=_scheduling_order)
+        self._waiting_by_id[entry[0].request.request_id] = entry
+
+    def _dequeue(self, index: int) -> Entry:
+        sequence, _ = self.waiting.pop(index)
+        return self._waiting_by_id.pop(sequence.request.request_id)
 
     def _start_waiting(self) -> None:
         reserved: list[int] = []  # the KV entries of each request that waits for another to compute its prompt
@@ -203,7 +221,7 @@ class Scheduler:
                 reserved.append(self._cache.count_new_cells(sequence, self.sequences()))
             else:
                 self._cache.allocate(sequence)
-                self.running[sequence.request.request_id] = self.waiting.pop(index)
+                self.running[sequence.request.request_id] = self._dequeue(index)
                 self._on_start(sequence)
                 sequence.lost_hit = False
                 for other in blocked:

@@ -17,8 +17,7 @@ class EngineSettings:
     slots: int = 8
     max_context: int = 2048
     prefill_chunk: int = 256
-    queue_limit: int = 128
-    """The maximum number of requests that wait for a slot."""
+    queue_limit: int = 0
     audit_rate: float = 1.0
     """The share of drafted tokens whose draw the verifier repeats to check it, from 0 to 1."""
     adaptive_depth: bool = True

@@ -92,7 +92,7 @@ def _make_ledger(settings: EndpointSettings, metrics: Metrics) -> SlotLedger | N
     def is_kv_pool_full() -> bool:
         return metrics.waiting_in_engine > 0 and metrics.describe_load()["running"] < slots
 
-    ledger = SlotLedger(min(slots, settings.max_requests), settings.queue_limit, is_kv_pool_full)
+    ledger = SlotLedger(min(slots, settings.max_requests), is_kv_pool_full)
     metrics.count_waiting_outside = ledger.count_waiting_outside
     return ledger
 

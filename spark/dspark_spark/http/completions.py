@@ -1,6 +1,6 @@
 """The routes that generate: the way of a request through validation, prompt, grammar, engine and answer.
 
-Everything is validated before the engine sees it; a client that leaves cancels its generation; a busy engine is a 503,
+Everything is validated before the engine sees it; a client that leaves cancels its generation; an outage is a 503,
 streamed or not.
 """
 
@@ -246,7 +246,7 @@ class CompletionRoutes:
         if request.scope.get(VALIDATE_ONLY):
             return json_response({})
         stream_headers = headers if fields.stream else None
-        if answer := await settle_offer(request, requests, self.settings.retry_after_s, stream_headers):
+        if answer := await settle_offer(request, requests, stream_headers):
             return answer
         journal = find_journal(request.scope)
         if fields.stream and journal is not None and journal.is_resumed:

@@ -26,11 +26,19 @@ logger = logging.getLogger(__name__)
 AnswerProbe = Callable[[load_protocol.Probe], Awaitable[bytes]]
 """Takes a router's probe, and returns the line for its agent check."""
 
+MIN_WANTED_CONNECTIONS = 8192
 
-def _default_max_connections() -> int:
-    """Stay below the limit on open files, since the process must still connect to workers and read the key file."""
+
+def count_affordable_connections(max_requests: int = 0) -> int:
+    """Return how many connections a server takes, after raising its soft limit on open files for them.
+
+    It wants one for each of `max_requests`, and as many again for idle clients, probes and refusals. A quarter of the
+    limit on open files stays free, since the process must still connect to workers and read the key file.
+    """
+    wanted = max(MIN_WANTED_CONNECTIONS, 2 * max_requests)
+    system.raise_max_open_files(4 * wanted)  # a gateway needs a second descriptor for each request
     files = system.max_open_files()
-    return 8192 if files is None else min(8192, files * 3 // 4)
+    return wanted if files is None else min(wanted, files * 3 // 4)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +51,7 @@ class ConnectionLimits:
 
     client_timeout_s: float = 60.0
     max_head_bytes: int = 64 * 1024
-    max_connections: int = field(default_factory=_default_max_connections)
+    max_connections: int = field(default_factory=count_affordable_connections)
 
 
 class LimitedConnection(OptionalHostConnection):

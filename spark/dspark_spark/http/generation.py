@@ -10,14 +10,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator, Sequence
 from dataclasses import replace
+from itertools import chain
 
 from dspark_spark.chat.reasoning import ReasoningTokenCounter, RequestReasoning
 from dspark_spark.engine.api import (
     AsyncEngine,
     Delta,
-    EngineBusyError,
+    EngineUnavailableError,
     GenerateRequest,
     OutageError,
     QueueState,
@@ -33,7 +34,7 @@ from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_req
 logger = logging.getLogger(__name__)
 
 CHOICES_AT_ONCE = 16
-"""The limit on one request's choices in the engine. Its queue counts choices, so a large `n` would fill it."""
+"""The limit on one request's choices in the engine. A later request thus need not wait for a whole batch."""
 
 
 class ChoiceState:
@@ -128,20 +129,16 @@ class Generation:
         self._metrics = metrics
         self._finished_indexes = finished_indexes
         self._record = record
-        self._permits = asyncio.Semaphore(CHOICES_AT_ONCE)
         self._retry_after_s = retry_after_s
         self._arrivals: asyncio.Queue[tuple[ChoiceState, Delta | Exception | None]] = asyncio.Queue()
         self._readers: list[asyncio.Task[None]] = []
 
     def start(self, *, watches_queue: bool = False) -> None:
         """Give the choices to the engine. With `watches_queue`, `next` also returns when `queue_state` changes."""
-        for choice in self.choices:
-            if choice.index not in self._finished_indexes:
-                request = choice.request
-                if watches_queue:
-                    request = replace(request, on_queue_state=self._set_queue_state)
-                deltas = metered_deltas(self._engine, self._metrics, request)
-                self._readers.append(asyncio.create_task(self._read(choice, deltas)))
+        unfinished = [choice for choice in self.choices if choice.index not in self._finished_indexes]
+        later = iter(unfinished[CHOICES_AT_ONCE:])
+        for first in unfinished[:CHOICES_AT_ONCE]:
+            self._readers.append(asyncio.create_task(self._read(first, later, watches_queue)))
 
     @property
     def finished(self) -> bool:
@@ -204,21 +201,28 @@ class Generation:
         if state is QueueState.RUNNING:
             self._has_run = True
 
-    async def _read(self, choice: ChoiceState, deltas: AsyncIterator[Delta]) -> None:
-        try:
-            async with self._permits:
-                async for delta in deltas:
+    async def _read(self, first: ChoiceState, later: Iterator[ChoiceState], watches_queue: bool) -> None:
+        """Run the choice `first`, and then one after another from `later`, which all readers share."""
+        for choice in chain([first], later):
+            request = choice.request
+            if watches_queue:
+                request = replace(request, on_queue_state=self._set_queue_state)
+            if choice is not first:
+                request = replace(request, is_admitted=True)
+            try:
+                async for delta in metered_deltas(self._engine, self._metrics, request):
                     self._arrivals.put_nowait((choice, delta))
-        except Exception as error:
-            self._arrivals.put_nowait((choice, error))
+            except Exception as error:
+                self._arrivals.put_nowait((choice, error))
+                return
 
     def _as_api_error(self, error: Exception) -> ApiError:
         if isinstance(error, ApiError):
             return error
         if isinstance(error, OutageError):
             return unavailable(str(error), "group_down", self._retry_after_s)
-        if isinstance(error, EngineBusyError):
-            return unavailable("the server is busy; try again later", "engine_busy", self._retry_after_s)
+        if isinstance(error, EngineUnavailableError):
+            return unavailable("the engine has stopped; see the server's log", "engine_stopped", self._retry_after_s)
         logger.error("engine failed", exc_info=error)
         return engine_error(None)
 

@@ -2,14 +2,14 @@
 
 Purpose: turn the deltas of a request into the latency and token series of `Metrics`.
 Invariants: a request that the engine took in is counted once in `request_success_total`, one that it
-refused as busy never; tokens are counted when they arrive.
+refused never; tokens are counted when they arrive.
 """
 
 from __future__ import annotations
 
 import time
 
-from dspark_spark.engine.api import Delta, EngineBusyError
+from dspark_spark.engine.api import Delta, EngineUnavailableError
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark_spark.monitoring.metrics import Metrics
 
@@ -38,7 +38,7 @@ class RequestMeter:
 
     def fail(self, error: Exception) -> None:
         """The engine raised."""
-        self._reason = None if isinstance(error, EngineBusyError) else FINISH_ERROR
+        self._reason = None if isinstance(error, EngineUnavailableError) else FINISH_ERROR
 
     def end(self) -> None:
         """No more deltas."""

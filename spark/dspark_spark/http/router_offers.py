@@ -38,7 +38,7 @@ from dspark_spark.http.journal import find_journal
 from dspark_spark.http.slot_ledger import ROUTER_SILENCE_S, Claim, SlotLedger
 from dspark_spark.http.stream import stream_head
 from dspark_spark.requests import load_protocol
-from dspark_spark.requests.errors import ApiError, unavailable
+from dspark_spark.requests.errors import ApiError
 from dspark_spark.requests.load_protocol import OfferKind, RouterState
 
 RESEND_HOLD_S = 1.5
@@ -144,11 +144,11 @@ def record_start(scope: Scope, generation: Generation) -> None:
 
 
 async def settle_offer(
-    request: Request, requests: Sequence[GenerateRequest], retry_after_s: int, stream_headers: dict[str, str] | None
+    request: Request, requests: Sequence[GenerateRequest], stream_headers: dict[str, str] | None
 ) -> Response | None:
     """Return None when a request may enter the engine, or else the answer that names a stream's headers.
 
-    `stream_headers` is None unless it is a stream. Raises ApiError to refuse it or hand it back, or ClientGoneError.
+    `stream_headers` is None unless it is a stream. Raises ApiError to hand it back, or ClientGoneError.
     """
     routed: _RoutedRequest | None = request.scope.get(_SCOPE_KEY)
     if routed is None or routed.offer is None:
@@ -157,8 +157,6 @@ async def settle_offer(
     offer = routed.offer
     journal = find_journal(request.scope)
     is_moved = journal is not None and journal.is_resumed
-    if not is_moved and offer.kind != OfferKind.DEQUEUED:  # those have had their place already
-        _refuse_if_queue_is_full(ledger, offer, retry_after_s)
     prompt_tokens = len(requests[0].prompt_ids)
     max_hold_s = math.inf
     if priority := requests[0].priority:
@@ -178,16 +176,6 @@ async def settle_offer(
             return None
     offer.is_declined = True
     raise ApiError(load_protocol.HAND_BACK_STATUS, "no slot is free; queue the request", code="no_free_slot")
-
-
-def _refuse_if_queue_is_full(ledger: SlotLedger, offer: Offer, retry_after_s: int) -> None:
-    waiting = offer.router.share_of(offer.router.waiting) + ledger.count_held()
-    # In a burst, the earlier requests are still on their way to the queue. Both of these numbers include them. The
-    # first also has the requests in the further slots of larger replicas, and the second has turns that have waited.
-    burst = min(offer.requests_per_replica, ledger.slots + offer.router.share_of(offer.requests_without_slot))
-    if max(ledger.count_running_slots() + waiting, burst) >= ledger.slots + ledger.queue_limit:
-        offer.is_declined = True
-        raise unavailable("the server is busy; try again later", "engine_busy", retry_after_s)
 
 
 def _limit_stream_hold_s(offer: Offer) -> float:

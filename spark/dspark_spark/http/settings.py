@@ -60,7 +60,7 @@ class EndpointSettings:
     keepalive_s: float = 15.0
     """The silence in a stream after which a heartbeat is sent."""
     admission_grace_s: float = 0.02
-    """How long a stream's headers wait for the engine to refuse, so that "busy" is a 503 and not a broken stream."""
+    """How long a stream's headers wait for the engine to refuse, so that an outage is a 503 and not a broken stream."""
     retry_after_s: int = 1
     """The value of the Retry-After header of a 503."""
     limited_get_paths: tuple[str, ...] = ()
@@ -72,7 +72,6 @@ class EndpointSettings:
     slots: int | None = None
     """The engine's slots, which routers are told. Without them, a router sends requests without a limit."""
     queue_limit: int = 0
-    """The number of requests that the engine lets wait."""
     allowed_host: Sequence[str] | None = None
     allowed_origins: Sequence[str] | None = None
     max_requests: int = 1024

@@ -19,6 +19,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from itertools import islice
 
 from dspark_spark.http.generation import CHOICES_AT_ONCE, Generation
 from dspark_spark.requests import load_protocol
@@ -64,8 +65,9 @@ class Claim:
             return 0
         if self.generation is None:
             return 1
-        unfinished = sum(choice.finish_reason is None for choice in self.generation.choices)
-        return max(1, min(unfinished, CHOICES_AT_ONCE))
+        # The last choices are the last to begin, so this seldom looks at many.
+        unfinished = (choice for choice in reversed(self.generation.choices) if choice.finish_reason is None)
+        return max(1, len(list(islice(unfinished, CHOICES_AT_ONCE))))
 
 
 @dataclass(slots=True)
@@ -84,19 +86,13 @@ class KnownRouter:
 class SlotLedger:
     """The claims on one engine's slots.
 
-    `queue_limit` is the number of requests that the engine lets wait. `is_kv_pool_full` says whether any waits
-    although a slot is free.
+    `is_kv_pool_full` says whether any request waits in the engine although a slot is free.
     """
 
     def __init__(
-        self,
-        slots: int,
-        queue_limit: int,
-        is_kv_pool_full: Callable[[], bool],
-        clock: Callable[[], float] = time.monotonic,
+        self, slots: int, is_kv_pool_full: Callable[[], bool], clock: Callable[[], float] = time.monotonic
     ) -> None:
         self.slots = slots
-        self.queue_limit = queue_limit
         self.clock = clock
         self.claims: list[Claim] = []
         """The open requests, in the order in which they get slots."""

@@ -165,7 +165,7 @@ def build_request(name, token_count):
 
 def is_busy(status, body):
     """Return whether a response says that the gateway is at a limit, or that the model's queue is full."""
-    return status == 503 and json.loads(body)["error"]["code"] in ("server_busy", "engine_busy")
+    return status == 503 and json.loads(body)["error"]["code"] == "server_busy"
 
 
 def read_outcome(status, body):

@@ -84,7 +84,7 @@ def give_model_servers_no_drain(gateway_link):
 
 
 def count_one_descriptor_per_request(routes):
-    routes.descriptors._MIN_FORWARDED_REQUESTS = routes.descriptors.WANTED_OPEN_FILES
+    routes.descriptors._MIN_FORWARDED_REQUESTS = 2**20
     routes.forwarding._LOCAL_SHORTAGES = ()
 
 

@@ -16,7 +16,7 @@ from dspark.models.segments import ForwardResult, Segment
 from dspark.sampling.grammar import TokenAutomaton
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import MessageType
-from dspark_spark.engine.api import EngineBusyError, GenerateRequest, SamplingParams
+from dspark_spark.engine.api import EngineUnavailableError, GenerateRequest, SamplingParams
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
@@ -364,15 +364,26 @@ def test_a_cancellation_right_after_its_request_is_not_lost(rig: Rig) -> None:
     assert not reader.ids
 
 
-def test_a_full_queue_refuses_and_recovers(rig: Rig) -> None:
-    readers = [rig.ask(PROMPT, max_tokens=3) for _ in range(8)]  # 4 slots, 4 waiting
-    with pytest.raises(EngineBusyError, match="8 requests"):
-        rig.ask(PROMPT)
+def test_any_number_of_requests_wait_and_can_be_cancelled(rig: Rig) -> None:
+    readers = [rig.ask(PROMPT, max_tokens=1, name=str(number)) for number in range(2000)]
     rig.engine.step()
-    with pytest.raises(EngineBusyError):
-        rig.ask(PROMPT)  # admitted ones still count
+    for number in range(10, 1995):
+        rig.engine.cancel(str(number))
     rig.finish(*readers)
-    assert rig.answer(PROMPT, max_tokens=2).finish == "length"
+    assert [reader.finish for reader in readers] == ["length"] * 10 + ["abort"] * 1985 + ["length"] * 5
+    rig.check_idle()
+
+
+def test_an_outage_refuses_new_requests_but_not_the_later_choices_of_an_admitted_one(rig: Rig) -> None:
+    rig.engine.outage = "the group is down"
+    request = GenerateRequest("new", tuple(PROMPT), SamplingParams(max_tokens=1))
+    deltas = []
+    with pytest.raises(EngineUnavailableError, match="the group is down"):
+        rig.engine.submit(request, deltas.append)
+    rig.engine.submit(replace(request, is_admitted=True), deltas.append)
+    while rig.engine.step():
+        pass
+    assert deltas[-1].finish_reason == "length"
 
 
 @pytest.mark.parametrize("temperature", [0.0, 1.0])
@@ -427,7 +438,7 @@ def test_when_the_engine_dies_everybody_hears_of_it(rig: Rig, monkeypatch: pytes
     assert not rig.engine.alive
     assert [r.finish for r in readers] == ["error"] * 6
     assert all("out of luck" in (r.last.error or "") for r in readers)
-    with pytest.raises(EngineBusyError, match="stopped"):
+    with pytest.raises(EngineUnavailableError, match="stopped"):
         rig.ask(PROMPT)
     assert rig.wire.closed
     rig.engine.cancel("r1")  # harmless
@@ -460,7 +471,7 @@ def test_stop_aborts_what_runs_and_what_waits(rig: Rig) -> None:
 def test_an_engine_that_never_ran_can_be_stopped(rig: Rig) -> None:
     rig.engine.stop()
     assert rig.wire.closed
-    with pytest.raises(EngineBusyError):
+    with pytest.raises(EngineUnavailableError):
         rig.ask(PROMPT)
 
 

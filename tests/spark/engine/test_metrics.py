@@ -200,12 +200,12 @@ async def test_a_request_counts_its_wait_once_it_has_a_slot() -> None:
     request = GenerateRequest("a", (1,), SamplingParams(), on_queue_state=states.append)
     watch = QueueWatch()
     watch.add(request)
-    full = SimpleNamespace(running={}, parked={}, waiting=[(SimpleNamespace(request=request), None)])
+    full = SimpleNamespace(running={}, is_queued={"a"}.__contains__)
     for is_draining in (False, False, True):
         watch.update(full, metrics, is_draining)
     assert b"dspark:request_queue_time_seconds_count 0.0" in metrics.render()
     for _ in range(2):
-        watch.update(SimpleNamespace(running={"a": None}, parked={}, waiting=[]), metrics, is_draining=True)
+        watch.update(SimpleNamespace(running={"a": None}), metrics, is_draining=True)
     await asyncio.sleep(0)
     assert states == [QueueState.WAITING, QueueState.DRAINING, QueueState.RUNNING]
     assert b"dspark:request_queue_time_seconds_count 1.0" in metrics.render()

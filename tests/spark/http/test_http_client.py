@@ -9,7 +9,7 @@ from typing import Any
 import openai
 import pytest
 
-from dspark_spark.engine.api import EngineBusyError, SpeculationStats
+from dspark_spark.engine.api import EngineUnavailableError, SpeculationStats
 from dspark_spark.http import EndpointSettings
 
 EOS = 257
@@ -230,10 +230,10 @@ def test_errors_are_the_clients_exception_classes(endpoint: Any, client: Any) ->
     with pytest.raises(openai.BadRequestError) as refused:
         client.chat.completions.create(model="toy", messages=USER, modalities=["audio"])
     assert (refused.value.code, refused.value.param) == ("unsupported_parameter", "modalities")
-    endpoint.engine.script = [EngineBusyError("full")]
+    endpoint.engine.script = [EngineUnavailableError()]
     with pytest.raises(openai.InternalServerError) as busy:
         client.chat.completions.create(model="toy", messages=USER)
-    assert (busy.value.status_code, busy.value.code) == (503, "engine_busy")
+    assert (busy.value.status_code, busy.value.code) == (503, "engine_stopped")
 
 
 def test_failure_in_mid_stream_raises_and_gives_no_finish(endpoint: Any, client: Any) -> None:

@@ -10,7 +10,7 @@ import httpx
 import pytest
 from pydantic import BaseModel
 
-from dspark_spark.engine.api import Delta, EngineBusyError
+from dspark_spark.engine.api import Delta, EngineUnavailableError
 from dspark_spark.http import EndpointSettings
 from dspark_spark.requests import chat_fields, field_types, generation_fields, schema
 from dspark_spark.requests.chat_fields import Message
@@ -422,33 +422,33 @@ def test_no_cross_origin_header_is_sent(endpoint: Any) -> None:
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_busy_engine(endpoint: Any, stream: bool) -> None:
-    endpoint.engine.script = [EngineBusyError("full")]
+def test_an_engine_that_has_just_stopped(endpoint: Any, stream: bool) -> None:
+    endpoint.engine.script = [EngineUnavailableError()]
     response = endpoint.chat(stream=stream)
     error = error_of(response, 503)
-    assert (error["code"], error["type"]) == ("engine_busy", "service_unavailable_error")
+    assert (error["code"], error["type"]) == ("engine_stopped", "service_unavailable_error")
     assert response.headers["retry-after"] == "1"
 
 
 def test_a_stream_is_refused_with_its_status_also_when_the_event_loop_stalls(endpoint: Any, monkeypatch) -> None:
     async def refuse_late(*_):
         time.sleep(0.1)
-        raise EngineBusyError("full")
+        raise EngineUnavailableError()
 
     monkeypatch.setattr(endpoint.engine, "_play", refuse_late)
-    assert error_of(endpoint.chat(stream=True), 503)["code"] == "engine_busy"
+    assert error_of(endpoint.chat(stream=True), 503)["code"] == "engine_stopped"
 
 
 def test_refused_requests_are_not_counted_as_ended(endpoint: Any) -> None:
     before = endpoint.sample("dspark:e2e_request_latency_seconds_count")
-    endpoint.engine.script = [EngineBusyError("full")]
+    endpoint.engine.script = [EngineUnavailableError()]
     endpoint.chat()
     assert endpoint.sample("dspark:e2e_request_latency_seconds_count") == before
 
 
 @pytest.mark.parametrize("stream", [False, True])
 def test_refusing_one_choice_ends_the_others(endpoint: Any, stream: bool) -> None:
-    endpoint.engine.scripts = {"one": [EngineBusyError("full")], "two": [30.0]}
+    endpoint.engine.scripts = {"one": [EngineUnavailableError()], "two": [30.0]}
     assert endpoint.complete(prompt=["one", "two"], stream=stream).status_code == 503
     wait_until(lambda: endpoint.engine.running == 0)
 

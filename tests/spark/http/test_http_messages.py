@@ -3,7 +3,7 @@
 import anthropic
 import pytest
 
-from dspark_spark.engine.api import Delta, EngineBusyError
+from dspark_spark.engine.api import Delta, EngineUnavailableError
 from dspark_spark.http import EndpointSettings
 from tests.spark.http.answers import CITY, IGNORED, USER, allows, call, last_prompt, rounds
 
@@ -109,7 +109,7 @@ def test_errors_have_the_shape_of_this_api(endpoint, client):
         assert (caught.value.status_code, body["type"], body["error"]["type"]) == (status, "error", f"{kind}_error")
         assert caught.value.request_id
     assert endpoint.post("/v1/messages", {"messages": USER}).json()["error"]["param"] == "max_tokens"
-    endpoint.engine.script = [EngineBusyError()]
+    endpoint.engine.script = [EngineUnavailableError()]
     with pytest.raises(anthropic.APIStatusError, match="overloaded_error"):
         ask(client)
     endpoint.engine.script = [b"a", Delta(finish_reason="error", error="NaN")]

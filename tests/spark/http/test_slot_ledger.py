@@ -14,7 +14,7 @@ from dspark_spark.requests.load_protocol import OfferKind, Probe, RouterState
 
 def make_ledger(slots, is_kv_pool_full=False):
     clock = SimpleNamespace(now_s=100.0)
-    return SlotLedger(slots, 128, lambda: is_kv_pool_full, lambda: clock.now_s), clock
+    return SlotLedger(slots, lambda: is_kv_pool_full, lambda: clock.now_s), clock
 
 
 def make_generation(choice_count=1, prompt_tokens=10, ttft_s=1.0):

@@ -11,7 +11,6 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from dspark_spark.engine.api import EngineBusyError
 from dspark_spark.engine.embedding_engine import EmbeddingEngine, EmbeddingError, TokenIds, Vectors
 from dspark_spark.http import admission
 from dspark_spark.http.app import guarded_app, status_routes
@@ -27,7 +26,7 @@ from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import explain_shutdown, interrupt_at_shutdown
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR, FINISH_STOP
 from dspark_spark.monitoring.metrics import Metrics
-from dspark_spark.requests.errors import bad_request, engine_error, json_response, unavailable
+from dspark_spark.requests.errors import bad_request, engine_error, json_response
 from dspark_spark.requests.schema import EmbeddingRequest, TokenizeRequest
 
 
@@ -123,14 +122,10 @@ class EmbeddingRoutes(StatusRoutes):
         return json_response(answer, headers=ignored_headers(fields))
 
     async def _embed(self, inputs: list[TokenIds]) -> Vectors:
-        """Have the engine compute the vectors, and count how the request has ended. Raises ApiError 500 or 503."""
+        """Have the engine compute the vectors, and count how the request has ended. Raises ApiError 500."""
         started_s = time.monotonic()
         try:
             vectors = await self.engine.embed(inputs)
-        except EngineBusyError:
-            raise unavailable(
-                "the queue is full; try again later", "engine_busy", self.settings.retry_after_s
-            ) from None
         except EmbeddingError as error:
             self.metrics.record_finish(FINISH_ERROR, time.monotonic() - started_s)
             raise engine_error(str(error)) from None
