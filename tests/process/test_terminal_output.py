@@ -53,6 +53,7 @@ PROGRAMS_WITHOUT_WRITER = {
     "dspark/images/tower_process.py": "its parent reads its output",
     "dspark/models/engines/llama_cpp/probe.py": "its parent reads its output",
     "dspark/models/engines/llama_cpp/rpc/child.py": "its parent reads its output",
+    "dspark/models/text/render_process.py": "its parent reads its output",
     "dspark/sampling/grammar_trial.py": "its parent reads its output",
     "dspark/app/launcher/gpus.py": "it becomes another program",
     "dspark/app/launcher/vllm_role.py": "it becomes another program",

@@ -150,7 +150,8 @@ class Catalog:
 
 async def _read_disk(read: Callable[[], Result]) -> Result:
     try:
-        return await asyncio.wait_for(asyncio.to_thread(read), DISK_TIMEOUT_S)
+        async with asyncio.timeout(DISK_TIMEOUT_S):  # `wait_for` can lose the cancellation of a client that has left
+            return await asyncio.to_thread(read)
     except TimeoutError:
         message = f"the server's disk has not answered within {DISK_TIMEOUT_S:g} s; check the folders of its models"
         raise unavailable(message, "server_busy", 1) from None

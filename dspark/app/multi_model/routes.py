@@ -13,7 +13,7 @@ from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
-from starlette.types import Message, Receive, Scope, Send
+from starlette.types import Receive, Scope, Send
 
 from dspark.app.instances import served_models
 from dspark.app.multi_model import descriptors, forwarding, metrics
@@ -27,13 +27,12 @@ from dspark_spark.http import admission
 from dspark_spark.http.app import guarded_app
 from dspark_spark.http.body import Media, read_json
 from dspark_spark.http.cross_origin import may_come_from_other_site
-from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.http.middleware import access_record
 from dspark_spark.http.openapi import ApiDocs
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import interrupt_at_shutdown
 from dspark_spark.monitoring.metrics import CONTENT_TYPE
-from dspark_spark.requests.errors import ApiError, ClientGoneError, bad_request, clip, json_response, unavailable
+from dspark_spark.requests.errors import ApiError, bad_request, clip, json_response, unavailable
 
 PROBE_TIMEOUT_S = 1.0
 """The longest wait for a model server's /ready. It is shorter than the timeout of `dspark status`."""
@@ -81,25 +80,14 @@ def build_app(
 
 
 class _Forwarded(Response):
-    """A response that `answer` sends. That is cancelled when the client leaves."""
+    """A response that `answer` sends."""
 
     def __init__(self, answer: Callable[[Send], Coroutine[Any, Any, None]]) -> None:
         super().__init__()
         self._answer = answer
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        has_begun = False
-
-        async def send_and_track(message: Message) -> None:
-            nonlocal has_begun
-            has_begun = True
-            await send(message)
-
-        try:
-            await until_disconnect(receive, self._answer(send_and_track))
-        except ClientGoneError:
-            if not has_begun:  # its handler sets the status for the access log
-                raise
+        await self._answer(send)
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +147,7 @@ class _GatewayRoutes:
         task = asyncio.create_task(self.pool.unload(model.name))
         self.unloads.add(task)
         task.add_done_callback(self.unloads.discard)
-        await until_disconnect(request.receive, asyncio.wait([task], timeout=served_models.UNLOAD_WAIT_S))
+        await asyncio.wait([task], timeout=served_models.UNLOAD_WAIT_S)
         if not task.done():
             message = f"the model {model.name!r} is still answering, and will be unloaded when it has finished"
             raise unavailable(message, "model_busy", self.settings.retry_after_s)

@@ -53,6 +53,10 @@ class ChatTemplate:
         self._special_tokens = dict(special_tokens)
         self._uncover = uncover
 
+    def __reduce__(self) -> tuple[type[ChatTemplate], tuple[object, ...]]:
+        """Pickle the source, since the compiled template cannot be pickled."""
+        return ChatTemplate, (self._source, self._special_tokens, self._uncover)
+
     @cached_property
     def _template(self) -> Template:
         # A converter may have copied the byte order mark of the template's file into a GGUF.

@@ -19,8 +19,9 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 
 from dspark.models.config import ModelConfigError
 from dspark.models.text import gguf_vocabulary, tekken
+from dspark.models.text.chat_renderer import NO_TEMPLATE, Chat, ChatRenderer, render_hook
 from dspark.models.text.chat_template import ChatTemplate, ChatTemplateError
-from dspark.models.text.control_text import ControlText, any_of, blank_covers, find_markers, has_covers, reveal_tags
+from dspark.models.text.control_text import ControlText, any_of, blank_covers, find_markers, has_covers
 from dspark.models.text.gguf_vocabulary import GgufTokenizer
 from dspark.models.text.tokenizer_files import chat_template, special_tokens, stored_tokenizer, tokenizer_config
 
@@ -122,8 +123,7 @@ class ChatTokenizer:
 
     def encode_after(self, mark: str, text: str) -> list[int]:
         """Ids of a control token and of a text that others wrote, in which control tokens are text."""
-        covered = mark + self._control.cover(text)
-        return self._encode_covered(covered) if has_covers(covered) else self.encode(covered)
+        return self._encode_rendered(mark + self._control.cover(text))
 
     def word_splitter_json(self) -> str | None:
         """Return a serialized tokenizer without a vocabulary, whose tokens are this one's words and added tokens."""
@@ -148,7 +148,7 @@ class ChatTokenizer:
         For messages that others wrote, use `encode_chat`: in this text their control tokens look like the template's.
         """
         if self._template is None:
-            raise ChatTemplateError("this model has no chat template: use /v1/completions")
+            raise ChatTemplateError(NO_TEMPLATE)
         return self._template.render(messages, add_generation_prompt, **kwargs)
 
     def encode_chat(
@@ -191,24 +191,23 @@ class ChatTokenizer:
             if piece in id_by_placeholder:
                 ids.append(id_by_placeholder[piece])
             elif piece:
-                ids += self._encode_covered(piece) if has_covers(piece) else self.encode(piece)
+                ids += self._encode_rendered(piece)
         return self._with_special(ids) if add_special else ids
 
     def _render_covered(
         self, messages: Sequence[Mapping[str, Any]], add_generation_prompt: bool, variables: Mapping[str, Any]
     ) -> str:
         """Render the template, with the control tokens that clients have spelled out covered."""
-        covered = [self._control.cover_message(message) for message in messages]
-        for message in covered:
-            for part in message.pop("appended", ()):
-                message["content"] += self.special_texts[part] if isinstance(part, int) else part
-            if message.pop("has_null_content", False):
-                message["content"] = None
-        more = {name: self._control.cover(value) for name, value in variables.items()}
-        try:
-            return reveal_tags(self.apply_chat_template(covered, add_generation_prompt=add_generation_prompt, **more))
-        except ChatTemplateError as error:
-            raise ChatTemplateError(self._control.uncover(str(error))) from None
+        chat = Chat(messages, add_generation_prompt, variables)
+        hook = render_hook.get()
+        return hook(self._renderer, chat, self._encode_rendered) if hook else self._renderer.render(chat)
+
+    @cached_property
+    def _renderer(self) -> ChatRenderer:
+        return ChatRenderer(self._template, self._control, self.special_texts)
+
+    def _encode_rendered(self, text: str) -> list[int]:
+        return self._encode_covered(text) if has_covers(text) else self.encode(text)
 
     def _encode_covered(self, text: str) -> list[int]:
         """Ids of a text with covered control tokens: the stretches between the others are encoded without any."""

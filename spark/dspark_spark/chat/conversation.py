@@ -16,23 +16,22 @@ from dspark_spark.chat.image_parts import ImagePart
 from dspark_spark.chat.image_templates import ImageSupport
 from dspark_spark.chat.media import ONLY_TEXT_MODEL, MediaReader
 from dspark_spark.chat.messages import PlainMessage, merge_adjacent, plain_messages, require_field
-from dspark_spark.chat.order_check import adapt_to_order, shorten_dropped_reasoning
+from dspark_spark.chat.order_check import adapt_to_order
+from dspark_spark.chat.rendering import rendering_within
 from dspark_spark.chat.tools.selection import Toolbox, ToolDefinition, ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter, simplify_tools
 from dspark_spark.engine.api import SamplingParams
 from dspark_spark.requests.chat_fields import Message, TemplateFields, ToolChoice
 from dspark_spark.requests.errors import ContextOverflowError, bad_request, clip
-from dspark_spark.requests.field_types import TruncationSide
 from dspark_spark.requests.prompts import (
     Ids,
     Prompt,
     check_size,
-    max_prompt_bytes,
     not_empty,
     splice_images,
-    truncate_text,
 )
 from dspark_spark.requests.sampling_parameters import max_prompt_tokens
+from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import APPENDED, ChatTokenizer
 
 RESERVED_VARIABLES = {"self", "messages", "tools", "add_generation_prompt", "continue_final_message", "add_special"}
@@ -119,7 +118,7 @@ class Conversation:
 
         def length(start: int) -> int:
             try:
-                return len(since(start).prompt(tokenizer, adapter, max_context))
+                return len(since(start).render(tokenizer, adapter, TextLimit(max_context, self.param)).ids)
             except ContextOverflowError:
                 return max_context
 
@@ -138,48 +137,38 @@ class Conversation:
         return since(starts[max(range(first, end), key=lambda number: number & -number or len(starts))])
 
     def prompt(self, tokenizer: ChatTokenizer, adapter: TemplateAdapter, max_context: int) -> Ids:
-        """Return the token ids of the whole prompt. Raises ApiError 400."""
-        return self.render(tokenizer, adapter, max_context).ids
+        """Return the token ids of the whole prompt, also if they exceed the context somewhat. Raises ApiError 400."""
+        return self.render(tokenizer, adapter, TextLimit(max_context, self.param, counts_only=True)).ids
 
-    def render(
-        self,
-        tokenizer: ChatTokenizer,
-        adapter: TemplateAdapter,
-        max_context: int,
-        truncated_side: TruncationSide | None = None,
-    ) -> Prompt:
-        """Apply the chat template, and return the prompt's token ids with its images. Raises ApiError 400.
+    def render(self, tokenizer: ChatTokenizer, adapter: TemplateAdapter, limit: TextLimit) -> Prompt:
+        """Apply the chat template, and return the prompt's token ids with its images. Raises ApiError 400."""
+        # This limits the renderings that only examine the template. A cut would falsify those.
+        with rendering_within(TextLimit(limit.max_context, self.param, counts_only=True)):
+            # This comes first, since it refuses what is too large to be checked.
+            prompt = self._render(tokenizer, adapter, limit)
+            adapted = self._adapt_to_order(tokenizer, adapter)
+            return prompt if adapted is adapter else self._render(tokenizer, adapted, limit)
 
-        With `truncated_side`, the caller cuts off that side of the prompt, so a text of any length is accepted.
-        """
-        # This comes first, since it refuses what is too large to be checked.
-        prompt = self._render(tokenizer, adapter, max_context, truncated_side)
+    def _adapt_to_order(self, tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> TemplateAdapter:
         arguments = {
             "add_generation_prompt": self.add_generation_prompt,
             "add_special": False,
             **adapter.switches.variables(self.enable_reasoning, self.effort[1], self.variables),
         }
         has_tools = bool(self.selection and self.selection.listed)
-        adapted = adapt_to_order(tokenizer, adapter, _without_attribution(self.messages), has_tools, arguments)
-        return prompt if adapted is adapter else self._render(tokenizer, adapted, max_context, truncated_side)
+        return adapt_to_order(tokenizer, adapter, _without_attribution(self.messages), has_tools, arguments)
 
-    def _render(
-        self,
-        tokenizer: ChatTokenizer,
-        adapter: TemplateAdapter,
-        max_context: int,
-        truncated_side: TruncationSide | None,
-    ) -> Prompt:
+    def _render(self, tokenizer: ChatTokenizer, adapter: TemplateAdapter, limit: TextLimit) -> Prompt:
         for name in RESERVED_VARIABLES & self.variables.keys():
             raise bad_request(f"chat_template_kwargs: the server sets {name}; remove it", "chat_template_kwargs")
         listed_tools = self.selection.listed if self.selection else ()
         try:
-            return self._render_with_tools(listed_tools, tokenizer, adapter, max_context, truncated_side)
+            return self._render_with_tools(listed_tools, tokenizer, adapter, limit)
         except _TemplateRefusedError as error:
             refusal = str(error)
         if adapter.lists_tools and (tools := simplify_tools(tokenizer, adapter, listed_tools)) != list(listed_tools):
             with suppress(_TemplateRefusedError):
-                return self._render_with_tools(tools, tokenizer, adapter, max_context, truncated_side)
+                return self._render_with_tools(tools, tokenizer, adapter, limit)
         raise bad_request(f"{self.param}: the chat template refuses them: {clip(refusal)}", self.param)
 
     def _render_with_tools(
@@ -187,8 +176,7 @@ class Conversation:
         listed_tools: Sequence[ToolDefinition],
         tokenizer: ChatTokenizer,
         adapter: TemplateAdapter,
-        max_context: int,
-        truncated_side: TruncationSide | None,
+        limit: TextLimit,
     ) -> Prompt:
         may_answer = not (self.selection and self.selection.required)
         messages = _without_attribution(self.messages)
@@ -196,18 +184,17 @@ class Conversation:
         variables |= adapter.switches.variables(self.enable_reasoning, self.effort[1], self.variables)
         others = [*variables.values(), *(one[key] for one in messages for key in _OTHER_PROMPT_KEYS if key in one)]
         texts = [json.dumps(value, ensure_ascii=False) for value in others]
-        if not truncated_side:
+        if not limit.truncated_side:
             texts += [message["content"] for message in messages]
-        check_size(tokenizer, texts, max_context, self.param)
+        check_size(tokenizer, texts, limit.max_context, self.param)
         if self.continues:
             variables["continue_final_message"] = True
-        budget_bytes = max_prompt_bytes(tokenizer, max_context)
-        if truncated_side and sum(len(message["content"].encode()) for message in messages) > budget_bytes:
-            arguments = {"add_generation_prompt": self.add_generation_prompt, "add_special": False, **variables}
-            messages = shorten_dropped_reasoning(tokenizer, messages, arguments)
-            messages = _truncate_texts(messages, budget_bytes, truncated_side)
+        marks = (
+            [*self.images, adapter.image_support.marker] if self.images and adapter.image_support else [*self.images]
+        )
         try:
-            prompt = self._encode(tokenizer, adapter, messages, variables)
+            with rendering_within(limit, marks):
+                prompt = self._encode(tokenizer, adapter, messages, variables)
         except (ValueError, RecursionError) as error:  # Hermes's template recurses for ever on a list of types
             raise _TemplateRefusedError(error) from None
         not_empty(prompt.ids, self.param)
@@ -319,13 +306,3 @@ def _without_attribution(messages: list[PlainMessage]) -> list[PlainMessage]:
         return messages
     text = first["content"][found.end() :]
     return [first | {"content": text}, *rest] if text or not rest else rest
-
-
-def _truncate_texts(messages: list[PlainMessage], budget_bytes: int, side: TruncationSide) -> list[PlainMessage]:
-    """Cut text from `side` until `budget_bytes` are left. Emptied messages stay, because templates count turns."""
-    direction = -1 if side == "left" else 1
-    kept = []
-    for message in messages[::direction]:
-        kept.append({**message, "content": truncate_text(message["content"], budget_bytes, side)})
-        budget_bytes -= len(kept[-1]["content"].encode())
-    return kept[::direction]

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dspark_spark.chat.image_parts import IMAGE_TYPES, ImagePart, join_parts
+from dspark_spark.requests import preparation
 from dspark_spark.requests.chat_fields import MessageFields
 from dspark_spark.requests.errors import ApiError, bad_request, clip, unsupported_parameter
 
@@ -66,6 +67,7 @@ class MediaReader:
 
     def read(self, part: dict[str, Any], path: str, role: str) -> str:
         """Return the text that stands for `part`. Raises ApiError 400 if it is new and the model cannot take it."""
+        preparation.count_parts()
         kind = str(part.get("type"))
         if self.image_refusal is None and kind in IMAGE_TYPES and role in _ROLES_WITH_IMAGES:
             if len(self.images) == MAX_IMAGES:

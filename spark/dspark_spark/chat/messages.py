@@ -17,9 +17,11 @@ from dspark.models.text.inline_reasoning import join_answers
 from dspark_spark.chat.image_parts import join_parts
 from dspark_spark.chat.media import MediaReader, find_new_messages, newest_index
 from dspark_spark.chat.tools.selection import CUSTOM_INPUT
+from dspark_spark.requests import preparation
 from dspark_spark.requests.chat_fields import EarlierCall, Message
 from dspark_spark.requests.errors import ApiError, bad_request, unsupported_parameter
 from dspark_spark.requests.field_types import as_text
+from dspark_spark.requests.json_size import charge_embedded_json
 from dspark_spark.requests.surrogates import replace_lone_surrogates
 
 PlainMessage = dict[str, Any]
@@ -164,12 +166,13 @@ def plain_call(call_id: str | None, name: str | None, arguments: dict[str, Any])
 
 
 def arguments_of(text: str | None) -> dict[str, Any]:
-    """Parse the arguments of an earlier tool call. This never fails, since the call comes back in every later turn.
+    """Parse the arguments of an earlier tool call. Any text will do, since the call comes back in every later turn.
 
     Truncated JSON is parsed as far as it goes. Any other text that is not an object is kept as a string.
     """
     with suppress(ValueError):
         whole = replace_lone_surrogates((text or "").strip().encode() or b"{}")
+        charge_embedded_json(whole)
         values = from_json(whole, allow_inf_nan=False, allow_partial="trailing-strings")
         if isinstance(values, dict):
             return values
@@ -197,6 +200,7 @@ def _text(content: object, path: str, role: str, media: MediaReader, is_strict: 
 
 
 def _part_text(part: object, path: str, role: str, media: MediaReader, is_strict: bool) -> str:
+    preparation.count_parts()
     if role == "user" and isinstance(part, dict) and "image_url" in part:
         part = {"type": "image_url", **part}  # vLLM lets an image part leave out its type
     if not is_strict and not _is_part(part):

@@ -16,11 +16,11 @@ from functools import cache
 from itertools import count
 from typing import Any
 
-from dspark.models.text.inline_reasoning import replace_thoughts, split_reasoning
 from dspark_spark.chat.message_order import SAMPLE_FUNCTION, Messages, OrderFix, extend_order_fixes
 from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, plain_call
 from dspark_spark.chat.tools.selection import ToolDefinition
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
+from dspark_spark.requests.errors import ContextOverflowError
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
 _LABEL = re.compile(r"sample\d+text")
@@ -47,11 +47,11 @@ def adapt_to_order(
 
     @cache
     def render_outline(order_fixes: tuple[OrderFix, ...]) -> str | None:
-        """Return the outline's prompt, or None if the template refuses it."""
+        """Return the outline's prompt, or None if the template refuses it or it is too long."""
         fixed, variables = with_fixes(order_fixes).for_template(outline, functions)
         try:
             ids = tokenizer.encode_chat(fixed, **{**variables, **arguments})
-        except ValueError:
+        except (ValueError, ContextOverflowError):
             return None
         return tokenizer.decode_bytes(ids).decode("utf-8", "replace")
 
@@ -63,35 +63,6 @@ def adapt_to_order(
         return adapter  # the template demands something of the texts, so an outline tells nothing
     needed_fixes = extend_order_fixes(probed_fixes, count_lost)
     return adapter if needed_fixes == probed_fixes else with_fixes(needed_fixes)
-
-
-def shorten_dropped_reasoning(tokenizer: ChatTokenizer, messages: Messages, arguments: Mapping[str, Any]) -> Messages:
-    """Replace the inline reasoning that the template drops by a label. The prompt stays the same.
-
-    The `messages` are already adapted to the template, and `arguments` holds the other arguments for `encode_chat`.
-    """
-    outline: Messages = []
-    shortened: dict[int, str] = {}
-    for index, message in enumerate(messages):
-        text = message["content"]
-        reasoning, answer = split_reasoning(text) if message["role"] == "assistant" else ("", text)
-        block = replace_thoughts(reasoning, f"sample{index}text") if reasoning else ""
-        if len(block) < len(reasoning):
-            shortened[index] = block + answer
-        outline.append(message | {"content": block + ("text" if answer else "")})
-    if not shortened:
-        return messages
-    try:
-        prompt = tokenizer.decode_bytes(tokenizer.encode_chat(outline, **arguments))
-    except ValueError:
-        return messages
-    shown_labels = set(_LABEL.findall(prompt.decode("utf-8", "replace")))
-    return [
-        message | {"content": shortened[index]}
-        if index in shortened and f"sample{index}text" not in shown_labels
-        else message
-        for index, message in enumerate(messages)
-    ]
 
 
 def _outline(message: PlainMessage, labels: Iterator[str]) -> PlainMessage:

@@ -23,6 +23,7 @@ from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.http.body_budget import BodyBudget, LingeringClose
 from dspark_spark.http.completions import CompletionRoutes
 from dspark_spark.http.cross_origin import OriginHeaders, Preflights
+from dspark_spark.http.disconnect import EndWithClient
 from dspark_spark.http.hosts import HostGuard, RebindingGuard
 from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.infill.fim_tokens import find_fim_tokens
@@ -37,7 +38,6 @@ from dspark_spark.http.slot_ledger import SlotLedger
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests.errors import (
     ApiError,
-    ClientGoneError,
     answer_api_error,
     answer_client_gone,
     answer_http_exception,
@@ -104,7 +104,6 @@ def guarded_app(routes: list[Route], settings: EndpointSettings, ledger: SlotLed
         middleware=_middleware(settings, ledger),
         exception_handlers={
             ApiError: answer_api_error,
-            ClientGoneError: answer_client_gone,
             ClientDisconnect: answer_client_gone,
             RecursionError: answer_too_deep,
             HTTPException: answer_http_exception,
@@ -161,4 +160,5 @@ def _middleware(settings: EndpointSettings, ledger: SlotLedger | None) -> list[M
         Middleware(LingeringClose),
         Middleware(RequestLimits, settings=settings),
         Middleware(BodyBudget, settings=settings),
+        Middleware(EndWithClient),
     ]

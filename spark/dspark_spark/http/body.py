@@ -9,9 +9,9 @@ is held counts against the budget of `body_budget`.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum
+from itertools import islice
 from typing import TypeVar, get_args
 
 from pydantic import BaseModel, ValidationError
@@ -22,6 +22,7 @@ from dspark_spark.http.body_budget import body_share
 from dspark_spark.http.inline_files import parse_with_files
 from dspark_spark.http.refusals import Neutral, without_refusals
 from dspark_spark.http.unpacking import decompress, json_object, path_of, too_large
+from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import ApiError, bad_request, clip
 from dspark_spark.requests.field_types import StrictModel
 
@@ -82,7 +83,7 @@ async def read_model(
 ) -> Model:
     """Parse the body as `model`. Raises ApiError 400, 413, 415 or 503."""
     _, fields = await read_json(request, max_bytes, media)
-    return validate_fields(model, without_refusals(fields, refusals or {}))
+    return await preparation.run_if_large(lambda: validate_fields(model, without_refusals(fields, refusals or {})))
 
 
 async def read_json(request: Request, max_bytes: int, media: Media) -> tuple[memoryview, dict[str, object]]:
@@ -93,10 +94,12 @@ async def read_json(request: Request, max_bytes: int, media: Media) -> tuple[mem
     coding = request.headers.get("content-encoding", "").strip().lower()
     if coding not in ("", "identity"):
         body = await _decompress(request, body, coding, read_limit_bytes)
+    if len(body) > preparation.MAX_SMALL_BODY_BYTES:
+        preparation.mark_large()
     if len(body) <= max_bytes:
-        fields = json_object(bytes(body))
+        fields = await preparation.run_if_large(lambda: json_object(bytes(body)))
     else:
-        fields, files = await asyncio.to_thread(parse_with_files, body, max_bytes)
+        fields, files = await preparation.run(parse_with_files, body, max_bytes)
         if media is Media.DROPPED:
             files.release()
             body_share(request.scope).resize(max_bytes)
@@ -106,6 +109,7 @@ async def read_json(request: Request, max_bytes: int, media: Media) -> tuple[mem
 
 def validate_fields(model: type[Model], fields: Mapping[str, object]) -> Model:
     """Validate `fields` as `model`. A lenient field with a wrong value becomes an unknown one. Raises ApiError 400."""
+    preparation.reset_part_count()
     try:
         return model.model_validate(fields)
     except ValidationError as error:
@@ -119,19 +123,25 @@ def validate_fields(model: type[Model], fields: Mapping[str, object]) -> Model:
     return validated
 
 
-def ignored_headers(model: BaseModel, ignored_fields: Sequence[str] = ()) -> dict[str, str]:
+async def ignored_headers(model: BaseModel, ignored_fields: Sequence[str] = ()) -> dict[str, str]:
     """Return the response header that lists the ignored fields and then the unknown ones, if there are any.
 
     Header values are ASCII: other characters and commas of a name are replaced by "?".
     """
-    within = tuple(f"{path}." for path in ignored_fields[:_MAX_IGNORED_NAMES])
-    names = [*ignored_fields, *(name for name in _unknown_names(model, "") if not name.startswith(within))]
+    unknown_names = await preparation.run_if_large(_list_unknown_names, model, ignored_fields)
+    names = [*ignored_fields[:_MAX_IGNORED_NAMES], *unknown_names]
     shown = [_header_safe(name) for name in names[:_MAX_IGNORED_NAMES]]
     return {IGNORED_HEADER: ", ".join(shown)} if shown else {}
 
 
-def _unknown_names(model: BaseModel, prefix: str) -> list[str]:
-    names = [prefix + name for name, value in (model.model_extra or {}).items() if value is not None]
+def _list_unknown_names(model: BaseModel, ignored_fields: Sequence[str]) -> list[str]:
+    """Return the paths of the first unknown fields that are not within an ignored one."""
+    within = tuple(f"{path}." for path in ignored_fields[:_MAX_IGNORED_NAMES])
+    return list(islice((name for name in _unknown_names(model, "") if not name.startswith(within)), _MAX_IGNORED_NAMES))
+
+
+def _unknown_names(model: BaseModel, prefix: str) -> Iterator[str]:
+    yield from (prefix + name for name, value in (model.model_extra or {}).items() if value is not None)
     for name in type(model).model_fields:
         value = getattr(model, name)
         # A list is of one kind; most are of ids, and may be long.
@@ -140,8 +150,7 @@ def _unknown_names(model: BaseModel, prefix: str) -> list[str]:
         for index, item in enumerate(items):
             if isinstance(item, BaseModel):
                 path = f"{name}[{index}]" if isinstance(value, list) else name
-                names += _unknown_names(item, f"{prefix}{path}.")
-    return names
+                yield from _unknown_names(item, f"{prefix}{path}.")
 
 
 def _header_safe(name: str) -> str:
@@ -174,8 +183,10 @@ async def _decompress(request: Request, compressed: memoryview, coding: str, max
     share = body_share(request.scope)
     pieces = decompress(compressed, coding)
     body = _BodyBuffer(max_bytes)
-    while piece := await asyncio.to_thread(next, pieces, b""):  # streams must not wait for zlib
+    while piece := await preparation.run(next, pieces, b""):  # streams must not wait for zlib
         body.append(piece)
+        if body.size_bytes > preparation.MAX_SMALL_BODY_BYTES:
+            preparation.mark_large()
         share.resize(len(compressed) + body.size_bytes)
     share.resize(body.size_bytes)
     return body.view()

@@ -5,7 +5,6 @@ Nothing here reads a socket or generates a token, so `dspark train` prepares log
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
@@ -19,11 +18,13 @@ from dspark_spark.chat.tools.selection import ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import Grammar, GrammarEngine, SamplingParams
 from dspark_spark.http.tool_share import ToolShareWarning
+from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import ContextOverflowError
 from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.prompts import Ids, Prompt
 from dspark_spark.requests.sampling_parameters import truncate_prompt
 from dspark_spark.requests.structured import Constraint
+from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
 
@@ -56,7 +57,7 @@ class ChatJobs:
     ) -> Job:
         """Return the job of a conversation whose images are prepared. Raises ApiError 400."""
         context = self.engine.max_context
-        prompt = await asyncio.to_thread(self.render, fields, conversation, params, constraint)
+        prompt = await preparation.run(self.render, fields, conversation, params, constraint)
         if fields.truncate_prompt_tokens is None and len(prompt.ids) >= context:
             raise ContextOverflowError(len(prompt.ids), context)  # before its tools take seconds to compile
         selection = conversation.selection
@@ -149,7 +150,9 @@ class ChatJobs:
             conversation = conversation.truncate_history(self.tokenizer, self.adapter, context, params)
 
         def render(rendered: Conversation) -> Prompt:
-            return rendered.render(self.tokenizer, self.adapter, context, fields.truncated_side())
+            return rendered.render(
+                self.tokenizer, self.adapter, TextLimit(context, rendered.param, fields.truncated_side())
+            )
 
         prompt = render(conversation)
         if self.tool_share_warning is not None:

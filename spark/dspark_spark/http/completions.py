@@ -28,7 +28,6 @@ from dspark_spark.http.anthropic.reply import MessageReply, TokenCount
 from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.chat_jobs import ChatJobs, Job
-from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.http.generation import Arrival, Generation
 from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.infill.fim_tokens import NO_FIM_TOKENS, FimTokens, fim_prompt_budget
@@ -49,6 +48,7 @@ from dspark_spark.http.shutdown import interrupt_at_shutdown
 from dspark_spark.http.stream import EventStream, Reply, failed_stream, frames
 from dspark_spark.http.tool_share import ToolShareWarning
 from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request, json_response
 from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.prompts import Ids, Prompt, completion_prompts
@@ -93,7 +93,7 @@ class CompletionRoutes:
             request, ChatRequest, self.settings.max_body_bytes, refusals.CHAT, media=self.images.media
         )
         head = self._head(request, "chatcmpl-", fields)
-        conversation = chat_conversation(fields, fields.messages, self.images.refusal)
+        conversation = await preparation.run_if_large(chat_conversation, fields, fields.messages, self.images.refusal)
         own_chat = None
         if fields.dspark_chat:
             is_base_model = not self.tokenizer.template_source
@@ -116,16 +116,18 @@ class CompletionRoutes:
         )
         head = self._head(request, "resp_", fields)
         try:
-            job = await self._chat_job(request, fields, fields.as_conversation(self.images.refusal))
-            return await self._answer(
-                request, fields, head, ResponseReply(head, fields, job.params, job.output_spec), job
-            )
+            conversation = await preparation.run_if_large(fields.as_conversation, self.images.refusal)
+            job = await self._chat_job(request, fields, conversation)
+            reply = await preparation.run_if_large(ResponseReply, head, fields, job.params, job.output_spec)
+            return await self._answer(request, fields, head, reply, job)
         except ContextOverflowError as error:
             if not fields.stream:
                 raise
             # Codex takes any 400 for a wrong request, and knows an overflow only from the stream.
             params = await self._params(fields, self.engine.max_context)
-            return failed_stream(ResponseReply(head, fields, params, OutputSpec()), error)
+            return failed_stream(
+                await preparation.run_if_large(ResponseReply, head, fields, params, OutputSpec()), error
+            )
 
     async def message(self, request: Request) -> Response:
         """Answer a conversation in the form of Anthropic's Messages API."""
@@ -133,7 +135,7 @@ class CompletionRoutes:
             request, MessageRequest, self.settings.max_body_bytes, refusals.MESSAGES, media=self.images.media
         )
         head = self._head(request, "msg_", fields)
-        conversation = fields.as_conversation(self.reasoning_parser is not None, self.images.refusal)
+        conversation = await self._convert_messages(fields)
         job = await self._chat_job(request, fields, conversation)
         return await self._answer(request, fields, head, MessageReply(head, bool(fields.stream), job.output_spec), job)
 
@@ -141,11 +143,11 @@ class CompletionRoutes:
         """How many tokens the prompt of such a conversation has."""
         fields = await read_model(request, CountRequest, self.settings.max_body_bytes, media=self.images.media)
         checked_model(self.engine, self.settings, fields.model)
-        conversation = fields.as_conversation(self.reasoning_parser is not None, self.images.refusal)
+        conversation = await self._convert_messages(fields)
         conversation = await self.images.prepare(request, conversation, fields.cache_salt)
-        prompt = await asyncio.to_thread(conversation.prompt, self.tokenizer, self.adapter, self.engine.max_context)
+        prompt = await preparation.run(conversation.prompt, self.tokenizer, self.adapter, self.engine.max_context)
         return json_response(
-            TokenCount(len(prompt)), headers=ignored_headers(fields, conversation.ignored(self.adapter))
+            TokenCount(len(prompt)), headers=await ignored_headers(fields, conversation.ignored(self.adapter))
         )
 
     async def text(self, request: Request) -> Response:
@@ -155,11 +157,11 @@ class CompletionRoutes:
         params = await self._params(fields, COMPLETION_DEFAULT_TOKENS)
         limits = self.settings.max_prompts, self.engine.max_context
         if not fields.suffix:
-            prompts = await asyncio.to_thread(completion_prompts, self.tokenizer, fields, *limits)
+            prompts = await preparation.run(completion_prompts, self.tokenizer, fields, *limits)
         elif self.fim_tokens is None:
             raise bad_request(f"suffix: {NO_FIM_TOKENS}", "suffix", "unsupported_parameter")
         else:
-            prompts = await asyncio.to_thread(fim_prompts, self.fim_tokens, fields, params, *limits)
+            prompts = await preparation.run(fim_prompts, self.fim_tokens, fields, params, *limits)
             params = self.fim_tokens.ending(params)
         job = await self._raw_job(fields, prompts, params)
         if fields.suffix:
@@ -178,23 +180,27 @@ class CompletionRoutes:
             self.fim_tokens.ending(await self._params(fields, context)),
             token_forcer=fields.within_block(self.fim_tokens),
         )
-        prompt, is_cut = await asyncio.to_thread(
+        prompt, is_cut = await preparation.run(
             fields.fitted_prompt, self.fim_tokens, fim_prompt_budget(fields, params, context)
         )
         job = _ignore_truncation_side(await self._raw_job(fields, [prompt], params), fields)
         return await self._answer(request, fields, head, InfillReply(head.model, fields, is_cut), job)
 
+    async def _convert_messages(self, fields: CountRequest) -> Conversation:
+        parses_reasoning = self.reasoning_parser is not None
+        return await preparation.run_if_large(fields.as_conversation, parses_reasoning, self.images.refusal)
+
     async def _raw_job(self, fields: GenerationFields, prompt_ids: Sequence[Ids], params: SamplingParams) -> Job:
         """Build the job of a plain completion, which has neither reasoning nor tool calls."""
         prompts = [Prompt(ids) for ids in prompt_ids]
-        if (constraint := constraint_of(fields)) is None:
+        if (constraint := await preparation.run_if_large(constraint_of, fields)) is None:
             return Job(prompts, params, ())
         grammar = await constraint.compile(self.engine)
         return Job(prompts, replace(params, grammar=grammar), grammar.unenforced)
 
     async def _base_model_job(self, fields: ChatRequest, conversation: Conversation) -> Job:
         params = await self._params(fields, BASE_MODEL_DEFAULT_TOKENS)
-        prompt = await asyncio.to_thread(encode_for_base_model, conversation, self.tokenizer, self.engine.max_context)
+        prompt = await preparation.run(encode_for_base_model, conversation, self.tokenizer, self.engine.max_context)
         return await self._raw_job(fields, [prompt], params)
 
     def _head(self, request: Request, prefix: str, fields: GenerationFields) -> ReplyHead:
@@ -221,7 +227,7 @@ class CompletionRoutes:
     async def _chat_job(self, request: Request, fields: GenerationFields, conversation: Conversation) -> Job:
         context = self.engine.max_context
         params = await self._params(fields, context)
-        constraint = constraint_of(fields)
+        constraint = await preparation.run_if_large(constraint_of, fields)
         side = fields.truncated_side() or ("left" if conversation.drops_oldest else None)
         conversation = await self.images.prepare(request, conversation, fields.cache_salt, context, truncated_side=side)
         jobs = ChatJobs(self.engine, self.tokenizer, self.adapter, self.reasoning_parser, self.tool_share_warning)
@@ -229,7 +235,7 @@ class CompletionRoutes:
 
     async def _params(self, fields: GenerationFields, default_max_tokens: int) -> SamplingParams:
         """Resolve the sampling parameters. `default_max_tokens` is the route's limit for requests that give none."""
-        return await asyncio.to_thread(
+        return await preparation.run(
             sampling_params, fields, self.tokenizer, self.settings.defaults, default_max_tokens
         )
 
@@ -237,12 +243,14 @@ class CompletionRoutes:
         self, request: Request, fields: GenerationFields, head: ReplyHead, reply: Reply, job: Job
     ) -> Response:
         access_record(request.scope)["answer_id"] = head.id
+        context = self.engine.max_context
         scope = cache_scope(request, fields.cache_salt)
-        requests = engine_requests(fields, job.prompts, job.params, self.engine.max_context, head.id, scope)
-        headers = ignored_headers(fields, job.ignored_fields) | capped_headers(fields, requests)
+        requests = await preparation.run_if_large(
+            engine_requests, fields, job.prompts, job.params, context, head.id, scope
+        )
+        headers = await ignored_headers(fields, job.ignored_fields) | capped_headers(fields, requests)
         if isinstance(fields, ChatRequest) and fields.prediction is not None:
-            context = self.engine.max_context
-            requests = await asyncio.to_thread(with_prediction, requests, fields.prediction, self.tokenizer, context)
+            requests = await preparation.run(with_prediction, requests, fields.prediction, self.tokenizer, context)
         if request.scope.get(VALIDATE_ONLY):
             return json_response({})
         stream_headers = headers if fields.stream else None
@@ -253,8 +261,7 @@ class CompletionRoutes:
             return await self._resume(request, fields, requests, job, reply)
         if fields.stream:
             return await self._stream(request, requests, job, reply, headers)
-        generation = self._generate(request, requests, job)
-        return await until_disconnect(request.receive, _collect(generation, reply, headers))
+        return await _collect(self._generate(request, requests, job), reply, headers)
 
     def _generate(
         self, request: Request, requests: Sequence[GenerateRequest], job: Job, finished_indexes: Collection[int] = ()
@@ -290,7 +297,7 @@ class CompletionRoutes:
         journal = find_journal(request.scope)
         assert journal is not None
         journal.check_job(self._digest_job(requests, job))
-        entries = await asyncio.to_thread(journal.take_entries, len(requests))
+        entries = await preparation.run(journal.take_entries, len(requests))
         requests = resume_requests(requests, entries)
         finished_indexes = {entry.choice_index for entry in entries if entry and entry.finish_reason}
         requests = journal.restore_limits(requests, finished_indexes, self.engine.max_context, fields.asked_tokens())
@@ -326,8 +333,8 @@ async def _collect(generation: Generation, reply: Reply, headers: dict[str, str]
         while not generation.finished:
             await generation.next()
         choices = generation.choices
-        # The logprobs of a long text are many objects: other streams must not wait for them.
-        is_large = choices[0].logprobs or choices[0].prompt_logprobs
+        # Logprobs and echoed prompts are many objects: other streams must not wait for them.
+        is_large = preparation.is_large() or choices[0].logprobs or choices[0].prompt_logprobs
         body = await asyncio.to_thread(reply.whole, choices) if is_large else reply.whole(choices)
         return json_response(body, headers=headers)
     finally:

@@ -1,37 +1,74 @@
-"""Stop working when the client has gone.
-
-Purpose: race a handler with ASGI's `http.disconnect`, which nothing else listens to while a handler runs.
-Invariants: when `until_disconnect` returns or raises, the work has ended: finished or cancelled and awaited.
-"""
+"""Ends all work for a request when its client leaves, on whichever route and at whichever step."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
-from typing import Any, TypeVar
 
-from starlette.types import Receive
+from starlette.responses import Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from dspark_spark.requests.errors import ClientGoneError
-
-Result = TypeVar("Result")
+from dspark_spark.requests import preparation
+from dspark_spark.requests.errors import CLIENT_GONE_STATUS
 
 
-async def until_disconnect(receive: Receive, work: Coroutine[Any, Any, Result]) -> Result:
-    """The result of `work`. Raises ClientGoneError, with the work cancelled, when the client leaves first."""
-    worker = asyncio.create_task(work)
-    watcher = asyncio.create_task(_disconnected(receive))
-    try:
-        await asyncio.wait((worker, watcher), return_when=asyncio.FIRST_COMPLETED)
-        if not worker.done():
-            raise ClientGoneError
-        return worker.result()
-    finally:
-        worker.cancel()
-        watcher.cancel()
-        await asyncio.gather(worker, watcher, return_exceptions=True)
+class EndWithClient:
+    """The innermost middleware. It gives each request its budget for preparation, and cancels it at a disconnect.
+
+    It listens from the end of the body to the end of the answer, so no route may call `receive` in that time. While the
+    body arrives, the route's own `receive` reports a disconnect.
+    """
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        exchange = _WatchedExchange(receive, send)
+        try:
+            async with exchange.cancellation:
+                if scope.get("method") == "GET":  # no route reads its body
+                    exchange.start_watching()
+                with preparation.new_request():
+                    await self._app(scope, exchange.receive, exchange.send)
+        except TimeoutError:
+            if not exchange.cancellation.expired():
+                raise
+            if not exchange.has_answer_begun:
+                await Response(status_code=CLIENT_GONE_STATUS)(scope, receive, send)
+        finally:
+            exchange.stop_watching()
 
 
-async def _disconnected(receive: Receive) -> None:
-    while (await receive())["type"] != "http.disconnect":
-        pass
+class _WatchedExchange:
+    """The messages of one request, and the task that waits for its client to leave."""
+
+    def __init__(self, receive: Receive, send: Send) -> None:
+        self.cancellation = asyncio.timeout(None)
+        """A scope that expires at the disconnect. It cancels only its block, and not the server's whole task."""
+        self.has_answer_begun = False
+        self._receive = receive
+        self._send = send
+        self._watcher: asyncio.Task[None] | None = None
+
+    async def receive(self) -> Message:
+        message = await self._receive()
+        if message["type"] == "http.request" and not message.get("more_body"):
+            self.start_watching()
+        return message
+
+    async def send(self, message: Message) -> None:
+        self.has_answer_begun = True
+        await self._send(message)
+        if message["type"] == "http.response.body" and not message.get("more_body"):
+            self.stop_watching()  # uvicorn reports a disconnect after each answer, which must not end the clean-up
+
+    def start_watching(self) -> None:
+        self._watcher = asyncio.create_task(self._watch())
+
+    def stop_watching(self) -> None:
+        if self._watcher is not None:
+            self._watcher.cancel()
+
+    async def _watch(self) -> None:
+        while (await self._receive())["type"] != "http.disconnect":
+            pass
+        self.cancellation.reschedule(0)

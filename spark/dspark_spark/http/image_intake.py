@@ -20,9 +20,9 @@ from dspark_spark.chat.conversation import Conversation
 from dspark_spark.chat.image_parts import ImagePart
 from dspark_spark.http.body import Media
 from dspark_spark.http.body_budget import body_share
-from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.http.inline_files import InlineFiles
 from dspark_spark.http.middleware import cache_scope
+from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request
 from dspark_spark.requests.field_types import TruncationSide
 from dspark_spark.requests.prompts import image_token_ids
@@ -64,16 +64,17 @@ class ImageIntake:
         """Return the conversation with its images prepared. Raises ApiError 400, or 500 if the encoder fails.
 
         `max_context` is None if the tokens are only counted. `truncated_side` is the side that will be cut off a prompt
-        that is too long. The work ends when the client of `request` leaves.
+        that is too long.
         """
         files = body_share(request.scope).files
         image_paths = [part.path for part in conversation.image_parts]
-        if unread_paths := files.paths_outside([*image_paths, *conversation.ignored_fields]):
+        read_paths = [*image_paths, *conversation.ignored_fields]
+        if files.paths and (unread_paths := await preparation.run(files.paths_outside, read_paths)):
             conversation = replace(conversation, ignored_fields=[*conversation.ignored_fields, *unread_paths])
         if not conversation.image_parts:
             return conversation
-        work = self._prepare_all(conversation, files, cache_scope(request, cache_salt), max_context, truncated_side)
-        return await until_disconnect(request.receive, work)
+        scope = cache_scope(request, cache_salt)
+        return await self._prepare_all(conversation, files, scope, max_context, truncated_side)
 
     async def _prepare_all(
         self,
@@ -105,7 +106,7 @@ class ImageIntake:
             else:
                 images[part.placeholder] = image
                 image_tokens += len(image_token_ids(image))
-        return conversation.with_images(images, omitted[::direction])
+        return await preparation.run_if_large(conversation.with_images, images, omitted[::direction])
 
     def _prepare_one(self, part: ImagePart, files: InlineFiles, scope: str) -> PreparedImage:
         return self._encoder.prepare(part.read_file(files.strings), scope)

@@ -16,6 +16,7 @@ from dspark_spark.http.generation import ChoiceState
 from dspark_spark.http.settings import ChatAdvice
 from dspark_spark.requests.prompts import Ids, not_empty, text_prompt
 from dspark_spark.requests.schema import ChatRequest
+from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
 BASE_MODEL_DEFAULT_TOKENS = 256
@@ -68,5 +69,5 @@ def encode_for_base_model(conversation: Conversation, tokenizer: ChatTokenizer, 
         if pieces and message["role"] != "assistant":
             pieces.append("\n")
         pieces.append(message["content"])
-    ids = text_prompt(tokenizer, "".join(pieces), max_context, path=conversation.param)
+    ids = text_prompt(tokenizer, "".join(pieces), TextLimit(max_context, conversation.param))
     return not_empty(ids, conversation.param)

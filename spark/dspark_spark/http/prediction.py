@@ -9,6 +9,7 @@ from dspark_spark.engine.api import GenerateRequest
 from dspark_spark.requests.chat_fields import Prediction
 from dspark_spark.requests.errors import OVERFLOW, bad_request
 from dspark_spark.requests.prompts import text_prompt
+from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
 _PATH = "prediction.content"
@@ -19,7 +20,7 @@ def with_prediction(
 ) -> list[GenerateRequest]:
     """Attach the prediction to each request. Raises ApiError 400 if it is not text, or exceeds the context."""
     text = only_text(prediction.content, _PATH)
-    ids = text_prompt(tokenizer, text, max_context, add_special=False, path=_PATH)
+    ids = text_prompt(tokenizer, text, TextLimit(max_context, _PATH), add_special=False)
     if len(ids) > max_context:
         message = f"{_PATH}: {len(ids)} tokens are more than this model's context of {max_context}; shorten it"
         raise bad_request(message, _PATH, OVERFLOW)

@@ -32,7 +32,6 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from dspark_spark.engine.api import GenerateRequest
-from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.http.generation import Generation
 from dspark_spark.http.journal import find_journal
 from dspark_spark.http.slot_ledger import ROUTER_SILENCE_S, Claim, SlotLedger
@@ -148,7 +147,7 @@ async def settle_offer(
 ) -> Response | None:
     """Return None when a request may enter the engine, or else the answer that names a stream's headers.
 
-    `stream_headers` is None unless it is a stream. Raises ApiError to hand it back, or ClientGoneError.
+    `stream_headers` is None unless it is a stream. Raises ApiError to hand it back.
     """
     routed: _RoutedRequest | None = request.scope.get(_SCOPE_KEY)
     if routed is None or routed.offer is None:
@@ -170,10 +169,8 @@ async def settle_offer(
         if offer.head is None and offer.kind != OfferKind.LATER_TURN:
             return None
         max_hold_s = min(max_hold_s, _limit_stream_hold_s(offer))
-    if offer.kind != OfferKind.NEW:
-        holding = wait_for_slot(ledger, routed.claim, offer, prompt_tokens, max_hold_s)
-        if await until_disconnect(request.receive, holding):
-            return None
+    if offer.kind != OfferKind.NEW and await wait_for_slot(ledger, routed.claim, offer, prompt_tokens, max_hold_s):
+        return None
     offer.is_declined = True
     raise ApiError(load_protocol.HAND_BACK_STATUS, "no slot is free; queue the request", code="no_free_slot")
 

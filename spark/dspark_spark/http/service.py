@@ -6,7 +6,6 @@ Invariants: /health says whether the process can ever answer, /ready whether it 
 
 from __future__ import annotations
 
-import asyncio
 import time
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
@@ -24,10 +23,12 @@ from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.settings import ChatAdvice, EndpointSettings
 from dspark_spark.monitoring import vllm_names
 from dspark_spark.monitoring.metrics import CONTENT_TYPE, Metrics
+from dspark_spark.requests import preparation
 from dspark_spark.requests.defaults import NAMES
 from dspark_spark.requests.errors import ApiError, bad_request, json_response, unavailable
 from dspark_spark.requests.prompts import Ids, check_ids, text_prompt
 from dspark_spark.requests.schema import DetokenizeRequest, TokenizeRequest
+from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import ChatTokenizer, TextTokenizer, spelled
 
 
@@ -204,14 +205,14 @@ class ServiceRoutes(StatusRoutes):
         checked_model(self.engine, self.settings, fields.model)
         ids, ignored_fields = await self._tokens(request, fields)
         body = Tokenized(len(ids), self.engine.max_context, ids)
-        return json_response(body, headers=ignored_headers(fields, ignored_fields))
+        return json_response(body, headers=await ignored_headers(fields, ignored_fields))
 
     async def detokenize(self, request: Request) -> Response:
         """The text of token ids."""
         fields = await read_model(request, DetokenizeRequest, self.settings.max_body_bytes)
         checked_model(self.engine, self.settings, fields.model)
-        text = await asyncio.to_thread(self._text, fields.tokens)
-        return json_response(Detokenized(text), headers=ignored_headers(fields))
+        text = await preparation.run(self._text, fields.tokens)
+        return json_response(Detokenized(text), headers=await ignored_headers(fields))
 
     async def tokenizer_info(self, request: Request) -> Response:
         """The tokenizer's named tokens and its chat template."""
@@ -261,9 +262,12 @@ class ServiceRoutes(StatusRoutes):
             raise bad_request("prompt: give either prompt or messages", "prompt")
         context = self.engine.max_context
         if fields.messages is not None:
-            conversation = chat_conversation(fields, fields.messages, self.images.refusal)
+            conversation = await preparation.run_if_large(
+                chat_conversation, fields, fields.messages, self.images.refusal
+            )
             conversation = await self.images.prepare(request, conversation, fields.cache_salt)
-            ids = await asyncio.to_thread(conversation.prompt, self.tokenizer, self.adapter, context)
+            ids = await preparation.run(conversation.prompt, self.tokenizer, self.adapter, context)
             return ids, conversation.ignored(self.adapter)
         add_special = fields.add_special_tokens is not False
-        return await asyncio.to_thread(text_prompt, self.tokenizer, fields.prompt or "", context, add_special), []
+        limit = TextLimit(context, counts_only=True)
+        return await preparation.run(text_prompt, self.tokenizer, fields.prompt or "", limit, add_special), []

@@ -6,7 +6,6 @@ Invariants: a stream ends with the reply's closing or with its failure; the gene
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Protocol
@@ -16,11 +15,8 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from dspark_spark.engine.api import Delta
-from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.http.generation import Arrival, ChoiceState, Generation
-from dspark_spark.requests.errors import ApiError, ClientGoneError
-
-logger = logging.getLogger(__name__)
+from dspark_spark.requests.errors import ApiError
 
 DONE = b"data: [DONE]\n\n"
 
@@ -83,7 +79,7 @@ def stream_head(status: int, headers: dict[str, str]) -> Response:
 
 
 class EventStream(Response):
-    """Sends frames until they end or the client leaves; closes the generation in both cases."""
+    """Sends frames until they end or the request is cancelled; closes the generation in both cases."""
 
     media_type = "text/event-stream"
 
@@ -95,9 +91,7 @@ class EventStream(Response):
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
-            await until_disconnect(receive, self._send_all(send))
-        except ClientGoneError:
-            logger.info("client left a stream of %d choices", len(self._generation.choices))
+            await self._send_all(send)
         finally:
             await self._generation.aclose()
 

@@ -8,6 +8,7 @@ Never: knows a parameter.
 from __future__ import annotations
 
 import codecs
+import gc
 import json
 import math
 import zlib
@@ -16,7 +17,9 @@ from contextlib import suppress
 
 import msgspec
 
+from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import ApiError, bad_request, clip
+from dspark_spark.requests.json_size import MAX_CONTAINERS, count_containers
 from dspark_spark.requests.surrogates import replace_lone_surrogates
 
 _CODINGS = "gzip, deflate"
@@ -51,6 +54,12 @@ def decompress(body: memoryview, coding: str) -> Iterator[bytes]:
 
 def json_object(body: bytes) -> dict[str, object]:
     """Strict JSON: no infinity, no NaN. Raises ApiError 400."""
+    container_count = count_containers(body)
+    if container_count > MAX_CONTAINERS:
+        message = f"the body has {container_count} JSON objects and lists, and may have {MAX_CONTAINERS}; send fewer"
+        raise bad_request(message, None, "too_many_parts")
+    if container_count > preparation.MAX_SMALL_CONTAINERS:
+        preparation.mark_large()
     try:
         raw = _decoded(body.removeprefix(codecs.BOM_UTF8))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -67,8 +76,17 @@ def json_object(body: bytes) -> dict[str, object]:
 def _decoded(body: bytes) -> object:
     """A history with half a character comes back in every turn. Only a body that fails is searched for one."""
     with suppress(msgspec.DecodeError, UnicodeDecodeError):
+        return _decode_without_collection(body)
+    return _decode_without_collection(replace_lone_surrogates(body))
+
+
+def _decode_without_collection(body: bytes) -> object:
+    """The parser holds the GIL throughout. Collections would scan its growing result many times, in vain."""
+    gc.disable()
+    try:
         return msgspec.json.decode(body)
-    return msgspec.json.decode(replace_lone_surrogates(body))
+    finally:
+        gc.enable()
 
 
 def path_of(location: tuple[str | int, ...]) -> str:
@@ -82,15 +100,15 @@ def path_of(location: tuple[str | int, ...]) -> str:
 def _endless_number(body: bytes) -> str | None:
     """The path of a number that is infinite or NaN, where that is all that is wrong with the body."""
     try:
-        values: list[tuple[tuple[str | int, ...], object]] = [((), json.loads(body))]
+        location = _locate_endless_number(json.loads(body))
     except (ValueError, RecursionError):
         return None
-    while values:
-        location, value = values.pop()
-        if isinstance(value, float) and not math.isfinite(value):
-            return path_of(location)
-        if isinstance(value, dict):
-            values += [((*location, name), item) for name, item in value.items()]
-        elif isinstance(value, list):
-            values += [((*location, index), item) for index, item in enumerate(value)]
-    return None
+    return None if location is None else path_of(location)
+
+
+def _locate_endless_number(value: object) -> tuple[str | int, ...] | None:
+    if isinstance(value, dict | list):
+        for step, item in value.items() if isinstance(value, dict) else enumerate(value):
+            if (location := _locate_endless_number(item)) is not None:
+                return (step, *location)
+    return () if isinstance(value, float) and not math.isfinite(value) else None

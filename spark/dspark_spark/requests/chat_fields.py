@@ -8,6 +8,7 @@ from pydantic import BeforeValidator, Field
 
 from dspark_spark.requests.field_types import (
     FEW_ENOUGH,
+    MAX_MESSAGE_PARTS,
     MAX_MESSAGES,
     MESSAGES,
     NAMING,
@@ -25,6 +26,7 @@ from dspark_spark.requests.field_types import (
     Variables,
     Verbosity,
     as_mode,
+    at_most,
     optional,
 )
 
@@ -129,13 +131,15 @@ class Message(MessageFields):
     ]
     content: Content = None
     name: Text = None
-    tool_calls: list[EarlierCall] | None = optional("a list of calls, each with an id and a function")
+    tool_calls: Annotated[list[EarlierCall], at_most(MAX_MESSAGE_PARTS)] | None = optional(
+        f"a list of at most {MAX_MESSAGE_PARTS} calls, each with an id and a function"
+    )
     tool_call_id: Text = None
     reasoning: Text = None
     reasoning_content: Text = None
 
 
-Messages = Annotated[list[Message], Field(min_length=1, max_length=MAX_MESSAGES, description=MESSAGES)]
+Messages = Annotated[list[Message], at_most(MAX_MESSAGES), Field(min_length=1, description=MESSAGES)]
 
 
 class ThinkingWish(StrictModel):

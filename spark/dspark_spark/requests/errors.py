@@ -21,6 +21,8 @@ from starlette.types import Receive, Scope, Send
 logger = logging.getLogger(__name__)
 
 MAX_ECHO = 200
+CLIENT_GONE_STATUS = 499
+"""The status that the access log shows for a client that has left before its answer."""
 
 ANTHROPIC_PATH = "/v1/messages"
 OVERFLOW = "context_length_exceeded"
@@ -114,7 +116,7 @@ class ContextOverflowError(ApiError):
         super().__init__(400, message, param=param, code=OVERFLOW)
         self._anthropic_message = f"prompt is too long: {tokens} tokens > {max_context - 1} maximum"
         if is_lower_bound:
-            self._anthropic_message += " (a lower bound, since not all images were read)"
+            self._anthropic_message += " (a lower bound, since not all of it was read)"
 
     @property
     def anthropic_body(self) -> MessagesErrorBody:
@@ -133,10 +135,6 @@ class _ErrorResponse(Response):
             await json_response(self._error.anthropic_body, self.status_code, self._error.headers)(scope, receive, send)
         else:
             await super().__call__(scope, receive, send)
-
-
-class ClientGoneError(Exception):
-    """The client closed the connection; nobody reads the answer."""
 
 
 def json_response(body: object, status: int = 200, headers: dict[str, str] | None = None) -> Response:
@@ -196,8 +194,8 @@ async def answer_too_deep(request: Request, error: Exception) -> Response:
 
 
 async def answer_client_gone(request: Request, error: Exception) -> Response:
-    """Exception handler for `ClientGoneError`; 499 is for the log, no client reads it."""
-    return Response(status_code=499)
+    """Exception handler for a client that leaves while it sends its body."""
+    return Response(status_code=CLIENT_GONE_STATUS)
 
 
 async def answer_any(request: Request, error: Exception) -> Response:

@@ -9,19 +9,29 @@ from __future__ import annotations
 import json
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, SkipValidation
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, SkipValidation, model_validator
+
+from dspark_spark.requests import preparation
+from dspark_spark.requests.errors import bad_request
 
 NAME = r"[A-Za-z0-9_.:/-]{1,128}"
 """A function's name; JSON writes these characters as they are."""
 MAX_STOPS = 16
 MAX_STOP_CHARS = 1024
 MAX_MESSAGES = 4096
-MAX_TOOLS = 2**15  # more than a grammar can have; while a list is validated, all streams wait
+MAX_TOOLS = 2**15  # more than a grammar can have
+MAX_MESSAGE_PARTS = 2**14  # the blocks or the calls of one message
+MAX_FIELDS = 1024  # of an object whose fields the API defines
 MAX_CHOICES = 128
 MAX_TOP = 20
 MAX_IDS = 2**18  # as many as the largest vocabularies have, and more than any context
 
 INT32_MAX = 2**31 - 1
+
+
+def at_most(max_items: int) -> Any:
+    """Return the annotation that every validated list needs: it has a bound, and stops at its first wrong item."""
+    return Field(max_length=max_items, fail_fast=True)
 
 
 def _as_stops(value: object) -> object:
@@ -96,7 +106,7 @@ FormatType = Annotated[
     Literal["text", "json_object", "json_schema"], Field(description='"text", "json_object" or "json_schema"')
 ]
 _Stop = Annotated[str, Field(max_length=MAX_STOP_CHARS)]
-_Stops = Annotated[list[_Stop], Field(max_length=MAX_STOPS)]
+_Stops = Annotated[list[_Stop], at_most(MAX_STOPS)]
 Stops = Annotated[_Stops, BeforeValidator(_as_stops, json_schema_input_type=_Stop | _Stops)]
 STOPS = f"a string of at most {MAX_STOP_CHARS} characters, or a list of at most {MAX_STOPS} of them"
 Arguments = Annotated[
@@ -107,7 +117,7 @@ Arguments = Annotated[
 
 BUDGET = f"an integer from 1 to {INT32_MAX}, or -1 for the rest of the context"
 TOOLS = f"a list of at most {MAX_TOOLS} functions"
-FEW_ENOUGH = Field(max_length=MAX_TOOLS)
+FEW_ENOUGH = at_most(MAX_TOOLS)
 MODEL = "the model's name, a string of at most 256 characters"
 MESSAGES = f"a list of 1 to {MAX_MESSAGES} objects, each with a role and a content"
 
@@ -124,3 +134,13 @@ class StrictModel(BaseModel):
     model_config = ConfigDict(strict=True, extra="allow", frozen=True, allow_inf_nan=False, defer_build=True)
     lenient_fields: ClassVar[frozenset[str]] = frozenset()
     """The fields for which the endpoint ignores a wrong value, as it ignores an unknown field."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _charge_request(cls, given: object) -> object:
+        """Count this object against the request's budget. Being Python, this also lets other threads have the GIL."""
+        preparation.count_parts()
+        if isinstance(given, dict) and len(given) > MAX_FIELDS:
+            message = f"an object of the request has {len(given)} fields, and may have {MAX_FIELDS}; send fewer"
+            raise bad_request(message, None, "too_many_parts")
+        return given

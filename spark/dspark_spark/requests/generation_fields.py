@@ -32,8 +32,10 @@ from dspark_spark.requests.field_types import (
     TokenId,
     TopCount,
     TruncationSide,
+    at_most,
     optional,
 )
+from dspark_spark.requests.json_size import charge_embedded_json
 
 MAX_STOP_IDS = 256
 MAX_BIASES = 1024
@@ -47,7 +49,17 @@ def _seed(value: object) -> object:
 
 
 def _parsed(value: object) -> object:
-    return from_json(value, allow_inf_nan=False) if isinstance(value, str) else value
+    if not isinstance(value, str):
+        return value
+    charge_embedded_json(value.encode())
+    return from_json(value, allow_inf_nan=False)
+
+
+def _few_biases(value: object) -> object:
+    """pydantic checks an object's length only after it has described each wrong value."""
+    if isinstance(value, dict) and len(value) > MAX_BIASES:
+        raise ValueError
+    return value
 
 
 StopString = Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARS)]
@@ -57,8 +69,11 @@ _Seed = Annotated[int, Field(ge=-(2**63), lt=2**64), WHOLE]
 _SchemaOrText = Annotated[dict[str, Any], BeforeValidator(_parsed, json_schema_input_type=dict[str, Any] | str)]
 _Regex = Annotated[str | None, Field(description="a regular expression")]
 _Grammar = Annotated[str | None, Field(description="a grammar in GBNF or Lark")]
-_Choices = Annotated[list[str] | None, Field(min_length=1, description="a list of one or more strings")]
-_BreakerList = Annotated[list[str], Field(max_length=MAX_BREAKERS)]
+_Choices = Annotated[
+    Annotated[list[str], at_most(MAX_IDS), Field(min_length=1)] | None,
+    Field(description=f"a list of 1 to {MAX_IDS} strings"),
+]
+_BreakerList = Annotated[list[str], at_most(MAX_BREAKERS)]
 _Breakers = Annotated[_BreakerList, BeforeValidator(_parsed, json_schema_input_type=_BreakerList | str)]
 _Window = Annotated[BudgetOrZero | None, Field(description="a number of tokens, 0 for off, or -1 for all")]
 _Probability = Annotated[Annotated[float, Field(ge=0, le=1)] | None, Field(description="a number from 0 to 1")]
@@ -142,23 +157,23 @@ class GenerationFields(LlamaCppFields):
     max_tokens: TokenBudget | None = optional(BUDGET)
     max_completion_tokens: TokenBudget | None = optional(BUDGET)
     stop: Stops | None = optional(STOPS)
-    stop_token_ids: Annotated[list[TokenId], Field(max_length=MAX_STOP_IDS)] | None = optional(
+    stop_token_ids: Annotated[list[TokenId], at_most(MAX_STOP_IDS)] | None = optional(
         f"a list of at most {MAX_STOP_IDS} token ids"
     )
     ignore_eos: Switch = None
     min_tokens: Annotated[int, Field(ge=0, le=INT32_MAX), WHOLE] | None = optional(f"an integer from 0 to {INT32_MAX}")
     min_p: Annotated[float, Field(ge=0, le=1)] | None = optional("a number from 0 to 1")
-    logit_bias: Annotated[dict[str, Bias], Field(max_length=MAX_BIASES)] | None = optional(
-        f"an object of at most {MAX_BIASES} token ids in quotes, each with a number from -100 to 100"
+    logit_bias: Annotated[dict[str, Bias], Field(max_length=MAX_BIASES), BeforeValidator(_few_biases)] | None = (
+        optional(f"an object of at most {MAX_BIASES} token ids in quotes, each with a number from -100 to 100")
     )
     presence_penalty: Penalty | None = optional("a number from -2 to 2")
     frequency_penalty: Penalty | None = optional("a number from -2 to 2")
     # Logits are divided by it, and must stay finite in FP32.
     repetition_penalty: Annotated[float, Field(ge=1e-30)] | None = optional("a number above 0, at least 1e-30")
-    bad_words: Annotated[list[StopString], Field(max_length=MAX_BAD_WORDS)] | None = optional(
+    bad_words: Annotated[list[StopString], at_most(MAX_BAD_WORDS)] | None = optional(
         f"a list of at most {MAX_BAD_WORDS} strings of 1 to {MAX_STOP_CHARS} characters"
     )
-    allowed_token_ids: Annotated[list[TokenId], Field(min_length=1, max_length=MAX_IDS)] | None = optional(
+    allowed_token_ids: Annotated[list[TokenId], at_most(MAX_IDS), Field(min_length=1)] | None = optional(
         f"a list of 1 to {MAX_IDS} token ids"
     )
     thinking_token_budget: ReasoningTokens = None

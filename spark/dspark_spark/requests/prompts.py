@@ -12,8 +12,8 @@ from dataclasses import dataclass, replace
 
 from dspark.images.interface import PreparedImage, PromptImage, Tile
 from dspark_spark.requests.errors import ContextOverflowError, bad_request
-from dspark_spark.requests.field_types import TruncationSide
 from dspark_spark.requests.schema import CompletionRequest
+from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import ChatTokenizer, TextTokenizer
 
 Ids = tuple[int, ...]
@@ -71,22 +71,16 @@ def max_prompt_bytes(tokenizer: TextTokenizer, max_context: int) -> int:
     return max_context * tokenizer.max_token_bytes
 
 
-def text_end(text: str, size: int) -> str:
-    """The whole characters among the last `size` bytes."""
-    return text.encode()[-size:].decode("utf-8", "ignore") if size else ""
+def text_prompt(tokenizer: ChatTokenizer, text: str, limit: TextLimit, add_special: bool = True) -> Ids:
+    """Ids of a text in which control tokens count as such; none for an empty text. Raises ContextOverflowError."""
+    if limit.truncated_side is None:
+        check_size(tokenizer, (text,), limit.max_context, limit.param)
+    return tuple(tokenizer.encode(limit_text(tokenizer, text, limit), add_special))
 
 
-def truncate_text(text: str, size_bytes: int, side: TruncationSide) -> str:
-    """Cut whole characters from `side` of the text, until at most `size_bytes` are left."""
-    return text_end(text, size_bytes) if side == "left" else text.encode()[:size_bytes].decode("utf-8", "ignore")
-
-
-def text_prompt(
-    tokenizer: ChatTokenizer, text: str, max_context: int, add_special: bool = True, path: str = "prompt"
-) -> Ids:
-    """Ids of a text in which control tokens count as such; none for an empty text."""
-    check_size(tokenizer, (text,), max_context, path)
-    return tuple(tokenizer.encode(text, add_special))
+def limit_text(tokenizer: TextTokenizer, text: str, limit: TextLimit) -> str:
+    """Return what may be tokenized of a text. Raises ContextOverflowError."""
+    return limit.apply(text, lambda piece: tokenizer.encode(piece, False))
 
 
 def check_size(tokenizer: ChatTokenizer, texts: Iterable[str], max_context: int, path: str) -> None:
@@ -124,9 +118,8 @@ def check_ids(tokenizer: TextTokenizer, ids: Sequence[int], path: str) -> Ids:
 
 def _one_prompt(tokenizer: ChatTokenizer, fields: CompletionRequest, item: object, max_context: int, path: str) -> Ids:
     if isinstance(item, str):
-        side = fields.truncated_side()
-        text = truncate_text(item, max_prompt_bytes(tokenizer, max_context), side) if side else item
-        return not_empty(text_prompt(tokenizer, text, max_context, fields.add_special_tokens is not False, path), path)
+        limit = TextLimit(max_context, path, fields.truncated_side())
+        return not_empty(text_prompt(tokenizer, item, limit, fields.add_special_tokens is not False), path)
     if isinstance(item, list) and item and all_ints(item):
         return check_ids(tokenizer, item, path)
     raise bad_request(f"{path}: give a text or a non-empty list of token ids", path)

@@ -28,6 +28,7 @@ from dspark_spark.requests.field_types import (
     Text,
     TokenId,
     TopCount,
+    at_most,
     optional,
 )
 from dspark_spark.requests.generation_fields import ChoiceFields
@@ -98,7 +99,7 @@ class DetokenizeRequest(StrictModel):
     """Body of POST /detokenize."""
 
     model: ModelName | None = optional(MODEL)
-    tokens: Annotated[list[TokenId], Field(max_length=MAX_IDS, description=f"a list of at most {MAX_IDS} token ids")]
+    tokens: Annotated[list[TokenId], at_most(MAX_IDS), Field(description=f"a list of at most {MAX_IDS} token ids")]
 
 
 class EmbeddingRequest(StrictModel):

@@ -6,6 +6,7 @@ No tokenizer accepts them, and `control_text` relies on there being none. Each b
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 _HALF = rb"\\u[dD][89a-fA-F][0-9a-fA-F]{2}"
 _WHOLE = rb"\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}"
@@ -16,5 +17,15 @@ _ENCODED = re.compile(rb"\xed[\xa0-\xbf][\x80-\xbf]")
 
 def replace_lone_surrogates(text: bytes) -> bytes:
     """Replace the lone surrogates in JSON `text`, whether they are escaped or encoded like characters."""
-    escaped = _ENCODED.sub(lambda half: b"\\u%x" % ord(half[0].decode("utf-8", "surrogatepass")), text)
-    return _ESCAPES.sub(lambda found: rb"\ufffd" if found[1] else found[0], escaped)
+    escaped = _substitute(_ENCODED, lambda half: b"\\u%x" % ord(half[0].decode("utf-8", "surrogatepass")), text)
+    return _substitute(_ESCAPES, lambda found: rb"\ufffd" if found[1] else found[0], escaped)
+
+
+def _substitute(pattern: re.Pattern[bytes], replace: Callable[[re.Match[bytes]], bytes], text: bytes) -> bytes:
+    """Return `pattern.sub(replace, text)`, which itself would hold about 200 bytes for each match."""
+    result = bytearray()
+    position = 0
+    for found in pattern.finditer(text):
+        result += text[position : found.start()] + replace(found)
+        position = found.end()
+    return bytes(result + text[position:])

@@ -185,9 +185,9 @@ def test_only_the_context_limits_the_number_of_tools(model_of, api):
 
 
 @pytest.mark.parametrize("api", APIS)
-def test_more_tools_than_a_grammar_can_have_are_refused_unread(model_of, api):
+def test_more_tools_than_a_grammar_can_have_are_refused(model_of, api):
     with pytest.raises(AssertionError, match="tools: give a list of at most"):
-        api(model_of("glm"), False, tools=[0] * 40_000)
+        api(model_of("glm"), False, tools=[{"type": "other"}] * 40_000)
 
 
 def test_muse_cannot_call_a_function_with_the_name_of_another_recipient(model_of):

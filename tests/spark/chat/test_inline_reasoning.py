@@ -8,6 +8,7 @@ from dspark.models.text.inline_reasoning import split_reasoning
 from dspark_spark.chat.conversation import chat_conversation
 from dspark_spark.chat.tools.template_adapter import probe_template
 from dspark_spark.requests.schema import ChatRequest
+from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import spelled
 from tests.spark.chat import families
 
@@ -109,9 +110,10 @@ def test_truncation_counts_only_the_reasoning_that_the_template_shows(side, open
         {"role": "assistant", "content": opening + "x " * 3000 + "</think>Answer."},
         {"role": "user", "content": "Next."},
     )
-    assert conversation.render(*serve(CUTTING), 64, side).ids == conversation.prompt(*serve(CUTTING), 10**5)
+    limit = TextLimit(64, truncated_side=side)
+    assert conversation.render(*serve(CUTTING), limit).ids == conversation.prompt(*serve(CUTTING), 10**5)
     kept = slice(-64, None) if side == "left" else slice(64)
-    assert conversation.render(*serve(PLAIN), 64, side).ids[kept] == conversation.prompt(*serve(PLAIN), 10**5)[kept]
+    assert conversation.render(*serve(PLAIN), limit).ids[kept] == conversation.prompt(*serve(PLAIN), 10**5)[kept]
 
 
 @pytest.mark.parametrize("fields", [{"content": ""}, {"content": None, "reasoning_content": "hm"}])

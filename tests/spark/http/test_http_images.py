@@ -22,6 +22,7 @@ from dspark_spark.chat.media import MAX_IMAGES
 from dspark_spark.chat.tools.template_adapter import probe_template
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.anthropic.request import CountRequest
+from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import spelled
 from tests.spark.chat import families
 from tests.spark.http.answers import IGNORED
@@ -165,7 +166,7 @@ def test_every_template_keeps_the_images_of_users_and_tools(family):
     request = CountRequest.model_validate({"messages": messages, "tools": [{"name": "look"}]})
     conversation = request.as_conversation(True, image_refusal=None)
     images = {part.placeholder: ENCODER.prepare(part.read_file()) for part in conversation.image_parts}
-    prompt = conversation.with_images(images, ()).render(tokenizer, probe_template(tokenizer), 9999)
+    prompt = conversation.with_images(images, ()).render(tokenizer, probe_template(tokenizer), TextLimit(9999))
     assert [placed.image.pieces[1] for placed in prompt.images] == [Tile(1, 3), Tile(4, 2)]
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -21,6 +20,7 @@ from dspark_spark.engine.api import (
     xml_values,
     xml_wrapping,
 )
+from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import bad_request
 from dspark_spark.requests.structured import ANY_OBJECT, Constraint
 from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
@@ -73,14 +73,14 @@ async def call_grammar(
 
 async def argument_schemas(adapter: TemplateAdapter, selection: ToolSelection) -> tuple[Schema, ...]:
     """Return the argument schemas of the functions that may be called. Raises ApiError 400."""
-    return await asyncio.to_thread(lambda: tuple(_arguments(adapter, tool) for tool in selection.allowed))
+    return await preparation.run(lambda: tuple(_arguments(adapter, tool) for tool in selection.allowed))
 
 
 async def parameter_kinds(adapter: TemplateAdapter, selection: ToolSelection) -> dict[str, xml_values.ParameterKinds]:
     """Return the JSON types of each function's parameters for the parser. Call this after compiling the grammar."""
     if adapter.call_format.tags is None:
         return {}
-    return await asyncio.to_thread(
+    return await preparation.run(
         lambda: {tool.name: xml_wrapping.parameter_kinds(_arguments(adapter, tool)) for tool in selection.allowed}
     )
 

@@ -23,7 +23,7 @@ from dspark_spark.chat.messages import (
 from dspark_spark.chat.tools.selection import Toolbox, ToolDefinition
 from dspark_spark.requests import chat_fields, field_types, generation_fields
 from dspark_spark.requests.errors import bad_request
-from dspark_spark.requests.field_types import StrictModel, optional
+from dspark_spark.requests.field_types import StrictModel, at_most, optional
 
 _MODES = {"auto": "auto", "none": "none", "any": "required", "tool": "function"}
 _BLOCK_TYPES = ("text", "tool_use", "tool_result", "thinking", "redacted_thinking")
@@ -76,8 +76,9 @@ def _as_blocks(value: object) -> object:
     return [{"type": "text", "text": value}] if isinstance(value, str) else value
 
 
-_Blocks = Annotated[list[Block], BeforeValidator(_as_blocks, json_schema_input_type=str | list[Block])]
-_BLOCKS = "a string or a list of blocks"
+_BlockList = Annotated[list[Block], at_most(field_types.MAX_MESSAGE_PARTS)]
+_Blocks = Annotated[_BlockList, BeforeValidator(_as_blocks, json_schema_input_type=str | _BlockList)]
+_BLOCKS = f"a string or a list of at most {field_types.MAX_MESSAGE_PARTS} blocks"
 
 
 class Turn(chat_fields.MessageFields):
@@ -126,7 +127,7 @@ class CountRequest(StrictModel):
 
     model: field_types.ModelName | None = optional(field_types.MODEL)
     messages: Annotated[
-        list[Turn], Field(min_length=1, max_length=field_types.MAX_MESSAGES, description=field_types.MESSAGES)
+        list[Turn], at_most(field_types.MAX_MESSAGES), Field(min_length=1, description=field_types.MESSAGES)
     ]
     system: _Blocks | None = optional(_BLOCKS)
     tools: Annotated[list[MessageTool], field_types.FEW_ENOUGH] | None = optional(field_types.TOOLS)

@@ -5,8 +5,8 @@ Invariants: an input is cut only on request, and each error names the input that
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 
 import numpy as np
@@ -14,9 +14,12 @@ import numpy as np
 from dspark_spark.engine.embedding_engine import TokenIds
 from dspark_spark.http.embeddings.foreign_ids import ForeignIdCheck
 from dspark_spark.http.embeddings.special_tokens import EmbeddingTokenizer, SpecialTokens
-from dspark_spark.requests.errors import OVERFLOW, ApiError, bad_request
-from dspark_spark.requests.prompts import all_ints, max_prompt_bytes, not_empty
+from dspark_spark.requests import preparation
+from dspark_spark.requests.errors import OVERFLOW, ApiError, ContextOverflowError, bad_request
+from dspark_spark.requests.field_types import TruncationSide
+from dspark_spark.requests.prompts import all_ints, limit_text, max_prompt_bytes, not_empty
 from dspark_spark.requests.schema import EmbeddingRequest
+from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import TextTokenizer
 
 _SLICE_TOKENS = 8192
@@ -48,9 +51,9 @@ class InputReader:
     async def read(self, fields: EmbeddingRequest) -> list[TokenIds]:
         """Return the ids of each input. Raises ApiError 400."""
         truncation = self._choose_truncation(fields)
-        pending = iter(_list_inputs(fields.input, self._max_inputs))
+        pending = iter(await preparation.run_if_large(_list_inputs, fields.input, self._max_inputs))
         inputs: list[TokenIds] = []
-        while tokenized := await asyncio.to_thread(self._read_slice, pending, truncation):
+        while tokenized := await preparation.run(self._read_slice, pending, truncation):
             inputs += tokenized
         return inputs
 
@@ -83,7 +86,7 @@ class InputReader:
         if isinstance(item, str) and truncation:
             ids = self._tokenize_kept_part(item, truncation)
         elif isinstance(item, str):
-            ids = tokenize_text(self._tokenizer, item, self._max_context, path, add_special=True)
+            ids = tokenize_text(self._tokenizer, item, TextLimit(self._max_context, path), add_special=True)
         elif isinstance(item, list) and all_ints(item):
             # This precedes the check of the length, whose advice would not help with foreign ids.
             self._foreign_ids.check(not_empty(item, path), path)
@@ -99,9 +102,12 @@ class InputReader:
     def _tokenize_kept_part(self, text: str, truncation: _Truncation) -> list[int]:
         """Tokenize enough of a text's kept side for the cut. The part grows, since whitespace may give no tokens."""
         wanted_tokens = truncation.max_tokens + _CUT_MARGIN_TOKENS
+        side: TruncationSide = "left" if truncation.keeps_end else "right"
         part_chars = wanted_tokens * _TYPICAL_TOKEN_CHARS
         while True:
-            ids = self._tokenizer.encode(text[-part_chars:] if truncation.keeps_end else text[:part_chars], True)
+            part = text[-part_chars:] if truncation.keeps_end else text[:part_chars]
+            limit = TextLimit(truncation.max_tokens, truncated_side=side)
+            ids = self._tokenizer.encode(limit_text(self._tokenizer, part, limit), True)
             if len(ids) >= wanted_tokens or part_chars >= len(text):
                 return ids
             part_chars *= 2
@@ -115,12 +121,13 @@ class InputReader:
         return [*special.prefix, *kept, *special.suffix]
 
 
-def tokenize_text(tokenizer: TextTokenizer, text: str, max_context: int, path: str, add_special: bool) -> list[int]:
+def tokenize_text(tokenizer: TextTokenizer, text: str, limit: TextLimit, add_special: bool) -> list[int]:
     """Return the ids of a text. Raises ApiError 400 for one that is too large to be worth tokenizing."""
     size_bytes = len(text.encode())
-    if size_bytes > max_prompt_bytes(tokenizer, max_context):
-        raise _explain_overflow(path, f"{size_bytes} bytes of text", max_context)
-    return tokenizer.encode(text, add_special)
+    if size_bytes <= max_prompt_bytes(tokenizer, limit.max_context):
+        with suppress(ContextOverflowError):
+            return tokenizer.encode(limit_text(tokenizer, text, limit), add_special)
+    raise _explain_overflow(limit.param, f"{size_bytes} bytes of text", limit.max_context)
 
 
 def _list_inputs(given: object, max_inputs: int) -> list[tuple[str, object]]:

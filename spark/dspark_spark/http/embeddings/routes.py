@@ -15,7 +15,6 @@ from dspark_spark.engine.embedding_engine import EmbeddingEngine, EmbeddingError
 from dspark_spark.http import admission
 from dspark_spark.http.app import guarded_app, status_routes
 from dspark_spark.http.body import ignored_headers, read_model
-from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.http.embeddings.answer import build_answer
 from dspark_spark.http.embeddings.inputs import InputReader, tokenize_text
 from dspark_spark.http.embeddings.special_tokens import EmbeddingTokenizer
@@ -26,8 +25,10 @@ from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import explain_shutdown, interrupt_at_shutdown
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR, FINISH_STOP
 from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import bad_request, engine_error, json_response
 from dspark_spark.requests.schema import EmbeddingRequest, TokenizeRequest
+from dspark_spark.requests.text_limit import TextLimit
 
 
 def build_app(
@@ -82,7 +83,7 @@ class EmbeddingRoutes(StatusRoutes):
         if (fields.dimensions or 0) > self.engine.dimensions:
             message = f"dimensions: give at most {self.engine.dimensions}, which is the size of this model's vectors"
             raise bad_request(message, "dimensions")
-        return await until_disconnect(request.receive, self._answer_until_shutdown(request, fields, model))
+        return await self._answer_until_shutdown(request, fields, model)
 
     async def tokenize(self, request: Request) -> Response:
         """Return the token ids of a text, by which a client can keep its inputs within the limit."""
@@ -92,8 +93,9 @@ class EmbeddingRoutes(StatusRoutes):
             raise bad_request("prompt: give a text, since an embedding model takes no messages", "prompt")
         max_context = self.engine.max_context
         add_special = fields.add_special_tokens is not False
-        ids = await asyncio.to_thread(tokenize_text, self.tokenizer, fields.prompt, max_context, "prompt", add_special)
-        return json_response(Tokenized(len(ids), max_context, tuple(ids)), headers=ignored_headers(fields))
+        limit = TextLimit(max_context, counts_only=True)
+        ids = await preparation.run(tokenize_text, self.tokenizer, fields.prompt, limit, add_special)
+        return json_response(Tokenized(len(ids), max_context, tuple(ids)), headers=await ignored_headers(fields))
 
     async def refuse(self, request: Request) -> Response:
         """Refuse a route that only a language model has."""
@@ -119,7 +121,7 @@ class EmbeddingRoutes(StatusRoutes):
         access_record(request.scope).update(inputs=len(inputs), prompt_tokens=token_count)
         vectors = await self._embed(inputs)
         answer = await asyncio.to_thread(build_answer, vectors, fields, model, token_count)
-        return json_response(answer, headers=ignored_headers(fields))
+        return json_response(answer, headers=await ignored_headers(fields))
 
     async def _embed(self, inputs: list[TokenIds]) -> Vectors:
         """Have the engine compute the vectors, and count how the request has ended. Raises ApiError 500."""

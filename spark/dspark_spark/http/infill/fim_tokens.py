@@ -5,12 +5,15 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import NamedTuple
 
 from dspark_spark.engine.api import SamplingParams
+from dspark_spark.requests.errors import ContextOverflowError
 from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.prompts import Ids
 from dspark_spark.requests.sampling_parameters import max_prompt_tokens
+from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
 
 NO_FIM_TOKENS = "this model has no tokens to fill in the middle; serve one that has, such as Granite or Qwen2.5-Coder"
@@ -76,12 +79,13 @@ class FimTokens:
         middle = tokenizer.encode(form.middle, False)
         start = framed[: framed.index(self.ends[0])]
         left = budget - len(start) - len(middle)
-        # More characters than could fit, so that a text that is cut here is also found too long below.
-        max_chars = budget * tokenizer.max_token_bytes + 1
-        whole_suffix = tokenizer.encode_after(form.suffix, suffix[:max_chars])
+        encode_suffix = partial(tokenizer.encode_after, form.suffix)
+        encode_prefix = partial(tokenizer.encode_after, form.prefix)
+        # A text that is cut here keeps more than the budget, so it is also found too long below.
+        whole_suffix = encode_suffix(TextLimit(budget, truncated_side="right").apply(suffix, encode_suffix))
         step = max(1, left // 4) if in_steps else 1
         for prefix in prefixes:
-            prefix_ids = tokenizer.encode_after(form.prefix, prefix[-max_chars:])
+            prefix_ids = encode_prefix(TextLimit(budget, truncated_side="left").apply(prefix, encode_prefix))
             is_cut = len(prefix_ids) + len(whole_suffix) > left
             suffix_ids = whole_suffix[: max(1, left // 4, left - len(prefix_ids))]
             spare = left - len(prefix_ids) - len(suffix_ids)
@@ -98,7 +102,9 @@ class FimTokens:
         parts = [self._file("file", "")] if self.file else [[]]
         budget -= len(parts[0])
         for name, text in reversed(files):
-            if len(name) + len(text) > budget * self.tokenizer.max_token_bytes:
+            try:
+                TextLimit(budget).apply(name + text, partial(self._file, ""))
+            except ContextOverflowError:
                 break
             ids = self._file(name, text if text.endswith("\n") else f"{text}\n")
             if (budget := budget - len(ids)) < 0:

@@ -11,7 +11,7 @@ from pydantic import Field
 from dspark_spark.engine.api import TokenForcer
 from dspark_spark.http.infill.fim_tokens import FimTokens
 from dspark_spark.requests import field_types, generation_fields
-from dspark_spark.requests.field_types import StrictModel, optional
+from dspark_spark.requests.field_types import StrictModel, at_most, optional
 from dspark_spark.requests.prompts import Ids
 
 _MAX_FILES = _MAX_INDENT = 1024
@@ -34,13 +34,13 @@ class InfillRequest(generation_fields.GenerationFields):
 
     input_prefix: Annotated[str, Field(description="the text before the gap")]
     input_suffix: Annotated[str, Field(description="the text after the gap")]
-    input_extra: Annotated[list[ExtraFile], Field(max_length=_MAX_FILES)] | None = optional(
+    input_extra: Annotated[list[ExtraFile], at_most(_MAX_FILES)] | None = optional(
         f"a list of at most {_MAX_FILES} objects with filename and text"
     )
     prompt: field_types.Text = None
     n_indent: Annotated[int, Field(ge=0, le=_MAX_INDENT)] | None = optional(f"an integer from 0 to {_MAX_INDENT}")
     return_tokens: field_types.Switch = None
-    response_fields: Annotated[list[str], Field(max_length=_MAX_FIELDS)] | None = optional(
+    response_fields: Annotated[list[str], at_most(_MAX_FIELDS)] | None = optional(
         f'a list of at most {_MAX_FIELDS} names, such as "content" or "timings/prompt_n"'
     )
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from dspark_spark.engine.api import SamplingParams
 from dspark_spark.http.infill.fim_tokens import FimTokens, fim_prompt_budget
 from dspark_spark.requests.errors import ContextOverflowError, bad_request
 from dspark_spark.requests.field_types import MAX_CHOICES
 from dspark_spark.requests.prompts import Ids, check_size
 from dspark_spark.requests.schema import CompletionRequest
+from dspark_spark.requests.text_limit import TextLimit
 
 
 def fim_prompts(
@@ -24,6 +27,8 @@ def fim_prompts(
     suffix = fields.suffix or ""
     if fields.truncate_prompt_tokens is None:
         check_size(fim_tokens.tokenizer, (max(given, key=len), suffix), max_context, "prompt")
+        for text in (*given, suffix):
+            TextLimit(max_context).apply(text, partial(fim_tokens.tokenizer.encode_after, fim_tokens.form.prefix))
     else:
         budget = fim_prompt_budget(fields, params, max_context)
     prompts = []

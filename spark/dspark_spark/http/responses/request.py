@@ -20,11 +20,13 @@ from dspark_spark.chat.messages import (
     require_field,
 )
 from dspark_spark.chat.tools.selection import CUSTOM_INPUT, Toolbox, full_name
-from dspark_spark.requests import chat_fields, field_types, generation_fields
+from dspark_spark.requests import chat_fields, field_types, generation_fields, preparation
 from dspark_spark.requests.errors import unsupported_parameter
-from dspark_spark.requests.field_types import StrictModel, optional
+from dspark_spark.requests.field_types import StrictModel, at_most, optional
 
 _LOGPROBS = "message.output_text.logprobs"
+_MAX_INCLUDES = 256
+_REPEATED_CHARS_PER_PART = 256
 _MESSAGES = (None, "message")
 _CALLS = ("function_call", "custom_tool_call")
 _RESULTS = ("function_call_output", "custom_tool_call_output")
@@ -132,7 +134,7 @@ def _as_items(value: object) -> object:
     return [{"role": "user", "content": value}] if isinstance(value, str) else value
 
 
-_Items = Annotated[list[InputItem], Field(min_length=1, max_length=field_types.MAX_MESSAGES)]
+_Items = Annotated[list[InputItem], at_most(field_types.MAX_MESSAGES), Field(min_length=1)]
 _Choice = Annotated[
     ResponseToolChoice,
     BeforeValidator(field_types.as_mode, json_schema_input_type=field_types.Mode | ResponseToolChoice),
@@ -154,7 +156,9 @@ class ResponseRequest(generation_fields.GenerationFields):
     parallel_tool_calls: field_types.Switch = None
     text: TextOptions | None = optional('an object, for example {"format": {"type": "json_object"}}')
     top_logprobs: field_types.TopCount = None
-    include: list[str] | None = optional(f'a list of strings; "{_LOGPROBS}" adds logprobs')
+    include: Annotated[list[str], at_most(_MAX_INCLUDES)] | None = optional(
+        f'a list of at most {_MAX_INCLUDES} strings; "{_LOGPROBS}" adds logprobs'
+    )
     reasoning: ReasoningOptions | None = optional('an object, for example {"effort": "none"}')
     truncation: Literal["auto", "disabled"] | None = optional('"auto" or "disabled"')
     chat_template_kwargs: field_types.Variables = None
@@ -222,7 +226,9 @@ def _add_tool(toolbox: Toolbox, tool: InnerTool, path: str, group: InnerTool | N
         return
     name = require_field(tool.name, f"{path}.name", field_types.NAMING)
     namespace = group.name if group else None
-    text = lines([group.description if group else None, tool.description])
+    shared_text = group.description if group else None
+    preparation.count_parts(len(shared_text or "") // _REPEATED_CHARS_PER_PART)  # the body has it only once
+    text = lines([shared_text, tool.description])
     if is_group and isinstance(tool, ResponseTool):
         for index, inner in enumerate(require_field(tool.tools, f"{path}.tools", field_types.TOOLS)):
             _add_tool(toolbox, inner, f"{path}.tools[{index}]", tool)

@@ -1,0 +1,53 @@
+"""Turns a conversation into the text of its prompt. This needs no vocabulary, so a light child process can do it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from dspark.models.text.chat_template import ChatTemplate, ChatTemplateError
+from dspark.models.text.control_text import ControlText, reveal_tags
+
+NO_TEMPLATE = "this model has no chat template: use /v1/completions"
+
+
+class Chat(NamedTuple):
+    """What a request gives the chat template."""
+
+    messages: Sequence[Mapping[str, Any]]
+    add_generation_prompt: bool
+    variables: Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class ChatRenderer:
+    """A model's chat template with its control tokens. It can be pickled."""
+
+    template: ChatTemplate | None
+    control: ControlText
+    special_texts: Mapping[int, str]
+
+    def render(self, chat: Chat) -> str:
+        """Render the template, and cover the control tokens that clients have spelled out. Raises ChatTemplateError."""
+        if self.template is None:
+            raise ChatTemplateError(NO_TEMPLATE)
+        covered = [self.control.cover_message(message) for message in chat.messages]
+        for message in covered:
+            for part in message.pop("appended", ()):
+                message["content"] += self.special_texts[part] if isinstance(part, int) else part
+            if message.pop("has_null_content", False):
+                message["content"] = None
+        variables = {name: self.control.cover(value) for name, value in chat.variables.items()}
+        try:
+            return reveal_tags(self.template.render(covered, chat.add_generation_prompt, **variables))
+        except ChatTemplateError as error:
+            raise ChatTemplateError(self.control.uncover(str(error))) from None
+
+
+RenderHook = Callable[[ChatRenderer, Chat, Callable[[str], list[int]]], str]
+"""Takes the place of `ChatRenderer.render`. Its last argument tokenizes any piece of a rendered text."""
+
+render_hook: ContextVar[RenderHook | None] = ContextVar("render_hook", default=None)
+"""The hook by which a server chooses where a request's chats are rendered, and limits the text that is tokenized."""

@@ -1,0 +1,95 @@
+"""Renders a request's chats within its budget: a small request in its thread, and a large one in a child process.
+
+Jinja holds the GIL, and the engine needs the GIL several times in each step. A child can also be killed when its client
+leaves, and its memory can be limited. Each thread that renders at the same moment has a child of its own.
+"""
+
+from __future__ import annotations
+
+import logging
+import pickle
+import queue
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from dspark.models.text import chat_template
+from dspark.models.text.chat_renderer import Chat, ChatRenderer, render_hook
+from dspark.process.calls.parent import ChildError, ChildProcess, ChildTimeoutError, Connection
+from dspark_spark.requests import preparation
+from dspark_spark.requests.errors import bad_request, unavailable
+from dspark_spark.requests.text_limit import Encode, TextLimit
+
+logger = logging.getLogger(__name__)
+
+RENDER_TIMEOUT_S = 300.0
+"""Gemma 4's template takes about 30 s for the longest history that a request may have."""
+
+
+class _RenderProcess:
+    """A child that runs `dspark.models.text.render_process`, for one thread at a time."""
+
+    def __init__(self) -> None:
+        self._child = ChildProcess(
+            "the chat template's process",
+            "dspark.models.text.render_process",
+            expected_errors=(ValueError, RecursionError, MemoryError),
+        )
+        self._loaded: tuple[Connection, ChatRenderer] | None = None
+
+    def render(self, renderer: ChatRenderer, chat: Chat) -> str:
+        """Return what `renderer.render` would. Raises its errors, ChildError, MemoryError or CancelledError."""
+        payload = pickle.dumps((chat, chat_template.fixed_time.get()))
+        connection = self._child.connect()
+
+        def call(function: str, payload: bytes) -> bytes:
+            check = preparation.raise_if_cancelled
+            return connection.call(function, payload=payload, timeout_s=RENDER_TIMEOUT_S, while_waiting=check).payload
+
+        try:
+            if self._loaded != (connection, renderer):
+                call("load", pickle.dumps(renderer))
+                self._loaded = (connection, renderer)
+            return call("render", payload).decode("utf-8", "surrogatepass")
+        except (ValueError, RecursionError):
+            raise
+        except BaseException:
+            connection.close()  # it may still be rendering, or hold all the memory that it may have
+            raise
+
+
+_idle_processes: queue.LifoQueue[_RenderProcess] = queue.LifoQueue()
+"""The last one is used first, so a further child starts only when all that run are busy."""
+for _ in range(preparation.THREADS_PER_POOL):
+    _idle_processes.put(_RenderProcess())
+
+
+@contextmanager
+def rendering_within(limit: TextLimit, marks: Sequence[str] = ()) -> Iterator[None]:
+    """Apply the request's budget and `limit` to each chat that the block encodes. `marks` stand for images."""
+
+    def render(renderer: ChatRenderer, chat: Chat, encode: Encode) -> str:
+        preparation.raise_if_cancelled()
+        text = _render_in_child(renderer, chat, limit.param) if preparation.is_large() else renderer.render(chat)
+        return limit.apply(text, encode, marks)
+
+    token = render_hook.set(render)
+    try:
+        yield
+    finally:
+        render_hook.reset(token)
+
+
+def _render_in_child(renderer: ChatRenderer, chat: Chat, param: str) -> str:
+    process = _idle_processes.get_nowait()  # there is one for each thread of the pool of large requests
+    try:
+        return process.render(renderer, chat)
+    except MemoryError:
+        raise bad_request(f"{param}: the chat template needs too much memory for them; send less", param) from None
+    except ChildTimeoutError:
+        message = f"{param}: the chat template needs more than {RENDER_TIMEOUT_S:g} s for them; send fewer"
+        raise bad_request(message, param) from None
+    except ChildError as error:
+        logger.exception("a chat could not be rendered")
+        raise unavailable("the chat could not be rendered; see the server's log", "server_busy", 1) from error
+    finally:
+        _idle_processes.put(process)

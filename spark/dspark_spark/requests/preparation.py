@@ -1,0 +1,142 @@
+"""The budget of a request's preparation: all work between the arrival of its body and its entry into the engine.
+
+Invariants:
+
+- A small request never waits for a large one, since each kind has its own threads.
+- Large requests get threads in their order of arrival. Only a few are therefore parsed and unanswered at any time.
+- Work whose caller was cancelled does not begin, and running work ends at its next `raise_if_cancelled`.
+- A request has at most `MAX_PARTS` parts, however its lists are nested.
+
+The request is known through a context variable, which `run` passes on to its thread. Code that runs outside a server,
+as in `dspark train`, has no budget.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import queue
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass
+from functools import partial
+from typing import ParamSpec, TypeVar
+
+from dspark_spark.requests.errors import bad_request
+
+Arguments = ParamSpec("Arguments")
+Result = TypeVar("Result")
+
+MAX_SMALL_BODY_BYTES = 32 * 1024
+MAX_SMALL_CONTAINERS = 256
+"""The JSON objects and lists of a small request. Some chat templates take time that is quadratic in their number."""
+MAX_PARTS = 50_000
+"""The messages, content parts, tools and calls of one request together. Each takes up to 1 KiB once it is validated."""
+THREADS_PER_POOL = 4
+
+
+@dataclass(slots=True)
+class _Preparation:
+    arrival_number: int
+    is_large: bool = False
+    is_cancelled: bool = False
+    part_count: int = 0
+
+
+class _OldestFirstPool:
+    """A thread pool in which a free thread takes the work of the oldest request."""
+
+    def __init__(self, name: str) -> None:
+        self._threads = ThreadPoolExecutor(THREADS_PER_POOL, name)
+        self._waiting: queue.PriorityQueue[tuple[int, int, Callable[[], None]]] = queue.PriorityQueue()
+        self._tie_breakers = itertools.count()
+
+    def submit(self, arrival_number: int, function: Callable[[], Result]) -> Future[Result]:
+        future: Future[Result] = Future()
+        self._waiting.put((arrival_number, next(self._tie_breakers), partial(_complete, future, function)))
+        self._threads.submit(lambda: self._waiting.get()[-1]())
+        return future
+
+
+def _complete(future: Future[Result], function: Callable[[], Result]) -> None:
+    if future.set_running_or_notify_cancel():
+        try:
+            future.set_result(function())
+        except BaseException as error:  # the caller gets it
+            future.set_exception(error)
+            del future  # the traceback has this frame, and a cycle would keep the request's data
+
+
+_current: ContextVar[_Preparation | None] = ContextVar("preparation", default=None)
+_arrival_numbers = itertools.count()
+_small_pool = _OldestFirstPool("dspark-prepare-small")
+_large_pool = _OldestFirstPool("dspark-prepare-large")
+
+
+@contextmanager
+def new_request() -> Iterator[None]:
+    """Give the block, which serves one request, a budget of its own."""
+    token = _current.set(_Preparation(next(_arrival_numbers)))
+    try:
+        yield
+    finally:
+        _current.reset(token)
+
+
+def mark_large() -> None:
+    """Treat the current request as large from now on."""
+    if preparation := _current.get():
+        preparation.is_large = True
+
+
+def is_large() -> bool:
+    preparation = _current.get()
+    return preparation is not None and preparation.is_large
+
+
+def raise_if_cancelled() -> None:
+    """Raise CancelledError if nobody waits for this work any more. Call it between the steps of long work."""
+    preparation = _current.get()
+    if preparation is not None and preparation.is_cancelled:
+        raise asyncio.CancelledError
+
+
+def count_parts(count: int = 1) -> None:
+    """Charge the current request for `count` parts. Raises ApiError 400 beyond `MAX_PARTS`, or CancelledError."""
+    if (preparation := _current.get()) is None:
+        return
+    if preparation.is_cancelled:
+        raise asyncio.CancelledError
+    preparation.part_count += count
+    if preparation.part_count > MAX_PARTS:
+        message = f"the request has more than {MAX_PARTS} messages, content parts, tools and calls together; send fewer"
+        raise bad_request(message, None, "too_many_parts")
+
+
+def reset_part_count() -> None:
+    """Forget the parts so far, because the request is validated anew."""
+    if preparation := _current.get():
+        preparation.part_count = 0
+
+
+async def run(function: Callable[Arguments, Result], *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+    """Call `function` in a thread of the current request's pool."""
+    preparation = _current.get() or _Preparation(next(_arrival_numbers))
+    pool = _large_pool if preparation.is_large else _small_pool
+    context = copy_context()
+    try:
+        return await asyncio.wrap_future(
+            pool.submit(preparation.arrival_number, lambda: context.run(function, *args, **kwargs))
+        )
+    except asyncio.CancelledError:
+        preparation.is_cancelled = True
+        raise
+
+
+async def run_if_large(
+    function: Callable[Arguments, Result], *args: Arguments.args, **kwargs: Arguments.kwargs
+) -> Result:
+    """Call a function whose time grows with the body. For a small request, that is less than a thread's hand-over."""
+    return await run(function, *args, **kwargs) if is_large() else function(*args, **kwargs)

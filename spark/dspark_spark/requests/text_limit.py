@@ -1,0 +1,64 @@
+"""Keeps a text that is far too long from being tokenized whole, which takes about 400 bytes for each token.
+
+A long text is first counted in pieces. The count only decides whether to go on: an accepted text is then tokenized
+whole, because the ids of its pieces would differ at their borders.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence, Sized
+from dataclasses import dataclass
+
+from dspark_spark.requests import preparation
+from dspark_spark.requests.errors import ContextOverflowError
+from dspark_spark.requests.field_types import TruncationSide
+
+PIECE_CHARS = 2**14
+MIN_LIMIT_TOKENS = 2**16
+"""The length up to which any prompt is tokenized, so that its refusal can give the exact count."""
+MIN_WIDE_LIMIT_TOKENS = 2**18
+
+Encode = Callable[[str], Sized]
+
+
+@dataclass(frozen=True, slots=True)
+class TextLimit:
+    """What becomes of a text that exceeds the context. `param` names it in a refusal."""
+
+    max_context: int
+    param: str = "prompt"
+    truncated_side: TruncationSide | None = None
+    """The side that the caller cuts off the tokens. A text of any length is then accepted."""
+    counts_only: bool = False
+    """Whether the client only asks for the tokens, as it does to learn by how much a text is too long."""
+
+    @property
+    def max_tokens(self) -> int:
+        """The most tokens that are made at once. The margin covers those that the borders of the pieces add."""
+        if self.truncated_side or self.counts_only:
+            return max(MIN_WIDE_LIMIT_TOKENS, 2 * self.max_context)
+        return max(MIN_LIMIT_TOKENS, self.max_context + self.max_context // 8)
+
+    def apply(self, text: str, encode: Encode, marks: Sequence[str] = ()) -> str:
+        """Return the text to tokenize. Raises ContextOverflowError, or cuts off what no prompt would keep.
+
+        The `marks` of images stay even in the part that is cut off, since their number is checked.
+        """
+        preparation.raise_if_cancelled()
+        if len(text.encode("utf-8", "surrogatepass")) <= self.max_tokens:  # a token has at least one byte
+            return text
+        # The pieces begin at fixed places, so a cut on the left stays where it is while a conversation grows.
+        starts = range(0, len(text), PIECE_CHARS)
+        token_count = 0
+        for start in reversed(starts) if self.truncated_side == "left" else starts:
+            end = start + PIECE_CHARS
+            token_count += len(encode(text[start:end]))
+            preparation.raise_if_cancelled()
+            if token_count <= self.max_tokens:
+                continue
+            if self.truncated_side is None:
+                raise ContextOverflowError(token_count, self.max_context, self.param, is_lower_bound=True)
+            kept = text[start:] if self.truncated_side == "left" else text[:end]
+            lost_marks = "".join(mark * (text.count(mark) - kept.count(mark)) for mark in marks)
+            return lost_marks + kept if self.truncated_side == "left" else kept + lost_marks
+        return text
