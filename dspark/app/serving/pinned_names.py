@@ -28,11 +28,15 @@ def of_target(located: LocatedTarget) -> str:
 
 
 def of_drafter(drafter: ResolvedDrafter) -> str:
-    """Return the value of a worker's --drafter. An MTP head keeps its model's name, by which its file is found."""
+    """Return the value of a worker's --drafter. A head in a model's own files keeps that model's name."""
     from dspark.drafters.draft_model import ModelSpec
+    from dspark.drafters.mtp.kind import MtpSpec
+    from dspark.drafters.on_llama_cpp.kind import GraphSpec
 
     if isinstance(drafter.config, ModelSpec):
         return of_target(drafter.config.located)
+    if isinstance(drafter.config, MtpSpec | GraphSpec):
+        return drafter.config.pinned_location.as_posix()
     return drafter.directory.as_posix()
 
 
@@ -41,7 +45,7 @@ def keep_drafter(drafter: ResolvedDrafter) -> None:
     from dspark.models.files import kept_files
     from dspark.models.files.weight_files import is_gguf
 
-    _, model = _split_method(drafter.directory.as_posix())
+    _, model = _split_method(of_drafter(drafter))
     path = Path(model).expanduser()
     if is_gguf(path) or (path / "config.json").is_file():
         kept_files.keep(path)

@@ -136,7 +136,7 @@ def in_process_worker(model: ResolvedModel, drafting: Drafting, remembering: Rem
     say(f"llama.cpp computes the {spec.graph.form.value} beside the target, in this process")
     options = llama_options.for_local_worker(model.child_options)
     settings = worker_settings(options, drafting, Link(), WorkerHttp(), spec.location, IN_PROCESS, None, remembering)
-    return InProcessWorker(settings, model.pair.outline, spec)
+    return InProcessWorker(settings, model.pair.outline, replace(spec, location=spec.pinned_location))
 
 
 def worker_settings(

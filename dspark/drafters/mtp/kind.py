@@ -63,6 +63,13 @@ class MtpSpec:
     tail: None = None
     draft_window: int | None = None
     packed_weight_bytes: float | None = None
+    companion_path: Path | None = None
+    """The file of the head, if that was found beside the model."""
+
+    @property
+    def pinned_location(self) -> Path:
+        """The drafter's name without a search for a companion file, which could find another file later, or none."""
+        return Path(f"{PREFIX}{self.companion_path}") if self.companion_path else self.location
 
     def footprint(self, options: Options) -> Footprint:
         return limit_to_window(self, network.footprint(self.sizes, options, self.packed_weight_bytes))
@@ -79,7 +86,7 @@ class MtpSpec:
         return Compatibility(
             vocab_size=self.vocab_size,
             token_map_hash=token_map_hash(np.arange(self.vocab_size)),
-            draft_identity=_find_head(self.location.as_posix(), in_parts=False).identity(True)
+            draft_identity=_find_head(self.pinned_location.as_posix(), in_parts=False).identity(True)
             if whole
             else self.digest,
             target_identity=target.identity(),
@@ -161,6 +168,8 @@ def _build_spec(where: str, head: StoredHead, target: DecoderConfig | TargetSize
     digest = head.identity(False)
     sizes = replace(config, tied_embeddings=target.tied_embeddings)
     spec = MtpSpec(Path(where), head.place, config.vocab_size, tap_width, config.max_context, digest, sizes)
+    if isinstance(head, GgufHead) and head.file is not head.model.gguf:
+        spec = replace(spec, companion_path=head.file.path)
     return replace(spec, packed_weight_bytes=_count_rotated_head_bytes(head))
 
 

@@ -22,6 +22,7 @@ from dspark.hub.hub import Located
 from dspark.models import families
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.llama_cpp.engine import MTP_ARCHITECTURES
+from dspark.models.files import kept_files
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.weight_files import is_gguf
 from dspark.targets.outline import SourceOutline, TargetOutline, open_outline
@@ -153,6 +154,7 @@ def find(where: str, *, in_parts: bool = True) -> DrafterFile:
 
 def find_standalone(where: str) -> DrafterFile | None:
     """Find a standalone drafter, or return None if the name is not that of a GGUF. Raises ModelConfigError."""
+    where = kept_files.locate_name(where)
     if not draft_model.names_gguf(where):
         return None
     located = hub.locate(where)

@@ -34,6 +34,7 @@ from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.engines.engine import LLAMA, ModelEngine, Options
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.llama_cpp import llama_install, offload, probe
+from dspark.models.files import kept_files
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.gguf_target import GgufSource
@@ -105,6 +106,14 @@ class GraphSpec:
     def words(self) -> str:
         """A phrase for messages that describes a drafter which is bundled with the target."""
         return f"{self.graph.form.value} in the target's {self.found.place}"
+
+    @property
+    def pinned_location(self) -> Path:
+        """The drafter's name without a search for a companion file, which could find another file later, or none."""
+        if not self.found.place or self.found.model is not None:
+            return self.location
+        # Without the prefix, a file that also has a model's layers would be taken for a draft model.
+        return Path(f"{mtp.PREFIX}{self.found.path}") if self.graph.form is Form.HEAD else self.found.path
 
     @property
     def is_pending_companion(self) -> bool:
@@ -201,13 +210,12 @@ class GraphSpec:
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         self.download()
         whole = target.digest_whole_files
-        located = self.found.located
         is_partial = whole and self.found.model is not None
-        file = finding.find(self.location.as_posix(), in_parts=False).file if is_partial else self.graph.file
+        found = finding.find(self.location.as_posix(), in_parts=False) if is_partial else self.found
         return Compatibility(
             vocab_size=self.vocab_size,
             token_map_hash=token_map_hash(np.arange(self.vocab_size)),
-            draft_identity=file_digest(gguf_paths(located.path if located else file.path), whole),
+            draft_identity=kept_files.read(found.path, lambda path: file_digest(gguf_paths(path), whole)),
             target_identity=target.identity(),
             tokenizer_hash=tokenizer_hash,
             tap_layers=wire_tap_layers(self.target_layer_ids),

@@ -9,7 +9,7 @@ from safetensors.torch import load_file, save_file
 from dspark.app.launcher import inspection
 from dspark.app.launcher.cluster import WORKER
 from dspark.app.options.settings import ModelOptions
-from dspark.app.serving import model_setup, standalone
+from dspark.app.serving import model_setup, pinned_names, standalone
 from dspark.drafters import draft_model
 from dspark.drafters.blocks.stored_drafter import target_head
 from dspark.drafters.mtp import companion
@@ -20,6 +20,7 @@ from dspark.errors import UserError
 from dspark.hub import hub_api
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
+from dspark.models.files import kept_files
 from dspark.random_models import tiny_hybrid
 from dspark.startup import drafter_choice, steps
 from dspark.startup.speculative import SpeculativeConfig, parse, resolve
@@ -163,6 +164,20 @@ def test_a_companion_on_disk_must_be_the_models_own(dense, tmp_path):
     own = write_gguf(dense, tmp_path / "mtp-a-Q8_0.gguf", keep=HEAD_ALONE)
     assert "in the target's companion file mtp-a-Q8_0.gguf" in chosen(model)[1]
     assert of_worker(model, own)[2].digest == chosen(model)[0].config.digest
+
+
+def test_a_restarted_worker_gets_the_companion_that_was_found_after_a_move(dense, tmp_path):
+    folder = tmp_path / "models"
+    folder.mkdir()
+    model = write_gguf(dense, folder / "a-Q4_K_M.gguf", keep=WITHOUT_HEAD)
+    write_gguf(dense, folder / "mtp-a-Q8_0.gguf", keep=HEAD_ALONE)
+    with kept_files.keeping():
+        drafter, _ = chosen(model)
+        pinned_names.keep_drafter(drafter)
+        arguments = ["--target", str(model), "--drafter", pinned_names.of_drafter(drafter)]
+        folder.rename(tmp_path / "moved")
+        _, target_name, _, drafter_name = pinned_names.locate_models(arguments)
+        assert of_worker(target_name, drafter_name)[2].digest == drafter.config.digest
 
 
 @pytest.mark.parametrize(("model", "head"), [("a-Q4_K_M", "mtp-a-Q4_0"), ("Q8_0/a-Q8_0", "a-Q8_0-MTP")])

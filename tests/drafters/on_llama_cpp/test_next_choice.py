@@ -10,12 +10,13 @@ import pytest
 
 from dspark.app.joining.drafting_guests import DraftingGuests
 from dspark.app.options.settings import ModelOptions
-from dspark.app.serving import common_kv, model_setup
+from dspark.app.serving import common_kv, model_setup, pinned_names
 from dspark.app.storage import pulling
 from dspark.drafters.on_llama_cpp import kind, weight_check
 from dspark.errors import UserError
 from dspark.models.engines.engine import Options
 from dspark.models.engines.llama_cpp import llama_install, probe
+from dspark.models.files import kept_files
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.pairing.host import GuestState
 from dspark.startup import drafter_choice, siblings, steps
@@ -86,6 +87,22 @@ def test_a_companion_drafts_its_whole_block_if_more_is_asked_for(is_on_hub, targ
     pair, said = start(ON_HUB if is_on_hub else target, '{"num_speculative_tokens": 6}')
     assert (pair.companion_method, pair.drafter.depth, pair.lookup_settings(True).depth) == ("dspark", 4, 6)
     assert "this drafter proposes at most 4 drafts in a round, and not 6" in said
+
+
+@pytest.mark.parametrize("change", ["the folder moves", "the model moves", "the companion is deleted"])
+def test_a_restarted_worker_gets_the_companion_that_was_found(change, target, start):
+    with kept_files.keeping():
+        pair, _ = start(target)
+        pinned_names.keep_drafter(pair.drafter)
+        first_identity = pair.drafter.config.compatibility(pair.outline, bytes(32)).draft_identity
+        if change == "the companion is deleted":
+            target.with_name(DSPARK).unlink()
+        else:
+            moved = target.parent if change == "the folder moves" else target
+            moved.rename(moved.with_name("moved"))
+        _, name = pinned_names.locate_models(["--drafter", pinned_names.of_drafter(pair.drafter)])
+        for spec in (pair.drafter.config, kind.read(name, pair.outline.config)):
+            assert spec.compatibility(pair.outline, bytes(32)).draft_identity == first_identity
 
 
 def test_a_named_companion_is_still_refused_a_larger_depth(target, start):
