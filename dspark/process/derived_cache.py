@@ -54,11 +54,13 @@ def store(kind: str, key: bytes, data: bytes) -> None:
         _evict(path.parent)
 
 
+def folder() -> Path:
+    return Path(os.path.expanduser(os.environ.get(FOLDER_VARIABLE) or user_folder("cache") / "derived"))
+
+
 def _locate(kind: str, key: bytes) -> Path:
-    default_folder = user_folder("cache") / "derived"
-    folder = os.path.expanduser(os.environ.get(FOLDER_VARIABLE) or default_folder)
     digest = hashlib.sha256(__version__.encode() + xxhash.xxh3_128_digest(key)).hexdigest()
-    return Path(folder, f"{kind}-{digest}")
+    return folder() / f"{kind}-{digest}"
 
 
 def _make_header(path: Path, data: bytes) -> bytes:

@@ -50,6 +50,7 @@ from dspark.models.files.weight_files import (
     TOWER_PREFIX,
     is_gguf,
     listed_weights,
+    text_weight_files,
     weight_files,
 )
 from dspark.models.shapes import HEAD
@@ -144,6 +145,9 @@ class DirectorySource:
         if not self.lacks_tower:
             return kept_files.read(self.path, lambda path: file_digest(weight_files(path), self.digest_whole_files))
         return weights_identity(ModelFiles(self.path, hub_cache.repository_of(self.path)), self.digest_whole_files)
+
+    def weights_digest(self) -> str:
+        return kept_files.read_digest(self.path, text_weight_files)
 
     @property
     def lacks_tower(self) -> bool:

@@ -183,7 +183,7 @@ class _WeightlessParts(NamedTuple):
                 opened.close()
 
 
-def _open_weightless_parts(pair: Pair, settings: SparkSettings, weights_digest: str) -> _WeightlessParts:
+def _open_weightless_parts(pair: Pair, settings: SparkSettings, prefix_files_digest: str) -> _WeightlessParts:
     drafter = pair.drafter if settings.has_remote_workers or settings.local_drafter else None
     # Only the depth planner can tell when prompt lookup beats the drafter, so at a fixed depth the drafter always runs.
     lookup = pair.lookup_settings(drafter is not None and settings.prompt_lookup and settings.engine.adaptive_depth)
@@ -192,14 +192,14 @@ def _open_weightless_parts(pair: Pair, settings: SparkSettings, weights_digest: 
     files = None
     if settings.prefix_cache_dir is not None:
         capacity_bytes = int(settings.prefix_cache_dir_gib * 2**30)
-        files = PrefixFiles(settings.prefix_cache_dir.expanduser(), capacity_bytes, weights_digest)
+        files = PrefixFiles(settings.prefix_cache_dir.expanduser(), capacity_bytes, prefix_files_digest)
     drafts, watch = _connect_drafters(settings, drafter, pair.outline, tokenizer) if drafter else (None, None)
     return _WeightlessParts(tokenizer, drafter, lookup, answers, files, drafts, watch)
 
 
 def check(pair: Pair, settings: SparkSettings) -> ChatTokenizer:
     """Run `build` up to the weights, undo that, and return the tokenizer. Raises UserError as `build` would."""
-    parts = _open_weightless_parts(pair, settings, weights_digest="")
+    parts = _open_weightless_parts(pair, settings, prefix_files_digest="")
     parts.close()
     return parts.tokenizer
 
@@ -209,7 +209,8 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
     target = pair.engine
     options = pair.engine.options
     check_context(settings.engine.max_context, target.description.max_context)
-    parts = _open_weightless_parts(pair, settings, _digest_weights(pair) if settings.prefix_cache_dir else "")
+    weights_digest = target.source.weights_digest()  # before the load, which ends by checking the files against it
+    parts = _open_weightless_parts(pair, settings, _digest_for_prefix_files(pair) if settings.prefix_cache_dir else "")
     tokenizer, drafter, lookup, answers, files, drafts, watch = parts
     lookup_depth = lookup.depth if lookup and lookup.searches_request_text else 0
     depth = drafter.depth if drafter else lookup_depth
@@ -234,6 +235,7 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
     facts = load_target.facts
     facts |= {
         "target_identity": target.source.identity(),
+        "weights_digest": weights_digest,
         "engine": target.name,
         "kernels": target.kernels,
         "torch": packages.torch_version(),
@@ -296,12 +298,8 @@ def _expect_times(pair: Pair, settings: SparkSettings) -> ExpectedTimes:
     return ExpectedTimes(pair.engine.weight_bytes(), peer_wait_s)
 
 
-def _digest_weights(pair: Pair) -> str:
-    """Return the digest of all weights, to which the files of the prefix cache are bound.
-
-    The handshake's digest covers only the ends of the weight files, and could miss a change that makes a stored KV
-    cache wrong.
-    """
+def _digest_for_prefix_files(pair: Pair) -> str:
+    """Return the digest of every byte of the weights and of config.json, from which prefix files get their names."""
 
     def digest(path: Path) -> str:
         files = [path / "config.json", *weight_files(path)] if path.is_dir() else gguf_paths(path)

@@ -150,7 +150,7 @@ def test_top_points_to_it():
 
 def test_replicas_of_one_server_with_different_weights_are_not_healthy():
     def facts(*digests):
-        replicas = [{"ready": True, "url": "http://replica", "target_identity": digest} for digest in digests]
+        replicas = [{"ready": True, "url": "http://replica", "weights_digest": digest} for digest in digests]
         return {"ready": True, "url": "http://endpoint", "replicas": replicas}
 
     assert replica_status.is_healthy(facts("first", "first"))

@@ -8,7 +8,7 @@ from dspark.app.diagnostics import replica_status
 from dspark.app.serving.common_kv import Advice, KvSettings
 
 FACTS = {
-    name: {"ready": True, "url": name, "target_identity": "weights", "max_context": tokens, "kv_cache_dtype": "auto"}
+    name: {"ready": True, "url": name, "weights_digest": "weights", "max_context": tokens, "kv_cache_dtype": "auto"}
     for name, tokens in (("large", 65536), ("small", 16384))
 }
 

@@ -5,7 +5,7 @@ from dspark.errors import UserError
 
 
 def test_a_restarted_replica_with_other_weights_waits_until_the_old_ones_are_gone(monkeypatch, caplog):
-    monkeypatch.setattr(seating.pool_table, "fetch", lambda url: {"target_identity": url})
+    monkeypatch.setattr(seating.pool_table, "fetch", lambda url: {"weights_digest": url})
     router = seating.Seating()
     router.update({(0, 100): "old", (1, 101): "old"})
     assert router.seats == {0: "old", 1: "old"}

@@ -200,7 +200,7 @@ class Host:
 
     async def _look(self, url, route, timeout_s):
         role = self.role_at(int(url.rpartition(":")[2]))
-        return (200, {"engine": {"target_identity": role.weights}}) if role and self.loaded.is_set() else (0, {})
+        return (200, {"engine": {"weights_digest": role.weights}}) if role and self.loaded.is_set() else (0, {})
 
     async def _names(self, url, **arguments):
         role = self.role_at(int(url.rpartition(":")[2]))

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -22,7 +22,7 @@ from dspark.app.joining import task_files
 from dspark.app.serving import embedding_server, pinned_names, verifier_setup
 from dspark.app.serving.local_worker import LocalWorker
 from dspark.errors import WeightsChangedError
-from dspark.models.files import kept_files, safetensors_file
+from dspark.models.files import kept_files, safetensors_file, weight_digests
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.scattered_rows import ScatteredRows
 from dspark.models.files.stored_tensor import as_floats
@@ -79,8 +79,29 @@ def replace_weights(folder):
 
 
 def overwrite_weights(folder):
-    write_weights(folder / "model.safetensors", 2)
-    os.utime(folder / "model.safetensors", (1, 1))  # the clock may not have advanced
+    """Write other weights of the same size and time of modification, as `cp -p` may."""
+    file = folder / "model.safetensors"
+    stat = file.stat()
+    write_weights(file, 2)
+    os.utime(file, ns=(stat.st_atime_ns, stat.st_mtime_ns))
+
+
+def open_served(folder):
+    """Open a model as a server has it from its load on."""
+    source = open_target(str(folder))
+    source.weights_digest()
+    return source
+
+
+def watch_weights(folder, engine_name, fail):
+    runner = SimpleNamespace(fail=fail, expecting=nullcontext)
+    return verifier_setup._WeightsWatch(SimpleNamespace(name=engine_name, source=open_served(folder)), runner)
+
+
+def poll_to_the_end(watch):
+    watch.poll()
+    if watch._background_check:
+        watch._background_check.join()
 
 
 CHANGES = {
@@ -105,17 +126,17 @@ def no_free_descriptor():
 @pytest.mark.parametrize("is_touched", [False, True])
 @pytest.mark.parametrize("change", CHANGES)
 def test_later_loads_guests_and_children_get_the_first_files(folder, change, is_touched):
-    source = open_target(str(folder))
+    source = open_served(folder)
     if is_touched:
         os.utime(folder / "model.safetensors", (1, 1))
-    identity = source.identity()
+    digests = source.identity(), source.weights_digest()
     sources = task_files.describe_model(folder, lambda tensor: True, False, is_outline=False)
     contents = [path.read_bytes() for path in sources.values()]
     arguments = ["--target", str(folder), "--drafter", f"mtp:{folder}"]
     assert pinned_names.locate_models(arguments) == arguments
 
     CHANGES[change](folder)
-    assert (read_value(source), source.identity()) == (1, identity)
+    assert (read_value(source), source.identity(), source.weights_digest()) == (1, *digests)
     assert [b"".join(task_files.read_chunks(path, 0, 1 << 20)) for path in sources.values()] == contents
     assert list(task_files.describe_model(folder, lambda tensor: True, False, is_outline=False)) == list(sources)
 
@@ -182,24 +203,68 @@ def test_a_relative_path_outlasts_the_working_directory(tmp_path, monkeypatch, c
 
 
 @pytest.mark.parametrize("engine_name", ["packed", "llama.cpp"])
-def test_a_touched_file_is_still_served_but_no_prefix_is_stored(folder, engine_name):
+def test_a_touched_file_is_read_once_and_then_served_as_before(folder, engine_name, capsys):
     failures = []
-    source = open_target(str(folder))
-    watch = verifier_setup._WeightsWatch(SimpleNamespace(name=engine_name, source=source), failures.append)
+    watch = watch_weights(folder, engine_name, failures.append)
     os.utime(folder / "model.safetensors", (1, 1))
-    assert not watch.are_loaded_weights_intact()
-    assert not failures
-    assert (kept_files.locate(folder), read_value(source)) == (folder, 1)
+    assert kept_files.count_unchecked_bytes(folder) > 0
+    poll_to_the_end(watch)
+    assert kept_files.count_unchecked_bytes(folder) == 0
+    assert watch.are_loaded_weights_intact()
+    assert (failures, *capsys.readouterr()) == ([], "", "")
+    assert kept_files.locate(folder) == folder
 
 
 def test_a_touched_file_is_still_served_when_no_descriptor_is_free(folder):
     failures = []
-    engine = SimpleNamespace(name="llama.cpp", source=open_target(str(folder)))
-    watch = verifier_setup._WeightsWatch(engine, failures.append)
+    watch = watch_weights(folder, "llama.cpp", failures.append)
     os.utime(folder / "model.safetensors", (1, 1))
     with no_free_descriptor():
         watch.poll()
     assert not failures
+
+
+def test_the_packed_engine_goes_on_while_a_touched_file_is_read(folder, monkeypatch):
+    watch = watch_weights(folder, "packed", pytest.fail)
+    reading_threads = []
+    monkeypatch.setattr(kept_files, "check", lambda path: reading_threads.append(threading.current_thread()))
+    os.utime(folder / "model.safetensors", (1, 1))
+    poll_to_the_end(watch)
+    assert reading_threads == [watch._background_check]
+
+
+def test_one_changed_bit_is_noticed_under_the_old_size_and_time(tmp_path):
+    file = tmp_path / "model.gguf"
+    content = bytearray(3 * weight_digests.END_BYTES)
+    file.write_bytes(content)
+    stat = file.stat()
+    with kept_files.keeping():
+        kept_files.keep(file)
+        GgufSource("model", file).weights_digest()
+        content[len(content) // 2 + 12_345] = 1
+        file.write_bytes(content)
+        os.utime(file, ns=(stat.st_atime_ns, stat.st_mtime_ns))
+        with pytest.raises(WeightsChangedError, match="has been overwritten"):
+            kept_files.check(file)
+
+
+def test_a_model_is_not_read_whole_before_its_digest_is_wanted(folder, monkeypatch):
+    monkeypatch.setattr(kept_files, "digest_contents", pytest.fail)
+    source = open_target(str(folder))
+    (folder / "model.safetensors").chmod(0o600)
+    assert read_value(source) == 1
+    os.utime(folder / "model.safetensors", (1, 1))
+    with pytest.raises(WeightsChangedError, match="has been overwritten"):
+        kept_files.check(folder)
+
+
+def test_a_config_that_is_edited_under_its_old_size_and_time_reaches_no_child(folder):
+    config = open_served(folder).config
+    file = folder / "config.json"
+    stat = file.stat()
+    file.write_text(json.dumps(CONFIG | {"rms_norm_eps": 2e-5}))
+    os.utime(file, ns=(stat.st_atime_ns, stat.st_mtime_ns))
+    assert open_target(kept_files.locate_name(str(folder))).config == config
 
 
 def test_a_lack_of_descriptors_is_not_called_a_change_of_the_model(folder):
@@ -219,7 +284,7 @@ def test_a_touched_file_can_be_checked_while_it_is_copied(folder, monkeypatch):
         checks_ended.append(not engine_thread.is_alive())
 
     monkeypatch.setattr(system, "expose_open_file", check_during_copy)
-    open_target(str(folder))
+    open_served(folder)
     os.utime(folder / "model.safetensors", (1, 1))
     shutil.rmtree(folder)
     kept_files.locate(folder)
@@ -241,16 +306,16 @@ def test_a_copy_that_fills_the_disk_is_removed_at_once(folder, tmp_path, monkeyp
 
 
 def test_a_moved_file_that_is_then_overwritten_is_noticed(folder):
-    open_target(str(folder))
+    open_served(folder)
     overwrite_weights(folder.rename(folder.with_name("elsewhere")))
     with pytest.raises(WeightsChangedError, match="has been overwritten"):
         kept_files.check(folder)
 
 
 def test_an_overwritten_file_is_read_by_nobody(folder):
-    source = open_target(str(folder))
+    source = open_served(folder)
     overwrite_weights(folder)
-    for read in (source.stored, source.identity):
+    for read in (source.stored, source.identity, source.weights_digest):
         with pytest.raises(WeightsChangedError, match=r"model\.safetensors has been overwritten.*start the server"):
             read()
     with pytest.raises(OSError, match="has been overwritten"):
@@ -266,23 +331,21 @@ def test_an_overwritten_file_stops_only_an_engine_that_still_reads_it(
 ):
     monkeypatch.setattr(verifier_setup, "time", SimpleNamespace(monotonic=iter([0, 0.5, 1, 2]).__next__))
     failures = []
-    engine = SimpleNamespace(name=engine_name, source=open_target(str(folder)))
-    watch = verifier_setup._WeightsWatch(engine, failures.append)
+    watch = watch_weights(folder, engine_name, failures.append)
     watch.poll()
     overwrite_weights(folder)
     watch.poll()  # the steps within a second do not look at the files
     assert not failures
     assert "warning" not in "".join(capsys.readouterr())
-    watch.poll()
-    watch.poll()
+    poll_to_the_end(watch)
+    poll_to_the_end(watch)
     assert len(failures) == failure_count
     assert "".join(capsys.readouterr()).count("warning") == 1 - failure_count
 
 
 @pytest.mark.parametrize(("engine_name", "goes_on_storing"), [("packed", True), ("llama.cpp", False)])
 def test_no_prefix_of_overwritten_weights_is_stored_between_two_checks(folder, tmp_path, engine_name, goes_on_storing):
-    engine = SimpleNamespace(name=engine_name, source=open_target(str(folder)))
-    watch = verifier_setup._WeightsWatch(engine, lambda error: None)
+    watch = watch_weights(folder, engine_name, lambda error: None)
     with closing(PrefixFiles(tmp_path / "prefixes", 1 << 20, "digest")) as files:
         files.are_weights_intact = watch.are_loaded_weights_intact
         assert files.write("rows-0-aa", b"keys", [], used_ns=1).result()

@@ -22,11 +22,6 @@ from tests.parallel.threads import needs_native
 pytestmark = needs_native
 
 
-@pytest.fixture(autouse=True)
-def private_digests(monkeypatch, tmp_path):
-    monkeypatch.setattr(task_files, "assets_folder", lambda name: tmp_path)
-
-
 def download(files, task, folder):
     """Write the pieces of a task into sparse files, and return the model's path."""
     shutil.rmtree(folder, ignore_errors=True)

@@ -262,6 +262,8 @@ def test_a_real_worker_answers_over_the_link_and_outlasts_the_hosts_restart(
 
 
 def test_nothing_is_digested_before_a_guest_is_there_nor_again_after_a_restart(two, workers, packed_pair, monkeypatch):
+    for file in packed_pair.target.iterdir():
+        file.chmod(file.stat().st_mode)  # gives it a version that no earlier test has digested
     digested, hash_range = [], task_files.hash_range
     monkeypatch.setattr(task_files, "hash_range", lambda *piece: digested.append(piece) or hash_range(*piece))
     monkeypatch.setattr("dspark.app.joining.offering.POLL_INTERVAL_S", 0.001)

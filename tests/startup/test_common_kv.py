@@ -51,7 +51,8 @@ def test_short_memory_overrules_advice_only_for_a_newcomer(resolve, capsys):
     assert settings_of(alone).is_int8
     assert settings_of(resolve(32, Advice(endpoint, binding_for="other weights"))) == settings_of(alone)
     assert "for which this one has too little memory" in capsys.readouterr().out
-    assert settings_of(resolve(32, Advice(endpoint, binding_for=alone.pair.engine.source.identity()))) == endpoint
+    weights_digest = alone.pair.engine.source.weights_digest()
+    assert settings_of(resolve(32, Advice(endpoint, binding_for=weights_digest))) == endpoint
 
 
 def test_a_context_that_the_model_lacks_is_ignored(resolve):
@@ -63,13 +64,13 @@ def test_a_successor_counts_on_the_ram_of_its_predecessor(resolve):
 
 
 def test_without_a_launcher_the_first_peer_with_the_same_weights_decides(resolve, monkeypatch):
-    digest = resolve(4096).pair.engine.source.identity()
+    digest = resolve(4096).pair.engine.source.weights_digest()
     peers = {"http://old/ready": ("other weights", 2048), "http://new/ready": (digest, 4096)}
 
     def request(url, timeout_s):
         if url not in peers:
             raise ConnectionRefusedError
-        facts = {"target_identity": peers[url][0], "max_context": peers[url][1], "kv_cache_dtype": "auto"}
+        facts = {"weights_digest": peers[url][0], "max_context": peers[url][1], "kv_cache_dtype": "auto"}
         return nullcontext(BytesIO(json.dumps({"engine": facts}).encode()))
 
     monkeypatch.setattr(common_kv.http_client, "request", request)

@@ -105,13 +105,13 @@ def spark(
     logs.start(place.name("spark"))
     progress.set_deadline(http.progress_deadline_s)
     conflicts.check(context.params)
+    context.with_resource(kept_files.keeping())
     if place.rank > 0:
         groups.follow_verifier(place, requested, link.secret_file)
         return
 
     rank_options = place.share_of(requested)
     process_setup.prepare(rank_options)
-    context.with_resource(kept_files.keeping())
     has_workers = bool(worker or workers_file)
     target = None
     if not has_workers:

@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import io
-import json
 from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 
@@ -20,16 +18,14 @@ from pydantic import ValidationError
 from dspark.drafters.kind import RequiredTensors
 from dspark.errors import WeightsChangedError
 from dspark.hub import hub_cache
-from dspark.hub.hub_api import assets_folder
 from dspark.hub.model_files import IDENTITY, ModelFiles, identity_record
 from dspark.hub.partial_model import places_in
-from dspark.models.files import kept_files
+from dspark.models.files import file_cache, kept_files
 from dspark.models.files.gguf_config import ROPE_TENSORS
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.weight_digests import END_BYTES
 from dspark.models.files.weight_files import is_gguf
 from dspark.models.text.tokenizer_files import tokenizer_file
-from dspark.process import shared_files
 from dspark_proto.join.task import BLOCK_BYTES, DESCRIPTIONS, PIECE_BYTES_MAX, File, Origin, Piece
 
 CHUNK_BYTES = 1 << 17
@@ -193,19 +189,12 @@ def _hash_pieces(path: Path, ranges: list[ByteRange]) -> list[str]:
 
     The digests are cached on disk, so that a restarted host need not read gigabytes before its guests can draft again.
     """
-    stat = path.stat()
-    cache_key = [stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns, [[offset, size] for offset, size in ranges]]
-    # A drafter and the machines that compute get different ranges of one file, and must not evict each other's.
-    cache_name = hashlib.sha256(bytes(path.resolve()) + repr(ranges).encode()).hexdigest()
-    cache_file = assets_folder("pieces") / f"{cache_name}.json"
-    with suppress(OSError, ValueError):
-        match json.loads(cache_file.read_bytes()):
-            case [stored_key, list(digests)] if stored_key == cache_key:
-                return digests
-    digests = [hash_range(path, offset, size).hex() for offset, size in ranges]
-    with suppress(OSError):  # the cache may be read-only
-        shared_files.put_bytes(cache_file, json.dumps([cache_key, digests]).encode())
-    return digests
+
+    def compute() -> str:
+        return " ".join(hash_range(path, offset, size).hex() for offset, size in ranges)
+
+    with _open_kept(path) as file:
+        return file_cache.cached(f"sha256 of {ranges}", [file.fileno()], compute).split()
 
 
 def _find_hub_origin(path: Path) -> Origin | None:

@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     Planner = Callable[[Pair, MemoryRequest, Callable[[str], None]], tuple[Pair, Plan]]
 
 VARIABLE = "DSPARK_COMMON_KV_CACHE"
-WEIGHTS_FACT = "target_identity"
-"""The field of a verifier's /ready with the digest of its weights, which it also sends in HELLO."""
+WEIGHTS_FACT = "weights_digest"
+"""The field of a verifier's /ready with the digest of every byte of its weights."""
 TEMPLATE_FACT = "template_digest"
 DEFAULTS_FACT = "defaults_digest"
 PEER_TIMEOUT_S = 2.0
@@ -161,7 +161,7 @@ def _ask_peers(urls: Iterable[str], pair: Pair) -> KvSettings | None:
 
 def _digest_weights(pair: Pair) -> str | None:
     """Return the digest of the target's weights, or None if they have yet to be downloaded."""
-    return pair.target.outline.identity() if pair.target.located.files.is_whole else None
+    return pair.engine.source.weights_digest() if pair.target.located.files.is_whole else None
 
 
 def _with_int8_kv_cache(pair: Pair) -> Pair:

@@ -119,6 +119,7 @@ class EmbeddingServer:
 
 def _load(model: EmbeddingModel) -> Embedder:
     """Load the weights and run a first pass, so that a file that llama.cpp cannot compute fails during the start."""
+    model.source.weights_digest()  # before the load, so that `check` notices any overwrite from then on
     context = model.load()
     path = model.source.path
 
@@ -153,6 +154,7 @@ def _describe(model: EmbeddingModel, embedder: Embedder) -> dict[str, object]:
         "kernels": f"{library.version()}; {library.cpu_features()}",
         "device": ", ".join(gpu.name for gpu in model.gpus) or "cpu",
         "target_identity": model.source.identity(),
+        "weights_digest": model.source.weights_digest(),
         "pooling": model.pooling,
         "dimensions": embedder.dimensions,
         "max_context": model.max_context,

@@ -223,8 +223,13 @@ def ignored_by_tokenizer(target: SourceOutline) -> list[str]:
 
 
 def _select_deciding_facts(engine_facts: Mapping[str, object]) -> dict[str, object]:
-    """Return the facts that can change an answer. The packed engine's instruction sets cannot."""
-    omitted = ("kernels", "stage_kernels") if engine_facts.get("engine") == "packed" else ()
+    """Return the facts that can change an answer.
+
+    The packed engine's instruction sets cannot. Nor can the target's name in the handshake with a drafter worker.
+    """
+    omitted = ["target_identity"]
+    if engine_facts.get("engine") == "packed":
+        omitted += ["kernels", "stage_kernels"]
     return {name: value for name, value in engine_facts.items() if name not in omitted}
 
 

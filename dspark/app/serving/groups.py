@@ -133,7 +133,7 @@ def verifier_process(
     """Describe a verifier's rank, with the facts that its group compares."""
     source = engine.source
     facts = {
-        "--target (digest of its weights)": source.identity(),
+        "--target (digest of its weights)": source.weights_digest(),
         "--target (digest of its config)": _digest(source.config),
         _SUPPRESSED_TOKENS: _digest(sorted(source.suppressed_ids())),  # each rank masks its own part of the logits
         _ARITHMETIC: ".".join(map(str, arithmetic.ALL_VERSIONS)),

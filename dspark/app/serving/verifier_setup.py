@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import gc
 import math
+import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -37,12 +39,15 @@ if TYPE_CHECKING:
     from dspark.startup.pair import Pair
     from dspark_spark.build import Spark, SparkSettings
     from dspark_spark.drafting.choice.machines import PairedMachine
+    from dspark_spark.engine.runner import EngineRunner
     from dspark_spark.engine.settings import EngineSettings
     from dspark_spark.requests.defaults import SamplingDefaults
     from dspark_spark.stages.pipeline import Pipeline
 
 WEIGHTS_CHECK_INTERVAL_S = 1.0
 """The time between two checks of the weight files. Each file costs a system call, which is too much for every step."""
+_EXPECTED_READ_BYTES_PER_S = 100e6
+"""The speed of a slow disk, from which the engine's watchdog learns how long the check of a file may take."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,7 +120,7 @@ class Verifier:
         if limits is not None:
             settings = replace(settings, engine=replace(settings.engine, cache_limits=limits))
         spark = load_spark(self.model.pair, settings)
-        weights_watch = _WeightsWatch(self.model.pair.engine, spark.engine.fail)
+        weights_watch = _WeightsWatch(self.model.pair.engine, spark.engine)
         spark.engine.on_delivered.append(weights_watch.poll)
         if (files := spark.engine.core.files) is not None:
             files.are_weights_intact = weights_watch.are_loaded_weights_intact
@@ -140,9 +145,7 @@ class Verifier:
         planner = spark.engine.core.planner
         if planner is None or spark.facts["engine"] != "packed":
             return False
-        model = [
-            spark.facts[name] for name in ("target_identity", "kernels", "dtype", "quantization", "kv_cache_dtype")
-        ]
+        model = [spark.facts[name] for name in ("weights_digest", "kernels", "dtype", "quantization", "kv_cache_dtype")]
         machine = [cores.cpu_name(), len(system.allowed_cpus()), self.model.pair.engine.options.threads]
         planner.stored_profile = StoredProfile(repr([model, machine]).encode())
         return bool(planner.stored_profile.fastest_s)
@@ -181,49 +184,57 @@ class Verifier:
 
 
 class _WeightsWatch:
-    """Says once that the target's file has been overwritten, and calls `fail` if the loaded target still reads it.
+    """Says once that the target's file has been overwritten, and fails the engine if the loaded target still reads it.
 
     The packed engine has a copy of all weights but an n-gram table, so it can go on until the next load.
     """
 
-    def __init__(self, engine: ModelEngine, fail: Callable[[Exception], None]) -> None:
+    def __init__(self, engine: ModelEngine, runner: EngineRunner) -> None:
         self._path = engine.source.path
         self._reads_files = engine.name != PACKED or engine.source.config.ngrams is not None
-        self._fail = fail
-        self._has_reported = False
-        self._was_in_doubt = False
-        """Whether a file has had a new time of modification, while its samples let it be read and loaded again."""
+        self._runner = runner
+        self._is_overwritten = False
         self._check_at_s = -math.inf
+        self._background_check: threading.Thread | None = None
 
     def poll(self) -> None:
         """Check the files if that is due. The engine calls this in each step."""
         now_s = time.monotonic()
-        if now_s >= self._check_at_s:
-            self._check_at_s = now_s + WEIGHTS_CHECK_INTERVAL_S
+        if now_s < self._check_at_s or self._is_overwritten:
+            return
+        self._check_at_s = now_s + WEIGHTS_CHECK_INTERVAL_S
+        unchecked_bytes = kept_files.count_unchecked_bytes(self._path)
+        if not unchecked_bytes:
             self._check()
+        elif self._reads_files:  # no further pass may run until the weights are known to be the same
+            with self._runner.expecting(unchecked_bytes / _EXPECTED_READ_BYTES_PER_S):
+                self._check()
+        elif self._background_check is None or not self._background_check.is_alive():
+            self._background_check = threading.Thread(target=self._check_until_closed, daemon=True)
+            self._background_check.start()
 
     def are_loaded_weights_intact(self) -> bool:
-        """Return whether all passes until this moment have had the original weights. Any thread may call this."""
+        """Return whether the loaded target still computes with the original weights. Any thread may call this."""
+        if not self._reads_files:
+            return True
         self._check()
-        if self._has_reported:
-            return not (self._reads_files or self._was_in_doubt)
-        return not self._was_in_doubt
+        return not self._is_overwritten
+
+    def _check_until_closed(self) -> None:
+        with suppress(ValueError):  # the server has stopped and closed its files
+            self._check()
 
     def _check(self) -> None:
-        if self._has_reported:
-            return
         try:
             kept_files.check(self._path)
         except WeightsChangedError as error:
-            self._has_reported = True
+            if self._is_overwritten:
+                return
+            self._is_overwritten = True
             if self._reads_files:
-                self._fail(error)
+                self._runner.fail(error)
             else:
                 say(f"warning: {error}. Until then, the weights in memory answer.")
-            return
-        if not self._was_in_doubt and kept_files.was_touched(self._path):
-            self._was_in_doubt = True
-            say(f"warning: {self._path} has a new time of modification: until a restart, no prefix is stored on disk")
 
 
 def spark_settings(model: ResolvedModel, options: VerifierOptions) -> SparkSettings:

@@ -85,3 +85,6 @@ class GgufSource:
 
     def identity(self) -> str:
         return kept_files.read(self.path, lambda path: file_digest(gguf_paths(path), self.digest_whole_files))
+
+    def weights_digest(self) -> str:
+        return kept_files.read_digest(self.path, gguf_paths)

@@ -10,8 +10,10 @@ names. A stand-in is an ordinary model, so llama.cpp and child processes read it
 Invariants:
 
 - `locate` returns the weights that were kept, or raises WeightsChangedError. It does that once a file has been
-  overwritten in place, which shows in its size, or in its time of modification together with samples of its bytes.
-  Reading all bytes at each start would take too long, so only `was_touched` reveals a change between two samples.
+  overwritten in place. A rename or a `touch` gives a file a new `FileVersion` just as an overwrite does, so each new
+  version is read whole, and compared with the file's digest.
+- `read_digest` takes those digests, and a server calls it before it loads weights. Until then, a file counts as
+  overwritten if its size or its modification time has changed. So a model that is refused is never read whole.
 - `locate_name` leaves a name as it is only while that name stands for the kept model.
 - Outside `keeping`, nothing is kept, and `locate` returns its argument.
 """
@@ -19,13 +21,12 @@ Invariants:
 from __future__ import annotations
 
 import errno
-import hashlib
 import logging
 import os
 import shutil
 import tempfile
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -34,6 +35,8 @@ from typing import TypeVar
 from dspark import system
 from dspark.errors import WeightsChangedError
 from dspark.models.config import ModelConfigError
+from dspark.models.files.file_cache import FileVersion
+from dspark.models.files.weight_digests import digest_contents, digest_weights
 from dspark.models.files.weight_files import gguf_files, visible_files, weight_files
 
 logger = logging.getLogger(__name__)
@@ -46,8 +49,6 @@ _MAX_COPIED_BYTES = 1 << 20
 """The size up to which such a file is kept in memory. Users edit these in place, which must not stop a server."""
 _MAX_OPEN_FILES_SHARE = 1 / 4
 """The part of the limit on open files that a model may take. Its loader needs as many again, and clients the rest."""
-_SAMPLE_COUNT = 64
-_SAMPLE_BYTES = 4096
 
 
 class _KeptFile:
@@ -55,33 +56,50 @@ class _KeptFile:
 
     def __init__(self, path: Path, *, has_weights: bool, resources: ExitStack) -> None:
         self.path = path
-        self.has_weights = has_weights
+        self._has_weights = has_weights
         self._file = resources.enter_context(path.open("rb"))
-        self._stat = os.fstat(self._file.fileno())
-        self._samples_digest = self._digest_samples() if has_weights else None
+        self._version = FileVersion.of(self._file.fileno() if has_weights else path)
+        """The latest version that is known to have the kept content."""
+        self._overwritten_version: FileVersion | None = None
+        """The latest version that is known not to have it."""
+        self._digest: str | None = None
+        self._lock = threading.Lock()
+        """Lets one thread read a new version, while the others wait for its verdict."""
         self._content: bytes | None = None
-        if not has_weights and self._stat.st_size <= _MAX_COPIED_BYTES:
+        if not has_weights and self._version.size_bytes <= _MAX_COPIED_BYTES:
             with self._file:
                 self._content = self._file.read()
 
+    def take_digest(self) -> None:
+        """Take the digest with which later versions are compared, unless that has been done. Raises OSError."""
+        with self._lock:
+            self._digest = self._digest or digest_contents([self._file])
+
     def is_intact(self) -> bool:
-        """Return whether the open file still has its content. Renaming or deleting it changes nothing of that."""
-        with suppress(OSError):  # as when another machine has replaced a file on a network disk
-            return self._has_same_content(os.fstat(self._file.fileno()))
+        """Return whether the open file still has its weights. If it has a new version, that is read whole."""
+        with self._lock, suppress(OSError):  # as when another machine has replaced a file on a network disk
+            version = FileVersion.of(self._file.fileno())
+            if version not in (self._version, self._overwritten_version):
+                if self._has_same_weights(version):
+                    self._version = version
+                else:
+                    self._overwritten_version = version
+            return version == self._version
         return False
 
-    def was_touched(self) -> bool:
-        """Return whether the open file has its size, but another time of modification."""
+    def count_unchecked_bytes(self) -> int:
+        """Return how much `is_intact` may have to read now."""
         with suppress(OSError):
-            stat = os.fstat(self._file.fileno())
-            return stat.st_size == self._stat.st_size and stat.st_mtime_ns != self._stat.st_mtime_ns
-        return False
+            if FileVersion.of(self._file.fileno()) in (self._version, self._overwritten_version):
+                return 0
+        return self._version.size_bytes
 
     def is_in_place(self) -> bool:
-        """Return whether the path still leads to this file."""
+        """Return whether the path still leads to this file. Whether weights have changed is left to `is_intact`."""
         with suppress(OSError):
-            stat = self.path.stat()
-            return os.path.samestat(stat, self._stat) and self._has_same_content(stat)
+            if self._has_weights:
+                return os.path.samestat(self.path.stat(), os.fstat(self._file.fileno()))
+            return FileVersion.of(self.path) == self._version
         return False
 
     def expose_at(self, path: Path) -> None:
@@ -92,25 +110,12 @@ class _KeptFile:
         else:
             path.write_bytes(self._content)
 
-    def _has_same_content(self, stat: os.stat_result) -> bool:
-        if stat.st_size != self._stat.st_size:
+    def _has_same_weights(self, version: FileVersion) -> bool:
+        if version.size_bytes != self._version.size_bytes:
             return False
-        if stat.st_mtime_ns == self._stat.st_mtime_ns:
-            return True
-        # `touch` and backup programs change the time alone.
-        return self._samples_digest is not None and self._digest_samples() == self._samples_digest
-
-    def _digest_samples(self) -> bytes:
-        """Return a digest of evenly spread pieces of the open file. Raises OSError.
-
-        The path is not opened again, because the file may have been moved, and no descriptor may be free.
-        """
-        size_bytes = self._stat.st_size
-        offsets = range(0, size_bytes, max(_SAMPLE_BYTES, size_bytes // _SAMPLE_COUNT))
-        digest = hashlib.sha256()
-        for offset in (*offsets, max(0, size_bytes - _SAMPLE_BYTES)):
-            digest.update(system.read_at(self._file.fileno(), offset, _SAMPLE_BYTES))
-        return digest.digest()
+        if self._digest is None:
+            return version.modified_ns == self._version.modified_ns
+        return digest_contents([self._file]) == self._digest
 
 
 class _KeptModel:
@@ -129,15 +134,20 @@ class _KeptModel:
         if max_open_files is not None and len(self._weight_paths) > _MAX_OPEN_FILES_SHARE * max_open_files:
             logger.warning("%s has too many files to keep open: leave them as they are, or raise ulimit -n", path)
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-        self.files = [_KeptFile(file, has_weights=True, resources=resources) for file in self._weight_paths]
+        self.weight_files = [_KeptFile(file, has_weights=True, resources=resources) for file in self._weight_paths]
+        self.files = list(self.weight_files)
         for pattern in _DESCRIPTIONS if self._is_folder else ():
             for file in filter(os.path.isfile, visible_files(path, pattern)):
                 with suppress(OSError):  # the model may not need a file that cannot be read
                     self.files.append(_KeptFile(file, has_weights=False, resources=resources))
 
+    def take_digests(self) -> None:
+        for file in self.weight_files:
+            file.take_digest()
+
     def check(self) -> None:
-        for file in self.files:
-            if file.has_weights and not file.is_intact():
+        for file in self.weight_files:
+            if not file.is_intact():
                 raise WeightsChangedError(
                     f"{file.path} has been overwritten since the server started, so it is no longer read",
                     remedy="start the server again",
@@ -242,15 +252,18 @@ def keep(path: Path, name: str | None = None, resolve: Callable[[], Path | None]
 
 
 def check(path: Path) -> None:
-    """Raise WeightsChangedError if a model's weights have been overwritten. This costs a system call for each file."""
+    """Raise WeightsChangedError if a model's weights have been overwritten.
+
+    This costs a system call for each file, and the time to read `count_unchecked_bytes`.
+    """
     if _models and (model := _models.get(_make_absolute(path))):
         model.check()
 
 
-def was_touched(path: Path) -> bool:
-    """Return whether a file of a model's weights has a new time of modification, so that `check` may miss a change."""
+def count_unchecked_bytes(path: Path) -> int:
+    """Return the size of a model's weight files that have been moved, touched or written since the last `check`."""
     model = _models.get(_make_absolute(path)) if _models else None
-    return model is not None and any(file.was_touched() for file in model.files if file.has_weights)
+    return sum(file.count_unchecked_bytes() for file in model.weight_files) if model else 0
 
 
 def locate(path: Path) -> Path:
@@ -281,6 +294,21 @@ def read(path: Path, reader: Callable[[Path], Result]) -> Result:
     result = reader(located)
     relocated = locate(path)
     return result if relocated == located else reader(relocated)
+
+
+def read_digest(path: Path, list_files: Callable[[Path], Iterable[Path]]) -> str:
+    """Return the digest of every byte of the files that `list_files` finds in a located model. Raises UserError.
+
+    This also takes the digests of all kept models, since a server loads its drafter and its encoder with its target.
+    """
+    try:
+        for model in dict.fromkeys(_models.values()):
+            model.take_digests()
+        return read(path, lambda located: digest_weights(list_files(located)))
+    except OSError as error:
+        raise ModelConfigError(
+            f"{error.filename or path} cannot be read ({error.strerror}): check its disk and its permissions"
+        ) from None
 
 
 def _make_absolute(path: Path) -> Path:

@@ -41,5 +41,9 @@ class TargetSource(Protocol):
         ...
 
     def identity(self) -> str:
-        """A digest of the weights file(s): verifier and worker must name the same target."""
+        """Return the digest that names the target in the handshake with a drafter worker."""
+        ...
+
+    def weights_digest(self) -> str:
+        """Return the digest of every byte of the weights. Only the first start with a file reads it for this."""
         ...

@@ -117,6 +117,14 @@ def weight_files(directory: Path) -> list[Path]:
     return files
 
 
+def text_weight_files(directory: Path) -> list[Path]:
+    """Return the weight files without the shards of a vision tower, which one machine may have and another lack."""
+    files = weight_files(directory)
+    if not (directory / INDEX).is_file():
+        return files
+    return [directory / name for name in for_text(directory, listed_weights(directory))]
+
+
 def has_drafter(raw: Mapping[str, Any]) -> bool:
     """Whether a model's config.json announces one. An `mtp.0` without these fields is the older MTP layer."""
     return any(isinstance(part, dict) and part.get(V4_DRAFTER_MARK) for part in (raw, raw.get("text_config")))

@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 from dspark.errors import DeviceFailedError, GroupBrokenError, HungError, WeightsChangedError
 from dspark.models.segments import Target
@@ -124,6 +124,10 @@ class EngineRunner:
     def fail(self, error: Exception) -> None:
         """End the loop as if a step had raised this, also while it is idle."""
         self.failure = self._hang or error
+
+    def expecting(self, duration_s: float) -> AbstractContextManager[None]:
+        """Tell the watchdog how long a block in the engine's thread should take, as in a callback of `on_delivered`."""
+        return self._watchdog.expecting(duration_s)
 
     @property
     def alive(self) -> bool:

@@ -131,7 +131,6 @@ def test_a_companion_on_the_hub_is_planned_from_its_header_and_then_drafts(name,
 def test_a_joined_machine_drafts_alike_from_the_bytes_that_it_is_given(name, files, tmp_path, monkeypatch):
     for module in ("dspark.app.joining.task_files", "dspark.models.files.weight_digests"):
         monkeypatch.setattr(f"{module}.END_BYTES", 4096)
-    monkeypatch.setattr(task_files, "assets_folder", lambda name: tmp_path / name)
     target, own = files(name)[0], []
     needs = started(target).pair.drafter.config.needs(open_outline(str(target)))
     for number, sources in enumerate(task_files.describe_files(target, needs, False)):

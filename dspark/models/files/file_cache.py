@@ -1,0 +1,79 @@
+"""Caches what was computed from all bytes of large files, so that only the first start with a file reads it whole.
+
+An entry belongs to the *versions* of its files. A version includes the time of the last status change (ctime), which
+every write advances and no program can set back. So an overwrite that keeps size and modification time is a miss too.
+Windows and FAT report no such time, and there only size and modification time tell two versions apart.
+
+Entries are tiny and costly to compute, so neither an upgrade nor a limit evicts them. A damaged entry is a miss, and a
+read-only folder costs only time.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from dspark.process import derived_cache
+from dspark.process.shared_files import put_bytes
+
+_CLOCK_TICK_S = 0.02
+"""An upper bound on the step in which a kernel advances the times of files."""
+_COARSE_CLOCK_TICK_S = 2.0
+"""The same for a file system that stores whole seconds."""
+
+_in_memory: dict[str, str] = {}
+"""The entries that this process has computed, in case the folder cannot be written."""
+
+
+class FileVersion(NamedTuple):
+    """What identifies a file's content without reading it. Renaming or linking the file also gives a new version."""
+
+    device: int
+    inode: int
+    size_bytes: int
+    modified_ns: int
+    changed_ns: int
+
+    @classmethod
+    def of(cls, file: int | Path) -> FileVersion:
+        """Return the current version of the file with this descriptor or path. Raises OSError."""
+        stat = os.stat(file)
+        return cls(stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)
+
+
+def folder() -> Path:
+    return derived_cache.folder() / "files"
+
+
+def cached(kind: str, descriptors: Sequence[int], compute: Callable[[], str]) -> str:
+    """Return the result of `compute`, which may depend only on `kind` and on these open files. Raises OSError."""
+    versions = list(map(FileVersion.of, descriptors))
+    name = hashlib.sha256(msgspec.json.encode([kind, versions])).hexdigest()
+    if name in _in_memory:
+        return _in_memory[name]
+    with suppress(OSError, ValueError):
+        return msgspec.json.decode((folder() / name).read_bytes(), type=str)
+
+    for version in versions:
+        _await_next_tick(version)
+    result = compute()
+    if versions == list(map(FileVersion.of, descriptors)):
+        _in_memory[name] = result
+        with suppress(OSError):
+            put_bytes(folder() / name, msgspec.json.encode(result))
+    return result
+
+
+def _await_next_tick(version: FileVersion) -> None:
+    """Wait until a write would give the file another version. Two writes within one tick of the clock get one time."""
+    tick_s = _CLOCK_TICK_S if version.changed_ns % 10**9 else _COARSE_CLOCK_TICK_S
+    age_s = time.time() - version.changed_ns / 1e9
+    if age_s < tick_s:
+        time.sleep(tick_s - max(age_s, 0))  # a file server's clock may be ahead
