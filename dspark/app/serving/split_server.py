@@ -129,6 +129,12 @@ class SplitServer:
 
     def run(self) -> None:
         """Serve until a signal. A failure while the placeholder does not serve, as in most first loads, is final."""
+        try:
+            self._serve_with_retries()
+        finally:
+            self._placeholder.stop()  # an event loop that outlives the interpreter can crash the process as it exits
+
+    def _serve_with_retries(self) -> None:
         while True:
             try:
                 with self._group:
@@ -278,7 +284,6 @@ class SplitServer:
             self._losses = LossLimit()
         elif not source.restarts or self._has_given_up or not self._losses.allows_another(time.monotonic()):
             time.sleep(LAST_ANSWERS_S)
-            self._placeholder.stop()
             return None
         self._show(str(error))
         source.report_retry(str(error))  # a log record of the error would keep its traceback, and with it the weights
