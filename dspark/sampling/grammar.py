@@ -22,6 +22,7 @@ from typing import Literal, Protocol
 import numpy as np
 
 from dspark.sampling.dyadic import Mask
+from dspark.sampling.schemas.gaps import SchemaGaps
 from dspark.sampling.schemas.source import Schema
 
 
@@ -76,8 +77,8 @@ class CompiledGrammar(Grammar, Protocol):
     """The state before the first token."""
 
     @property
-    def unenforced(self) -> tuple[str, ...]:
-        """The schema keywords that the grammar does not enforce, each as the schema's name and a path."""
+    def gaps(self) -> SchemaGaps:
+        """What the grammar does not enforce of its schemas."""
         ...
 
 

@@ -10,8 +10,9 @@ The child runs this file, which therefore imports nothing that needs numpy.
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import astuple
+from functools import partial
 from typing import Any
 
 from llguidance import GrammarFormat, LLMatcher, LLParserLimits, LLTokenizer, TokenizerWrapper, grammar_from
@@ -21,6 +22,7 @@ from dspark.process import progress
 from dspark.process.calls.child import Handler, serve
 from dspark.process.calls.messages import Reply
 from dspark.process.calls.parent import ChildEndedError, ChildProcess, Connection
+from dspark.sampling.schemas.gaps import SchemaGaps
 from dspark.sampling.schemas.rules import schema_rules
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.writer import MAX_PROPERTIES
@@ -79,10 +81,10 @@ def new_matcher(tokenizer: LLTokenizer, definition: str, has_schemas: bool) -> L
     return LLMatcher(tokenizer, definition, log_level=0, limits=_WIDE_LIMITS if has_schemas else _LIMITS)
 
 
-def translated(kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> tuple[str, list[str]]:
-    """The source as `new_matcher` takes it, and the keywords that it does not enforce. Raises ValueError."""
-    rules, unenforced = schema_rules(schemas)
-    return grammar_from(kind, f"{source}\n{rules}" if schemas else source), unenforced
+def translated(kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> tuple[str, SchemaGaps]:
+    """The source as `new_matcher` takes it, and what it does not enforce of the schemas. Raises ValueError."""
+    rules, gaps = schema_rules(schemas)
+    return grammar_from(kind, f"{source}\n{rules}" if schemas else source), gaps
 
 
 class GrammarTrial:
@@ -94,7 +96,7 @@ class GrammarTrial:
         self._connection: Connection | None = None
         """The connection to the child that has the vocabulary."""
 
-    def translated(self, kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> tuple[str, list[str]]:
+    def translated(self, kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> tuple[str, SchemaGaps]:
         """Run the function `translated` in the child. Raises ValueError, also if the source cannot be compiled.
 
         Raises ChildError if the child fails for another reason.
@@ -115,27 +117,29 @@ class GrammarTrial:
             if error.exit_status in system.OUT_OF_STACK:
                 raise ValueError("its references are nested too deeply: flatten it") from None
             raise
-        definition, unenforced = reply.value
-        return definition, unenforced
+        definition, gaps = reply.value
+        return definition, SchemaGaps.from_fields(gaps)
 
 
-def _walk(first: LLMatcher) -> None:
+def _walk(build_matcher: Callable[[], LLMatcher]) -> None:
     """Sample the start of two texts: one from the lowest allowed token ids, and one from the highest.
 
-    Raises ValueError if both exceed the parser's limits, since one such text may be an exception. Reaching a limit
-    takes tenths of a second, which the engine would otherwise spend on each of a request's `n` completions.
+    Raises ValueError if both fail, since one such text may be an exception. Reaching a parser's limit takes tenths of a
+    second, which the engine would otherwise spend on each request with this grammar.
     """
-    first.compute_bitmask()
-    if "u16::MAX" in first.get_error():
-        raise ValueError("it has more than 65,000 rules and words, which the parser cannot number: make it smaller")
     for lowest in (True, False):
-        matcher = first.deep_copy()
+        matcher = build_matcher()
+        matcher.compute_bitmask()
+        if "u16::MAX" in matcher.get_error():
+            raise ValueError("it has more than 65,000 rules and words, which the parser cannot number: make it smaller")
+        if matcher.is_error():
+            raise ValueError(matcher.get_error())
         for _ in range(_WALKED_TOKENS):
             allowed = int.from_bytes(matcher.compute_bitmask(), "little")
             token = (allowed & -allowed if lowest else allowed).bit_length() - 1
             if matcher.is_stopped() or not matcher.consume_token(token):
                 break
-        if "too many" not in matcher.get_error().lower():
+        if not matcher.is_error():
             return
     raise ValueError(f"its texts exceed the parser's limits; simplify it: {matcher.get_error()}")
 
@@ -150,15 +154,15 @@ class _Compiler:
     def translate(self, _: bytes, kind: GrammarFormat, source: str, schemas: list[Any], cpu_s: float) -> Reply:
         system.limit_cpu_time(cpu_s)
         try:
-            definition, unenforced = translated(kind, source, [Schema.from_fields(fields) for fields in schemas])
-            _walk(new_matcher(self._tokenizer, definition, bool(schemas)))
+            definition, gaps = translated(kind, source, [Schema.from_fields(fields) for fields in schemas])
+            _walk(partial(new_matcher, self._tokenizer, definition, bool(schemas)))
         except OverflowError as error:
             raise ValueError(str(error)) from None
         except RecursionError:
             raise ValueError("it is nested too deeply: flatten it") from None
         finally:
             system.limit_cpu_time(0)
-        return Reply([definition, unenforced])
+        return Reply([definition, astuple(gaps)])
 
 
 if __name__ == "__main__":

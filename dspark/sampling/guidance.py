@@ -26,6 +26,7 @@ from dspark.sampling.dyadic import Mask
 from dspark.sampling.grammar import CompiledGrammar, Grammar, GrammarError, GrammarSpec
 from dspark.sampling.grammar_trial import GrammarTrial, Vocabulary, limit_factor, new_matcher
 from dspark.sampling.mask_time import MaskTime
+from dspark.sampling.schemas.gaps import SchemaGaps
 from dspark.sampling.schemas.source import Schema
 
 LONGEST_SOURCE = 1024 * 1024
@@ -94,7 +95,7 @@ class GrammarCompiler:
     def _compile(self, spec: GrammarSpec) -> _InitialState:
         try:
             kind, source, schemas = source_of(spec)
-            text, unenforced = self._trial.translated(kind, source, schemas)
+            text, gaps = self._trial.translated(kind, source, schemas)
         except RecursionError:
             raise GrammarError("it is nested too deeply") from None
         except ValueError as error:
@@ -104,9 +105,7 @@ class GrammarCompiler:
         build_s = time.thread_time() - started_s
         first_mask = _compute_mask(matcher, self._tokenizer, self._end_mask)
         first_mask.flags.writeable = False
-        definition = GrammarDefinition(
-            self._tokenizer, text, bool(schemas), first_mask, self._end_mask, tuple(unenforced), build_s
-        )
+        definition = GrammarDefinition(self._tokenizer, text, bool(schemas), first_mask, self._end_mask, gaps, build_s)
         return _InitialState(definition, matcher)
 
 
@@ -168,7 +167,7 @@ class GrammarDefinition:
     has_schemas: bool
     first_mask: Mask
     end_mask: Mask
-    unenforced: tuple[str, ...]
+    gaps: SchemaGaps
     build_s: float
 
     def build_matcher(self) -> LLMatcher:
@@ -196,7 +195,7 @@ class _InitialState:
     def __init__(self, definition: GrammarDefinition, matcher: LLMatcher) -> None:
         self.definition = definition
         self.matcher = matcher
-        self.unenforced = definition.unenforced
+        self.gaps = definition.gaps
         self.time = MaskTime()
 
     @property

@@ -15,7 +15,7 @@ SERVER = ["dspark.app.commands.serving", "dspark.startup.steps", "dspark_spark.b
     [
         (BEFORE_SPAWNING, ["dspark_proto.prefix", "msgpack", "psutil", "typer"]),
         (CLIENT, ["dspark_proto.messages", "gguf", "jinja2", "numpy", "tokenizers"]),
-        (SERVER, ["huggingface_hub", "llguidance", "PIL", "rich", "torch", "zmq"]),
+        (SERVER, ["huggingface_hub", "jsonschema_rs", "llguidance", "PIL", "rich", "torch", "zmq"]),
     ],
     ids=["before the server is spawned", "client", "server"],
 )

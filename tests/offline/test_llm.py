@@ -17,7 +17,7 @@ import psutil
 import pytest
 from PIL import Image
 
-from dspark import LLM, SamplingParams, TokensPrompt
+from dspark import LLM, SamplingParams, StructuredOutputsParams, TokensPrompt
 from dspark.offline import batch, engine_client
 from dspark.offline.engine_process import to_arguments
 from tests.hub.local_hub import hub  # noqa: F401
@@ -164,6 +164,17 @@ def test_a_late_invalid_prompt_raises_before_anything_is_generated(llm):
     with pytest.raises(ValueError, match=r"prompt 200: .*context") as raised:
         llm.generate(["a"] * 200 + ["word " * 5000], GREEDY)
     assert [result.finished for result in raised.value.results] == [False] * 201
+
+
+def test_an_answer_that_breaks_its_schema_is_an_error(llm):
+    def asking_for(item):
+        schema = {"const": [item], "not": {"contains": {"const": 7}}}
+        return SamplingParams(max_tokens=9, structured_outputs=StructuredOutputsParams(json=schema))
+
+    valid, invalid = llm.generate(["a", "a"], [asking_for(8), asking_for(7)], raise_errors=False)
+    assert (valid.outputs[0].text, invalid.finished) == ("[8]", False)
+    with pytest.raises(ValueError, match="breaks the keyword `not`"):
+        llm.generate("a", asking_for(7))
 
 
 def test_a_row_that_cannot_be_read_costs_only_its_own_result(llm, tmp_path):

@@ -45,7 +45,7 @@ every_notation = pytest.mark.parametrize("notation", ["gemma", "python", *TAGS])
 @pytest.mark.parametrize("document", SCHEMAS, ids=range(len(SCHEMAS)))
 def test_every_text_is_read_as_json_that_fits_however_it_is_cut(document, notation):
     (schema, grammar), draw = compiled(document, notation), random.Random(0)
-    assert grammar.unenforced == ()
+    assert grammar.gaps.unenforced == ()
     for _ in range(10):
         text = written(grammar, draw)
         [arguments] = {read(schema, text, width) for width in (1, 5, 9999)}
@@ -55,7 +55,10 @@ def test_every_text_is_read_as_json_that_fits_however_it_is_cut(document, notati
 @pytest.mark.parametrize("notation", ["gemma", *TAGS])
 def test_what_holds_only_for_json_is_named(notation):
     document = {"properties": {"x": TEXT | {"format": "date"}}, "patternProperties": {"^y": WHOLE}}
-    assert set(compiled(document, notation, False)[1].unenforced) == {"s.properties.x.format", "s.patternProperties"}
+    assert set(compiled(document, notation, False)[1].gaps.unenforced) == {
+        "s.properties.x.format",
+        "s.patternProperties",
+    }
     with pytest.raises(GrammarError, match="strict: false"):
         compiled(document, notation)
 

@@ -120,7 +120,7 @@ def draw_object(draw):
 def unenforced_keywords(document, notation, strict):
     """Return the keywords that a grammar does not enforce, or None if the schema is refused."""
     try:
-        return set(compiled(document, notation, strict, replaces_json=notation != "json")[1].unenforced)
+        return set(compiled(document, notation, strict, replaces_json=notation != "json")[1].gaps.unenforced)
     except GrammarError:
         return None
 

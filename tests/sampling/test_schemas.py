@@ -17,40 +17,10 @@ import pydantic
 import pytest
 from pydantic import BaseModel, Field, create_model
 
-from dspark.sampling.grammar import GrammarError, GrammarSpec
-from dspark.sampling.guidance import GrammarCompiler
-from dspark.sampling.schemas.source import Schema, schema_text
+from dspark.sampling.grammar import GrammarError
+from dspark.sampling.schemas.source import schema_text
 from dspark.sampling.schemas.writer import MAX_PROPERTIES
-
-END = 256
-
-
-class Bytes:
-    eos_ids = (END,)
-
-    def encode(self, text):
-        return list(text.encode())
-
-    def decode_bytes(self, ids):
-        return bytes(token for token in ids if token < END)
-
-
-COMPILER = GrammarCompiler(Bytes(), END + 1)
-
-
-def grammar_of(schema, **options):
-    return COMPILER.compile(
-        GrammarSpec("lark", "start: schema_0", schemas=(Schema("s", schema_text(schema), **options),))
-    )
-
-
-def allows(grammar, value):
-    try:
-        for token in (*(value if isinstance(value, bytes) else json.dumps(value, ensure_ascii=False).encode()), END):
-            grammar = grammar.after(token)
-    except GrammarError:
-        return False
-    return True
+from tests.sampling.byte_grammars import END, allows, grammar_of
 
 
 def written(grammar, draw, liked=b'"]}', longest=4000):
@@ -127,7 +97,7 @@ WHOLLY_ENFORCED = [
 @pytest.mark.parametrize("schema", WHOLLY_ENFORCED, ids=range(len(WHOLLY_ENFORCED)))
 def test_every_text_fits_and_ends(schema, options):
     grammar, draw = grammar_of(schema, strict=True, **options), random.Random(0)
-    assert grammar.unenforced == ()
+    assert grammar.gaps.unenforced == ()
     for _ in range(8):
         value = json.loads(written(grammar, draw))
         # Keys that no schema lists can come twice, and then count once.
@@ -187,7 +157,7 @@ TYPES = {
 def test_pydantic_reads_what_is_written_for_its_schema(name):
     model = create_model("Answer", value=(TYPES[name], ...))
     grammar, draw = grammar_of(model.model_json_schema(), strict=True), random.Random(0)
-    assert grammar.unenforced == (("s.properties.value.uniqueItems",) if name == "set" else ())
+    assert grammar.gaps.unenforced == (("s.properties.value.uniqueItems",) if name == "set" else ())
     for _ in range(5):
         model.model_validate_json(written(grammar, draw))
 
@@ -254,7 +224,7 @@ def test_bounds_are_exact(keyword, bound):
 def test_a_keyword_that_cannot_be_enforced_costs_only_itself(odd, keyword):
     schema = obj({"x": {"type": "string", "maxLength": 2} | odd, "y": FLAG})
     grammar = grammar_of(schema, arguments=True)
-    assert grammar.unenforced == (f"s.properties.x.{keyword}",)
+    assert grammar.gaps.unenforced == (f"s.properties.x.{keyword}",)
     values = [{"x": "aa", "y": True}, {"x": "aaa", "y": True}, {"x": 1, "y": True}, {"x": "aa"}]
     assert [allows(grammar, value) for value in values] == [True, False, False, False]
     with pytest.raises(GrammarError, match=r"^s: .*properties\.x\."):
@@ -273,18 +243,22 @@ def test_the_spellings_of_openapi_and_draft_4():
 def test_a_strict_union_keeps_to_the_branches_that_can_be_enforced():
     odd = TEXT | {"pattern": r"^(?!^[-+.]*$)[+-]?0*\d*\.?\d*$"}
     grammar = grammar_of({"anyOf": [{"type": "number"}, odd]}, strict=True)
-    assert (grammar.unenforced, allows(grammar, 1.5), allows(grammar, "x")) == ((), True, False)
+    assert (grammar.gaps.unenforced, allows(grammar, 1.5), allows(grammar, "x")) == ((), True, False)
     with pytest.raises(GrammarError, match="pattern"):
         grammar_of({"anyOf": [{"type": "null"}, odd]}, strict=True)
 
 
 def test_bounds_beyond_those_of_multiples_win():
     grammar = grammar_of(WHOLE | {"multipleOf": 2, "minimum": 2**63})
-    assert (grammar.unenforced, allows(grammar, 2**63), allows(grammar, 10**15)) == (("s.multipleOf",), True, False)
+    assert (grammar.gaps.unenforced, allows(grammar, 2**63), allows(grammar, 10**15)) == (
+        ("s.multipleOf",),
+        True,
+        False,
+    )
 
 
 def test_branches_that_may_overlap_are_named():
-    assert grammar_of({"oneOf": [WHOLE, {"type": "number"}]}, strict=True).unenforced == ("s.oneOf",)
+    assert grammar_of({"oneOf": [WHOLE, {"type": "number"}]}, strict=True).gaps.unenforced == ("s.oneOf",)
 
 
 @pytest.mark.parametrize("count", [64, 65, 500, pytest.param(MAX_PROPERTIES, marks=pytest.mark.system)])

@@ -58,19 +58,19 @@ EXAMPLES = [
 @pytest.mark.parametrize(("name", "valid", "invalid"), EXAMPLES)
 def test_a_format_is_enforced_in_a_notation_that_replaces_json(name, valid, invalid):
     grammar = compile_format(name)
-    assert grammar.unenforced == ()
+    assert grammar.gaps.unenforced == ()
     assert allows(grammar, valid)
     assert not allows(grammar, invalid)
 
 
 @pytest.mark.parametrize("notation", TAGS)
 def test_every_format_is_enforced_between_any_tags(notation):
-    assert [name for name in FORMAT_PATTERNS if compile_format(name, notation).unenforced] == []
+    assert [name for name in FORMAT_PATTERNS if compile_format(name, notation).gaps.unenforced] == []
 
 
 def test_other_notations_keep_their_answers_and_name_the_format():
     grammar = compile_format("date", replaces_json=False)
-    assert grammar.unenforced == ("s.properties.x.format",)
+    assert grammar.gaps.unenforced == ("s.properties.x.format",)
     assert allows(grammar, "tomorrow")
 
 

@@ -8,10 +8,10 @@ from itertools import product
 
 from dspark.sampling.schemas import terminals, xml_values
 from dspark.sampling.schemas.markup_writer import MarkupWriter
-from dspark.sampling.schemas.parts import Path
 from dspark.sampling.schemas.pieces import BREAKS, as_lark
 from dspark.sampling.schemas.python_values import PythonWriter
 from dspark.sampling.schemas.raw_strings import RawString, raw_string
+from dspark.sampling.schemas.references import Path
 from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.tags import CDATA_END, CDATA_START

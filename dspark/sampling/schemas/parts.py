@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from functools import cached_property
 from itertools import combinations
 from typing import Any
-from urllib.parse import unquote
 
-Path = tuple[str | int, ...]
+from dspark.sampling.schemas.references import REFERENCE_KEYWORDS, Path, References, dotted
+
 TYPES = ("null", "boolean", "integer", "number", "string", "array", "object")
 
 
@@ -65,29 +64,46 @@ _KEYWORD_CHECKS: dict[str, Callable[[Any], bool]] = {
     "uniqueItems": lambda value: isinstance(value, bool),
     "multipleOf": lambda value: is_number(value) and value > 0,
     **dict.fromkeys(("enum", "allOf", "anyOf", "oneOf", "prefixItems"), lambda value: isinstance(value, list)),
-    **dict.fromkeys(("$ref", "pattern", "format"), lambda value: isinstance(value, str)),
+    **dict.fromkeys((*REFERENCE_KEYWORDS, "pattern", "format"), lambda value: isinstance(value, str)),
     **dict.fromkeys(("properties", "patternProperties"), lambda value: isinstance(value, dict)),
     **dict.fromkeys(("items", "additionalProperties", "propertyNames"), _is_schema),
     **dict.fromkeys(("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"), is_number),
     **dict.fromkeys(_COUNTS, _is_count),
 }
 """The keywords that are translated, and the values that they take."""
-_NOT_TRANSLATED = (
-    *("not", "if", "contains", "dependencies", "dependentRequired", "dependentSchemas"),
-    *("unevaluatedItems", "unevaluatedProperties", "$dynamicRef", "$recursiveRef"),
-)
-"""The keywords that restrict values but are not enforced. Any other unknown keyword is an annotation."""
+_UNTRANSLATED_CHECKS: dict[str, Callable[[Any], bool]] = {
+    **dict.fromkeys(("not", "if", "then", "else", "contains", "unevaluatedItems", "unevaluatedProperties"), _is_schema),
+    **dict.fromkeys(("minContains", "maxContains"), _is_count),
+    "dependentRequired": lambda value: (
+        isinstance(value, dict) and all(map(_KEYWORD_CHECKS["required"], value.values()))
+    ),
+    **dict.fromkeys(("dependentSchemas", "dependencies"), lambda value: isinstance(value, dict)),
+}
+"""The keywords that restrict values, but that only a validator can check. Any other keyword is an annotation."""
+_MODIFIERS = ("then", "else", "minContains", "maxContains")
+"""The keywords that mean nothing without an `if` or a `contains` beside them."""
 
 
-def dotted(path: Path) -> str:
-    return "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in path)
+def read_keywords(schema: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
+    """Return a schema's well-formed keywords in the spelling of draft 2020-12, and the names of its malformed ones."""
+    keywords = {}
+    malformed = []
+    for name, value in _modernize(schema).items():
+        if is_well_formed := _KEYWORD_CHECKS.get(name) or _UNTRANSLATED_CHECKS.get(name):
+            if not is_well_formed(value):
+                malformed.append(name)
+            elif name not in _COUNTS:
+                keywords[name] = value
+            elif value < _NO_LIMIT or not name.startswith("max"):
+                keywords[name] = int(value)
+    return keywords, malformed
 
 
 class PartReader:
     """Reads one schema document. A malformed keyword is unenforced if `forgiving`, and otherwise raises ValueError."""
 
     def __init__(self, root: object, forgiving: bool) -> None:
-        self._root = root
+        self._references = References(root)
         self._forgiving = forgiving
         self._known: dict[Path, Parts] = {}
 
@@ -97,6 +113,9 @@ class PartReader:
             self._known[path] = (NOTHING,)  # for a reference that leads back here without a value in between
             self._known[path] = self._read(path, schema)
         return self._known[path]
+
+    def has_read(self, path: Path) -> bool:
+        return path in self._known
 
     def below(self, part: Part, *steps: str | int) -> Parts:
         schema: Any = part.keywords
@@ -111,20 +130,18 @@ class PartReader:
             return (self._malformed(path),)
         if schema.get("not") in ({}, True):
             return (NOTHING,)
-        given = {name: value for name, value in _modernize(schema).items() if name in _KEYWORD_CHECKS}
-        keywords = {name: value for name, value in given.items() if _KEYWORD_CHECKS[name](value)}
-        keywords |= {name: int(keywords[name]) for name in _COUNTS if name in keywords}
-        keywords = {k: v for k, v in keywords.items() if not (k in _COUNTS and k.startswith("max") and v >= _NO_LIMIT)}
-        unenforced = tuple((*path, name) for name in _NOT_TRANSLATED if name in schema)
+        well_formed, malformed = read_keywords(schema)
+        keywords = {name: value for name, value in well_formed.items() if name in _KEYWORD_CHECKS}
+        unenforced = tuple((*path, name) for name in _UNTRANSLATED_CHECKS if name in schema and name not in _MODIFIERS)
         parent = Part(path, keywords, unenforced=unenforced)
-        parts = [parent, *(self._malformed((*path, name)) for name in given if not _KEYWORD_CHECKS[name](given[name]))]
-        if "$ref" in keywords:
-            target = self._resolve(keywords["$ref"])
-            parts += self.at(*target) if target else (self._malformed((*path, "$ref"), "leads nowhere"),)
+        parts = [parent, *(self._malformed((*path, name)) for name in malformed if name in _KEYWORD_CHECKS)]
+        for name in filter(keywords.__contains__, REFERENCE_KEYWORDS):
+            target = self._references.resolve((*path, name), keywords[name])
+            parts += self.at(*target) if target else (self._malformed((*path, name), "leads nowhere"),)
         for index in range(len(keywords.get("allOf", ()))):
             parts += self.below(parent, "allOf", index)
         parts += [self._union(parent, name, schema) for name in ("anyOf", "oneOf") if name in keywords]
-        if keywords.keys() <= {"$ref", "allOf", "anyOf", "oneOf"} and not unenforced:
+        if keywords.keys() <= {*REFERENCE_KEYWORDS, "allOf", "anyOf", "oneOf"} and not unenforced:
             parts.remove(parent)  # so that all references to a definition share its rules
         found = tuple(dict.fromkeys(parts))
         return (Part(path, branches=(found, (_NULL,))),) if schema.get("nullable") is True else found
@@ -144,44 +161,6 @@ class PartReader:
             raise ValueError(f"{dotted(path).removeprefix('.')} {why}")
         return Part(path, unenforced=(path,))
 
-    def _resolve(self, reference: str) -> tuple[Path, object] | None:
-        base, _, fragment = reference.partition("#")
-        if fragment and not fragment.startswith("/"):
-            return self._named.get(f"#{fragment}")
-        if base and base not in self._named:
-            return None
-        path, schema = self._named[base] if base else ((), self._root)
-        for text in unquote(fragment).split("/")[1:]:
-            step = text.replace("~1", "/").replace("~0", "~")
-            if isinstance(schema, list) and step.isdecimal() and int(step) < len(schema):
-                path = (*path, int(step))
-                schema = schema[int(step)]
-            elif isinstance(schema, dict) and step in schema:
-                path = (*path, step)
-                schema = schema[step]
-            else:
-                return None
-        return path, schema
-
-    @cached_property
-    def _named(self) -> dict[str, tuple[Path, object]]:
-        """The schemas that have an id or an anchor."""
-        named: dict[str, tuple[Path, object]] = {}
-        for path, schema in _objects((), self._root):
-            for keyword, prefix in (("$id", ""), ("id", ""), ("$anchor", "#")):
-                if isinstance(name := schema.get(keyword), str):
-                    for spelling in (name.removesuffix("#"), name.rpartition("/")[2]):
-                        named.setdefault(prefix + spelling, (path, schema))
-        return named
-
-
-def _objects(path: Path, value: object) -> Iterator[tuple[Path, dict[str, Any]]]:
-    if isinstance(value, dict):
-        yield path, value
-    if isinstance(value, dict | list):
-        for step, inner in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _objects((*path, step), inner)
-
 
 def _modernize(schema: dict[str, Any]) -> dict[str, Any]:
     """Rewrite older keywords in the spelling of draft 2020-12, and make `type` a list."""
@@ -193,6 +172,11 @@ def _modernize(schema: dict[str, Any]) -> dict[str, Any]:
     for bound, exclusive in (("minimum", "exclusiveMinimum"), ("maximum", "exclusiveMaximum")):
         if isinstance(schema.get(exclusive), bool) and modern.pop(exclusive) and bound in schema:
             modern[exclusive] = modern.pop(bound)
+    if isinstance(schema.get("dependencies"), dict):
+        dependencies = modern.pop("dependencies").items()
+        schemas = {name: {"required": one} if isinstance(one, list) else one for name, one in dependencies}
+        if isinstance(given := modern.get("dependentSchemas", {}), dict):
+            modern["dependentSchemas"] = schemas | given
     return modern
 
 

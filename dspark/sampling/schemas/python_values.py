@@ -10,8 +10,8 @@ import json
 import re
 
 from dspark.sampling.schemas import terminals
-from dspark.sampling.schemas.parts import Path
 from dspark.sampling.schemas.pieces import GAP, as_lark
+from dspark.sampling.schemas.references import Path
 from dspark.sampling.schemas.shapes import Node, Object, Scalar, Shapes
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.writer import GrammarBuilder, JsonWriter

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from dspark.sampling.schemas import terminals
-from dspark.sampling.schemas.parts import Path
+from dspark.sampling.schemas.references import Path
 from dspark.sampling.schemas.shapes import Scalar
 from dspark.sampling.schemas.source import Schema
 

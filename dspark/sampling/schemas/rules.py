@@ -2,25 +2,30 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 
+from dspark.sampling.schemas.gaps import SchemaCheck, SchemaGaps
 from dspark.sampling.schemas.notations import GemmaWriter, XmlWriter
-from dspark.sampling.schemas.parts import dotted
 from dspark.sampling.schemas.python_values import PythonCallWriter
-from dspark.sampling.schemas.shapes import read_shapes
+from dspark.sampling.schemas.references import Path, dotted
+from dspark.sampling.schemas.shapes import Shapes, read_shapes
 from dspark.sampling.schemas.source import Schema
+from dspark.sampling.schemas.standard_form import StandardForm
+from dspark.sampling.schemas.validator_library import build_validator
 from dspark.sampling.schemas.writer import GrammarBuilder, JsonWriter, refused
+from dspark.sampling.schemas.xml_wrapping import may_break_schema
 
 _WRITERS = {"json": JsonWriter, "gemma": GemmaWriter, "python": PythonCallWriter}
 
 
-def schema_rules(schemas: Sequence[Schema]) -> tuple[str, list[str]]:
-    """Return the rules that define `schema_0`, `schema_1` and so on, and the keywords that are not enforced.
+def schema_rules(schemas: Sequence[Schema]) -> tuple[str, SchemaGaps]:
+    """Return the rules that define `schema_0`, `schema_1` and so on, and what they leave of the schemas.
 
     Raises ValueError, whose message begins with the schema's name and a colon if it has a name.
     """
     grammar = GrammarBuilder()
-    unenforced = []
+    gaps = SchemaGaps()
     for index, schema in enumerate(schemas):
         try:
             shapes, unenforced_paths = read_shapes(schema)
@@ -29,8 +34,29 @@ def schema_rules(schemas: Sequence[Schema]) -> tuple[str, list[str]]:
             paths = refused(unenforced_paths)
             if schema.strict and paths:
                 raise ValueError(f"no grammar can hold {dotted(paths[0])[1:]}; remove it, or send strict: false")
+            if unenforced_paths or shapes.counts_unlisted_keys() or may_break_schema(schema, shapes):
+                gaps += _describe_gaps(schema, shapes, unenforced_paths)
         except ValueError as error:
             raise ValueError(f"{schema.name}: {error}" if schema.name else str(error)) from None
         grammar.lines.append(f"schema_{index}: {start}")
-        unenforced += [schema.name + dotted(path) for path in unenforced_paths]
-    return "\n".join(grammar.lines), list(dict.fromkeys(unenforced))
+    return "\n".join(grammar.lines), gaps
+
+
+def _describe_gaps(schema: Schema, shapes: Shapes, unenforced: list[Path]) -> SchemaGaps:
+    """Return the gaps of a schema that some texts of its grammar break. Raises ValueError if it cannot be validated."""
+    form = StandardForm(json.loads(schema.source))
+    build_validator(form.document)  # a failure must come before the answer is generated
+    # llguidance compiles some patterns that are too large for the validator.
+    ignored = [path for path in form.dropped if path in unenforced or not _is_pattern_of(shapes, path)]
+    if ignored and not schema.tolerates_mistakes:
+        raise ValueError(f"{dotted(ignored[0])[1:]} can be neither enforced nor validated; correct it, or remove it")
+
+    def name_keywords(paths: list[Path]) -> tuple[str, ...]:
+        return tuple(dict.fromkeys(schema.name + dotted(path) for path in paths))
+
+    check = SchemaCheck(schema.name, schema.arguments, json.dumps(form.document))
+    return SchemaGaps(name_keywords(unenforced), name_keywords(ignored), (check,))
+
+
+def _is_pattern_of(shapes: Shapes, path: Path) -> bool:
+    return path[-1] in ("pattern", "patternProperties") and shapes.includes(path[:-1])

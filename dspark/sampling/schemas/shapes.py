@@ -15,12 +15,12 @@ from dspark.sampling.schemas.parts import (
     Part,
     PartReader,
     Parts,
-    Path,
     is_number,
     listed_values,
     types_of,
     values_of,
 )
+from dspark.sampling.schemas.references import Path
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.terminals import IMPOSSIBLE, problem
 
@@ -105,7 +105,7 @@ def read_shapes(schema: Schema) -> tuple[Shapes, list[Path]]:
     An unsatisfiable schema of a non-strict tool allows any object instead, and is reported as the empty path.
     """
     document = json.loads(schema.source)
-    forgiving = schema.arguments and not schema.strict
+    forgiving = schema.tolerates_mistakes
     if not isinstance(document, dict) and document is not True:
         raise ValueError("a schema must be a JSON object")
     shapes = Shapes(document, forgiving)
@@ -147,6 +147,15 @@ class Shapes:
             enough = is_open or sum(node in possible for node in option.listed.values()) >= min_count
             return enough and all(option.listed[name] in possible for name in option.required)
         return isinstance(option, Scalar) or option in possible
+
+    def includes(self, path: Path) -> bool:
+        """Return whether the subschema at `path` is part of the graph, which one under a `not` is not."""
+        return self._reader.has_read(path)
+
+    def counts_unlisted_keys(self) -> bool:
+        """Return whether an object may reach its `minProperties` by repeating an unlisted key, which counts once."""
+        options = (option for node in self._nodes.values() for option in node.options)
+        return any(isinstance(option, Object) and option.others and option.min_count > 1 for option in options)
 
     def leaves(self, node: Node) -> Iterator[Scalar | Array | Object]:
         """Yield a node's satisfiable options, with nested unions flattened."""

@@ -11,11 +11,14 @@ from dspark.sampling.schemas.tags import Tags
 Notation = Literal["json", "gemma", "python"] | Tags
 
 _ANNOTATIONS = {"title", "description", "markdownDescription", "default", "examples", "example", "$comment"}
-_NAMED = {"properties", "patternProperties", "$defs", "definitions", "dependentSchemas"}
-_NESTED = {
+SCHEMAS_BY_NAME = {"properties", "patternProperties", "$defs", "definitions", "dependentSchemas"}
+"""The keywords whose values map names to schemas."""
+SUBSCHEMA_KEYWORDS = {
     *("allOf", "anyOf", "oneOf", "not", "if", "then", "else"),
     *("items", "prefixItems", "additionalItems", "contains", "additionalProperties", "propertyNames"),
+    *("unevaluatedItems", "unevaluatedProperties"),
 }
+"""The keywords whose values are schemas, or lists of schemas."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +48,11 @@ class Schema:
     Every keyword that JSON can enforce is then enforced.
     """
 
+    @property
+    def tolerates_mistakes(self) -> bool:
+        """Whether a malformed keyword is dropped. An agent's user cannot correct the tools of others."""
+        return self.arguments and not self.strict
+
     @classmethod
     def from_fields(cls, fields: list[Any]) -> Schema:
         """Rebuild a schema from its `astuple`, which has passed through JSON."""
@@ -63,10 +71,10 @@ def _strip_annotations(schema: object) -> object:
         return [_strip_annotations(item) for item in schema]
     if not isinstance(schema, dict):
         return schema
-    bare = {}
+    bare: dict[str, object] = {}
     for keyword, value in schema.items():
-        if keyword in _NAMED and isinstance(value, dict):
+        if keyword in SCHEMAS_BY_NAME and isinstance(value, dict):
             bare[keyword] = {name: _strip_annotations(inner) for name, inner in value.items()}
         elif keyword not in _ANNOTATIONS:
-            bare[keyword] = _strip_annotations(value) if keyword in _NESTED else value  # type: ignore[assignment]
+            bare[keyword] = _strip_annotations(value) if keyword in SUBSCHEMA_KEYWORDS else value
     return bare

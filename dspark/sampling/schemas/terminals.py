@@ -36,7 +36,7 @@ every character that a `maxLength` still allows, and exceed its limits.
 """
 
 _EXACT_DIGITS = 15  # of a double: with more, a number below an exclusive bound could be read as the bound
-_FORMATS: dict[str, dict[str, Any]] = {
+FORMATS: dict[str, dict[str, Any]] = {
     **{name: {"format": name} for name in ("date", "email", "hostname", "ipv4", "ipv6", "uuid", "uri")},
     **{name: {"format": name, "maxLength": 40} for name in ("date-time", "time", "duration")},
     **{f"uuid{n}": {"format": "uuid", "pattern": f"^.{{14}}{n}.{{4}}[89abAB]"} for n in range(1, 9)},
@@ -60,7 +60,7 @@ def regex(pattern: str) -> str:
 
 def string_keyword(keyword: str, value: Any) -> dict[str, Any]:
     """Convert a string keyword for llguidance. An unknown format is only an annotation, as JSON Schema specifies."""
-    return _FORMATS.get(value, {}) if keyword == "format" else {keyword: value}
+    return FORMATS.get(value, {}) if keyword == "format" else {keyword: value}
 
 
 def inline_schema(kind: str, conditions: Iterable[Mapping[str, Any]]) -> str:

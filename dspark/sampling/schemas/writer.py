@@ -12,8 +12,8 @@ from functools import reduce
 from itertools import takewhile
 
 from dspark.sampling.schemas import terminals
-from dspark.sampling.schemas.parts import Path
 from dspark.sampling.schemas.pieces import COLON, GAP, as_lark
+from dspark.sampling.schemas.references import Path
 from dspark.sampling.schemas.shapes import Array, Node, Object, Option, Scalar, Shapes
 from dspark.sampling.schemas.source import Schema
 
@@ -30,7 +30,7 @@ _CALL_PUNCTUATION = {
 _TOLERATED = ("uniqueItems", "oneOf")
 """The keywords that may stay unenforced even in a strict schema.
 
-Generators write them for sets and unions, whose readers accept repeats and overlaps.
+Generators write them for every set and union. The finished text is validated against them.
 """
 
 

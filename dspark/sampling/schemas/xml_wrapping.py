@@ -17,8 +17,8 @@ from functools import lru_cache
 
 from dspark.sampling.schemas import terminals, xml_values
 from dspark.sampling.schemas.any_value import allows_any_value
-from dspark.sampling.schemas.parts import Path
 from dspark.sampling.schemas.raw_strings import raw_string
+from dspark.sampling.schemas.references import Path
 from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes, read_shapes
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.xml_values import ALL_KINDS, WRAPPED, ParameterKinds
@@ -43,6 +43,15 @@ def choose_parameters(schema: Schema, shapes: Shapes) -> ParameterKinds:
         if check.breaks_calls() or (schema.replaces_json and check.is_weaker_than_json()):
             return WRAPPED
     return kinds
+
+
+def may_break_schema(schema: Schema, shapes: Shapes) -> bool:
+    """Return whether the parser may turn a call in a built-in XML notation into arguments that break the schema."""
+    if isinstance(schema.notation, str) or schema.replaces_json:
+        return False
+    kinds = xml_values.kinds_in(shapes)
+    branches = xml_values.branches_of(shapes)
+    return any(_BranchCheck(schema, shapes, kinds, branch).is_weaker_than_json() for branch in branches)
 
 
 class _BranchCheck:

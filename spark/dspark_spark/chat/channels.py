@@ -22,7 +22,7 @@ from dspark_spark.chat.tools.formats import ToolCallFormat
 from dspark_spark.chat.tools.grammar import argument_schemas
 from dspark_spark.chat.tools.selection import ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
-from dspark_spark.engine.api import Grammar, GrammarEngine, GrammarError, GrammarSpec
+from dspark_spark.engine.api import Grammar, GrammarEngine, GrammarError, GrammarSpec, SchemaGaps
 from dspark_spark.requests.structured import Constraint
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
@@ -235,10 +235,10 @@ async def message_grammar(
     adapter: TemplateAdapter,
     selection: ToolSelection | None,
     answer: Grammar | None,
-) -> tuple[Grammar, tuple[str, ...]]:
+) -> tuple[Grammar, SchemaGaps]:
     """Compile the grammar of reasoning followed by a tool call or the answer. Raises ApiError 400.
 
-    Also return the JSON Schema keywords that the grammar does not enforce.
+    Also return what the grammar does not enforce of the tools' schemas.
     """
     must_call = selection is not None and selection.required
     rules = parser.header_rules(adapter, selection, answer is not None)
@@ -246,5 +246,5 @@ async def message_grammar(
     first = await Constraint("tools", GrammarSpec("lark", "\n".join(rules), schemas=schemas)).compile(engine)
     is_continued = start.phase is Phase.ANSWER
     if is_continued and answer is not None and not must_call:
-        return answer, ()
-    return ChannelGrammar(parser, start, first, None if is_continued else first, answer, must_call), first.unenforced
+        return answer, SchemaGaps()
+    return ChannelGrammar(parser, start, first, None if is_continued else first, answer, must_call), first.gaps

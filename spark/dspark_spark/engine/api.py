@@ -26,6 +26,8 @@ from dspark.sampling.logprobs import TokenLogprob as TokenLogprob
 from dspark.sampling.schemas import pieces as pieces
 from dspark.sampling.schemas import xml_values as xml_values
 from dspark.sampling.schemas import xml_wrapping as xml_wrapping
+from dspark.sampling.schemas.gaps import SchemaCheck as SchemaCheck
+from dspark.sampling.schemas.gaps import SchemaGaps as SchemaGaps
 from dspark.sampling.schemas.notations import GEMMA_QUOTE as GEMMA_QUOTE
 from dspark.sampling.schemas.notations import GEMMA_WORD as GEMMA_WORD
 from dspark.sampling.schemas.source import Notation as Notation

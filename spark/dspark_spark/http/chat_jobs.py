@@ -5,7 +5,8 @@ Nothing here reads a socket or generates a token, so `dspark train` prepares log
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
+from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field, replace
 
 from dspark_spark.chat.channels import ChannelReasoningParser, message_grammar
@@ -16,7 +17,7 @@ from dspark_spark.chat.reasoning_budget import EFFORT_TOKENS, make_reasoning_bud
 from dspark_spark.chat.tools.grammar import call_grammar, parameter_kinds
 from dspark_spark.chat.tools.selection import ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
-from dspark_spark.engine.api import Grammar, GrammarEngine, SamplingParams
+from dspark_spark.engine.api import Grammar, GrammarEngine, SamplingParams, SchemaCheck, SchemaGaps
 from dspark_spark.http.tool_share import ToolShareWarning
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import ContextOverflowError
@@ -27,6 +28,9 @@ from dspark_spark.requests.structured import Constraint
 from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
+_MAX_TOOLS_BESIDE_RENDERING = 512
+"""More tools take many seconds to compile, and are likely to overflow the context. So their prompt is checked first."""
+
 
 @dataclass(frozen=True, slots=True)
 class Job:
@@ -36,6 +40,8 @@ class Job:
     params: SamplingParams
     ignored_fields: Sequence[str]
     output_spec: OutputSpec = field(default_factory=OutputSpec)
+    schema_checks: Sequence[SchemaCheck] = ()
+    """The schemas that the grammar does not enforce in full."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,13 +62,17 @@ class ChatJobs:
         constraint: Constraint | None,
     ) -> Job:
         """Return the job of a conversation whose images are prepared. Raises ApiError 400."""
-        context = self.engine.max_context
-        prompt = await preparation.run(self.render, fields, conversation, params, constraint)
-        if fields.truncate_prompt_tokens is None and len(prompt.ids) >= context:
-            raise ContextOverflowError(len(prompt.ids), context)  # before its tools take seconds to compile
         selection = conversation.selection
+        rendering = asyncio.create_task(self._render_to_fit(fields, conversation, params, constraint))
+        compiling = asyncio.create_task(self._compile_answer(selection, constraint, rendering))
+        try:
+            prompt = await rendering
+            answer_grammar, gaps = await compiling
+        finally:
+            compiling.cancel()
         reasoning = self._reasoning_start(conversation, prompt.ids, constrained=constraint is not None)
-        grammar, unenforced = await self._grammar(selection, constraint, reasoning)
+        grammar, header_gaps = await self._allow_reasoning(answer_grammar, selection, reasoning)
+        gaps += header_gaps
         budget, ignored = self._reasoning_limit(fields, conversation, reasoning)
         names = [tool.name for tool in selection.allowed] if selection else []
         token_forcer = make_reasoning_budget(reasoning, budget, selection is not None and selection.required, names)
@@ -90,7 +100,7 @@ class ChatJobs:
             token_forcer=token_forcer,
             token_ban=make_reopening_ban(output_spec.budget, params.max_tokens, output_spec.calls),
         )
-        return Job([prompt], params, [*ignored, *unenforced], output_spec)
+        return Job([prompt], params, [*ignored, *gaps.ignored], output_spec, gaps.checks)
 
     def _reasoning_limit(
         self, fields: GenerationFields, conversation: Conversation, reasoning: RequestReasoning | None
@@ -112,28 +122,45 @@ class ChatJobs:
             return EFFORT_TOKENS[effort], [one for one in ignored if one != path]
         return None if enable_reasoning and not switches.budget else switches.budget, ignored
 
-    async def _grammar(
-        self, selection: ToolSelection | None, constraint: Constraint | None, reasoning: RequestReasoning | None
-    ) -> tuple[Grammar | None, Sequence[str]]:
-        """Compile the grammar of the whole output, and return it with the schema keywords that it does not enforce."""
-        in_header = selection if self.adapter.call_format.in_header else None
-        grammar: Grammar | None = None
-        unenforced: Sequence[str] = ()
-        if selection is not None and in_header is None:
-            grammar, unenforced = await call_grammar(self.engine, self.tokenizer, self.adapter, selection, constraint)
-        elif constraint is not None:
-            compiled = await constraint.compile(self.engine)
-            grammar = compiled
-            unenforced = compiled.unenforced
+    async def _render_to_fit(
+        self,
+        fields: GenerationFields,
+        conversation: Conversation,
+        params: SamplingParams,
+        constraint: Constraint | None,
+    ) -> Prompt:
+        prompt = await preparation.run(self.render, fields, conversation, params, constraint)
+        if fields.truncate_prompt_tokens is None and len(prompt.ids) >= self.engine.max_context:
+            raise ContextOverflowError(len(prompt.ids), self.engine.max_context)
+        return prompt
+
+    async def _compile_answer(
+        self, selection: ToolSelection | None, constraint: Constraint | None, rendering: Awaitable[Prompt]
+    ) -> tuple[Grammar | None, SchemaGaps]:
+        """Compile the grammar of what follows the reasoning, and return it with what it does not enforce.
+
+        Even a cached grammar needs a new matcher, which takes about as long as rendering its tools. So both overlap.
+        """
+        if selection is not None and not self.adapter.call_format.in_header:
+            if len(selection.allowed) > _MAX_TOOLS_BESIDE_RENDERING:
+                await rendering
+            return await call_grammar(self.engine, self.tokenizer, self.adapter, selection, constraint)
+        if constraint is None:
+            return None, SchemaGaps()
+        compiled = await constraint.compile(self.engine)
+        return compiled, compiled.gaps
+
+    async def _allow_reasoning(
+        self, answer: Grammar | None, selection: ToolSelection | None, reasoning: RequestReasoning | None
+    ) -> tuple[Grammar | None, SchemaGaps]:
+        """Return the grammar of the whole output, and what it does not enforce of the calls in message headers."""
         match reasoning:
-            case RequestReasoning(ChannelReasoningParser() as channel_parser, start) if grammar or selection:
-                grammar, more = await message_grammar(
-                    self.engine, channel_parser, start, self.adapter, in_header, grammar
-                )
-                return grammar, (*unenforced, *more)
-            case RequestReasoning(MarkerReasoningParser() as tag_parser, start) if grammar:
-                return tag_parser.before(start, grammar), unenforced
-        return grammar, unenforced
+            case RequestReasoning(ChannelReasoningParser() as channel_parser, start) if answer or selection:
+                in_header = selection if self.adapter.call_format.in_header else None
+                return await message_grammar(self.engine, channel_parser, start, self.adapter, in_header, answer)
+            case RequestReasoning(MarkerReasoningParser() as tag_parser, start) if answer:
+                return tag_parser.before(start, answer), SchemaGaps()
+        return answer, SchemaGaps()
 
     def render(
         self,

@@ -17,6 +17,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from dspark.models.text import chat_template
+from dspark.sampling.schema_validator import SchemaValidator
 from dspark_spark.chat.conversation import Conversation, chat_conversation
 from dspark_spark.chat.output_parser import OutputSpec
 from dspark_spark.chat.reasoning import ReasoningParser
@@ -24,6 +25,7 @@ from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import AsyncEngine, GenerateRequest, SamplingParams
 from dspark_spark.http import journaled_stream, refusals
 from dspark_spark.http.admission import checked_model, require_engine
+from dspark_spark.http.answer_checks import AnswerChecks
 from dspark_spark.http.anthropic.reply import MessageReply, TokenCount
 from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
 from dspark_spark.http.body import ignored_headers, read_model
@@ -86,6 +88,7 @@ class CompletionRoutes:
     fim_tokens: FimTokens | None
     images: ImageIntake
     tool_share_warning: ToolShareWarning = field(default_factory=ToolShareWarning)
+    validator: SchemaValidator = field(default_factory=SchemaValidator)
 
     async def chat(self, request: Request) -> Response:
         """Answer a conversation."""
@@ -196,7 +199,7 @@ class CompletionRoutes:
         if (constraint := await preparation.run_if_large(constraint_of, fields)) is None:
             return Job(prompts, params, ())
         grammar = await constraint.compile(self.engine)
-        return Job(prompts, replace(params, grammar=grammar), grammar.unenforced)
+        return Job(prompts, replace(params, grammar=grammar), (), schema_checks=grammar.gaps.checks)
 
     async def _base_model_job(self, fields: ChatRequest, conversation: Conversation) -> Job:
         params = await self._params(fields, BASE_MODEL_DEFAULT_TOKENS)
@@ -269,7 +272,10 @@ class CompletionRoutes:
         record = access_record(request.scope)
         retry_after_s = self.settings.retry_after_s
         reasoning = job.output_spec.reasoning
-        generation = Generation(self.engine, self.metrics, requests, retry_after_s, record, reasoning, finished_indexes)
+        checks = AnswerChecks(self.validator, job.schema_checks, job.output_spec) if job.schema_checks else None
+        generation = Generation(
+            self.engine, self.metrics, requests, retry_after_s, record, reasoning, finished_indexes, checks
+        )
         interrupt_at_shutdown(request.scope, generation)
         record_start(request.scope, generation)
         return generation

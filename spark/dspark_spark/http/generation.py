@@ -25,6 +25,7 @@ from dspark_spark.engine.api import (
     SpeculationStats,
     TokenLogprob,
 )
+from dspark_spark.http.answer_checks import AnswerChecks, ChoiceChecker
 from dspark_spark.http.meter import RequestMeter
 from dspark_spark.http.shutdown import explain_shutdown
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
@@ -120,6 +121,7 @@ class Generation:
         record: dict[str, object],
         reasoning: RequestReasoning | None = None,
         finished_indexes: Collection[int] = (),
+        checks: AnswerChecks | None = None,
     ) -> None:
         self.choices = [ChoiceState(index, request, reasoning) for index, request in enumerate(requests)]
         self.queue_state = QueueState.RUNNING
@@ -128,6 +130,7 @@ class Generation:
         self._engine = engine
         self._metrics = metrics
         self._finished_indexes = finished_indexes
+        self._checks = checks
         self._record = record
         self._retry_after_s = retry_after_s
         self._arrivals: asyncio.Queue[tuple[ChoiceState, Delta | Exception | None]] = asyncio.Queue()
@@ -210,7 +213,8 @@ class Generation:
             if choice is not first:
                 request = replace(request, is_admitted=True)
             try:
-                async for delta in metered_deltas(self._engine, self._metrics, request):
+                checker = ChoiceChecker(self._checks, choice.as_one_delta()) if self._checks else None
+                async for delta in metered_deltas(self._engine, self._metrics, request, checker):
                     self._arrivals.put_nowait((choice, delta))
             except Exception as error:
                 self._arrivals.put_nowait((choice, error))
@@ -227,16 +231,20 @@ class Generation:
         return engine_error(None)
 
 
-async def metered_deltas(engine: AsyncEngine, metrics: Metrics, request: GenerateRequest) -> AsyncIterator[Delta]:
+async def metered_deltas(
+    engine: AsyncEngine, metrics: Metrics, request: GenerateRequest, checker: ChoiceChecker | None = None
+) -> AsyncIterator[Delta]:
     """The engine's deltas of one request up to its finish reason, counted and timed on their way.
 
-    Raises what the engine raises, and RuntimeError when the engine stops without a finish reason.
+    Raises what the engine or the `checker` raises, and RuntimeError when the engine stops without a finish reason.
     """
     meter = RequestMeter(metrics, len(request.prompt_ids))
     deltas = engine.generate(request)
     try:
         async for delta in deltas:
             meter.add(delta)
+            if checker is not None:
+                await checker.check(delta)
             yield delta
             if delta.finish_reason is not None:
                 return

@@ -2,11 +2,13 @@
 
 import json
 import random
+import threading
 from dataclasses import replace
 
 import numpy as np
 import pytest
 
+from dspark.sampling import guidance
 from dspark.sampling.dyadic import sparse_row
 from dspark.sampling.grammar import GrammarError, GrammarSpec, TokenAutomaton
 from dspark.sampling.guidance import LONGEST_SOURCE, GrammarCompiler
@@ -181,6 +183,20 @@ async def test_known_grammars_and_refusals_need_no_compiling_thread(rig):
         with pytest.raises(GrammarError, match="unclosed"):
             await bridge.compile_grammar(GrammarSpec("regex", "("))
         bridge._compiling.shutdown()
+
+
+async def test_each_request_gets_a_matcher_of_its_own_from_another_thread(rig, monkeypatch):
+    threads = []
+    new_matcher = guidance.new_matcher
+    monkeypatch.setattr(
+        guidance, "new_matcher", lambda *given: threads.append(threading.current_thread()) or new_matcher(*given)
+    )
+    bridge = EngineBridge(rig.engine, "tiny", {})
+    for _ in range(3):
+        grammar = await bridge.compile_grammar(GrammarSpec("regex", "[a-z]{4}"))
+        assert rig.answer([1, 2], grammar=grammar, ignore_eos=False).finish == "stop"
+    assert len(threads) == 3
+    assert threading.current_thread() not in threads
 
 
 async def test_forced_tokens_take_no_steps(rig):

@@ -6,7 +6,7 @@ import openai
 import pytest
 
 from dspark.sampling.grammar_trial import GrammarTrial
-from dspark_spark.engine.api import Delta, SpeculationStats
+from dspark_spark.engine.api import Delta, GrammarError, SpeculationStats
 from tests.spark.http.answers import CITY, IGNORED, USER, allows, call, last_prompt, rounds
 
 WEATHER = {"name": "weather", "parameters": CITY}
@@ -47,11 +47,11 @@ def test_words_begin_the_json_and_not_a_call(endpoint, client):
     assert [getattr(first.after(token), "token", None) for token in (*b"H<{", 257)] == [ord("{"), None, None, ord("{")]
 
 
-def test_a_header_names_the_keywords_that_are_not_enforced(endpoint, client):
+def test_a_header_names_only_the_keywords_that_are_neither_enforced_nor_validated(endpoint, client):
     schema = {"properties": {"x": {"pattern": "(?=a)"}}}
-    answer = endpoint.chat(tools=[TOOL, {"function": {"name": "f", "parameters": schema}}])
-    assert answer.headers[IGNORED] == "tools[1].function.parameters.properties.x.pattern"
-    assert endpoint.complete(guided_json=schema).headers[IGNORED] == "guided_json.properties.x.pattern"
+    malformed = {"properties": schema["properties"] | {"y": {"required": True}}}
+    answer = endpoint.chat(tools=[TOOL, {"function": {"name": "f", "parameters": malformed}}])
+    assert answer.headers[IGNORED] == "tools[1].function.parameters.properties.y.required"
     strict = {"type": "json_schema", "json_schema": {"schema": schema, "strict": True}}
     for more in ({}, {"tools": [TOOL]}):
         error = endpoint.chat(response_format=strict, **more).json()["error"]
@@ -67,6 +67,20 @@ def test_tools_are_compiled_once_whatever_their_descriptions_say(endpoint, monke
         tools = [{"function": {"name": f"f{index}", "parameters": one}} for index, one in enumerate(schemas)]
         assert endpoint.chat(tools=tools, truncate_prompt_tokens=8).status_code == 200
     assert len(compiled) == 1
+
+
+def test_an_overflow_is_reported_first_and_very_many_tools_are_then_not_compiled(endpoint, monkeypatch):
+    compiled = []
+
+    async def refuse(spec):
+        compiled.append(len(spec.schemas))
+        raise GrammarError("it is bad")
+
+    monkeypatch.setattr(endpoint.engine, "compile_grammar", refuse)
+    for count in (10, 600):
+        tools = [{"function": {"name": f"f{index}"}} for index in range(count)]
+        assert endpoint.chat(tools=tools).json()["error"]["code"] == "context_length_exceeded"
+    assert 600 not in compiled
 
 
 @pytest.mark.parametrize("stop", ["\n", "<", "tool_call", "name", "weather", "}\n"])

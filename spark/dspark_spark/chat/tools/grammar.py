@@ -15,6 +15,7 @@ from dspark_spark.engine.api import (
     GrammarEngine,
     GrammarSpec,
     Schema,
+    SchemaGaps,
     SubstitutedToken,
     schema_text,
     xml_values,
@@ -35,8 +36,8 @@ async def call_grammar(
     adapter: TemplateAdapter,
     selection: ToolSelection,
     answer: Constraint | None,
-) -> tuple[Grammar, tuple[str, ...]]:
-    """Compile the grammar of an answer with tools, and return it with the schema keywords that it does not enforce.
+) -> tuple[Grammar, SchemaGaps]:
+    """Compile the grammar of an answer with tools, and return it with what it does not enforce of their schemas.
 
     `answer` constrains an answer without calls. Raises ApiError 400.
     """
@@ -60,15 +61,15 @@ async def call_grammar(
     ]
     grammar = await Constraint("tools", GrammarSpec("lark", "\n".join(rules), schemas=schemas)).compile(engine)
     if answer is not None and frame is not None and frame.opening:
-        return grammar, grammar.unenforced  # the model chooses between two markers, so no mask biases it
+        return grammar, grammar.gaps  # the model chooses between two markers, so no mask biases it
     if answer is not None and not selection.required:
         opening = _opening(tokenizer, await answer.compile(engine), grammar)
-        return grammar if opening is None else CallOrAnswer(grammar, opening), grammar.unenforced
+        return grammar if opening is None else CallOrAnswer(grammar, opening), grammar.gaps
     if selection.required or call_format.first_only:
-        return grammar, grammar.unenforced
+        return grammar, grammar.gaps
     ends = (*call_format.triggers, *([frame.close] if frame and frame.close else []))
     text = FreeText(tokenizer, tuple(marker.encode() for marker in ends), grammar, grammar)
-    return BeforeFreeText(text, frame.opening.encode()) if frame and frame.opening else text, grammar.unenforced
+    return BeforeFreeText(text, frame.opening.encode()) if frame and frame.opening else text, grammar.gaps
 
 
 async def argument_schemas(adapter: TemplateAdapter, selection: ToolSelection) -> tuple[Schema, ...]:
@@ -94,7 +95,7 @@ def _opening(tokenizer: ChatTokenizer, answer: Grammar, either: Grammar) -> int 
 
 def _arguments(adapter: TemplateAdapter, tool: ToolDefinition) -> Schema:
     """Return the schema of a tool's arguments. An empty list of parameters means that it takes none."""
-    path = f"{tool.path}.{tool.schema_field}"
+    path = tool.schema_path
     schema = ANY_OBJECT | (tool.parameters or {"properties": {}}) | {"nullable": False}
     if schema["type"] != "object":
         raise bad_request(f'{path}: give a schema of the type "object"', path)

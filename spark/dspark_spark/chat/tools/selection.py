@@ -33,6 +33,10 @@ class ToolDefinition:
     custom: bool = False
 
     @property
+    def schema_path(self) -> str:
+        return f"{self.path}.{self.schema_field}"
+
+    @property
     def client_name(self) -> str:
         """The name without the namespace, as the client knows it."""
         return self.name if self.namespace is None else self.name[len(self.namespace) + 1 :]

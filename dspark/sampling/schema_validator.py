@@ -1,0 +1,104 @@
+"""Validates finished answers and tool calls against their schemas, in a child process.
+
+A pattern can backtrack, and nested unions can take exponential time. Neither can be interrupted inside a process, so
+the child has a limit of processor time. It is not the child that compiles grammars, where a call may wait for a minute.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from concurrent.futures import ThreadPoolExecutor
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from dspark import system
+from dspark.process import progress
+from dspark.process.calls.child import serve
+from dspark.process.calls.messages import Reply
+from dspark.process.calls.parent import ChildEndedError, ChildProcess
+from dspark.sampling.schemas.gaps import SchemaCheck
+from dspark.sampling.schemas.references import dotted
+from dspark.sampling.schemas.validator_library import build_validator
+
+if TYPE_CHECKING:
+    from jsonschema_rs import Validator
+
+CPU_SECONDS = 2.0
+"""The processor time for one text. An answer of a megabyte takes milliseconds."""
+_CACHED_VALIDATORS = 32
+
+
+class SchemaValidator:
+    """Owns the child, which starts at its first use. Texts take turns, so that a crash costs only its own request."""
+
+    def __init__(self) -> None:
+        self._child = ChildProcess("the process that validates answers", __name__)
+        self._thread = ThreadPoolExecutor(1, "dspark-validation")
+
+    def start_soon(self) -> None:
+        """Start the child in the background, so that the end of an answer does not wait for that."""
+        self._thread.submit(self._child.connect)
+
+    async def find_violation(self, check: SchemaCheck, text: str, *, is_cut: bool = False) -> str | None:
+        """Return why the JSON `text` cannot count as valid, or None. Raises ChildError.
+
+        A text that `is_cut` by a limit is validated only if it holds a whole value.
+        """
+        return await asyncio.get_running_loop().run_in_executor(self._thread, self._ask_child, check, text, is_cut)
+
+    def _ask_child(self, check: SchemaCheck, text: str, is_cut: bool) -> str | None:
+        # A frozen child never reaches its limit of processor time.
+        timeout_s = max(progress.read_deadline_s(), progress.EXPECTED_TIME_FACTOR * CPU_SECONDS)
+        try:
+            reply = self._child.connect().call(
+                "validate", check.document, text, is_cut, CPU_SECONDS, timeout_s=timeout_s
+            )
+        except ChildEndedError as error:
+            if error.exit_status == system.OUT_OF_TIME:
+                return f"validating it takes more than {CPU_SECONDS:g} s"
+            if error.exit_status in system.OUT_OF_STACK:
+                return "it is nested too deeply to be validated"
+            raise
+        violation: str | None = reply.value
+        return violation
+
+
+@lru_cache(maxsize=_CACHED_VALIDATORS)
+def _validator_of(document: str) -> Validator:
+    return build_validator(json.loads(document))
+
+
+def find_violation(document: str, text: str, is_cut: bool = False) -> str | None:
+    """Do the work of `SchemaValidator.find_violation` in this process, and without a limit."""
+    from jsonschema_rs import ValidationError
+
+    try:
+        # Special tokens may follow the value, if the request shows them.
+        value, _ = json.JSONDecoder().raw_decode(text.lstrip())
+    except (ValueError, RecursionError) as error:
+        return None if is_cut else f"it cannot be read as JSON: {error}"
+    if is_cut and type(value) in (int, float):  # more digits might have followed
+        return None
+    validator = _validator_of(document)
+    try:
+        validator.validate(value)
+    except ValidationError as error:
+        # The library's message would quote the value, and errors reach logs.
+        place = dotted(tuple(error.instance_path)).removeprefix(".") or "the top level"
+        return f"the value at {place} breaks the keyword `{error.kind.name}`"
+    except ValueError as error:  # a string may hold half a surrogate pair
+        return f"it cannot be validated: {error}"
+    return None
+
+
+def _validate(_: bytes, document: str, text: str, is_cut: bool, cpu_s: float) -> Reply:
+    system.limit_cpu_time(cpu_s)
+    try:
+        return Reply(find_violation(document, text, is_cut))
+    finally:
+        system.limit_cpu_time(0)
+
+
+if __name__ == "__main__":
+    serve(lambda: {"validate": _validate})
