@@ -14,6 +14,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
+from dspark.bench.peer_servers import NO_DRAFTS
 from dspark.drafters import draft_model
 from dspark.random_models import random_gguf
 from dspark.random_models.published_sizes import MODELS
@@ -276,6 +277,17 @@ def test_ucx_proxy(run_here):
     output = run_here("ucx_proxy", "--rounds=4", CASES=wire.CASES[:1], WARM_UP_ROUNDS=1)
     direct_ms, _ = read_figures(output, r"\| 1 \| # \| # \(")
     assert direct_ms > 0
+
+
+def test_grammars(run_here, tmp_path):
+    write_target(tmp_path, max_position_embeddings=8192)
+    constants = {"STREAM_COUNTS": (2,), "TOOL_COUNTS": (2,), "ANSWER_TOKENS": 8, "WORDS": ("e", "t")}
+    options = [f"--target={tmp_path}", "--speculative-config", NO_DRAFTS, "--seconds=0", "--threads=1"]
+    output = run_here("grammars", Path(sys.executable).with_name("dspark"), *options, **constants)
+    for name in ("structured output", "tool calls"):
+        assert min(read_figures(output, f"^{name}, 2 at once: this # and other # tokens/s, ratio #")) > 0
+    assert min(read_figures(output, "^TTFT with 2 tools: this # and other # ms")) > 0
+    assert min(read_figures(output, "^beside a slow grammar, this: # tokens/s")) > 0
 
 
 def test_two_builds(run_here, packed_pair):
