@@ -91,6 +91,33 @@ async def test_a_name_in_the_folder_comes_first_in_any_case_and_without_its_file
     assert await ask(gateway, name) == "model_unavailable"
 
 
+@pytest.mark.parametrize("name", ["mistral", "mistral:latest"])
+@pytest.mark.parametrize("link", ["NAME.gguf", "NAME", "NAME/q4.gguf", "NAME/model.safetensors", "NAME/config.json"])
+async def test_a_link_that_is_broken_from_the_start_reserves_its_name(machine, name, link):
+    machine.add_to_ollama(f"{OWN_HOST}/library/mistral/latest")
+    path = machine.folder / link.replace("NAME", name)
+    path.parent.mkdir(exist_ok=True)
+    path.symlink_to(machine.home / "unmounted" / path.name)
+    gateway = machine.start()
+    assert await ask(gateway, name) == "model_unavailable"
+    assert [model.is_refused for model in gateway.catalog.discovery.scan() if model.name == name] == [True]
+
+
+async def test_a_checkpoint_without_weights_reserves_its_name(machine):
+    machine.add_to_ollama(f"{OWN_HOST}/library/mistral/latest")
+    (machine.write_checkpoint(machine.folder / "mistral") / "model.safetensors").unlink()
+    assert await ask(machine.start(), "mistral") == "model_unavailable"
+
+
+async def test_a_broken_link_is_served_once_its_disk_is_mounted(machine):
+    link = machine.folder / "tuned.gguf"
+    link.symlink_to(machine.home / "disk" / "tuned.gguf")
+    gateway = machine.start()
+    assert await ask(gateway, "tuned") == "model_unavailable"
+    put_gguf(machine.home / "disk" / "tuned.gguf")
+    assert await ask(gateway, "tuned") == link
+
+
 async def test_a_name_does_not_pass_to_its_twin_in_another_case(machine):
     put_gguf(machine.folder / "Twin" / "a.gguf")
     lower = put_gguf(machine.folder / "twin.gguf")

@@ -65,6 +65,8 @@ class Discovery:
         for model in self.folder.list_all() if self.folder else ():
             if model.name in stored_names and self._yields_to_stores(model):
                 found.append(replace(model, summary=ModelSummary(refusal=_SHADOWED)))
+            elif model.name in stored_names and model.is_refused:
+                found = [*(other for other in found if other.name != model.name), model]
             else:
                 found.append(model)
         configured = [model for section in self.sections for model in self._apply_section(section)]
@@ -172,8 +174,10 @@ class Discovery:
         stored = self._find_stored(name)
         if stored is None or stored.name not in (name, *(model.name for model in in_folder)):
             return in_folder
-        namesakes = [model for model in in_folder if model.name == stored.name]
-        return [stored, *(model for model in namesakes if not self._yields_to_stores(model))]
+        namesakes = [model for model in in_folder if model.name == stored.name and not self._yields_to_stores(model)]
+        if namesakes and all(model.is_refused for model in namesakes):
+            return namesakes  # the store's model would be the only one left to answer
+        return [stored, *namesakes]
 
     def _yields_to_stores(self, model: OfferedModel) -> bool:
         """Return whether a folder's model gives up a name that a store has too, as a local copy of ORG/NAME does."""

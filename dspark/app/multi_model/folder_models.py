@@ -2,7 +2,10 @@
 
 A GGUF at the top is named after its file, and a subfolder with one model after its path, as in llama-server.
 
-Invariant: a model keeps its name when its neighbour's files vanish, and does not inherit the neighbour's.
+Invariants:
+
+- A model keeps its name when its neighbour's files vanish, and does not inherit the neighbour's.
+- A broken link, or a checkpoint without its weights, is a refused model. So its name never passes to a namesake.
 """
 
 from __future__ import annotations
@@ -24,7 +27,10 @@ from dspark.startup.model_summary import ModelSummary, summarize
 
 MAX_NESTED_FOLDERS = 5000
 """The most folders below the first level that a listing opens. --models-dir may be a whole home folder."""
-_CHECKPOINT_WEIGHTS = re.compile(r".*\.safetensors|pytorch_model.*\.bin")
+_CHECKPOINT_FILE = re.compile(r"config\.json|.*\.safetensors|pytorch_model.*\.bin")
+_SINGLE_FILE = re.compile(r".*\.(gguf|safetensors|bin|json|jinja|model|txt|md)")
+"""The names of links that lead to no folder. A dot alone does not tell, since `qwen3.5` has one."""
+_BROKEN_LINK = "it is a symbolic link to nothing: mount its disk, or delete the link"
 
 
 class _Contents(NamedTuple):
@@ -33,10 +39,12 @@ class _Contents(NamedTuple):
     ggufs: list[tuple[str, Path]]
     """The complete GGUFs that are models, each with its name."""
     incomplete_ggufs: list[tuple[str, Path]]
-    """The same for the split GGUFs that lack a part."""
+    """The same for the GGUFs that are broken links, and for the split ones that lack a part."""
     has_checkpoint: bool
     subfolders: dict[str, str]
     """The real path of each subfolder, by its name."""
+    lost_folders: list[str]
+    """The names of the other broken links, which may lead to folders on a disk that is not mounted."""
 
 
 class _Place(NamedTuple):
@@ -123,9 +131,10 @@ class FolderModels:
     def _name_models(self, parts: tuple[str, ...], contents: _Contents) -> list[tuple[str, Path]]:
         """Return the name and the path of each model that lies directly in a folder."""
         ggufs = [*contents.ggufs, *contents.incomplete_ggufs]
-        if not parts:
-            return ggufs
         folder = self.root.joinpath(*parts)
+        lost = [(_as_text("/".join((*parts, name))), folder / name) for name in contents.lost_folders]
+        if not parts:
+            return [*ggufs, *lost]
         folder_name = _as_text("/".join(parts))
         owner = self._choose_owner_of_name(folder, folder_name, contents)
         named_by_file = [
@@ -134,7 +143,7 @@ class FolderModels:
             if file != owner or file in self._ggufs_named_by_file
         ]
         self._ggufs_named_by_file.update(file for _, file in contents.ggufs if file != owner)
-        return [(folder_name, owner), *named_by_file] if owner else named_by_file
+        return [*([(folder_name, owner)] if owner else []), *named_by_file, *lost]
 
     def _choose_owner_of_name(self, folder: Path, folder_name: str, contents: _Contents) -> Path | None:
         """Return the checkpoint or the GGUF that a subfolder's name stands for, or None."""
@@ -172,6 +181,8 @@ class FolderModels:
 
 def _summarize(path: Path) -> ModelSummary:
     """Describe a model, and refuse one that lacks weights in the words of `dspark serve`."""
+    if _is_broken_link(path):
+        return ModelSummary(refusal=_BROKEN_LINK)
     if os.path.isdir(path):
         summary = summarize(path)
         has_weights = bool(visible_files(path, "*.safetensors"))
@@ -181,6 +192,10 @@ def _summarize(path: Path) -> ModelSummary:
     except ModelConfigError as error:
         return ModelSummary(refusal=_as_text(str(error).removeprefix(f"{path.parent}{os.sep}")))
     return summarize(path)
+
+
+def _is_broken_link(path: Path | os.DirEntry[str]) -> bool:
+    return path.is_symlink() and not os.path.exists(path)
 
 
 def _is_mtp(parts: tuple[str, ...]) -> bool:
@@ -196,14 +211,17 @@ def _read_folder(folder: Path, *, holds_heads: bool) -> tuple[_Contents, list[Pa
     except OSError:  # it has just been deleted, or this user may not read it
         entries = []
     file_names = {entry.name for entry in entries if os.path.isfile(entry)}
-    first_parts = [] if holds_heads else gguf_names.models(sorted({gguf_files(name)[0] for name in file_names}))
+    broken_links = [entry.name for entry in entries if _is_broken_link(entry)]
+    all_names = {*file_names, *broken_links}
+    first_parts = [] if holds_heads else gguf_names.models(sorted({gguf_files(name)[0] for name in all_names}))
     named = {name: (_as_text(gguf_names.short_name(name)), folder / name) for name in first_parts}
     complete = {name for name in first_parts if file_names.issuperset(gguf_files(name))}
     contents = _Contents(
         ggufs=[named[name] for name in first_parts if name in complete],
         incomplete_ggufs=[named[name] for name in first_parts if name not in complete],
-        has_checkpoint=any(map(_CHECKPOINT_WEIGHTS.fullmatch, file_names)),
+        has_checkpoint=any(map(_CHECKPOINT_FILE.fullmatch, all_names)),
         subfolders={entry.name: os.path.realpath(entry) for entry in entries if os.path.isdir(entry)},
+        lost_folders=[name for name in broken_links if not _SINGLE_FILE.fullmatch(name)],
     )
     return contents, [folder, *(Path(entry) for entry in entries if entry.is_symlink())]
 
