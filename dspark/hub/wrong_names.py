@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-from dspark.hub import catalog, hub_cache, lm_studio, local_paths, ollama
+from dspark.hub import catalog, hub_cache, lm_studio, local_paths, notes, ollama
 from dspark.models.files.lora_advice import MERGING_GUIDE
 from dspark.models.files.weight_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, visible_files
 
@@ -18,6 +18,7 @@ ONLY_AN_ADAPTER = (
     'tokenizer with `AutoTokenizer.from_pretrained(BASE_MODEL).save_pretrained("merged")`, or with ADAPTER if that '
     f"has its own, and name the folder `merged` ({MERGING_GUIDE})"
 )
+_ADAPTER_FILES = (ADAPTER_CONFIG, ADAPTER_WEIGHTS, "adapter_model.bin")
 _HOW_TO_FIND = "`dspark ls` lists the models on this machine, and `dspark ls --suggest` some to download"
 _MIN_SIMILARITY = 0.8
 _MAX_NAMED_FILES = 5
@@ -46,6 +47,26 @@ def explain(name: str) -> str:
 def has_only_an_adapter(folder: Path) -> bool:
     weights = {file.name for file in visible_files(folder, "*.safetensors")}
     return os.path.isfile(folder / ADAPTER_CONFIG) and weights <= {ADAPTER_WEIGHTS}
+
+
+def describe_adapter_beside_weights(folder: Path, published_names: Iterable[str] | None = None) -> str | None:
+    """Return the refusal of a checkpoint that comes with a LoRA adapter, which transformers would apply, or None.
+
+    dspark downloads no adapter, so for a model of the hub its `published_names` count, or else the recorded ones.
+    """
+    repository = hub_cache.repository_of(folder)
+    if published_names is None:
+        published_names = notes.read(repository, "listing", folder.name) if repository else ()
+    names = {*published_names, *(file.name for file in visible_files(folder, "adapter_*"))}
+    if names.isdisjoint(_ADAPTER_FILES):
+        return None
+    removal = "move the files adapter_* away"
+    if repository:
+        removal = f"serve the folder of `dspark hf download {repository} --exclude 'adapter_*' --local-dir FOLDER`"
+    return (
+        f"a LoRA adapter beside its weights, and dspark applies none: merge it into them ({MERGING_GUIDE}), "
+        f"or if they already include it, {removal}"
+    )
 
 
 def near_match(name: str, candidates: Iterable[str] | None = None) -> str:

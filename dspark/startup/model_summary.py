@@ -60,6 +60,8 @@ def summarize(path: Path, pooling: str | None = None) -> ModelSummary:
 def _summarize_checkpoint(folder: Path) -> ModelSummary:
     if wrong_names.has_only_an_adapter(folder):
         return ModelSummary(refusal=f"it has {wrong_names.ONLY_AN_ADAPTER}")
+    if adapter := wrong_names.describe_adapter_beside_weights(folder):
+        return ModelSummary(refusal=f"it has {adapter}")
     if not (folder / "config.json").is_file():
         return ModelSummary(refusal="it has neither a config.json nor exactly one GGUF of a language model")
     config = read_json(folder / "config.json")
@@ -90,8 +92,10 @@ def _summarize_gguf(file: Path, pooling: str | None) -> ModelSummary:
     if purpose := gguf_purpose.describe_other_purpose(read_value, pooling):
         return ModelSummary(refusal=f"it is {purpose}")
     is_embedding_model = gguf_purpose.read_pooling(read_value, pooling) is not None
-    if is_embedding_model and (obstacle := register.describe_embedding_obstacle()):
-        return ModelSummary(refusal=f"it is {obstacle}")
+    if is_embedding_model:
+        container = container or gguf_container.GgufContainer(file)
+        if obstacle := gguf_purpose.describe_false_embedding_model(container) or register.describe_embedding_obstacle():
+            return ModelSummary(refusal=f"it is {obstacle}")
     try:
         if container:
             ollama.check_layout("it", container)

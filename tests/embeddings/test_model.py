@@ -61,14 +61,34 @@ def test_the_option_makes_no_embedding_model_of_a_reranker_or_a_checkpoint(tmp_p
         model_setup.describe(ModelOptions(str(packed_pair.target), pooling="mean"))
 
 
-@pytest.mark.parametrize("dense_layers", [(), (2,), (2, 3)])
-def test_embedding_gemma_without_its_dense_layers_gets_a_warning(tmp_path, dense_layers):
-    sizes = {"context_length": 8, "embedding_length": 32, "block_count": 1, "pooling_type": MEAN}
-    with new_gguf(tmp_path / "gemma.gguf", "gemma-embedding", sizes) as writer:
-        for name in ("token_embd", *(f"dense_{number}" for number in dense_layers)):
-            writer.add_tensor(f"{name}.weight", np.ones((32, 32), np.float32))
-    warnings = "".join(open_model(tmp_path / "gemma.gguf").list_warnings())
-    assert ("--sentence-transformers-dense-modules" in warnings) == (len(dense_layers) < 2)
+@pytest.mark.parametrize(
+    ("architecture", "rows_by_tensor", "refusal"),
+    [
+        ("gemma-embedding", {}, "--sentence-transformers-dense-modules"),
+        ("gemma-embedding", {"dense_2": 32}, "dense_3.weight"),
+        ("gemma-embedding", {"dense_2": 32, "dense_3": 32}, None),
+        ("bert", {"cls": 32, "cls.output": 1}, "no reranking"),
+        ("jina-bert-v2", {"cls": 1}, "no reranking"),
+        ("bert", {"cls": 32}, None),
+    ],
+)
+@pytest.mark.parametrize(("keys", "option"), [({"pooling_type": MEAN}, None), ({}, "mean")])
+def test_tensors_that_cannot_give_the_authors_vectors_are_refused(
+    tmp_path, architecture, rows_by_tensor, refusal, keys, option
+):
+    path = tmp_path / "model.gguf"
+    with new_gguf(
+        path, architecture, {"context_length": 8, "embedding_length": 32, "block_count": 1, **keys}
+    ) as writer:
+        for name, rows in {"token_embd": 32, **rows_by_tensor}.items():
+            writer.add_tensor(f"{name}.weight", np.ones((rows, 32), np.float32))
+    if refusal is None:
+        assert summarize(path, option).is_embedding_model
+        assert open_model(path, pooling=option).pooling == "mean"
+    else:
+        assert refusal in summarize(path, option).refusal
+        with pytest.raises(ModelConfigError, match=refusal):
+            open_model(path, pooling=option)
 
 
 @pytest.mark.parametrize(

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dspark.models.files.lora_advice import explain_gguf_merge
+
+if TYPE_CHECKING:
+    from dspark.models.files.gguf_container import GgufContainer
 
 ReadValue = Callable[[str, Any], Any]
 """A function that takes a key of the metadata and its default."""
@@ -14,6 +17,8 @@ _POOLING_NAMES = {1: "mean", 2: "CLS", 3: "last"}
 """The values of `llama_pooling_type` that give one vector for a text."""
 POOLING_TYPES = {name: pooling_type for pooling_type, name in _POOLING_NAMES.items()}
 _RANK_POOLING = 4
+_RERANKER = "a reranker, and dspark has no reranking: name a language model or an embedding model"
+_GEMMA_DENSE_TENSORS = ("dense_2.weight", "dense_3.weight")
 
 
 def read_pooling(read_value: ReadValue, requested: str | None = None) -> str | None:
@@ -48,7 +53,7 @@ def describe_other_purpose(read_value: ReadValue, requested_pooling: str | None 
         return "an image encoder (mmproj), not a language model: name the model's own GGUF"
     pooling_type = _read_pooling_type(read_value)
     if pooling_type == _RANK_POOLING:
-        return "a reranker, and dspark has no reranking: name a language model or an embedding model"
+        return _RERANKER
     if pooling_type > 0 or is_encoder(architecture):
         return (
             f"a reranker, or an embedding model without mean, CLS or last pooling in {architecture}.pooling_type: "
@@ -56,6 +61,25 @@ def describe_other_purpose(read_value: ReadValue, requested_pooling: str | None 
             "converted from a checkpoint of sentence-transformers"
         )
     return None
+
+
+def describe_false_embedding_model(file: GgufContainer) -> str | None:
+    """Return what a GGUF with a pooling really is, if its tensors cannot give the vectors that its author meant."""
+    if _has_classifier(file):
+        return _RERANKER
+    missing = [name for name in _GEMMA_DENSE_TENSORS if name not in file.tensors]
+    if missing and file.required("general.architecture") == "gemma-embedding":
+        return (
+            f"EmbeddingGemma without its dense layers ({', '.join(missing)}), and would give other and worse vectors: "
+            "take another GGUF, or convert the model with `convert_hf_to_gguf.py --sentence-transformers-dense-modules`"
+        )
+    return None
+
+
+def _has_classifier(file: GgufContainer) -> bool:
+    """Return whether a model ends in scores. A square `cls.weight` is only a pooler, which embedding models may keep."""
+    first = file.tensors.get("cls.weight")
+    return "cls.output.weight" in file.tensors or (first is not None and first.n_elements != first.shape[0] ** 2)
 
 
 def _is_adapter(read_value: ReadValue) -> bool:

@@ -22,7 +22,6 @@ VRAM_MARGIN_BYTES = 512 << 20
 """The VRAM that must remain for the GPU's runtime, and for the growth of the models that are there already."""
 _FP32_BYTES = 4
 _FP16_BYTES = 2
-_GEMMA_DENSE_TENSORS = ("dense_2.weight", "dense_3.weight")
 
 
 class EmbeddingModel:
@@ -40,6 +39,8 @@ class EmbeddingModel:
         pooling = gguf_purpose.read_pooling(self._file.optional, options.pooling)
         if pooling is None:
             raise ModelConfigError(f"{source.path} names no pooling: give --pooling")
+        if purpose := gguf_purpose.describe_false_embedding_model(self._file):
+            raise ModelConfigError(f"{source.path} is {purpose}")
         self.pooling = pooling
         self.trained_context = self._read_size("context_length")
         self.max_context = min(max_context, self.trained_context)
@@ -64,14 +65,6 @@ class EmbeddingModel:
     def list_warnings(self) -> list[str]:
         """Return the reasons why the vectors may differ from those of the published model."""
         warnings = []
-        is_embedding_gemma = self._file.required("general.architecture") == "gemma-embedding"
-        missing = [name for name in _GEMMA_DENSE_TENSORS if name not in self._file.tensors]
-        if is_embedding_gemma and missing:
-            warnings.append(
-                f"this GGUF lacks EmbeddingGemma's dense layers ({', '.join(missing)}), so its vectors are worse than "
-                "the whole model's, and do not fit an index of those: take another GGUF, or convert the model with "
-                "`convert_hf_to_gguf.py --sentence-transformers-dense-modules`"
-            )
         file_pooling = gguf_purpose.read_pooling(self._file.optional)
         if file_pooling not in (None, self.pooling):
             warnings.append(
