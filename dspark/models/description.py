@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 from dataclasses import dataclass
+from typing import Literal
 
 from dspark.models.config import MAX_REPLAY_TOKENS, RING_SPARE_TOKENS, DecoderConfig, TargetSizes, kv_bytes_per_token
 
@@ -16,10 +17,22 @@ FINAL_NORM = 0xFFFF
 """The layer number that stands for the tap after the final norm, which is the input of the LM head."""
 EMBEDDING_TAP = -1
 """The layer number that stands for the tap of the embedding, which is the input of the first layer."""
+STREAM_MEAN = 0x4000
+"""Added to a layer's number, this asks for the mean of the residual streams after that layer.
+
+The number alone asks for their mix that the next layer reads. Only a model with hyper-connections has both taps.
+"""
+TapStreams = Literal["mixed", "mean"]
+"""The two ways in which several residual streams become one tap."""
 PANEL = 32
 """The maximum number of positions that an engine saves as one unit."""
 MAX_WHOLE_SPAN_TOKENS = RING_SPARE_TOKENS
 """The longest image span that an engine computes in one pass, unless its options ask for more."""
+
+
+def layer_of_tap(tap: int) -> int:
+    """Return a tap's number without `STREAM_MEAN`."""
+    return tap - STREAM_MEAN if STREAM_MEAN + EMBEDDING_TAP <= tap < 2 * STREAM_MEAN + EMBEDDING_TAP else tap
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +65,8 @@ class Description(TargetSizes):
     """The tokens whose logits are always minus infinity. `ModelEngine.load` enforces that for every engine."""
     tap_layers: Collection[int] = ()
     """The layers whose outputs a pass can give."""
+    tap_streams: tuple[TapStreams, ...] = ()
+    """The kinds of those taps that a pass can give, if the model has several residual streams."""
     head_width: int = 0
     """The width of the tap `FINAL_NORM`, for models in which it may differ from `hidden_size`."""
     rollback: int | None = 0
@@ -157,6 +172,7 @@ class Description(TargetSizes):
             has_kv_pool=compiled,
             eos_ids=config.eos_ids,
             tap_layers=(EMBEDDING_TAP, *range(config.layers), FINAL_NORM),
+            tap_streams=("mixed", "mean") if config.hyper_connections else (),
             head_width=config.residual_width if config.hyper_connections else 0,
             rollback=rollback,
             copies_prefixes=True,

@@ -21,6 +21,7 @@ from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup import drafter_choice
 from dspark.startup.described_target import DescribedTarget
 from dspark.startup.drafter_choice import ANY_COMPANION, CompanionTerms
+from dspark.startup.drafter_inputs import choose_tap_streams
 from dspark.startup.encoder_choice import EncoderChoice
 from dspark.startup.speculative import (
     SUFFIX,
@@ -187,7 +188,8 @@ def _adapt_to_target(pair: Pair, say: Callable[[str], None], *, has_user_workers
     missing = _missing_taps(drafter.config, engine)
     if not missing:
         placed = _place_drafter(drafter.config, engine, pair.local_workers, say)
-        return replace(pair, drafter=replace(drafter, config=placed))
+        tap_streams = choose_tap_streams(placed, pair.outline, engine, pair.speculative.tap_streams)
+        return replace(pair, drafter=replace(drafter, config=placed, tap_streams=tap_streams))
     needed = "the hidden state after the final norm" if FINAL_NORM in missing else f"layers {missing}"
     reason = f"the drafter {drafter.directory} reads {needed}, of which the engine {engine.name} gives no taps"
     if has_user_workers or pair.is_named:

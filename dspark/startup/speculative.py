@@ -28,6 +28,7 @@ from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.register import METHODS, kind_of
 from dspark.hub import hub
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
+from dspark.models.description import FINAL_NORM, STREAM_MEAN, TapStreams
 from dspark.models.files.stored_tensor import as_floats
 from dspark.targets.outline import TargetOutline, open_outline
 from dspark_proto import SupportPolicy
@@ -91,6 +92,7 @@ class SpeculativeConfig(BaseModel):
     draft_temperature: float | None = Field(default=None, ge=0.0, le=4.0)
     draft_support: Literal[16, 32, 64, 256, "dense"] | None = None
     draft_reach: int | None = Field(default=None, ge=0, le=POSITION_MAX)
+    tap_streams: TapStreams | None = None
     rejection_sample_method: RejectionMethod = "block"
     prompt_lookup_min: int | None = Field(default=None, ge=1)
     prompt_lookup_max: int | None = Field(default=None, ge=1)
@@ -123,7 +125,7 @@ class SpeculativeConfig(BaseModel):
             given = [field for field, value in self if field.startswith(prefix) and value is not None]
             if given and self.method != method:
                 raise ValueError(f'{given[0]}: it belongs to "method": "{method}"')
-        for name in ("model", "draft_temperature", "draft_support", "draft_reach"):
+        for name in ("model", "draft_temperature", "draft_support", "draft_reach", "tap_streams"):
             if self.is_prompt_lookup and getattr(self, name) is not None:
                 raise ValueError(f"{name}: the method {self.method} is prompt lookup, which has none: leave it out")
         if self.draft_reach and self.draft_reach < MIN_DRAFT_WINDOW:
@@ -154,6 +156,14 @@ class ResolvedDrafter:
     draft_support: int | None
     """The entries of a sampled draft distribution: a count, `DENSE`, or None to choose by the temperature."""
     rejection_sample_method: RejectionMethod = "block"
+    tap_streams: TapStreams | None = None
+    """How the target's residual streams become one tap, if it has several and the drafter reads its layers."""
+
+    @property
+    def tap_layers(self) -> tuple[int, ...]:
+        """The taps that the target's passes must give. Their numbers also tell the two kinds apart in prefix files."""
+        offset = STREAM_MEAN if self.tap_streams == "mean" else 0
+        return tuple(layer if layer == FINAL_NORM else layer + offset for layer in self.config.target_layer_ids)
 
     @property
     def directory(self) -> Path:

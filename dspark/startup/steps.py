@@ -34,6 +34,7 @@ from dspark.models.segments import FINAL_NORM
 from dspark.startup import admission, encoder_choice, memory
 from dspark.startup.described_target import DescribedTarget
 from dspark.startup.drafter_choice import ANY_COMPANION, CompanionTerms, describe_unused_companion
+from dspark.startup.drafter_inputs import describe_inputs
 from dspark.startup.encoder_choice import ChosenEncoder
 from dspark.startup.layout import NO_DRAFTER, DrafterCost
 from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory
@@ -404,8 +405,11 @@ def has_new_drafter(downloaded: Pair, chosen: Pair) -> bool:
 
 
 def prepare_to_load(pair: Pair, say: Say, gpu_layers: GpuLayers | None) -> Pair:
-    """Give the engine of a downloaded pair the options with which it loads."""
+    """Give the engine of a downloaded pair the options with which it loads, and say what its drafter gets."""
     pair = _try_chosen_drafter(pair, say)
+    if drafter := pair.drafter:
+        for line in describe_inputs(drafter.config, pair.outline, pair.engine, drafter.tap_streams):
+            say(line)
     if gpu_layers:
         pair.engine.options = _apply_gpu_layers(pair.engine, gpu_layers)
     if pair.in_process and pair.in_process.is_inside:

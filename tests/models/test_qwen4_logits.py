@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 
+from dspark.models.description import STREAM_MEAN
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.files.ngram_table import NgramHash, NgramTable
@@ -15,6 +16,7 @@ from dspark.models.files.stored_tensor import as_floats, from_floats
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.native import step_library
 from dspark.targets.source import open_target
+from tests.drafters.mtp import qwen4_head
 from tests.models import tiny_qwen4
 from tests.models.tiny_qwen4 import END_ID, TOKENS
 
@@ -83,6 +85,39 @@ def test_a_layers_tap_is_the_next_mixed_input_and_the_last_tap_has_all_streams(s
     assert model.description.head_width == 4 * 64
     found = torch.tensor(taps).view(torch.bfloat16).float()
     torch.testing.assert_close(found, torch.cat(wanted, -1)[0], atol=CLOSE, rtol=2**-8)
+
+
+@each_engine
+def test_the_mean_of_a_layers_streams_is_a_tap_too(saved, engine):
+    """Layer 2 has the n-gram table, whose embeddings are no part of layer 1's output."""
+    theirs = saved("experts")
+    layers = theirs.model.model.layers
+    wanted = [theirs.model.model.embed_tokens.weight[TOKENS[:50]]]
+
+    def record(_, __, streams):
+        wanted.append(streams[0].reshape(50, 4, 64).mean(1))
+
+    with layers[1].register_forward_hook(record), layers[3].register_forward_hook(record):
+        theirs.model(torch.tensor([TOKENS[:50]]))
+    model = loaded(engine, theirs.source)
+    tap_layers = [STREAM_MEAN + layer for layer in (-1, 1, 3)]
+    result = model.forward(model.new_cache(1, 64), [Segment(0, 0, TOKENS[:50])], tap_layers=tap_layers, logit_rows=[49])
+    found = torch.tensor(result.taps).view(torch.bfloat16).float()
+    torch.testing.assert_close(found, torch.cat(wanted, -1), atol=CLOSE, rtol=2**-8)
+
+
+@needs_native
+@pytest.mark.usefixtures("with_llama_cpp")
+def test_llama_cpp_gives_that_mean(tmp_path):
+    source = open_target(str(qwen4_head.write_gguf(tmp_path)))
+    on_llama_cpp = register.choose(source, Options(engine="llama.cpp", threads=1)).load(256)
+    assert on_llama_cpp.description.tap_streams == ("mean",)
+    taps = []
+    for target in (loaded("packed", source), on_llama_cpp):
+        segments = [Segment(0, 0, range(16))]
+        result = target.forward(target.new_cache(1, 64), segments, tap_layers=[STREAM_MEAN - 1, STREAM_MEAN])
+        taps.append(torch.tensor(result.taps).view(torch.bfloat16).float())
+    torch.testing.assert_close(*taps, atol=0.05, rtol=0.02)
 
 
 class Planted:

@@ -11,6 +11,7 @@ import pytest
 from dspark.errors import GroupBrokenError
 from dspark.models import saved
 from dspark.models.config import ModelConfigError
+from dspark.models.description import STREAM_MEAN
 from dspark.models.engines import layer_ranges, register
 from dspark.models.engines.engine import Options
 from dspark.models.engines.packed.network import PackedNetwork
@@ -42,13 +43,13 @@ def whole_and_staged(make_engine, stage_count, positions=POSITIONS):
         yield make_engine().load(positions), pipeline.load(engine, positions, layers)
 
 
-def chat(target, with_image=True):
+def chat(target, with_image=True, tap_offset=0):
     """Use a target as the engine does, and return the bytes of all its results."""
     description = target.description
     results = []
 
     def forward(*segments, logit_rows=None):
-        taps = [-1, *range(description.layers), FINAL_NORM]
+        taps = [*(layer + tap_offset for layer in range(-1, description.layers)), FINAL_NORM]
         result = target.forward(cache, segments, tap_layers=taps, logit_rows=logit_rows)
         assert np.isfinite(result.logits).any(axis=1).all()
         results.append((result.logits.tobytes(), result.taps.tobytes(), list(result.best)))
@@ -87,6 +88,11 @@ def check_family(name, stage_count, **options):
 @pytest.mark.parametrize("name", FAMILIES)
 def test_stages_have_the_bits_of_one_machine(name, stage_count):
     check_family(name, stage_count, quantization="int8")
+
+
+def test_they_do_with_the_mean_of_the_streams_as_taps():
+    with whole_and_staged(lambda: open_engine(source_named("qwen4")), 3) as (whole, staged):
+        assert chat(staged, tap_offset=STREAM_MEAN) == chat(whole, tap_offset=STREAM_MEAN) != chat(whole)
 
 
 @pytest.mark.expensive

@@ -18,7 +18,8 @@ A wrong reading would only show as low acceptance. These are the rules:
   as in DeepSpec. Outside Gemma, `partial_rotary_factor` is ignored, as in DeepSpec.
 
 In every layout, `dflash_query_causal` is another name for `is_causal`, and the last layer's tap is not normed. That
-is how vLLM gives it, whereas the last of transformers' `hidden_states` is normed.
+is how vLLM gives it, whereas the last of transformers' `hidden_states` is normed. `target_num_hidden_layers` replaces
+`num_target_layers` as the target's depth, since in TorchSpec the latter counts the taps.
 """
 
 from __future__ import annotations
@@ -46,6 +47,8 @@ def native_fields(raw: Fields) -> Fields:
     Raises ModelConfigError for an unknown layout, and KeyError for a missing field.
     """
     raw = _with_query_causality(raw)
+    if raw.get("target_num_hidden_layers") is not None:
+        raw = {**raw, "num_target_layers": raw["target_num_hidden_layers"]}
     for marker, translate in LAYOUTS.items():
         if marker in raw:
             return translate(raw)

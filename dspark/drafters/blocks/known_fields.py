@@ -24,7 +24,8 @@ _READ = _names(
     max_position_embeddings num_attention_heads num_global_key_value_heads num_hidden_layers num_key_value_heads
     num_target_layers original_max_position_embeddings per_layer_config projector_type reach rms_norm_eps
     rope_parameters rope_scaling rope_theta sample_from_anchor selector_rank selector_top_k sliding_window
-    speculators_config speculators_model_type target_hidden_size target_layer_ids transformer_layer_config vocab_size
+    speculators_config speculators_model_type target_hidden_size target_layer_ids target_num_hidden_layers
+    transformer_layer_config vocab_size
     """
 )
 _READ_IN_DFLASH_CONFIG = _names("causal swa_window_size use_swa")
@@ -37,7 +38,7 @@ _OF_TRAINING = _names(
 _REDUNDANT = _names(
     """
     attention_mode dspark_fixup_head_type dspark_markov_rank eagle_aux_hidden_state_layer_ids has_embed_tokens
-    has_lm_head num_aux_layers pard_token target_num_hidden_layers use_confidence_head
+    has_lm_head num_aux_layers pard_token use_confidence_head
     """
 )
 """The fields that repeat what another field says, or what the tensors show."""

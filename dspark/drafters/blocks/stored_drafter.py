@@ -52,11 +52,8 @@ class StoredDrafter:
 
         An embedding that is borrowed from Gemma is scaled by sqrt(hidden_size).
         """
-        target = source.config
-        root = source.config.hidden_size**0.5
-        gemma = target.gemma if isinstance(target, TargetSizes) else target.embedding_scale == root
-        if gemma and self.config.scales_like_target and EMBED not in self.tensors():
-            return replace(self.config, embedding_scale=root)
+        if is_gemma(source) and self.config.scales_like_target and EMBED not in self.tensors():
+            return replace(self.config, embedding_scale=source.config.hidden_size**0.5)
         return self.config
 
     def with_embedding(self, source: TargetOutline) -> dict[str, StoredTensor]:
@@ -71,6 +68,12 @@ class StoredDrafter:
         return {
             draft_name: name_in_target(draft_name, source) for draft_name in sorted(lacking - self.tensors().keys())
         }
+
+
+def is_gemma(source: TargetOutline) -> bool:
+    """Return whether the target multiplies its embedding by sqrt(hidden_size)."""
+    target = source.config
+    return target.gemma if isinstance(target, TargetSizes) else target.embedding_scale == target.hidden_size**0.5
 
 
 def name_in_target(draft_name: str, source: TargetOutline) -> str:

@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
 from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.description import layer_of_tap
 from dspark.models.shapes import target_shapes
 
 Tensor = TypeVar("Tensor")
@@ -108,7 +109,7 @@ def select_taps(layer_count: int, layers: range, tap_layers: Iterable[int]) -> l
 
     A layer's tap is the input of the next layer, and so arises in the pipeline stage of that one.
     """
-    return [tap for tap in tap_layers if min(tap + 1, layer_count - 1) in layers]
+    return [tap for tap in tap_layers if min(layer_of_tap(tap) + 1, layer_count - 1) in layers]
 
 
 def count_products(config: DecoderConfig, *, all_experts: bool = False) -> list[float]:

@@ -77,7 +77,7 @@ def describe_false_embedding_model(file: GgufContainer) -> str | None:
 
 
 def _has_classifier(file: GgufContainer) -> bool:
-    """Return whether a model ends in scores. A square `cls.weight` is only a pooler, which embedding models may keep."""
+    """Return whether a model ends in scores. A square `cls.weight` is a pooler, which embedding models may keep."""
     first = file.tensors.get("cls.weight")
     return "cls.output.weight" in file.tensors or (first is not None and first.n_elements != first.shape[0] ** 2)
 

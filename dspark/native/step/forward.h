@@ -167,13 +167,6 @@ static int run_layer(thread_context *ctx, const decoder_layer *layer, pass_args 
     return 1;
 }
 
-/* Write the taps that the pass wants of the layer `layer_index`, which has just been computed. */
-static void write_layer_taps(thread_context *ctx, const pass_args *pass, int64_t layer_index)
-{
-    for (; ctx->tap_index < pass->tap_count && pass->tap_layers[ctx->tap_index] == layer_index; ctx->tap_index++)
-        run_row_stage(ctx, write_tap);
-}
-
 /* Run the whole network: the embedding, all layers with their taps, and the LM head. */
 static void run_layers(thread_context *ctx)
 {
@@ -197,11 +190,11 @@ static void run_layers(thread_context *ctx)
     }
     if (net->stream_count)
         start_streams(ctx);
-    write_layer_taps(ctx, pass, PRECEDING_LAYER);
+    write_tap_if_wanted(ctx, PRECEDING_LAYER);
     for (const decoder_layer *layer = net->layers; ctx->layer_index < net->layer_count; ctx->layer_index++, layer++) {
         if (!run_layer(ctx, layer, &reduced_pass))
             return;
-        write_layer_taps(ctx, pass, ctx->layer_index);
+        write_tap_if_wanted(ctx, ctx->layer_index);
     }
     if (pass->residual_output) {
         run_row_stage(ctx, write_residual_output);

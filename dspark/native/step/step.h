@@ -292,7 +292,7 @@ typedef struct {
 typedef struct {
     const int32_t *tokens;     /* [rows] */
     const segment *segments;   /* [segment_count] */
-    const int32_t *tap_layers; /* [tap_count], ascending; `layer_count` stands for the final hidden state */
+    const int32_t *tap_layers; /* [tap_count], ascending; see layers/taps.h for the numbers beyond the layers */
     uint16_t *taps;            /* output [rows, total width of the taps] in bf16 */
     const int32_t *logit_rows; /* [logit_count]: the rows that need logits */
     float *logits;             /* output [logit_count, vocab_size rounded up to BLOCK] */

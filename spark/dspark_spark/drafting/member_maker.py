@@ -18,6 +18,7 @@ from dspark.drafters.register import kind_of
 from dspark.errors import UserError
 from dspark.models.segments import Target
 from dspark.models.text.tokenizer import ChatTokenizer
+from dspark.startup.drafter_inputs import guess_tap_streams
 from dspark.startup.speculative import ResolvedDrafter
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import TargetOutline
@@ -99,6 +100,13 @@ class MemberMaker:
                 f"{directory}: it taps target layers {list(config.target_layer_ids)}, and this verifier keeps "
                 f"{list(wanted)}: start another verifier for it"
             )
+        if self.drafter.tap_streams:
+            trained_on = guess_tap_streams(config, self.source)
+            if trained_on != guess_tap_streams(self.drafter.config, self.source):
+                raise UserError(
+                    f'{directory}: it reads "{trained_on}" taps, unlike this verifier\'s drafter: '
+                    "start another verifier for it"
+                )
         return config
 
     def _authentication(self, address: str) -> Authentication | None:

@@ -126,7 +126,7 @@ class Engine:
         # Speculation
         self._answers = answers
         self._lookup_settings = lookup_settings
-        self._tap_layers = drafter.config.target_layer_ids if drafter else ()
+        self._tap_layers = drafter.tap_layers if drafter else ()
         self._next_pump_s = 0.0
         self._got_all_drafts = False
         """Whether the last step, with adaptive depths, has read the drafts of all its requests from a lone worker."""

@@ -24,6 +24,13 @@ def without(field: str) -> dict[str, Any]:
     return {k: v for k, v in native().items() if k != field}
 
 
+def test_torchspec_states_the_targets_depth_in_another_field() -> None:
+    config = from_json(native(num_target_layers=2, target_num_hidden_layers=TARGET.layers))
+    assert config == from_json(native())
+    with pytest.raises(ModelConfigError, match="num_target_layers is 9"):
+        from_json(native(target_num_hidden_layers=9)).check_target(TARGET)
+
+
 def test_round_trip() -> None:
     config = drafter_config(TARGET, confidence_with_markov=False, block_size=7)
     assert from_json(json.loads(json.dumps(config.to_json()))) == config

@@ -242,6 +242,7 @@ class LlamaCppEngine(ModelEngine):
             has_uncentred_key_bias=any(name.endswith((".attn_k.bias", ".attn_qkv.bias")) for name in file.tensors),
             eos_ids=tuple(token for spelling, token in facts.ends.items() if spelling and spelling in template),
             tap_layers=_list_tap_layers(facts, architecture),
+            tap_streams=("mean",) if architecture == "qwen4exp" else (),
             head_width=gguf.file.head_width(),
             rollback=rollback,
             replays=facts.recurrent and not self._snapshots,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from dspark.models.config import ModelConfigError
-from dspark.models.description import Description
+from dspark.models.description import Description, layer_of_tap
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.passes import Passes
 from dspark.models.engines.llama_cpp.recurrent_slots import RecurrentSlots
@@ -133,6 +133,8 @@ class LlamaCppTarget:
         description = self.description
         token_count = sum(len(segment.tokens) for segment in segments)
         logit_indices = range(token_count) if logit_rows is None else logit_rows
+        if description.tap_streams:  # the library's only tap of a layer is the mean
+            tap_layers = list(map(layer_of_tap, tap_layers))
         if missing := [layer for layer in tap_layers if layer not in description.tap_layers]:
             raise ValueError(f"llama.cpp gives no taps of layers {missing} of this architecture")
         if logit_indices and not 0 <= min(logit_indices) <= max(logit_indices) < token_count:

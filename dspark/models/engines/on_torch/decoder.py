@@ -13,7 +13,7 @@ for recurrent layers (`recurrent_cache`).
 
 Layer indices of taps are zero-based indices of the layer whose *output* is tapped (the native DSpark convention).
 `EMBEDDING_TAP` comes before all others, and `FINAL_NORM` after them. With several streams, a layer's tap is the mixed
-input that follows it, as in SGLang, and `FINAL_NORM` is all streams before the last mixer.
+input that follows it, or with `STREAM_MEAN` their mean, and `FINAL_NORM` is all streams before the last mixer.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ import torch
 from torch import Tensor
 
 from dspark.models.config import DecoderConfig
+from dspark.models.description import STREAM_MEAN
 from dspark.models.engines.on_torch.attention import Attention, lay_out
 from dspark.models.engines.on_torch.decoder_layer import DecoderLayer, LayerInputs
 from dspark.models.engines.on_torch.hyper_layer import HyperLayer, Mixer, PassInputs
@@ -193,16 +194,21 @@ class TargetModel:
             recurrence.place(tables)
         inputs = PassInputs(cache, segments, self._rope.at(positions), recurrence, ngram_embeddings.to(self.dtype))
         streams = self._embedded(ids).repeat(1, self.config.residual_width // self.config.hidden_size)
-        taps = []
+        taps = [self._average(streams)] if STREAM_MEAN + EMBEDDING_TAP in tap_layers else []
         for index, layer in enumerate(self._hyper_layers):
             streams, mixed_input = layer(streams, inputs)
             if index - 1 in tap_layers:
                 taps.append(mixed_input)
+            if STREAM_MEAN + index in tap_layers:
+                taps.append(self._average(streams))
         if self.config.layers - 1 in tap_layers:
             taps.append(self._norm(streams))
         if FINAL_NORM in tap_layers:
             taps.append(streams)
         return streams[wanted], torch.cat([tap.to(torch.bfloat16) for tap in taps], dim=-1) if taps else None
+
+    def _average(self, streams: Tensor) -> Tensor:
+        return streams.unflatten(1, (-1, self.config.hidden_size)).mean(1, dtype=torch.float32)
 
     def _embed_ngrams(self, cache: KVCache, segments: Sequence[Segment]) -> np.ndarray:
         """Read the n-gram embeddings of a pass from the table. The result is empty for a model without one."""

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from dspark.models.config import DecoderConfig
+from dspark.models.description import layer_of_tap
 from dspark.models.engines.packed import mixers, pass_costs
 from dspark.models.engines.packed.assembly import Assembly, Names
 from dspark.models.engines.packed.cache import PackedCache
@@ -188,7 +189,8 @@ class PackedNetwork:
         buffer[:given] = numbers
         width = padded(vocabulary)
         first = self._numbers.address
-        taps_width = sum(hidden_size if layer < self.config.layers else residual_width for layer in tap_layers)
+        tapped_layers = map(layer_of_tap, tap_layers)
+        taps_width = sum(hidden_size if layer < self.config.layers else residual_width for layer in tapped_layers)
         taps = self._taps.take(rows * taps_width).reshape(rows, -1)
         logits = self._logits.take(count * width).reshape(count, width)
         hidden = self._hidden.take(count * hidden_size).reshape(count, hidden_size)

@@ -36,6 +36,7 @@
 #include "../stages/tasks.h"
 #include "../step.h"
 #include "ngram_embedding.h"
+#include "taps.h"
 
 /* Return the index into an array that is [rows, streams]. */
 INLINE int64_t stream_index(const thread_context *ctx, int64_t row, int64_t stream)
@@ -223,6 +224,8 @@ static void run_mixer(thread_context *ctx, const stream_mixer *mixer)
 static void mix_for_layer(thread_context *ctx, int64_t layer_index)
 {
     const network *net = ctx->net;
+    /* The n-gram embeddings belong to this layer, and so are no part of the previous layer's streams. */
+    write_tap_if_wanted(ctx, STREAM_MEAN + layer_index - 1);
     if (net->ngrams.key.out_features && net->ngrams.layer == layer_index) {
         run_ngram_layer(ctx);
         run_row_stage(ctx, prepare_all_streams);

@@ -3,6 +3,9 @@
  *
  * The target model's pass writes them with `write_tap`. The drafter concatenates them and projects them to its own
  * hidden size, and forward.h then computes its keys and values from the result.
+ *
+ * A tap is numbered by its layer. A number from `layer_count` on stands for the final hidden state, unless it is that
+ * of a `STREAM_MEAN`.
  */
 #ifndef DSPARK_STEP_LAYERS_TAPS_H
 #define DSPARK_STEP_LAYERS_TAPS_H
@@ -14,23 +17,45 @@
 #include "../simd/vector_math.h"
 #include "../stages/context.h"
 #include "../stages/parallel_matmul.h"
+#include "../stages/run_stage.h"
 #include "../stages/tasks.h"
 #include "../step.h"
+
+/* An entry of `tap_layers` with this added asks for the mean of the residual streams after that layer. It must equal
+ * `STREAM_MEAN` in dspark/models/description.py. */
+#define STREAM_MEAN 0x4000
+
+INLINE int is_stream_mean(int64_t tap) { return tap >= STREAM_MEAN - 1 && tap < 2 * STREAM_MEAN - 1; }
 
 /* Return the sum of the widths of the pass's first `count` taps. */
 static int64_t taps_width(const thread_context *ctx, int64_t count)
 {
     const network *net = ctx->net;
     int64_t width = 0;
-    for (int64_t i = 0; i < count; i++)
-        width +=
-            net->stream_count && ctx->pass->tap_layers[i] >= net->layer_count ? streams_width(net) : net->hidden_size;
+    for (int64_t i = 0; i < count; i++) {
+        const int64_t tap = ctx->pass->tap_layers[i];
+        const int is_final = tap >= net->layer_count && !is_stream_mean(tap);
+        width += net->stream_count && is_final ? streams_width(net) : net->hidden_size;
+    }
     return width;
 }
 
+/* Compute the mean of a row's residual streams into `out`. */
+static void average_streams(const thread_context *ctx, int64_t row, float *out)
+{
+    const network *net = ctx->net;
+    const float *streams = ctx->streams.values + row * streams_width(net);
+    for (int64_t i = 0; i < net->hidden_size; i += LANES) {
+        vec_f32 sum = load(streams + i);
+        for (int64_t stream = 1; stream < net->stream_count; stream++)
+            sum += load(streams + stream * net->hidden_size + i);
+        store(out + i, sum / (float)net->stream_count);
+    }
+}
+
 /* Stage: write the current hidden state to tap `ctx->tap_index`, in bf16. A layer's tap is the input of whatever
- * follows that layer. The final tap is the residual stream after the last norm, or all streams before the last
- * mixer. */
+ * follows that layer, or with `STREAM_MEAN` the mean of the streams. The final tap is the residual stream after the
+ * last norm, or all streams before the last mixer. */
 static void write_tap(const thread_context *ctx)
 {
     const int is_last = ctx->layer_index == ctx->net->layer_count;
@@ -41,6 +66,9 @@ static void write_tap(const thread_context *ctx)
         const float *x = sublayer_input(ctx, row);
         if (is_last && ctx->net->stream_count) {
             x = ctx->streams.values + row * width;
+        } else if (!is_last && is_stream_mean(ctx->pass->tap_layers[ctx->tap_index])) {
+            average_streams(ctx, row, ctx->row_buffer);
+            x = ctx->row_buffer;
         } else if (is_last) {
             rms_norm(x, ctx->net->norm, width, (float)ctx->net->epsilon, ctx->row_buffer);
             x = ctx->row_buffer;
@@ -54,6 +82,14 @@ static void write_tap(const thread_context *ctx)
             store_i16(ctx->pass->taps + row * row_width + first_column + i, (rounded | quiet_nan) >> 16);
         }
     }
+}
+
+/* Write the pass's next tap if it is the one with this number. */
+static void write_tap_if_wanted(thread_context *ctx, int64_t tap)
+{
+    const pass_args *pass = ctx->pass;
+    for (; ctx->tap_index < pass->tap_count && pass->tap_layers[ctx->tap_index] == tap; ctx->tap_index++)
+        run_row_stage(ctx, write_tap);
 }
 
 /* Stage: convert the target's bf16 taps into the matmul input `ctx->intermediate`. */

@@ -84,7 +84,7 @@ class DiskTier:
         self._recurrent = target.saves_states
         self._contexts = contexts
         self._taps = contexts.client.taps if contexts else None
-        tap_layers = " ".join(map(str, contexts.client.drafter.config.target_layer_ids)) if contexts else ""
+        tap_layers = " ".join(map(str, contexts.client.drafter.tap_layers)) if contexts else ""
         earlier = None
         if target.earlier_layout:
             earlier = PrefixNames(files, target.earlier_layout, cache.hit_alignment, tap_layers)
