@@ -1,8 +1,8 @@
 """How ranks find each other: each opens two connections to rank 0's port, one for work and one for heartbeats.
 
-Rank 0 draws the group's epoch. Both ends prove that they know the secret, and rank 0 compares their facts (versions,
-weights, options) before anything is loaded. The port closes once all have come, so a restarted rank can never enter a
-running group.
+Rank 0 draws the group's epoch. Both ends prove that they know the secret, inside TLS if they encrypt, and rank 0
+compares their facts (versions, weights, options) before anything is loaded. The port closes once all have come, so a
+restarted rank can never enter a running group.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ import msgspec
 from msgspec.msgpack import Decoder
 
 from dspark.errors import GroupBrokenError, UserError
-from dspark.parallel.connection import Connection, printable_line
+from dspark.parallel.connection import WOULD_BLOCK, Connection, printable_line
+from dspark.parallel.encryption import OTHER_SECRET, RankEncryption
 
 logger = logging.getLogger(__name__)
 
@@ -44,6 +45,8 @@ class RankInfo:
     secret: bytes = field(default=b"", repr=False)
     remedies: dict[str, str] = field(default_factory=dict)
     """What users can do about a fact that differs, where its name and values do not tell them."""
+    encrypts: bool = False
+    """Whether the secret also encrypts the connections."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +127,7 @@ def gather(listener: socket.socket, me: RankInfo, check: Callable[[], None] = la
     """
     if not me.secret and not ipaddress.ip_address(listener.getsockname()[0]).is_loopback:
         logger.warning("whoever reaches --master-port can join this group: give all ranks a --secret-file")
+    encryption = RankEncryption(me.rank, me.secret, encrypts=me.encrypts)
     epoch = secrets.token_hex(8)
     until = time.monotonic() + me.deadline_s
     greeted: queue.SimpleQueue[tuple[Connection, _Hello]] = queue.SimpleQueue()
@@ -139,8 +143,11 @@ def gather(listener: socket.socket, me: RankInfo, check: Callable[[], None] = la
                     "compare --master-addr and --master-port on all nodes, or raise --join-deadline-s"
                 )
             with suppress(TimeoutError, ConnectionError):
+                accepted, (host, *_) = listener.accept()
                 # In a thread: a port probe that says nothing must not hold up the ranks after it.
-                threading.Thread(target=_greet, args=(listener.accept()[0], epoch, me, greeted), daemon=True).start()
+                threading.Thread(
+                    target=_greet, args=(accepted, host, encryption, epoch, me, greeted), daemon=True
+                ).start()
             while not greeted.empty():
                 _admit(*greeted.get(), arrived, me)
     except (UserError, GroupBrokenError) as error:
@@ -157,23 +164,34 @@ def gather(listener: socket.socket, me: RankInfo, check: Callable[[], None] = la
 
 
 def _greet(
-    accepted: socket.socket, epoch: str, me: RankInfo, greeted: queue.SimpleQueue[tuple[Connection, _Hello]]
+    accepted: socket.socket,
+    host: str,
+    encryption: RankEncryption,
+    epoch: str,
+    me: RankInfo,
+    greeted: queue.SimpleQueue[tuple[Connection, _Hello]],
 ) -> None:
     nonce = secrets.token_bytes(16)
     try:
         accepted.settimeout(_GREETING_S)
-        connection = Connection(accepted)
+        connection = encryption.protect(accepted)
+    except UserError as error:
+        logger.warning("a rank at %s was turned away: %s", host, error)
+        return
+    except OSError:
+        return
+    try:
         connection.send(_Challenge(epoch, nonce))
         hello = connection.receive(Decoder(_Hello))
     except OSError:
-        accepted.close()
+        connection.close()
         return
     if hello.rank > 0 and hmac.compare_digest(hello.proof, _proof(me, hello.rank, nonce)):
         connection.peer = hello.rank
         greeted.put((connection, hello))
     else:
         logger.warning("rank %d on %.64r was turned away: it has another --secret-file", hello.rank, hello.host)
-        _refuse(connection, UserError("--secret-file: rank 0 has another secret, or none: give all ranks the same"))
+        _refuse(connection, UserError(OTHER_SECRET))
 
 
 def _admit(connection: Connection, hello: _Hello, arrived: _Arrived, me: RankInfo) -> None:
@@ -196,11 +214,13 @@ def _admit(connection: Connection, hello: _Hello, arrived: _Arrived, me: RankInf
 
 
 def _has_left(connection: Connection) -> bool:
+    """Return whether a rank no longer waits for its answer. One that waits sends nothing."""
     connection.socket.setblocking(False)
     try:
-        return not connection.socket.recv(1, socket.MSG_PEEK)
+        connection.socket.recv(1)
+        return True
     except OSError as error:
-        return not isinstance(error, BlockingIOError)
+        return not isinstance(error, WOULD_BLOCK)
     finally:
         connection.socket.settimeout(_GREETING_S)
 
@@ -216,10 +236,11 @@ def _proof(me: RankInfo, prover: int, nonce: bytes) -> bytes:
 
 def join(address: str, port: int, me: RankInfo) -> Membership:
     """Connect another rank to rank 0, retrying until the deadline. Raises the same errors as `gather`."""
+    encryption = RankEncryption(me.rank, me.secret, encrypts=me.encrypts)
     until = time.monotonic() + me.deadline_s
     while True:
         try:
-            return _apply(address, port, me, until)
+            return _apply(address, port, encryption, me, until)
         except OSError as error:
             if time.monotonic() > until:
                 raise GroupBrokenError(
@@ -229,12 +250,13 @@ def join(address: str, port: int, me: RankInfo) -> Membership:
             time.sleep(_RETRY_S)
 
 
-def _apply(address: str, port: int, me: RankInfo, until: float) -> Membership:
+def _apply(address: str, port: int, encryption: RankEncryption, me: RankInfo, until: float) -> Membership:
     nonce = secrets.token_bytes(16)
     connections = []
     with ExitStack() as opened:
         for for_heartbeats in (False, True):
-            connection = Connection(opened.enter_context(socket.create_connection((address, port), _GREETING_S)))
+            connection = encryption.protect(socket.create_connection((address, port), _GREETING_S))
+            opened.enter_context(connection.socket)
             challenge = connection.receive(Decoder(_Challenge))
             proof = _proof(me, me.rank, challenge.nonce)
             connection.send(_Hello(me.rank, for_heartbeats, socket.gethostname(), me.facts, nonce, proof))

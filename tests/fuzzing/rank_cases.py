@@ -17,7 +17,7 @@ from dspark import system
 from dspark.app.joining.compute import control, probes, tls
 from dspark.errors import GroupBrokenError, UserError
 from dspark.models.engines.packed import rows
-from dspark.parallel import rendezvous
+from dspark.parallel import encryption, rendezvous
 from dspark.parallel.connection import MESSAGE
 from dspark.parallel.heartbeats import STOPPED
 from dspark.process import streams
@@ -166,6 +166,8 @@ def fuzz_heartbeats(random):
 def fuzz_rendezvous(random):
     """Damage the greeting that rank 0 gets, or one of the messages that another rank gets."""
     me = rendezvous.RankInfo(random.randrange(2), 2, {"--dtype": "packed"}, 1.0, b"secret")
+    protection = encryption.RankEncryption(me.rank, me.secret, encrypts=False)
+    statement = encryption._Statement("authenticated")
 
     def connection_with(sent, is_damaged):
         bodies = [msgpack.encode(message) for message in sent]
@@ -178,14 +180,16 @@ def fuzz_rendezvous(random):
         if me.rank == 0:
             greeted = queue.SimpleQueue()
             hello = rendezvous._Hello(1, False, "laptop", me.facts, _NONCE, rendezvous._proof(me, 1, _NONCE))
-            rendezvous._greet(connection_with([hello], True), "0", me, greeted)
+            rendezvous._greet(connection_with([statement, hello], True), "laptop", protection, "0", me, greeted)
             return REFUSED if greeted.empty() else ACCEPTED
         answer = rendezvous._Answer(rendezvous._proof(me, 0, _NONCE), ["desk", "laptop"])
         damaged = random.randrange(2)
-        ends = [connection_with([rendezvous._Challenge("0", _NONCE), answer], end == damaged) for end in range(2)]
+        ends = [
+            connection_with([statement, rendezvous._Challenge("0", _NONCE), answer], end == damaged) for end in range(2)
+        ]
         with patch.object(rendezvous.socket, "create_connection", side_effect=ends):
             try:
-                membership = rendezvous._apply("127.0.0.1", 0, me, until=0)
+                membership = rendezvous._apply("127.0.0.1", 0, protection, me, until=0)
             except (OSError, UserError, GroupBrokenError) as error:
                 return check_reason(str(error))
     assert len(membership.hosts) == me.size, "a rank has no name, by which an error could call it"

@@ -5,6 +5,7 @@ import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
 from dataclasses import replace
 
 import numpy as np
@@ -17,12 +18,13 @@ from dspark.parallel import rendezvous, shared_memory
 from dspark.parallel.group import RankGroup
 from dspark.parallel.heartbeats import STOPPED
 from tests.parallel.threads import groups_of, needs_native, on_all
+from tests.support.forwarder import Forwarder
 from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system
 
 OWN = [pytest.param("shm", marks=needs_native), "tcp"]
-LEADER = rendezvous.RankInfo(0, 2, {"--dtype": "fp32"}, 120, b"secret")
+LEADER = rendezvous.RankInfo(0, 2, {"--dtype": "fp32"}, 120, b"secret", encrypts=True)
 FOLLOWER = replace(LEADER, rank=1)
 
 
@@ -154,17 +156,62 @@ def port():
         yield listener
 
 
-def test_probes_and_a_wrong_secret_do_not_keep_the_group_from_forming(port):
+def test_probes_and_a_wrong_secret_do_not_keep_the_group_from_forming(port, caplog):
     address = port.getsockname()
     with ThreadPoolExecutor() as pool, socket.create_connection(address), socket.create_connection(address) as probe:
         gathered = pool.submit(rendezvous.gather, port, LEADER)
         probe.sendall(b"GET /ready HTTP/1.1\r\nHost: x\r\n\r\n")
-        with pytest.raises(UserError, match="--secret-file"):
-            rendezvous.join(*address, replace(FOLLOWER, secret=b""))
+        for change, said in (
+            ({"secret": b"another"}, "rank 0 has another secret"),
+            ({"secret": b""}, "this rank has no secret, and rank 0 encrypts"),
+            ({"encrypts": False}, "with --private-network, and rank 0 encrypts .* to all or to none"),
+        ):
+            with pytest.raises(UserError, match=said):
+                rendezvous.join(*address, replace(FOLLOWER, **change))
+        wait_until(lambda: caplog.text.count("a rank at 127.0.0.1 was turned away") == 3)
         meetings = [rendezvous.join(*address, FOLLOWER), gathered.result()]
     assert meetings[0].epoch == meetings[1].epoch
     for meeting in meetings:
         RankGroup(meeting, 1, 1).close()
+
+
+def test_a_rank_that_encrypts_does_not_follow_rank_0_into_the_clear(port):
+    leader = replace(LEADER, encrypts=False)
+    with ThreadPoolExecutor() as pool:
+        gathered = pool.submit(rendezvous.gather, port, leader)
+        with pytest.raises(UserError, match=r"this rank encrypts .*, and rank 0 has .*--private-network"):
+            rendezvous.join(*port.getsockname(), FOLLOWER)
+        with pytest.raises(UserError, match="rank 0 has another secret"):
+            rendezvous.join(*port.getsockname(), replace(leader, rank=1, secret=b"another"))
+        meetings = [rendezvous.join(*port.getsockname(), replace(leader, rank=1)), gathered.result()]
+    for meeting in meetings:
+        RankGroup(meeting, 1, 1).close()
+
+
+def meet_through(forwarder, listener, pool):
+    gathered = pool.submit(rendezvous.gather, listener, LEADER)
+    joined = rendezvous.join("127.0.0.1", forwarder.port, FOLLOWER)
+    return [RankGroup(meeting, 120, 120) for meeting in (gathered.result(), joined)]
+
+
+def test_a_flipped_bit_ends_the_group_and_its_replay_keeps_no_new_one_from_forming(port):
+    address = port.getsockname()
+    with ThreadPoolExecutor() as pool, closing(Forwarder(address[1])) as forwarder:
+        groups = meet_through(forwarder, port, pool)
+        forwarder.flip_next(upstream=True)
+
+        def exchange_until_broken(group):
+            with closing(group), pytest.raises(GroupBrokenError):  # noqa: PT012
+                while True:
+                    assert group.all_gather(np.array([7])).tolist() == [[7], [7]]
+
+        on_all(groups, exchange_until_broken)
+        with rendezvous.listen(*address) as listener, ExitStack() as stack:
+            for recorded in forwarder.upstream:
+                stack.enter_context(socket.create_connection(address)).sendall(recorded)
+            for group in meet_through(forwarder, listener, pool):
+                stack.callback(group.close)
+                assert group.epoch != groups[0].epoch
 
 
 def test_both_ends_name_the_fact_that_differs(port):

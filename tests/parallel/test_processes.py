@@ -308,5 +308,8 @@ def test_a_node_of_stages_that_differs_is_refused(start, tmp_path, difference):
     own = ("--secret-file", secret_file) if difference == "layout" else STAGES
     other = start("spark", *group, "--node-rank", 1, *own)
     assert other.ended(300) == 2
-    reasons = {"layout": "--pipeline-parallel-size: rank 1 on", "secret": "rank 0 has another secret"}
+    reasons = {
+        "layout": "--pipeline-parallel-size: rank 1 on",
+        "secret": "this rank has no secret, and rank 0 encrypts",
+    }
     assert reasons[difference] in other.with_last_lines("said")

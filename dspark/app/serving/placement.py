@@ -38,7 +38,17 @@ class RankPlacement:
     @property
     def owns_group(self) -> bool:
         """Whether this process starts all other ranks, and so can start them again."""
-        return self.starts_others and self.local_size == self.size
+        return self.starts_others and self.is_one_node
+
+    @property
+    def is_one_node(self) -> bool:
+        """Whether all ranks are on this node."""
+        return self.local_size == self.size
+
+    @property
+    def meeting_address(self) -> str:
+        """The address at which the ranks meet. Those of one node stay off the network, whatever torchrun names."""
+        return "127.0.0.1" if self.is_one_node and not self.options.master_addr else self.address
 
     @property
     def is_pipeline(self) -> bool:

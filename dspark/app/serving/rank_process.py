@@ -51,6 +51,8 @@ class RankProcess:
     secret: bytes = field(repr=False)
     remedies: dict[str, str] = field(default_factory=dict)
     """The advice for a fact that differs, by its name."""
+    private_network: bool = False
+    """Whether the user has stated that nobody else can read the traffic between the nodes."""
     is_quiet: bool = False
     """Whether rank 0 and its children leave standard output alone, for a command that prints its result there."""
 
@@ -62,7 +64,7 @@ class RankProcess:
         hangs in a kernel.
         """
         options = self.place.options
-        is_child_of_rank_0 = options.local_rank > 0 and self.place.local_size == self.place.size
+        is_child_of_rank_0 = options.local_rank > 0 and self.place.is_one_node
         left = threading.Event()
 
         def end_if_stuck(reason: str) -> None:
@@ -83,7 +85,7 @@ class RankProcess:
                 group.on_start = lambda: _on_group_start(group)
             group.on_idle = device_health.DeviceWatch(self.device).poll
             with group.together(), device_health.probe_on_error(self.device):
-                if self.device.startswith("cuda") and self.place.local_size < self.place.size:
+                if self.device.startswith("cuda") and not self.place.is_one_node:
                     warn_of_memlock()
                 group.connect("tcp" if self.place.is_pipeline else options.distributed_backend.value, self.device)
                 yield group
@@ -99,7 +101,9 @@ class RankProcess:
             secret = secrets.token_bytes(32)
         listener = None
         if place.rank == 0:
-            listener = stack.enter_context(rendezvous.listen(place.address, 0 if place.port_is_torchruns else port))
+            listener = stack.enter_context(
+                rendezvous.listen(place.meeting_address, 0 if place.port_is_torchruns else port)
+            )
             port = listener.getsockname()[1]
         if place.port_is_torchruns:
             from dspark.parallel.torch_backend import torchrun_port
@@ -115,11 +119,14 @@ class RankProcess:
                     raise error(f"rank {number} ended with status {status} before it joined: see its lines above")
 
         if not place.owns_group and not place.options.local_rank:
-            console.say(f"rank {place.rank} of {place.size} waits for the others at {place.address} port {port}")
+            console.say(
+                f"rank {place.rank} of {place.size} waits for the others at {place.meeting_address} port {port}"
+            )
+        encrypts = not (place.is_one_node or self.private_network)
         me = rendezvous.RankInfo(
-            place.rank, place.size, self.facts, place.options.join_deadline_s, secret, self.remedies
+            place.rank, place.size, self.facts, place.options.join_deadline_s, secret, self.remedies, encrypts
         )
-        return rendezvous.gather(listener, me, check) if listener else rendezvous.join(place.address, port, me)
+        return rendezvous.gather(listener, me, check) if listener else rendezvous.join(place.meeting_address, port, me)
 
     @contextmanager
     def _child(self, local_rank: int, port: int, secret: bytes) -> Iterator[subprocess.Popen[bytes]]:
@@ -128,6 +135,7 @@ class RankProcess:
         without = options.SPARK_ONLY if self.command[0] == "worker" else ()
         words = [*pinned_names.locate_models(self.command), *binding.arguments(options, without=without)]
         words += logs.child_arguments()
+        words += ["--private-network"] if self.private_network else []
         command = [sys.executable, "-P", "-m", "dspark.cli", *words]
         stdout = subprocess.DEVNULL if self.is_quiet else None
         with system.Subprocess(command, stdin=subprocess.PIPE, stdout=stdout, bufsize=0) as child:

@@ -35,7 +35,7 @@ def check(pair: Pair, place: RankPlacement, model: ModelOptions, options: Verifi
             worker_setup.check_loadable(pair.drafter, model)
             _check_drafter_tensors(pair.drafter, pair, model)
     if place.size > 1:
-        rendezvous.listen(place.address, place.port).close()
+        rendezvous.listen(place.meeting_address, place.port).close()
     sampling_options = endpoints.merge_sampling_options(http)
     endpoints.read_sampling_defaults(pair.target.located.on_disk, http.generation_config, sampling_options)
     tokenizer = build.check(pair, verifier_setup.spark_settings_before_plan(model, options))

@@ -35,10 +35,15 @@ _ZMTP_SIGNATURE: Final = b"\xff" + bytes(8) + b"\x7f\x03"
 _ZMTP_MECHANISM: Final = slice(12, 32)
 
 
+def is_other_secret(error: OSError) -> bool:
+    """Return whether TLS has failed because one end has refused the other's certificate."""
+    reason = getattr(error, "reason", None) or ""
+    return isinstance(error, ssl.SSLCertVerificationError) or reason.endswith(("UNKNOWN_CA", "ALERT_DECRYPT_ERROR"))
+
+
 def explain_secret_tls(error: OSError, *, is_server: bool) -> str:
     """Explain why the handshake of TLS with keys from the shared secret has failed."""
-    reason = getattr(error, "reason", None) or ""
-    if isinstance(error, ssl.SSLCertVerificationError) or reason.endswith(("UNKNOWN_CA", "ALERT_DECRYPT_ERROR")):
+    if is_other_secret(error):
         return OTHER_SECRET
     return (
         f"this end encrypts with --secret-file, and the {'verifier' if is_server else 'worker'} does not answer in "

@@ -1,0 +1,69 @@
+"""Puts a connection between ranks under TLS 1.3, with certificates that are derived from the group's secret.
+
+Each end first states in the clear how it protects the connection. That only lets both name a mismatch: neither ever
+adapts to the other, so nobody on the path can force a downgrade.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from typing import Literal
+
+import msgspec
+from msgspec.msgpack import Decoder
+
+from dspark.errors import UserError
+from dspark.parallel.connection import Connection
+from dspark_proto.transports.mismatch import is_other_secret
+from dspark_proto.transports.secret_keys import tls_context
+
+Protection = Literal["encrypted", "authenticated", "none"]
+
+OTHER_SECRET = "--secret-file: rank 0 has another secret: give all ranks the same"
+_SETTINGS: dict[Protection, str] = {
+    "encrypted": "encrypts with --secret-file",
+    "authenticated": "has --secret-file with --private-network",
+    "none": "has no secret",
+}
+
+
+class _Statement(msgspec.Struct):
+    protection: Protection
+
+
+class RankEncryption:
+    """How one rank protects its connections. Without `encrypts`, the rendezvous only proves the secret."""
+
+    def __init__(self, rank: int, secret: bytes, *, encrypts: bool) -> None:
+        self._is_leader = rank == 0
+        self._protection: Protection = "none" if not secret else "encrypted" if encrypts else "authenticated"
+        self._context: ssl.SSLContext | None = None
+        if self._protection == "encrypted":
+            self._context = tls_context(secret, "tls ranks", is_server=self._is_leader)
+
+    def protect(self, connected: socket.socket) -> Connection:
+        """Return the connection over a new socket that has a timeout. Close the socket if that fails.
+
+        Raises UserError if the other end has another setting or secret, and OSError if the connection fails.
+        """
+        try:
+            connection = Connection(connected)
+            connection.send(_Statement(self._protection))
+            self._compare(connection.receive(Decoder(_Statement)).protection)
+            if self._context is None:
+                return connection
+            return Connection(self._context.wrap_socket(connected, server_side=self._is_leader))
+        except (OSError, UserError) as error:
+            connected.close()
+            if isinstance(error, OSError) and is_other_secret(error):
+                raise UserError(OTHER_SECRET) from None
+            raise
+
+    def _compare(self, theirs: Protection) -> None:
+        if theirs != self._protection:
+            other = "the other rank" if self._is_leader else "rank 0"
+            raise UserError(
+                f"this rank {_SETTINGS[self._protection]}, and {other} {_SETTINGS[theirs]}: "
+                "give all ranks the same --secret-file, and --private-network to all or to none"
+            )
