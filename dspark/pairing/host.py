@@ -22,7 +22,7 @@ from contextlib import AsyncExitStack, ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from dspark import __version__
+from dspark import __version__, system
 from dspark.errors import UserError
 from dspark.pairing import discovery, invitation_requests, listening, permissions
 from dspark.pairing.addresses import HostAddress
@@ -162,7 +162,7 @@ class Host:
     def endpoint_for(self, key: bytes, service: str) -> str:
         """Forward a new local endpoint to a guest's service, and return it. A verifier dials it like a local worker."""
         listener, endpoint = listening.bind_local()
-        self.forward(key, service, listener, admits=lambda connection: True)
+        self.forward(key, service, listener, admits=lambda end: end.family != system.UNIX or system.is_same_user(end))
         return f"plain+{endpoint}"
 
     def close(self) -> None:

@@ -68,6 +68,7 @@ from dspark_proto.system import (
     anonymous_memory,
     c_library,
     describe_exposure,
+    is_same_user,
     open_private,
     poll,
 )
@@ -107,6 +108,7 @@ __all__ = [
     "is_in_foreground",
     "is_owned_by_user",
     "is_parent_alive",
+    "is_same_user",
     "limit_cpu_time",
     "limit_memory",
     "lower_priority",

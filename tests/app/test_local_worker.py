@@ -16,13 +16,15 @@ from pathlib import Path
 import psutil
 import pytest
 
+from dspark.app.diagnostics.worker_check import check
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import local_worker, standalone, worker_setup
 from dspark.app.serving.local_worker import LocalWorker, WorkerStartError
 from dspark.bench.processes import process_state
 from dspark.process.children.restart import RestartPolicy
+from dspark_proto.transports import Security
 from dspark_workers.activity import TO_PARENT
-from tests.conftest import TinyPair
+from tests.conftest import TinyPair, worker_arguments
 from tests.support.processes import wait_until
 
 PYTHON = sys.executable
@@ -186,6 +188,29 @@ def end(*_):
     wait_until(lambda: sum("drained" in line for line in log) == 3)
     assert {line.partition("]")[0] for line in log if "drained" in line} == {"[worker 1", "[worker 2", "[worker 3"}
     assert sum(worker.restarts for worker in workers) == 0
+
+
+def test_a_worker_on_tcp_and_its_verifier_prove_a_secret_that_outlasts_a_restart(packed_pair: TinyPair) -> None:
+    worker, other = (
+        LocalWorker(
+            worker_arguments(packed_pair), restart=True, log=lambda line: None, scheme="plain+tcp", with_secret=True
+        )
+        for _ in range(2)
+    )
+    workers = local_worker.LocalWorkers([other, worker])
+    worker.start()
+    try:
+        worker.wait_ready()
+        arguments = psutil.Process(worker.pid).cmdline()
+        assert worker.security.pinned_psk.decode() not in " ".join(arguments)
+        assert not Path(arguments[arguments.index("--secret-file") + 1]).exists()
+        assert "only the worker has a secret" in check(worker.endpoint, Security(), 60).problem
+        assert "the secret differs" in check(worker.endpoint, other.security, 60).problem
+        os.kill(worker.pid, signal.SIGKILL)
+        wait_until(lambda: check(worker.endpoint, workers.security_of(worker.endpoint), 60).problem is None)
+    finally:
+        worker.stop()
+        other.ask_to_stop()
 
 
 def test_a_worker_imports_nothing_from_the_working_directory(tmp_path, monkeypatch) -> None:

@@ -17,6 +17,7 @@ from dspark.models.segments import Target
 from dspark.targets.outline import TargetOutline
 from dspark_proto import Buffer
 from dspark_proto.placement import Place
+from dspark_proto.transports import Security
 from dspark_proto.transports.inproc import IN_PROCESS, InprocServer
 from dspark_workers import server
 from dspark_workers.worker import Worker
@@ -49,6 +50,10 @@ class InProcessWorker:
         register_cleanup = partial(weakref.finalize, self)
         self._worker = server.build_beside(self._settings, self._target, self._spec, beside, register_cleanup)
         peers = self._worker.peers
+
+    def security_of(self, endpoint: str) -> Security:
+        """Return no protection, because the link never leaves this process."""
+        return Security()
 
     def start(self) -> None:
         """Do nothing, because `load` has already started the worker."""

@@ -99,6 +99,8 @@ class DraftTaskRunner:
         try:
             connection.settimeout(1)
             connection.connect(address)
+            if connection.family == system.UNIX and not system.is_same_user(connection):
+                raise PermissionError("another user has taken the worker's socket")
         except OSError:
             connection.close()
             raise

@@ -4,6 +4,8 @@ Invariants:
 
 - The worker's address is chosen before it starts, so the verifier can load its model at the same time.
 - A restart reuses the address, so the verifier's link finds the new process by itself.
+- Any user can take that address while it is free. On a Unix socket, the transport therefore checks the peer's user. On
+  TCP, a worker `with_secret` and its verifier prove a random secret to each other.
 """
 
 from __future__ import annotations
@@ -12,9 +14,11 @@ import os
 import secrets
 import socket
 import subprocess
+import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from pathlib import Path
 
 from dspark import system
 from dspark.app.instances import head_start
@@ -25,6 +29,7 @@ from dspark.process.children.child import Child
 from dspark.process.children.link import Event, Message
 from dspark.process.children.restart import QUICK_RESTARTS
 from dspark.process.children.supervisor import Supervisor
+from dspark_proto.transports import Security
 from dspark_workers.activity import Activity
 
 READY_PREFIX = "worker ready "
@@ -92,6 +97,10 @@ class LocalWorkers:
         self._stopped: list[LocalWorker] = []
         self.endpoints = [worker.endpoint for worker in workers]
 
+    def security_of(self, endpoint: str) -> Security:
+        """Return what protects the link to the worker at `endpoint`."""
+        return next(worker.security for worker in self._workers if worker.endpoint == endpoint)
+
     @property
     def is_ready(self) -> bool:
         """Whether all workers have been started, and at least one has become ready since."""
@@ -128,6 +137,7 @@ class LocalWorker:
         scheme: the transport that it listens on.
         environment: variables that it gets in addition to those of this process.
         low_priority: whether to lower its priority, so that it runs mostly while this process waits.
+        with_secret: whether it serves only a verifier that has its `security`.
     """
 
     def __init__(
@@ -140,6 +150,7 @@ class LocalWorker:
         scheme: str = "tcp",
         environment: Mapping[str, str] | None = None,
         low_priority: bool = False,
+        with_secret: bool = False,
     ) -> None:
         self._arguments = list(arguments)
         self._low_priority = low_priority
@@ -152,6 +163,11 @@ class LocalWorker:
         self._port = None if scheme == "plain+ipc" else ReservedPort()
         address = f"127.0.0.1:{self._port.number}" if self._port else f"@dspark-{secrets.token_hex(6)}"
         self.endpoint = f"{scheme}://{address}"
+        # No user can read loopback, and each worker has its own secret, so nobody can relay to another worker either.
+        self.security = Security(
+            pinned_psk=secrets.token_hex(32).encode() if with_secret else None, private_network=True
+        )
+        self._secret_folder = ExitStack()
         self.activity: Activity | None = None
         """The worker's report on its last second. It sends one only if `environment` sets `TO_PARENT`."""
         """The `DraftSpeed` that a worker with `--report-speed` reports before it is ready."""
@@ -213,6 +229,7 @@ class LocalWorker:
         """Terminate the child and wait for it. Kill it after `STOP_TIMEOUT_S`, or at once without `drains`."""
         self.ask_to_stop()
         self._supervisor.stop(STOP_TIMEOUT_S if drains else 0)
+        self._secret_folder.close()
 
     def ask_to_stop(self) -> None:
         """Signal the child to exit and stop restarting it, without waiting. A second call sends no second signal."""
@@ -234,7 +251,7 @@ class LocalWorker:
             options = pinned_names.locate_models(self._arguments)
         except WeightsChangedError as error:
             raise OSError(str(error)) from None  # the server goes on without this worker
-        arguments = ["--listen", self.endpoint, "--parent-pid", str(os.getpid()), *options]
+        arguments = ["--listen", self.endpoint, "--parent-pid", str(os.getpid()), *self._hand_over_secret(), *options]
         environment = {**progress.make_child_environment(), **self._environment}
         if child := head_start.take_worker(environment):
             child.on_output = self._relay_line
@@ -254,11 +271,22 @@ class LocalWorker:
             system.lower_priority(child.pid)
         return child
 
+    def _hand_over_secret(self) -> list[str]:
+        """Write the secret into a private file, which lasts until the child is ready, and return the options for it."""
+        self._secret_folder.close()
+        if self.security.pinned_psk is None:
+            return []
+        secret_file = Path(self._secret_folder.enter_context(tempfile.TemporaryDirectory(prefix="dspark-")), "secret")
+        with open(secret_file, "xb", opener=system.open_private) as file:
+            file.write(self.security.pinned_psk)
+        return ["--secret-file", str(secret_file), "--private-network"]
+
     def _relay_line(self, line: str) -> None:
         self._log(logs.relayed(self._name, line))
 
     def _receive(self, message: Message) -> None:
         if message["event"] == Event.READY:
+            self._secret_folder.close()
             self.was_ready_since_start = True
         elif message["event"] == Event.ACTIVITY:
             self.activity = Activity(*message["values"])

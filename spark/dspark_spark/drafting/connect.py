@@ -129,10 +129,12 @@ def open_with_local_drafter(
     `joined` returns the paired machines, and is None if none can join. Without other machines there is nothing to
     choose, so rounds do not pay for a choice.
     """
-    here = replace(maker, security=NO_SECURITY)
 
     def member_at(endpoint: str) -> Member:
-        return here.make([WorkerLine(endpoint)])[0]
+        security = NO_SECURITY  # the endpoint of a paired machine is in this process, and the pairing protects the rest
+        if local_drafter is not None and endpoint in local_drafter.endpoints:
+            security = local_drafter.security_of(endpoint)
+        return replace(maker, security=security).make([WorkerLine(endpoint)])[0]
 
     if local_drafter is not None and not named and joined is None:
         return _link_or_pool([replace(member_at(endpoint), place="own") for endpoint in local_drafter.endpoints]), None

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from dspark.process import logs
+from dspark_proto.transports import Security
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.leases import WorkerStatus
 from dspark_spark.drafting.pool_members import Member
@@ -26,6 +27,9 @@ class LocalDrafter(Protocol):
 
     @property
     def endpoints(self) -> Sequence[str]: ...
+
+    def security_of(self, endpoint: str) -> Security:
+        """Return what protects the link to one of `endpoints`."""
 
     @property
     def is_ready(self) -> bool:
