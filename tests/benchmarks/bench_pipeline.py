@@ -4,6 +4,7 @@
     python -m tests.benchmarks.bench_pipeline sleeping [--plot FILE]
     python -m tests.benchmarks.bench_pipeline waiting
     python -m tests.benchmarks.bench_pipeline large TARGET
+    python -m tests.benchmarks.bench_pipeline encryption [--layouts NAME...] [--row-seconds S]
 
 `real` compares a server and a `dspark join --compute`, on one core each, with a server on one core. A second such
 server is the control. Each repetition asks all of them the same, in shuffled order. The texts of the stages and of the
@@ -17,6 +18,10 @@ host's cable, as they would behind a switch.
 one sleeping machine. They arrive at evenly spread moments.
 
 `large` serves a model on four machines that each have too little memory for it, and reports what they took.
+
+`encryption` compares links that the secret encrypts with links in the clear, for the default model: to a remote worker,
+between two stages, and between two ranks. Each machine has one core, and the cable has no limit, which hides no cost.
+The two servers of a row take turns for `--row-seconds`. A worker drafts in every round, and ranks have no drafter.
 
 The requests of `real` are greedy, and its chats are timed with their prompts cached.
 """
@@ -42,6 +47,7 @@ from typing import NamedTuple
 
 import httpx
 
+from dspark.app.options.common import DEFAULT_TARGET
 from dspark.bench.processes import RestartableProcess, process_tree, rss_kib
 from dspark.models.files.gguf_source import find_block
 from dspark.reports.tables import as_columns
@@ -165,6 +171,27 @@ class Testbed:
         host = self.start(self.hosts.first, command, core=core, **environment)  # it stops first, so no stage is lost
         return Server(host.wait_ready(TIMEOUT_S).split()[0], [host, *others])
 
+    def serve_with_secret(self, layout, options, cores):
+        """Start the default model with a worker, a second stage or a second rank on the second machine."""
+        common = ["--threads", 1, "--slots", 16, "--max-context", 1024, "--secret-file", self._secret_file, *options]
+        serve = [*DSPARK, "serve", "--port", 0, "--join-listen", "off", "--prefix-cache-gib", 0, *common]
+        if layout in ("worker", "dense"):
+            address = f"{self.hosts.second.address}:{self._take_port()}"
+            other_words = [*DSPARK, "worker", "--target", DEFAULT_TARGET, "--listen", address, *common]
+            serve += ["--workers", 0, "--worker", address, "--fixed-depth", "--draft-deadline-ms", 60_000]
+            if layout == "dense":
+                serve += ["--speculative-config", '{"method": "dspark", "draft_support": "dense"}']
+        else:
+            serve += ["--nnodes", 2, "--master-addr", self.hosts.first.address, "--master-port", self._take_port()]
+            serve += ["--spec-method", "dspark", "--num-speculative-tokens", 0]
+            serve += ["--pipeline-parallel-size", 2] if layout == "stages" else []
+            other_words = [*serve, "--node-rank", 1]
+        other = self.start(self.hosts.second, other_words, core=cores[1])
+        host = self.start(self.hosts.first, serve, core=cores[0])
+        server = Server(host.wait_ready(TIMEOUT_S).split()[0], [host, other])
+        wait_until(lambda: all(worker["state"] == "up" for worker in server.read_facts()["workers"]), TIMEOUT_S, 0.5)
+        return server
+
     def serve_paired(self, layout, options, cores, program=DSPARK):
         """Start a server and a paired machine, and wait until that computes."""
         address = f"{self.hosts.first.address}:{self._take_port()}"
@@ -222,12 +249,14 @@ def time_prefill(server, token_count):
     return token_count / (time.perf_counter() - started_s), answer["choices"][0]["text"]
 
 
-def time_chats(server, questions, max_tokens):
+def time_chats(server, questions, max_tokens, **sampling):
     """Return the tokens per second of chats that run at the same time and have cached prompts, and their texts."""
 
     def ask(question, token_count=max_tokens):
         messages = [{"role": "user", "content": question}]
-        return server.post("/v1/chat/completions", messages=messages, max_tokens=token_count, ignore_eos=True)
+        return server.post(
+            "/v1/chat/completions", messages=messages, max_tokens=token_count, ignore_eos=True, **sampling
+        )
 
     for question in questions:
         ask(question, token_count=1)
@@ -333,6 +362,45 @@ def run_real(testbed, options):
     print(as_columns(table, str.ljust))
 
 
+ENCRYPTION_ROWS = {
+    "worker": {
+        "chat, remote worker": lambda server, asked: time_chats(server, asked[:1], 48),
+        "16 streams, remote worker": lambda server, asked: time_chats(server, asked, 12),
+    },
+    # Only a sampled request without a seed gets the draft distributions.
+    "dense": {"chat, dense replies": lambda server, asked: time_chats(server, asked[:1], 48, temperature=0.7)},
+    "stages": {"prefill, two stages": lambda server, _asked: time_prefill(server, 768)},
+    "ranks": {"chat, two ranks": lambda server, asked: time_chats(server, asked[:1], 32)},
+}
+"""The workloads of each layout, as functions of a server and 16 questions."""
+
+
+def run_encryption(testbed, options):
+    cores = sorted(os.sched_getaffinity(0))[:2]
+    testbed.hosts.set_cable(Cable())
+    table = [["row", "clear, tokens/s", "encrypted over clear", "repetitions"]]
+    for layout in options.layouts:
+        clear = testbed.serve_with_secret(layout, ["--private-network"], cores)
+        encrypted = testbed.serve_with_secret(layout, [], cores)
+        for server in (clear, encrypted):
+            time_chats(server, QUESTIONS[:1], 8)
+        for name, measure in ENCRYPTION_ROWS[layout].items():
+            clear_speeds, encrypted_speeds = [], []
+            turns = [(clear, clear_speeds), (encrypted, encrypted_speeds)]
+            until_s = time.monotonic() + options.row_seconds
+            while not clear_speeds or time.monotonic() < until_s:
+                asked = Random(f"{name} {len(clear_speeds)}").sample(QUESTIONS, 16)
+                turns.reverse()
+                for server, speeds in turns:
+                    speeds.append(measure(server, asked)[0])
+            ratio = summarize_ratios(encrypted_speeds, clear_speeds, digits=3)
+            table.append([name, f"{harmonic_mean(clear_speeds):.1f}", ratio, str(len(clear_speeds))])
+            print("  ".join(table[-1]), file=sys.stderr, flush=True)
+        for node in (*clear.nodes, *encrypted.nodes):
+            node.stop()
+    print(as_columns(table, str.ljust))
+
+
 def run_large(testbed, options):
     household = Household(testbed.folder, testbed.stack, testbed.hosts)
     names = ("ann", "bob", "cy")
@@ -432,10 +500,10 @@ def run_sleeping(testbed, options):
     print(as_columns(rows, str.ljust))
 
 
-def summarize_ratios(speeds, base_speeds):
+def summarize_ratios(speeds, base_speeds, digits=2):
     """Return the ratio of the total times for equal work, with the range of the single ratios."""
     ratios = [speed / base for speed, base in zip(speeds, base_speeds, strict=True)]
-    return f"{harmonic_mean(speeds) / harmonic_mean(base_speeds):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+    return f"{harmonic_mean(speeds) / harmonic_mean(base_speeds):.{digits}f} ({min(ratios):.2f} to {max(ratios):.2f})"
 
 
 def main():
@@ -463,6 +531,10 @@ def main():
     large = modes.add_parser("large")
     large.add_argument("--memory-gb", type=float, default=6.5, help="the memory that each machine is told it has")
     large.set_defaults(run=run_large)
+    encryption = modes.add_parser("encryption")
+    encryption.add_argument("--layouts", nargs="+", choices=ENCRYPTION_ROWS, default=list(ENCRYPTION_ROWS))
+    encryption.add_argument("--row-seconds", type=float, default=30, help="no repetition of a row begins after this")
+    encryption.set_defaults(run=run_encryption)
     for mode in (real, large):
         mode.add_argument("target", help="a model that is on this machine already, as is its drafter")
     for mode in (real, sleeping):

@@ -107,7 +107,7 @@ def spark(
     conflicts.check(context.params)
     context.with_resource(kept_files.keeping())
     if place.rank > 0:
-        groups.follow_verifier(place, requested, link.secret_file)
+        groups.follow_verifier(place, requested, link)
         return
 
     rank_options = place.share_of(requested)
@@ -212,7 +212,7 @@ def worker(
     if draft_quantization is not None:
         engine_options = replace(settings.engine_options, draft_quantization=draft_quantization)
         settings = replace(settings, engine_options=engine_options)
-    groups.run_worker(place, options, link.secret_file, settings)
+    groups.run_worker(place, options, link, settings)
 
 
 def _needs_worker(target: DescribedTarget, speculative: str) -> bool:

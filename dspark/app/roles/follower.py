@@ -8,4 +8,4 @@ from dspark.app.serving import default_pair, groups
 
 def run(request: ServeRequest) -> None:
     model, _ = default_pair.choose(request.model, request.options.http, request.speculative, request.is_given)
-    groups.follow_verifier(request.place, model, request.options.link.secret_file)
+    groups.follow_verifier(request.place, model, request.options.link)

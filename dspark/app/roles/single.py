@@ -31,7 +31,7 @@ from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
 from dspark.models.config import EmbeddingModelError
 from dspark.models.files import kept_files
 from dspark.startup.worker_origin import WorkerOrigin
-from dspark_proto.transports.endpoint import completed
+from dspark_proto.transports.endpoint import PLAIN_IPC, completed
 
 if TYPE_CHECKING:
     from dspark.app.joining.paired_machines import PairedMachines
@@ -123,6 +123,7 @@ class Start:
             options.drafting,
             restart=request.options.restart_worker,
             scheme=QUICKEST_SCHEME,
+            with_secret=QUICKEST_SCHEME != PLAIN_IPC,  # there the transport checks the user
             remembering=options.remembering,
             drains=not options.single_answer,
         ) as local_workers:

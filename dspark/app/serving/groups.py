@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from dspark import __version__
 from dspark.app.options import binding
-from dspark.app.options.settings import ModelOptions
+from dspark.app.options.settings import Link, ModelOptions
 from dspark.app.serving import model_setup, process_setup, worker_setup
 from dspark.app.serving.placement import RankPlacement
 from dspark.errors import UserError
@@ -41,7 +40,7 @@ _REMEDIES = {
 
 
 def _rank_process(
-    place: RankPlacement, options: ModelOptions, secret_file: Path | None, command: list[str], facts: dict[str, str]
+    place: RankPlacement, options: ModelOptions, link: Link, command: list[str], facts: dict[str, str]
 ) -> RankProcess:
     """Describe this rank, adding to `facts` those that verifiers and workers both compare. Raises UserError."""
     from dspark.app.serving.rank_process import RankProcess
@@ -51,7 +50,7 @@ def _rank_process(
 
     device_health.check_device(options.device)
     try:
-        secret = read_secret(secret_file) if secret_file else b""
+        secret = read_secret(link.secret_file) if link.secret_file else b""
     except TransportError as error:
         raise UserError(f"--secret-file {error}") from None
     dtype = process_setup.resolve_runtime(options).dtype
@@ -69,14 +68,14 @@ def _rank_process(
         common["the compiled library"] = "none" if step_library.library() is None else "one"
     if not dtype.startswith("packed"):
         common[_TORCH_VERSION] = packages.torch_version() or "none"
-    return RankProcess(place, command, options.device, common | facts, secret, _REMEDIES)
+    return RankProcess(place, command, options.device, common | facts, secret, _REMEDIES, link.private_network)
 
 
 def _digest(config: object) -> str:
     return hashlib.sha256(repr(config).encode()).hexdigest()[:16]
 
 
-def run_worker(place: RankPlacement, options: ModelOptions, secret_file: Path | None, settings: WorkerSettings) -> None:
+def run_worker(place: RankPlacement, options: ModelOptions, link: Link, settings: WorkerSettings) -> None:
     """Run a worker, or one rank of a sharded worker, until it is stopped. Raises GroupBrokenError."""
     if place.size == 1:
         worker_setup.serve_drafts(settings)
@@ -120,16 +119,14 @@ def run_worker(place: RankPlacement, options: ModelOptions, secret_file: Path | 
     ]
     words += ["--draft-block-size", str(settings.draft_block_size)] if settings.draft_block_size else []
     words += ["--draft-reach", str(settings.draft_reach)] if settings.draft_reach is not None else []
-    with _rank_process(place, options, secret_file, ["worker", *words], facts).joined() as group:
+    with _rank_process(place, options, link, ["worker", *words], facts).joined() as group:
         if place.rank == 0:
             worker_setup.serve_drafts(replace(settings, group=group))
         else:
             follow(replace(settings, group=group))
 
 
-def verifier_process(
-    place: RankPlacement, options: ModelOptions, engine: ModelEngine, secret_file: Path | None
-) -> RankProcess:
+def verifier_process(place: RankPlacement, options: ModelOptions, engine: ModelEngine, link: Link) -> RankProcess:
     """Describe a verifier's rank, with the facts that its group compares."""
     source = engine.source
     facts = {
@@ -151,10 +148,10 @@ def verifier_process(
     if options.kv_cache_dtype == "auto":
         omitted.update(ModelOptions.KV_CACHE_TYPES)  # or the other ranks would get fp16 instead of rank 0's default
     words = binding.arguments(process_setup.pin_runtime(options), without=omitted)
-    return _rank_process(place, options, secret_file, ["spark", *words], facts)
+    return _rank_process(place, options, link, ["spark", *words], facts)
 
 
-def follow_verifier(place: RankPlacement, options: ModelOptions, secret_file: Path | None) -> None:
+def follow_verifier(place: RankPlacement, options: ModelOptions, link: Link) -> None:
     """Run a verifier's rank above 0 until rank 0 stops. Raises GroupBrokenError."""
     options = place.share_of(options)
     process_setup.prepare(options)
@@ -162,7 +159,7 @@ def follow_verifier(place: RankPlacement, options: ModelOptions, secret_file: Pa
     from dspark_spark.stages import follower
 
     engine = model_setup.open_engine(options, place)
-    with verifier_process(place, options, engine, secret_file).joined() as group:
+    with verifier_process(place, options, engine, link).joined() as group:
         if place.is_pipeline:
             follower.follow(group, cast("PackedEngine", engine), local_size=place.local_size)
         else:

@@ -36,8 +36,7 @@ class PlacedRanks(PartSource):
         self.keeps_engine = self.restarts and model.child_options.device == "cpu"
         self._place = place
         self._verifier = verifier
-        secret_file = verifier.options.link.secret_file
-        self._process = groups.verifier_process(place, model.child_options, model.pair.engine, secret_file)
+        self._process = groups.verifier_process(place, model.child_options, model.pair.engine, verifier.options.link)
         self._group: RankGroup | None = None
         self._unreported_loss: str | None = None
 

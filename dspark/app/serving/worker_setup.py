@@ -50,6 +50,7 @@ def local_workers(
     restart: bool,
     log: Callable[[str], None] = say,
     scheme: str = "plain+tcp",
+    with_secret: bool = False,
     remembering: Remembering | None = None,
     drains: bool = True,
 ) -> Iterator[list[local_worker.LocalWorker]]:
@@ -86,7 +87,13 @@ def local_workers(
     names = ["worker"] if count == 1 else [f"worker {number}" for number in range(1, count + 1)]
     workers = [
         local_worker.LocalWorker(
-            arguments, restart=restart, log=log, name=name, scheme=scheme, low_priority=has_remote_layers
+            arguments,
+            restart=restart,
+            log=log,
+            name=name,
+            scheme=scheme,
+            low_priority=has_remote_layers,
+            with_secret=with_secret,
         )
         for name in names
     ]

@@ -13,7 +13,7 @@ from unittest import mock
 
 import numpy as np
 
-from dspark.app.options.settings import ModelOptions, Ranks
+from dspark.app.options.settings import Link, ModelOptions, Ranks
 from dspark.app.serving import groups, placement, standalone, verifier_setup
 from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.sampling.verify import Verdict
@@ -56,7 +56,7 @@ class ServedGroup:
             options, verifier.decoding.speculative, lambda line: None, worker_origin=WorkerOrigin.USER
         )
         settings = verifier_setup.spark_settings(standalone.resolve_model(options, pair), verifier)
-        process = replace(groups.verifier_process(place, options, pair.engine, None), is_quiet=True)
+        process = replace(groups.verifier_process(place, options, pair.engine, Link()), is_quiet=True)
         with process.joined(is_stuck=lambda: False) as group, self._comparing():
             yield verifier_setup.load_spark(pair, replace(settings, group=group))
 
