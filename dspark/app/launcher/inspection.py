@@ -45,7 +45,8 @@ from dspark.models.engines.engine import Options
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.shares import check_ranks
 from dspark.models.files.target_source import TargetSource
-from dspark.models.files.weight_files import has_drafter, weight_files
+from dspark.models.files.weight_digests import digest_weights
+from dspark.models.files.weight_files import has_drafter, text_weight_files, weight_files
 from dspark.process import nvidia
 from dspark.process.api_keys import read_api_keys
 from dspark.process.host_memory import free_bytes, memory_limits
@@ -229,6 +230,7 @@ def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None
         if kind == VLLM and isinstance(outline, DirectoryOutline):
             with suppress(UserError):  # vLLM has yet to download them
                 facts["gpu_bytes"] = _bytes_on_gpu(outline.files.directory)
+                facts["weights_digest"] = digest_weights(text_weight_files(outline.files.directory))
         return facts
     located = locate(name, whole)
     options = _options_of(demands)
@@ -242,6 +244,7 @@ def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None
     weight_bytes = _weight_bytes(lambda options: register.choose(source, options).footprint(), demands)
     return {
         "digest": source.identity(),
+        "weights_digest": source.weights_digest(),
         "name": source.name,
         **weight_bytes,
         **_sharding_error(source, ranks // options.pipeline_stages, "ranks"),

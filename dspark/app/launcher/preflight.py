@@ -25,6 +25,8 @@ from dspark.reports.tables import as_columns
 
 CLOCK_WARN_S = 1.0
 CLOCK_FAIL_S = 60.0
+_ALL_BYTES = "the digest of all bytes of target"
+_COPY = "copy one over the other"
 
 
 class Preflight:
@@ -192,18 +194,22 @@ class Preflight:
 
     def _compare_replicas(self, replicas: list[Replica], verdict: str) -> None:
         names = []
-        digests: dict[object, list[tuple[str, str]]] = {}
+        digests: dict[tuple[str, object], list[tuple[str, str]]] = {}
         for replica in replicas:
             host = replica.ranks[0]
             if found_offer := self.find_offer(replica):
                 names.append((host, escape_line(" ".join(found_offer.names))))
-            if "digest" in (facts := self._target_facts(replica.service, host)):
-                offer = offers.Offer.of(self._cluster, replica)
-                model = (replica.service.original or offer.target, offer.digests_whole_files)
-                digests.setdefault(model, []).append((host, facts["digest"][-12:]))
+            facts = self._target_facts(replica.service, host)
+            offer = offers.Offer.of(self._cluster, replica)
+            model = replica.service.original or offer.target
+            if "weights_digest" in facts:
+                digests.setdefault((_ALL_BYTES, model), []).append((host, facts["weights_digest"][-12:]))
+            if "digest" in facts:  # vLLM may have yet to download its weights, and then there is only this one
+                key = ("the digest of target", (model, offer.digests_whole_files))
+                digests.setdefault(key, []).append((host, facts["digest"][-12:]))
         self._agree("router", "the model's name", names, "give the groups one `served_model_name`", verdict)
-        for found in digests.values():
-            self._agree("weights", "the digest of target", found, "copy one over the other", verdict)
+        for (what, _), found in digests.items():
+            self._agree("weights", what, found, _COPY, verdict)
         hosts = list(dict.fromkeys(replica.ranks[0] for replica in replicas))
         known_hosts = [host for host in hosts if host in self._key_fingerprints]
         for host in known_hosts:
@@ -268,8 +274,12 @@ class Preflight:
                     self._note(host, check, f"{what}: {facts['warning']}", WARN)
                 else:
                     self._note(host, check, f"{what} {facts['digest'][-12:]}" if path else what)
-            digests = [(host, facts["digest"][-12:]) for host, _, facts in copies if "digest" in facts]
-            self._agree(check, f"the digest of {what}", digests, "copy one over the other")
+            self._compare_digests(check, what, [(host, facts) for host, _, facts in copies])
+
+    def _compare_digests(self, check: str, what: str, copies: list[tuple[str, dict[str, Any]]]) -> None:
+        """Compare the hosts' copies. Only those that compute a target digest all its bytes: a worker has a part."""
+        for field, title in (("digest", f"the digest of {what}"), ("weights_digest", _ALL_BYTES)):
+            self._agree(check, title, [(host, facts[field][-12:]) for host, facts in copies if field in facts], _COPY)
 
     def _agree(self, check: str, what: str, found: list[tuple[str, Any]], remedy: str, verdict: str = FAIL) -> None:
         for host, value in found[1:]:

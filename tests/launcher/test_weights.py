@@ -1,0 +1,39 @@
+"""Preflight compares every byte of the weights on the hosts that compute a target."""
+
+import shutil
+
+import pytest
+
+from dspark.app.launcher import inspection
+from dspark.app.launcher.cluster import SPARK, VLLM, WORKER
+from tests.e2e.test_different_weights import change_one_weight, model  # noqa: F401 (a fixture)
+
+pytestmark = pytest.mark.system
+
+
+@pytest.fixture
+def other(model):  # noqa: F811
+    other = shutil.copytree(model, model.with_name("other") / model.name)
+    change_one_weight(other)
+    return other
+
+
+@pytest.mark.parametrize("kind", [SPARK, VLLM, WORKER])
+def test_only_a_worker_is_not_told_apart_by_a_single_weight(kind, model, other):  # noqa: F811
+    first, second = (inspection._target(str(folder), kind, 1, False) for folder in (model, other))
+    assert first["digest"] == second["digest"]
+    assert (first == second) == (kind == WORKER)
+
+
+@pytest.mark.parametrize(
+    "groups",
+    [{"main": {"ranks": ["a", "b"]}}, {"one": {"ranks": ["a"]}, "two": {"ranks": ["b"]}}],
+    ids=["ranks", "replicas"],
+)
+def test_a_host_with_one_other_weight_fails_preflight(groups, user, model, other):  # noqa: F811
+    hosts = {"a": {}, "b": {"target": str(other)}}
+    file = user.write(target=str(model), hosts=hosts, groups=groups, router={"port": 0})
+    assert user.start(file).wait() == 3
+    failures = [line for line in user.output().splitlines() if "FAIL" in line and "weights" in line]
+    assert failures
+    assert all("the digest of all bytes of target" in line for line in failures)
