@@ -112,8 +112,11 @@ class RankGroup:
             connection.make_duplex(self.system.selector(), load_deadline_s)
         self.heartbeats.on_end(self._interrupt)
 
-    def connect(self, backend: str, device: str) -> None:
-        """Choose the backend for hidden states: auto, shm, tcp, gloo or nccl. Raises UserError if shm fails."""
+    def connect(self, backend: str, device: str, *, private_network: bool = False) -> None:
+        """Choose the backend for hidden states: auto, shm, tcp, gloo or nccl.
+
+        Raises UserError if shm fails, or if gloo or NCCL would connect hosts on a network that is not private.
+        """
         route = self.connections[0].socket
         is_local = self._vote(route.getsockname()[0] == route.getpeername()[0])
         if backend == "shm" or (is_local and backend != "tcp"):
@@ -122,13 +125,19 @@ class RankGroup:
             raise UserError(
                 "--distributed-backend shm needs the compiled library, and one /dev/shm with room for all: use auto"
             )
+        may_be_in_clear = is_local or private_network
         if backend == "auto":
             # Ranks on one host need no torch, so a full /dev/shm must not make them ask for it.
-            prefers_tcp = self.size == 2 or (is_local and not packages.has("torch"))
+            prefers_tcp = self.size == 2 or not may_be_in_clear or (is_local and not packages.has("torch"))
             on_cpus = "shm" if self._shared else "tcp" if prefers_tcp else "gloo"
             backend = "nccl" if device.startswith("cuda") else on_cpus
         self.backend = backend
         if backend in ("gloo", "nccl"):
+            if not may_be_in_clear:
+                raise UserError(
+                    f"{backend} cannot encrypt its traffic between hosts: if nobody else can read this network, give "
+                    "all ranks --private-network, and otherwise --distributed-backend tcp, which is slower"
+                )
             from dspark.parallel.torch_backend import TorchBackend
 
             self._vote(True)  # importing torch can take longer than a step may

@@ -125,8 +125,6 @@ def gather(listener: socket.socket, me: RankInfo, check: Callable[[], None] = la
 
     Raises UserError for ranks that differ, GroupBrokenError that names those that did not come.
     """
-    if not me.secret and not ipaddress.ip_address(listener.getsockname()[0]).is_loopback:
-        logger.warning("whoever reaches --master-port can join this group: give all ranks a --secret-file")
     encryption = RankEncryption(me.rank, me.secret, encrypts=me.encrypts)
     epoch = secrets.token_hex(8)
     until = time.monotonic() + me.deadline_s

@@ -8,7 +8,8 @@ import typer
 from typer.testing import CliRunner
 
 from dspark.app import cli
-from dspark.app.serving import cores, groups
+from dspark.app.options.settings import Ranks
+from dspark.app.serving import cores, groups, placement
 from dspark.models.engines import arithmetic
 from dspark.models.engines.packed import engine as packed_engine
 from dspark.process import packages
@@ -19,7 +20,7 @@ def started(monkeypatch):
     """Gives the words for the other ranks and the facts that they must have, for a rank with this command line."""
     seen = []
 
-    def process(_place, _machine, _secret_file, command, facts):
+    def process(_place, _machine, _link, command, facts):
         seen.append((command, facts))
         raise typer.Exit(7)
 
@@ -115,3 +116,19 @@ def test_nodes_compare_every_version_of_the_arithmetic(facts_of_node):
 def test_nodes_compare_torch_if_it_replaces_the_packed_engine(facts_of_node, tiny_pair):
     assert packages.torch_version() not in facts_of_node().values()
     assert packages.torch_version() in facts_of_node(target=tiny_pair.target).values()
+
+
+@pytest.mark.parametrize("command", ["serve", "spark", "worker"])
+@pytest.mark.parametrize("layout", ["--node-rank=0", "--node-rank=1", "--pipeline-parallel-size=2"])
+def test_nodes_beyond_loopback_need_a_secret_even_on_a_private_network(command, layout):
+    if command == "worker" and "pipeline" in layout:
+        layout = "--tensor-parallel-size=4"
+    words = [command, "--target=/no/model", "--nnodes=2", "--master-addr=192.0.2.7", "--private-network", layout]
+    result = CliRunner().invoke(cli.app, words)
+    assert "ranks that meet at 192.0.2.7 need a secret" in f"{result.exception} {result.output}"
+
+
+def test_the_ranks_of_torchrun_on_one_node_meet_on_loopback():
+    environment = {"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "desk.lan", "MASTER_PORT": "1"}
+    assert placement.place(Ranks(), environment | {"LOCAL_WORLD_SIZE": "2"}).meets_on_loopback
+    assert not placement.place(Ranks(), environment).meets_on_loopback

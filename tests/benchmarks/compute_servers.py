@@ -44,6 +44,7 @@ from dspark_proto.join.messages import COMPUTE
 from tests.benchmarks.llama_servers import NEVER, LlamaServer, Peer
 from tests.lab.chaos.joined_cluster import pair_stores
 from tests.lab.two_hosts import TwoHosts
+from tests.support.proxy_faults import write_secret
 
 CABLE_BYTES = "cable_bytes"
 EXCHANGE_SECONDS = ("rank_0_exchange_seconds", "rank_1_exchange_seconds")
@@ -192,6 +193,7 @@ class ComputePair(FirstSide):
 def create_gathering_group(name: str, testbed: Testbed) -> FirstSide:
     """Return a group of `--nnodes 2`, whose default exchange keeps a single machine's bits."""
     meeting = ["--nnodes", "2", "--master-addr", testbed.hosts.first.address, "--distributed-backend", "tcp"]
+    meeting += ["--secret-file", str(write_secret(testbed.folder)), "--private-network"]
     server = FirstSide(name, testbed, meeting)
     server.far = SecondSide(testbed, FirstSide(f"rank 1 of {name}", testbed, [*meeting, "--node-rank", "1"]).child)
     return server

@@ -188,6 +188,35 @@ def test_a_rank_that_encrypts_does_not_follow_rank_0_into_the_clear(port):
         RankGroup(meeting, 1, 1).close()
 
 
+@pytest.mark.parametrize(
+    ("backend", "device", "private_network", "chosen"),
+    [
+        ("auto", "cpu", False, "tcp"),
+        ("auto", "cpu", True, "gloo"),
+        ("gloo", "cpu", False, None),
+        ("auto", "cuda", False, None),
+    ],
+)
+def test_gloo_and_nccl_connect_hosts_only_on_a_private_network(
+    port, monkeypatch, backend, device, private_network, chosen
+):
+    monkeypatch.setattr(RankGroup, "_vote", lambda self, vote, real=RankGroup._vote: real(self, False))  # not one host
+    address = port.getsockname()
+
+    def connect(rank):
+        me = replace(LEADER, rank=rank, size=3)
+        group = RankGroup(rendezvous.join(*address, me) if rank else rendezvous.gather(port, me), 120, 120)
+        stack.callback(group.close)
+        try:
+            group.connect(backend, device, private_network=private_network)
+        except UserError as error:
+            return None if "--private-network" in str(error) else error
+        return group.backend
+
+    with ExitStack() as stack:
+        assert on_all(range(3), connect) == [chosen] * 3
+
+
 def meet_through(forwarder, listener, pool):
     gathered = pool.submit(rendezvous.gather, listener, LEADER)
     joined = rendezvous.join("127.0.0.1", forwarder.port, FOLLOWER)

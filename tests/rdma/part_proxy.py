@@ -22,7 +22,7 @@ def test_no_request_fails_and_no_token_changes(tmp_path):
     before = cable.counters()
     with ExitStack() as stack:
         with patch.dict(os.environ, cable.WORKERS_END):
-            worker = stack.enter_context(child("worker", *options))
+            worker = stack.enter_context(child("worker", *options, "--private-network"))
         worker.wait_for("(worker ready)")
         check_serving_through_proxy_faults(pair, ADDRESS, secret_file, CLIENT_PAUSE_S)
     seen = cable.counters() - before

@@ -19,7 +19,7 @@ from tests.support.processes import child, wait_until
 
 PAIR = TinyPair(*(Path(os.environ.get("PAIR", ""), name) for name in ("target", "drafter")))
 ADDRESS = "ucx://10.77.0.1:7777"
-SECRET = ("--secret-file", "/tmp/link.secret")
+SECRET = ("--secret-file", "/tmp/link.secret", "--private-network")
 PATH = r"rc_verbs.* on rxe1:1, GID \d \(10\.77\.0\.2, RoCE v2\)"
 
 

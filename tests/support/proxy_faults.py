@@ -142,7 +142,9 @@ def check_serving_through_proxy_faults(pair, address, secret_file, pause_s):
     """Start a verifier for the worker at `address`, and inject the faults under load. Clients pause for `pause_s`."""
     options = ["--target", str(pair.target), "--threads", "1", "--slots", "4", "--max-context", "256", "--port", "0"]
     options += ["--speculative-config", pair.speculative(), "--fixed-depth", "--no-copy", "--draft-deadline-ms", "500"]
-    with child("spark", "--worker", address, "--secret-file", str(secret_file), *options) as started:
+    with child(
+        "spark", "--worker", address, "--secret-file", str(secret_file), "--private-network", *options
+    ) as started:
         verifier = Verifier(started)
         with under_load(verifier, pause_s):
             inject_faults(verifier)

@@ -101,6 +101,7 @@ def spark(
     """
     speculative = shorthands.merge_into(decoding.speculative)
     place = placement.place(ranks)
+    link_keys.check_ranks_have_secret(place, link)
     requested = read_model_options(context, parsed, model)
     logs.start(place.name("spark"))
     progress.set_deadline(http.progress_deadline_s)
@@ -193,6 +194,7 @@ def worker(
     from dspark.hub import hub
 
     place = find_place(ranks, parent_pid)
+    link_keys.check_ranks_have_secret(place, link)
     logs.start(place.name("worker"))
     if parent_pid is not None:
         end_with_parent(parent_pid)

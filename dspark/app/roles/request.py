@@ -22,7 +22,7 @@ from dspark.app.options.settings import (
     Remembering,
     Shorthands,
 )
-from dspark.app.serving import placement
+from dspark.app.serving import link_keys, placement
 from dspark.app.serving.placement import RankPlacement
 from dspark.process import progress
 
@@ -170,6 +170,7 @@ def read_request(context: typer.Context, options: ServeOptions) -> ServeRequest:
     }
     # A gateway's other options are only defaults, which a model's section may override.
     conflicts.check(context.params | circumstances, only=conflicts.SEVERAL_MODELS if is_gateway else None)
+    link_keys.check_ranks_have_secret(place, options.link)
     return ServeRequest(
         context=context,
         options=options,

@@ -10,6 +10,7 @@ from dspark.app.options.settings import Link
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
+    from dspark.app.serving.placement import RankPlacement
     from dspark_proto.transports import Security, TlsFiles
 
 
@@ -21,6 +22,16 @@ def check_key_sets(link: Link) -> None:
         raise UserError("--curve-*: give both the secret key and the file of public keys")
     if any(tls) and not all(tls):
         raise UserError("--tls-*: give all of --tls-ca, --tls-certificate and --tls-key")
+
+
+def check_ranks_have_secret(place: RankPlacement, link: Link) -> None:
+    """Raise UserError if ranks would meet beyond loopback without a secret, where anybody could join them."""
+    inherits_secret = place.owns_group or place.options.local_rank > 0
+    if place.size > 1 and not (inherits_secret or link.secret_file or place.meets_on_loopback):
+        raise UserError(
+            f"ranks that meet at {place.address} need a secret, or anybody could join them and read all prompts: make "
+            "one with `(umask 077; openssl rand -base64 32 > link.secret)`, and give it to all nodes as --secret-file"
+        )
 
 
 def link_security(link: Link) -> Security:

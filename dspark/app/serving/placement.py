@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import os
 from collections.abc import MutableMapping
 from dataclasses import dataclass, replace
@@ -49,6 +50,14 @@ class RankPlacement:
     def meeting_address(self) -> str:
         """The address at which the ranks meet. Those of one node stay off the network, whatever torchrun names."""
         return "127.0.0.1" if self.is_one_node and not self.options.master_addr else self.address
+
+    @property
+    def meets_on_loopback(self) -> bool:
+        """Whether only this machine can reach rank 0. Any name but `localhost` may make it listen on all interfaces."""
+        try:
+            return ipaddress.ip_address(self.meeting_address).is_loopback
+        except ValueError:
+            return self.meeting_address == "localhost"
 
     @property
     def is_pipeline(self) -> bool:

@@ -87,7 +87,8 @@ class RankProcess:
             with group.together(), device_health.probe_on_error(self.device):
                 if self.device.startswith("cuda") and not self.place.is_one_node:
                     warn_of_memlock()
-                group.connect("tcp" if self.place.is_pipeline else options.distributed_backend.value, self.device)
+                backend = "tcp" if self.place.is_pipeline else options.distributed_backend.value
+                group.connect(backend, self.device, private_network=self.private_network)
                 yield group
 
     def _meet(self, stack: ExitStack) -> rendezvous.Membership:

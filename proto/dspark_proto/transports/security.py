@@ -139,7 +139,7 @@ def check_listen(endpoint: str, security: Security) -> None:
 
 
 def check_fits(endpoint: str, security: Security) -> None:
-    """Refuse keys that the endpoint's transport would ignore, and TLS without certificates.
+    """Refuse keys that the transport would ignore, TLS without certificates, and UCX on a network that is not private.
 
     Raises :class:`TransportError`.
     """
@@ -150,6 +150,11 @@ def check_fits(endpoint: str, security: Security) -> None:
         raise TransportError(f"{endpoint}: TLS certificates are for {TLS_TCP}://")
     if security.tls is None and scheme == TLS_TCP:
         raise TransportError(f"{endpoint}: give the TLS certificates (CA, certificate and key)")
+    if scheme == UCX and not is_local(endpoint) and not security.private_network:
+        raise TransportError(
+            f"{endpoint}: UCX cannot be encrypted: if nobody else can read this network, give both ends "
+            f"--private-network, and otherwise use {ZEROMQ_TCP}://"
+        )
 
 
 def read_private(path: Path) -> bytes:

@@ -69,8 +69,8 @@ class Ranks:
     distributed_backend: Annotated[
         Backend,
         Option(
-            help="How ranks exchange data. 'auto' takes nccl on GPUs; on CPUs it takes shm on one host, tcp between "
-            "two ranks, and gloo otherwise."
+            help="How ranks exchange data. 'auto' takes nccl on GPUs; on CPUs it takes shm on one host and tcp between "
+            "hosts, or gloo for more than two ranks with --private-network."
         ),
     ] = Backend.AUTO
     tp_sampler: Annotated[
