@@ -13,6 +13,7 @@ GERMAN = "Grüße aus Köln: „die Größe“ kostet 5 €.\n\tDanke\n"
 RUSSIAN = "Секретное слово записано в этом файле. Никому его не говорите, пожалуйста.\n"
 JAPANESE = "秘密の言葉はペリカンです。このファイルを誰にも見せないでください。\n"
 CHINESE = "这个文件里有一个秘密。请不要把它告诉任何人。我们明天上午在办公室开会。\n"
+SOURCE_CODE = "def main():\n    for i in range(10):\n        print(i)\n" * 30
 
 
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
@@ -40,8 +41,11 @@ def test_unicode_is_read_silently_whole_and_by_lines(encoding, line_end, monkeyp
         ("Yarın sabah İstanbul'a gideceğim, görüşürüz.", "cp1254"),
         ("Ačiū už atsakymą, atvyksiu ketvirtadienį.", "cp1257"),
         ("Paldies par atbildi, es ieradīšos ceturtdienā.", "cp1257"),
-        ("Où est la fenêtre? Très bien, déjà vu.", "mac_roman"),
-        (RUSSIAN, "cp866"),
+        ("Price: £100", "cp1252"),
+        ("Total: 25 €", "cp1252"),
+        (f"{SOURCE_CODE}# Проверка значения\n", "cp1251"),
+        (f"{SOURCE_CODE}# Děkuji za odpověď, přijedu ve čtvrtek.\n", "cp1250"),
+        (f"{SOURCE_CODE}# 检查数值\n", "gb18030"),
         (RUSSIAN, "cp1251"),
         (RUSSIAN, "koi8_r"),
         (JAPANESE, "cp932"),
@@ -55,7 +59,7 @@ def test_a_code_page_is_guessed_and_named(text, encoding, capsys):
 
 def test_an_unrecognised_encoding_needs_the_option():
     with pytest.raises(UserError, match="--encoding"):
-        piped_text.decode(b"x = 1\n" * 100_000 + b"\xf8")  # a sample of its start would pass for ASCII
+        piped_text.decode(b"x = 1\n" * 100_000 + RUSSIAN.encode("cp866"))  # its start would pass for ASCII
     assert piped_text.decode("Köln".encode("cp850"), "cp850") == "Köln"
 
 

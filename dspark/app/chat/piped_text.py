@@ -117,7 +117,11 @@ def _detect_encoding(raw: bytes, source: str) -> str:
     """Return the encoding that chardet finds. Raises UserError for a binary file, or if it is unsure."""
     import chardet  # UTF-8 need not wait for this import
 
-    detected = chardet.detect(raw, prefer_superset=True, max_bytes=len(raw))
+    # ASCII lines, as in source code, would outweigh the few lines that show the code page. UTF-16 must stay whole.
+    sample = raw if b"\0" in raw else b"\n".join(line for line in raw.split(b"\n") if not line.isascii())
+    # In the code pages of DOS and of old Macs, a lone £ or € would pass for a Greek or Hebrew letter.
+    era = chardet.EncodingEra.MODERN_WEB
+    detected = chardet.detect(sample, encoding_era=era, prefer_superset=True, max_bytes=len(sample))
     encoding = detected["encoding"]
     if encoding is None:
         raise UserError(f"{source} {_NOT_TEXT}")
