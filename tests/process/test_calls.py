@@ -113,3 +113,9 @@ def test_a_running_call_and_its_descendants_can_be_ended(child, how):
     with pytest.raises(ChildEndedError):
         connection.call("block", timeout_s=PATIENCE_S, while_waiting=end)
     wait_until(lambda: has_ended(grandchild_pid))
+
+
+def test_a_child_of_another_protocol_version_is_refused_with_the_remedy(child, monkeypatch):
+    monkeypatch.setattr("dspark.process.children.link.PROTOCOL_VERSION", "0")
+    with pytest.raises(ChildError, match=r"the child cannot be started: .* restart the server"):
+        child.connect().call("echo", timeout_s=PATIENCE_S)

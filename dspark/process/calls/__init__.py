@@ -6,6 +6,7 @@ between them. A child that is a server of its own, with heartbeats and restarts,
 Invariants:
 
 - The child ends when its standard input is closed, and therefore with its parent. It takes its descendants along.
+- A child refuses a parent with another `link.PROTOCOL_VERSION`, since the package may have been upgraded meanwhile.
 - Calls have numbers, so several threads may call at once.
 - Only JSON and bytes cross the pipes. What a function or a library prints goes to the child's log.
 """

@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 from dspark import system
 from dspark.process import child_processes
 from dspark.process.calls.messages import Reply, encode_header, read_message, write_message
+from dspark.process.children import link
 
 Handler = Callable[..., Reply]
 """A function of the child. It gets the call's payload, and then the call's arguments."""
@@ -24,6 +25,7 @@ def serve(make_handlers: Callable[[], Mapping[str, Handler]], background_functio
 
     Functions take turns in the main thread. `background_functions` take turns in a second thread.
     """
+    link.exit_if_parent_has_other_version()
     system.disable_crash_reports()
     input_descriptor, output_descriptor = child_processes.take_over_pipes()
     calls = os.fdopen(input_descriptor, "rb")

@@ -21,6 +21,7 @@ from typing import Any
 
 from dspark.process import child_processes, progress
 from dspark.process.calls.messages import Reply, encode_header, read_message, write_message
+from dspark.process.children import link
 from dspark.process.children.child import Child
 from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
 
@@ -118,7 +119,7 @@ class Connection:
                 has_link=False,  # a call's deadline also covers a child that is frozen
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                env={**os.environ, **(environment or {})},
+                env={**os.environ, **(environment or {}), link.PROTOCOL_VARIABLE: link.PROTOCOL_VERSION},
             )
         except OSError as error:
             raise ChildError(f"{title} cannot be started ({error.strerror})") from None
@@ -218,7 +219,10 @@ class Connection:
         last_log_line = next(filter(None, reversed(list(child.tail))), "")
         ended = ChildEndedError(self._title, child.explain_end(), child.process.returncode, last_log_line)
         for future in futures:
-            future.set_exception(BystanderError(str(ended)) if len(futures) > 1 else ended)
+            if ended.exit_status == link.OTHER_VERSION_STATUS:  # no call has caused this, and none is worth repeating
+                future.set_exception(ChildError(f"{self._title} cannot be started: {link.OTHER_VERSION}"))
+            else:
+                future.set_exception(BystanderError(str(ended)) if len(futures) > 1 else ended)
 
     def _deliver(self, header: dict[str, Any], payload: bytes) -> None:
         with self._lock:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -22,8 +23,14 @@ from dspark.process import progress
 VARIABLE = "DSPARK_PARENT_LINK"
 """The environment variable that tells a child where its link is."""
 PROTOCOL_VERSION = "1"
-"""The version of a child's hidden options and messages. Raise it with a change that the last release cannot follow."""
+"""The version of a child's hidden options, its messages, and its functions under `process.calls`.
+
+Raise it with a change that the last release cannot follow.
+"""
 PROTOCOL_VARIABLE = "_DSPARK_PARENT_PROTOCOL"
+OTHER_VERSION = "another release of dspark was installed while this server ran: restart the server"
+OTHER_VERSION_STATUS = 76
+"""The exit status of a child that refuses its parent. It is EX_PROTOCOL of sysexits.h."""
 ORPHAN_TIMEOUT_S = 30.0
 """The time that a child gets to clean up after its parent's death."""
 
@@ -59,11 +66,16 @@ def connect() -> None:
     global _descriptor
     if name := os.environ.pop(VARIABLE, None):  # removed, so that no grandchild takes it
         _descriptor = system.open_inherited_pipe(name)
-        if os.environ.pop(PROTOCOL_VARIABLE, None) != PROTOCOL_VERSION:
-            reason = "another release of dspark was installed while this server ran: restart the server"
-            send(Event.FAILURE, reason=reason)
-            raise SystemExit(f"dspark: {reason}")
+        exit_if_parent_has_other_version()
         threading.Thread(target=_send_heartbeats, name="dspark-heartbeat", daemon=True).start()
+
+
+def exit_if_parent_has_other_version() -> None:
+    """End this child with the remedy and `OTHER_VERSION_STATUS`, unless its parent has the same `PROTOCOL_VERSION`."""
+    if os.environ.pop(PROTOCOL_VARIABLE, None) != PROTOCOL_VERSION:
+        send(Event.FAILURE, reason=OTHER_VERSION)
+        print(f"dspark: {OTHER_VERSION}", file=sys.stderr, flush=True)
+        raise SystemExit(OTHER_VERSION_STATUS)
 
 
 def send(event: Event, **fields: object) -> bool:
