@@ -1,12 +1,9 @@
-"""Starts and ends the Python child processes with which dspark talks over their standard input and output."""
+"""Starts the Python child processes with which dspark talks over their standard input and output."""
 
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
-from contextlib import suppress
-from typing import Any
 
 
 def module_command(module: str, *arguments: str) -> list[str]:
@@ -28,13 +25,3 @@ def take_over_pipes() -> tuple[int, int]:
         os.dup2(empty_file.fileno(), sys.stdin.fileno())
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
     return input_descriptor, output_descriptor
-
-
-def wait_or_kill(process: subprocess.Popen[Any], timeout_s: float) -> None:
-    """Wait until `process` has exited. Kill it after `timeout_s`, or if Ctrl-C interrupts the wait."""
-    try:
-        with suppress(subprocess.TimeoutExpired):
-            process.wait(timeout_s)
-    finally:
-        process.kill()
-        process.wait()

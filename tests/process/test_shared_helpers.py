@@ -1,13 +1,11 @@
-"""The helpers that several commands share: the HTTP client, atomic file replacement, and the end of a child process."""
+"""The helpers that several commands share: the HTTP client, and atomic file replacement."""
 
-import subprocess
-import sys
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from dspark.process import child_processes, http_client, shared_files
+from dspark.process import http_client, shared_files
 
 
 class EchoKey(BaseHTTPRequestHandler):
@@ -42,9 +40,3 @@ def test_a_failed_write_leaves_the_old_file_and_nothing_else(tmp_path):
     with pytest.raises(UnicodeEncodeError):
         shared_files.replace_text(tmp_path / "file", "\ud800")
     assert {file.name: file.read_text() for file in tmp_path.iterdir()} == {"file": "old"}
-
-
-def test_a_child_that_does_not_exit_in_time_is_killed():
-    with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as child:
-        child_processes.wait_or_kill(child, timeout_s=0)
-        assert child.returncode is not None

@@ -65,7 +65,7 @@ class Answer:
         self.context_tokens = usage.get("total_tokens", 0)
         self.verified_drafts += speculation.get("verified", 0)
         self.accepted_drafts += speculation.get("accepted", 0)
-        if lookup := speculation.get("from_copies"):  # servers of early releases do not say
+        if lookup := speculation.get("from_copies"):  # another make of server does not say
             self.verified_lookup_drafts += lookup["verified"]
             self.accepted_lookup_drafts += lookup["accepted"]
 

@@ -170,7 +170,6 @@ class LocalWorker:
         self._secret_folder = ExitStack()
         self.activity: Activity | None = None
         """The worker's report on its last second. It sends one only if `environment` sets `TO_PARENT`."""
-        """The `DraftSpeed` that a worker with `--report-speed` reports before it is ready."""
 
     @property
     def pid(self) -> int:
