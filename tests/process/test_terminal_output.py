@@ -55,6 +55,7 @@ PROGRAMS_WITHOUT_WRITER = {
     "dspark/models/engines/llama_cpp/rpc/child.py": "its parent reads its output",
     "dspark/models/text/render_process.py": "its parent reads its output",
     "dspark/sampling/grammar_trial.py": "its parent reads its output",
+    "dspark/sampling/schema_validator.py": "its parent reads its output",
     "dspark/app/launcher/gpus.py": "it becomes another program",
     "dspark/app/launcher/vllm_role.py": "it becomes another program",
     "dspark/app/router/program.py": "it becomes another program",
