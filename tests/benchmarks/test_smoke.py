@@ -116,6 +116,13 @@ def test_guesses(run_here, packed_pair, tmp_path, monkeypatch):
     assert min(rounds_length_and_drafts) > 0
 
 
+def test_isolation(run_here):
+    output = run_here("isolation", BURSTS=(10,), WINDOW_S=0.2, HISTORY_MESSAGES=10, MAX_BODIES_PER_ROUTE=1)
+    assert "Of 10 streams at once, 10 finish" in output
+    assert read_figures(output, "event loop by # bodies: # s")[0] > 0
+    assert read_figures(output, "rendering keeps # %")[0] > 0
+
+
 @pytest.mark.skipif(
     not (shutil.which("qemu-x86_64") and shutil.which("x86_64-linux-gnu-gcc")), reason="needs qemu-user and GCC"
 )
