@@ -104,6 +104,8 @@ class PostRoute:
             return
         message = {"role": "user", "content": [{"type": "text", "text": "a"}] * 1000}
         yield Body("valid parts", _fill(self.example | {"messages": [message] * 140}, b""))
+        spelled = {"role": "user", "content": "<|end|>" * 500_000}
+        yield Body("control tokens", _fill(self.example | {"messages": [spelled]}, b""))
         schema = {"type": "object", "default": HOLE}
         tool = _make_tool(self.path, "f", schema)
         nested = b"[" * 200 + _repeat(b"1", 1_000_000) + b"]" * 200

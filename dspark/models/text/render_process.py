@@ -11,8 +11,8 @@ from dspark.process.calls import child
 from dspark.process.calls.messages import Reply
 
 MAX_MEMORY_BYTES = 256 * 2**20
-MAX_TEXT_CHARS = 2**24
-"""Four times the text of the largest body. A template that indents a deeply nested value can write gigabytes."""
+MAX_REPLY_BYTES = 32 * 2**20
+"""Eight times the largest body. A template that indents a deeply nested value can write gigabytes."""
 
 
 class _Functions:
@@ -25,10 +25,11 @@ class _Functions:
     def render(self, payload: bytes) -> Reply:
         chat, fixed_time = pickle.loads(payload)
         chat_template.fixed_time.set(fixed_time)
-        text = self._renderer.render(chat)
-        if len(text) > MAX_TEXT_CHARS:
+        # Covers are lone surrogates, for each of which UTF-8's decoder would call an error handler.
+        text = self._renderer.render(chat).encode("unicode_escape")
+        if len(text) > MAX_REPLY_BYTES:
             raise MemoryError
-        return Reply(payload=text.encode("utf-8", "surrogatepass"))  # covers are lone surrogates
+        return Reply(payload=text)
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ from dspark_spark.requests.text_limit import Encode, TextLimit
 logger = logging.getLogger(__name__)
 
 RENDER_TIMEOUT_S = 300.0
-"""Gemma 4's template takes about 30 s for the longest history that a request may have."""
+"""It is long because some templates, such as Gemma 4's, take time that is quadratic in the history."""
 
 
 class _RenderProcess:
@@ -49,7 +49,7 @@ class _RenderProcess:
             if self._loaded != (connection, renderer):
                 call("load", pickle.dumps(renderer))
                 self._loaded = (connection, renderer)
-            return call("render", payload).decode("utf-8", "surrogatepass")
+            return call("render", payload).decode("unicode_escape")
         except (ValueError, RecursionError):
             raise
         except BaseException:

@@ -152,7 +152,7 @@ def encoder_for(template, **variables):
 
     def encode():
         with rendering.rendering_within(TextLimit(1000)):
-            return tokenizer.encode_chat([{"role": "user", "content": "é <|end|> 😀"}], **variables)
+            return tokenizer.encode_chat([{"role": "user", "content": "é <|end|> 😀 \\u0041\n"}], **variables)
 
     return encode
 
