@@ -23,11 +23,28 @@ class Chat(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ChatRenderer:
-    """A model's chat template with its control tokens. It can be pickled."""
+    """A model's chat template with its control tokens."""
 
     template: ChatTemplate | None
     control: ControlText
     special_texts: Mapping[int, str]
+
+    def describe(self) -> dict[str, Any]:
+        """Return the JSON values from which `from_description` builds an equal renderer."""
+        return {
+            "template": self.template and [self.template.source, self.template.special_tokens],
+            "special_texts": list(self.special_texts.items()),
+            "markers": self.control.flagless,
+        }
+
+    @classmethod
+    def from_description(cls, description: Mapping[str, Any]) -> ChatRenderer:
+        special_texts = dict(description["special_texts"])
+        control = ControlText(special_texts.values(), description["markers"])
+        if description["template"] is None:
+            return cls(None, control, special_texts)
+        source, named_tokens = description["template"]
+        return cls(ChatTemplate(source, named_tokens, control.uncover), control, special_texts)
 
     def render(self, chat: Chat) -> str:
         """Render the template, and cover the control tokens that clients have spelled out. Raises ChatTemplateError."""

@@ -49,18 +49,14 @@ class ChatTemplate:
     """
 
     def __init__(self, source: str, special_tokens: Mapping[str, Any], uncover: Callable[[str], str] = str) -> None:
-        self._source = source
-        self._special_tokens = dict(special_tokens)
+        self.source = source
+        self.special_tokens = dict(special_tokens)
         self._uncover = uncover
-
-    def __reduce__(self) -> tuple[type[ChatTemplate], tuple[object, ...]]:
-        """Pickle the source, since the compiled template cannot be pickled."""
-        return ChatTemplate, (self._source, self._special_tokens, self._uncover)
 
     @cached_property
     def _template(self) -> Template:
         # A converter may have copied the byte order mark of the template's file into a GGUF.
-        return _environment(self._uncover).from_string(self._source.removeprefix("\ufeff"))
+        return _environment(self._uncover).from_string(self.source.removeprefix("\ufeff"))
 
     @cached_property
     def fault(self) -> str:
@@ -77,7 +73,7 @@ class ChatTemplate:
             raise ChatTemplateError(f"the model's chat template is {self.fault}")
         if more.pop("continue_final_message", False):
             return self._unfinished(messages, more)
-        seen = {"tools": None, "documents": None, **self._special_tokens, **more}
+        seen = {"tools": None, "documents": None, **self.special_tokens, **more}
         try:
             return self._template.render(messages=messages, add_generation_prompt=add_generation_prompt, **seen)
         except (TemplateError, TypeError, IndexError) as error:  # a field of another type, or an empty list's `pop`

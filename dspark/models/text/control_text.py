@@ -64,7 +64,8 @@ class ControlText:
 
     def __init__(self, special: Iterable[str], flagless: Iterable[str] = ()) -> None:
         always = {token for token in special if token.strip()}
-        everything = always | set(flagless)
+        self.flagless = sorted(flagless)
+        everything = always | set(self.flagless)
         self._special = re.compile(any_of(always))
         self._all = re.compile(any_of(everything))
         # A token may also come about where two texts meet. Words are left out: any text may end with a letter.

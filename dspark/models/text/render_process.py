@@ -1,12 +1,13 @@
-"""The child process in which a server renders the chats of large requests. The payloads are its parent's pickles."""
+"""The child process in which a server renders the chats of large requests. The payloads of its calls are JSON."""
 
 from __future__ import annotations
 
-import pickle
+import json
+from datetime import datetime
 
 from dspark import system
 from dspark.models.text import chat_template
-from dspark.models.text.chat_renderer import ChatRenderer
+from dspark.models.text.chat_renderer import Chat, ChatRenderer
 from dspark.process.calls import child
 from dspark.process.calls.messages import Reply
 
@@ -19,14 +20,13 @@ class _Functions:
     _renderer: ChatRenderer
 
     def load(self, payload: bytes) -> Reply:
-        self._renderer = pickle.loads(payload)
+        self._renderer = ChatRenderer.from_description(json.loads(payload))
         return Reply()
 
-    def render(self, payload: bytes) -> Reply:
-        chat, fixed_time = pickle.loads(payload)
-        chat_template.fixed_time.set(fixed_time)
+    def render(self, payload: bytes, fixed_time: str | None) -> Reply:
+        chat_template.fixed_time.set(datetime.fromisoformat(fixed_time) if fixed_time else None)
         # Covers are lone surrogates, for each of which UTF-8's decoder would call an error handler.
-        text = self._renderer.render(chat).encode("unicode_escape")
+        text = self._renderer.render(Chat(*json.loads(payload))).encode("unicode_escape")
         if len(text) > MAX_REPLY_BYTES:
             raise MemoryError
         return Reply(payload=text)

@@ -6,11 +6,12 @@ leaves, and its memory can be limited. Each thread that renders at the same mome
 
 from __future__ import annotations
 
+import json
 import logging
-import pickle
 import queue
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 
 from dspark.models.text import chat_template
 from dspark.models.text.chat_renderer import Chat, ChatRenderer, render_hook
@@ -22,7 +23,7 @@ from dspark_spark.requests.text_limit import Encode, TextLimit
 logger = logging.getLogger(__name__)
 
 RENDER_TIMEOUT_S = 300.0
-"""It is long because some templates, such as Gemma 4's, take time that is quadratic in the history."""
+"""The longest rendering. Some templates, such as Gemma 4's, take time that is quadratic in the history."""
 
 
 class _RenderProcess:
@@ -38,18 +39,16 @@ class _RenderProcess:
 
     def render(self, renderer: ChatRenderer, chat: Chat) -> str:
         """Return what `renderer.render` would. Raises its errors, ChildError, MemoryError or CancelledError."""
-        payload = pickle.dumps((chat, chat_template.fixed_time.get()))
+        fixed_time = chat_template.fixed_time.get()
+        payload = json.dumps(chat).encode()
         connection = self._child.connect()
-
-        def call(function: str, payload: bytes) -> bytes:
-            check = preparation.raise_if_cancelled
-            return connection.call(function, payload=payload, timeout_s=RENDER_TIMEOUT_S, while_waiting=check).payload
-
+        call = partial(connection.call, timeout_s=RENDER_TIMEOUT_S, while_waiting=preparation.raise_if_cancelled)
         try:
             if self._loaded != (connection, renderer):
-                call("load", pickle.dumps(renderer))
+                call("load", payload=json.dumps(renderer.describe()).encode())
                 self._loaded = (connection, renderer)
-            return call("render", payload).decode("unicode_escape")
+            reply = call("render", fixed_time and fixed_time.isoformat(), payload=payload)
+            return reply.payload.decode("unicode_escape")
         except (ValueError, RecursionError):
             raise
         except BaseException:

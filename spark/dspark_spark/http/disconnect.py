@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import CLIENT_GONE_STATUS
+
+logger = logging.getLogger(__name__)
 
 
 class EndWithClient:
@@ -32,7 +35,9 @@ class EndWithClient:
         except TimeoutError:
             if not exchange.cancellation.expired():
                 raise
-            if not exchange.has_answer_begun:
+            if exchange.has_answer_begun:
+                logger.info("client left a stream")
+            else:
                 await Response(status_code=CLIENT_GONE_STATUS)(scope, receive, send)
         finally:
             exchange.stop_watching()
