@@ -83,7 +83,8 @@ def ask(tiny_endpoint):
     with httpx.Client(base_url=tiny_endpoint.url, timeout=300, trust_env=False) as client:
 
         def post(route="chat/completions", **fields):
-            body = {"messages": [USER], "max_tokens": 12, "seed": 1, "return_token_ids": True} | fields
+            history = {} if route in ("completions", "responses") else {"messages": [USER]}
+            body = history | {"max_tokens": 12, "seed": 1, "return_token_ids": True} | fields
             answer = client.post(f"/v1/{route}", json=body)
             assert answer.status_code == 200, answer.text
             return answer.json()
@@ -119,6 +120,11 @@ def test_a_message_and_its_call_are_the_same_without_speculation(ask, fields):
         drafted, alone = (ask("messages", dspark_speculate=on, **fields, **more) for on in (True, False))
         assert drafted["content"][0][key] == alone["content"][0][key]
         assert drafted["speculation"]["drafted"] > alone["speculation"]["drafted"] == 0
+
+
+def test_a_message_without_tokens_only_reads_its_prompt(ask):
+    answer = ask("messages", max_tokens=0)
+    assert (answer["content"], answer["stop_reason"], answer["usage"]["output_tokens"]) == ([], "max_tokens", 0)
 
 
 def test_best_of_picks_the_likeliest_of_choices_that_differ(ask):

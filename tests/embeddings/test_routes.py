@@ -16,15 +16,12 @@ from dspark_spark.engine import embedding_engine
 from dspark_spark.engine.embedding_engine import Embedder, EmbeddingEngine
 from dspark_spark.http import EndpointSettings, make_server
 from dspark_spark.http.admission import LANGUAGE_MODEL_PATHS
-from dspark_spark.http.body import IGNORED_HEADER
 from dspark_spark.http.embeddings.routes import build_app
 from dspark_spark.monitoring.metrics import Metrics
 from tests.support.processes import wait_until_async
 
 CONTEXT = 16
-TOKENIZER = SimpleNamespace(
-    vocab_size=256, max_token_bytes=4, encode=lambda text, add_special: list(text.encode()), decode_bytes=bytes
-)
+TOKENIZER = SimpleNamespace(vocab_size=256, max_token_bytes=4, encode=lambda text, add_special: list(text.encode()))
 
 
 class Model:
@@ -63,7 +60,8 @@ async def serving(drain_s=30, **settings):
         async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{server.port}", trust_env=False, timeout=60) as client:
 
             def ask(given, **fields):
-                return asyncio.create_task(client.post("/v1/embeddings", json={"input": given, **fields}))
+                body = {"input": given, "add_special_tokens": False, **fields}
+                return asyncio.create_task(client.post("/v1/embeddings", json=body))
 
             yield SimpleNamespace(model=model, engine=engine, server=server, client=client, ask=ask, metrics=metrics)
     finally:
@@ -104,20 +102,15 @@ async def test_every_form_of_input_and_output():
         assert 'dspark:request_success_total{finished_reason="stop"} 6.0' in metrics
 
 
-async def test_a_wrong_truncation_side_is_reported_as_ignored():
-    async with serving() as rig:
-        for side in ("", "Right", "none", 1):
-            answer = await rig.client.post("/v1/embeddings", json={"input": "a", "truncation_side": side})
-            assert answer.is_success
-            assert answer.headers[IGNORED_HEADER] == "truncation_side"
-
-
 async def test_a_wrong_request_is_refused_by_its_field_before_any_pass():
     refusals = [
         ({"input": ["a", "b" * 17]}, "input[1]", "is 16 tokens. However, input[1] has 17 tokens"),
         ({"input": ["a", "b" * 65]}, "input[1]", "is 16 tokens. However, input[1] has 65 bytes"),
-        ({"input": [1] * 17}, "input", "17 tokens"),
-        ({"input": [[1], [1, 256]]}, "input[1][1]", "no token id"),
+        ({"input": [1] * 17, "add_special_tokens": False}, "input", "17 tokens"),
+        ({"input": [[1]]}, "input[0]", "check_embedding_ctx_length=False"),
+        ({"input_type": "query"}, "input_type", "prefix"),
+        ({"truncation_side": "Right"}, "truncation_side", '"right"'),
+        ({"input": ["a", [1, 256]]}, "input[1][1]", "no token id"),
         ({"input": [-1]}, "input[0]", "no token id"),
         ({"input": ["a", []]}, "input[1]", "no tokens"),
         ({"input": ["a", None]}, "input[1]", "give a text"),

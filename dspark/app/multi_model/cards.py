@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
@@ -90,6 +91,10 @@ class Cards:
             "object": "model",
             "created": self._created,
             "owned_by": "dspark",
+            "type": "model",
+            "display_name": model.name,
+            "created_at": datetime.fromtimestamp(self._created, UTC),
+            "lifecycle": "active",
             "root": model.name,
             "aliases": model.names[1:],
             "status": {**describe_status(pooled), "error": pooled.error},
@@ -112,7 +117,8 @@ class Cards:
 
     def _encode(self, model: OfferedModel) -> list[msgspec.Raw]:
         card = self.describe(model)
-        return [msgspec.Raw(msgspec.json.encode(card | {"id": name})) for name in dict.fromkeys(model.names)]
+        named_cards = (card | {"id": name, "display_name": name} for name in dict.fromkeys(model.names))
+        return [msgspec.Raw(msgspec.json.encode(named_card)) for named_card in named_cards]
 
     def _describe_unloaded(self, model: OfferedModel) -> Mapping[str, Any]:
         last_load = self._last_loads.get(model.name)

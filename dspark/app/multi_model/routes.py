@@ -156,7 +156,8 @@ class _GatewayRoutes:
 
     async def models(self, request: Request) -> Response:
         """List all models and their aliases, the most recently used first."""
-        return json_response({"object": "list", "data": self.cards.list_cards(await self.catalog.list_models())})
+        cards = self.cards.list_cards(await self.catalog.list_models())
+        return json_response({"object": "list", "data": cards, "has_more": False})
 
     async def model(self, request: Request) -> Response:
         """Describe one model without loading it."""

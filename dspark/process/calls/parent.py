@@ -68,7 +68,7 @@ class ChildProcess:
         expected_errors: Sequence[type[Exception]] = (),
         environment: Mapping[str, str] | None = None,
     ) -> None:
-        self._start = lambda: Connection(
+        self._start: Callable[[], Connection] = lambda: Connection(
             title, module, *list_arguments(), expected_errors=expected_errors, environment=environment
         )
         self._lock = threading.Lock()

@@ -12,6 +12,7 @@ from typing import Any
 
 from dspark.images.interface import PreparedImage
 from dspark.models.text.control_text import any_of
+from dspark_spark.chat.documents import Document, template_shows_documents, write_documents
 from dspark_spark.chat.image_parts import ImagePart
 from dspark_spark.chat.image_templates import ImageSupport
 from dspark_spark.chat.media import ONLY_TEXT_MODEL, MediaReader
@@ -57,7 +58,7 @@ class Conversation:
     `enable_reasoning` says whether a reasoning model should reason, and is None if the request does not say. `effort`
     holds the field path and the value of the requested reasoning effort. `answer_schema` is the schema of a JSON
     answer. `drops_oldest` allows dropping old messages to fit the context. `ignored_fields` lists the request fields
-    that have no effect.
+    that have no effect. `documents` are texts that the client has retrieved for the model.
 
     The content of a message has a placeholder for each of the `image_parts`. `with_images` fills in `images`, which has
     the prepared image for each placeholder.
@@ -75,6 +76,7 @@ class Conversation:
     drops_oldest: bool = False
     ignored_fields: Sequence[str] = ()
     effort: tuple[str, str | None] = ("", None)
+    documents: Sequence[Document] = ()
     image_parts: Sequence[ImagePart] = ()
     images: Mapping[str, PreparedImage] = field(default_factory=dict)
 
@@ -144,10 +146,20 @@ class Conversation:
         """Apply the chat template, and return the prompt's token ids with its images. Raises ApiError 400."""
         # This limits the renderings that only examine the template. A cut would falsify those.
         with rendering_within(TextLimit(limit.max_context, self.param, counts_only=True)):
+            if self.documents:
+                return self._place_documents(tokenizer, adapter).render(tokenizer, adapter, limit)
             # This comes first, since it refuses what is too large to be checked.
             prompt = self._render(tokenizer, adapter, limit)
             adapted = self._adapt_to_order(tokenizer, adapter)
             return prompt if adapted is adapter else self._render(tokenizer, adapted, limit)
+
+    def _place_documents(self, tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> Conversation:
+        """Return the conversation with its `documents` among the template's variables, or else in a message."""
+        has_tools = bool(self.selection and self.selection.listed)
+        variables = adapter.switches.variables(self.enable_reasoning, self.effort[1], self.variables)
+        if template_shows_documents(tokenizer, adapter, self.documents, self.messages, has_tools, variables):
+            return replace(self, documents=(), variables={**self.variables, "documents": self.documents})
+        return replace(self, documents=(), messages=write_documents(self.messages, self.documents))
 
     def _adapt_to_order(self, tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> TemplateAdapter:
         arguments = {
@@ -267,7 +279,7 @@ def chat_conversation(
         elif tool.type == "custom":
             toolbox.add_custom(path, require_field(tool.custom, path, "an object with name, description and format"))
         else:
-            toolbox.ignored_fields.append(f"tools[{index}]")
+            toolbox.omit(f"tools[{index}]")
     enable_reasoning, effort = fields.requested_reasoning()
     media = MediaReader(toolbox.ignored_fields, image_refusal)
     return Conversation(
@@ -280,6 +292,7 @@ def chat_conversation(
         enable_reasoning=enable_reasoning,
         ignored_fields=toolbox.ignored_fields + non_default_fields(effort, ("verbosity", fields.verbosity)),
         effort=effort,
+        documents=fields.documents or (),
         image_parts=media.images,
     )
 

@@ -20,6 +20,8 @@ MAX_IMAGES = 500
 
 _MEDIA = {"image": "images", "audio": "audio", "video": "video"}
 _ROLES_WITH_IMAGES = ("user", "tool")
+_DOCUMENT_TYPES = ("document", "search_result", "compaction")
+"""A `compaction` is another server's summary, which stands for all earlier messages."""
 _INSTRUCTION_ROLES = ("system", "developer")
 _AUDIO_AND_VIDEO_FIELDS = ("audio", "audios", "video", "videos")
 _MISPLACED_IMAGE_FIELDS = ("image", "image_url", "image_urls")
@@ -75,7 +77,7 @@ class MediaReader:
                 raise bad_request(message, path, "too_many_images")
             self.images.append(ImagePart(part, path, self.is_new))
             return self.images[-1].placeholder
-        if kind in ("document", "search_result") and (text := self._read_document(part, path, role)) is not None:
+        if kind in _DOCUMENT_TYPES and (text := self._read_document(part, path, role)) is not None:
             return text
         if self.is_new:
             raise self.refusal(kind, f"{path}.type")

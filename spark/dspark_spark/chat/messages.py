@@ -16,6 +16,7 @@ from pydantic_core import from_json
 from dspark.models.text.inline_reasoning import join_answers
 from dspark_spark.chat.image_parts import join_parts
 from dspark_spark.chat.media import MediaReader, find_new_messages, newest_index
+from dspark_spark.chat.speakers import write_speakers
 from dspark_spark.chat.tools.selection import CUSTOM_INPUT
 from dspark_spark.requests import preparation
 from dspark_spark.requests.chat_fields import EarlierCall, Message
@@ -52,7 +53,7 @@ def plain_messages(messages: Sequence[Message], media: MediaReader, *, continues
     for index, message in enumerate(messages):
         reader = media.for_message(is_new=index in new_indices and message.role != "tool")
         normalized.append(_normalize_message(message, f"messages[{index}]", reader, is_strict=index >= newest))
-    return normalized
+    return write_speakers(normalized, [message.name for message in messages])
 
 
 def _normalize_message(message: Message, path: str, media: MediaReader, is_strict: bool) -> PlainMessage:
@@ -63,11 +64,8 @@ def _normalize_message(message: Message, path: str, media: MediaReader, is_stric
     if message.role == "tool":
         plain = plain_result(message.tool_call_id, message.content, f"{path}.content", media)
     else:
-        plain = plain_message(
-            message.role, message.content, f"{path}.content", media, is_strict=is_strict and not attachments
-        )
-        if message.name:
-            media.ignored_fields.append(f"{path}.name")
+        content = message.refusal if message.content is None else message.content
+        plain = plain_message(message.role, content, f"{path}.content", media, is_strict=is_strict and not attachments)
     plain["content"] = attachments + plain["content"]
     if message.tool_calls:
         if message.role != "assistant":

@@ -108,19 +108,12 @@ async def read_json(request: Request, max_bytes: int, media: Media) -> tuple[mem
 
 
 def validate_fields(model: type[Model], fields: Mapping[str, object]) -> Model:
-    """Validate `fields` as `model`. A lenient field with a wrong value becomes an unknown one. Raises ApiError 400."""
+    """Validate `fields` as `model`. Raises ApiError 400."""
     preparation.reset_part_count()
     try:
         return model.model_validate(fields)
     except ValidationError as error:
-        problems = error.errors(include_url=False, include_input=False, include_context=False)
-        ignored = model.lenient_fields.intersection(name for problem in problems for name in problem["loc"][:1])
-        if not ignored:
-            raise _first_problem(model, error) from None
-    validated = validate_fields(model, {name: value for name, value in fields.items() if name not in ignored})
-    assert validated.model_extra is not None
-    validated.model_extra.update({name: fields[name] for name in sorted(ignored)})
-    return validated
+        raise _first_problem(model, error) from None
 
 
 async def ignored_headers(model: BaseModel, ignored_fields: Sequence[str] = ()) -> dict[str, str]:

@@ -144,7 +144,9 @@ class CompletionRoutes:
 
     async def count_tokens(self, request: Request) -> Response:
         """How many tokens the prompt of such a conversation has."""
-        fields = await read_model(request, CountRequest, self.settings.max_body_bytes, media=self.images.media)
+        fields = await read_model(
+            request, CountRequest, self.settings.max_body_bytes, refusals.COUNT_TOKENS, media=self.images.media
+        )
         checked_model(self.engine, self.settings, fields.model)
         conversation = await self._convert_messages(fields)
         conversation = await self.images.prepare(request, conversation, fields.cache_salt)

@@ -68,17 +68,17 @@ _SHAPES = {
         ResponseObject, ResponseRequest, {"input": _QUESTION, "max_output_tokens": 32}, refusals.RESPONSE
     ),
     "/v1/messages": _Shapes(MessageObject, MessageRequest, _ASKED | {"max_tokens": 32}, refusals.MESSAGES),
-    "/v1/messages/count_tokens": _Shapes(TokenCount, CountRequest, _ASKED),
+    "/v1/messages/count_tokens": _Shapes(TokenCount, CountRequest, _ASKED, refusals.COUNT_TOKENS),
     "/infill": _Shapes(
         Infill, InfillRequest, {"input_prefix": "1 2", "input_suffix": " 5", "n_predict": 8}, refusals.INFILL
     ),
-    "/v1/embeddings": _Shapes(chunks.EmbeddingList, schema.EmbeddingRequest, {"input": _QUESTION}),
+    "/v1/embeddings": _Shapes(chunks.EmbeddingList, schema.EmbeddingRequest, {"input": _QUESTION}, refusals.EMBEDDINGS),
     "/tokenizer_info": _Shapes(service.TokenizerInfo),
     "/props": _Shapes(service.Properties),
     "/v1/models": _Shapes(service.ModelList),
     "/v1/models/{model_id}": _Shapes(service.ModelCard),
-    "/tokenize": _Shapes(service.Tokenized, schema.TokenizeRequest, {"prompt": _QUESTION}),
-    "/detokenize": _Shapes(service.Detokenized, schema.DetokenizeRequest, {"tokens": [40, 41]}),
+    "/tokenize": _Shapes(service.Tokenized, schema.TokenizeRequest, {"prompt": _QUESTION}, refusals.TOKENIZE),
+    "/detokenize": _Shapes(service.Detokenized, schema.DetokenizeRequest, {"tokens": [40, 41]}, refusals.DETOKENIZE),
     "/metrics": _Shapes(str),
     "/models/unload": _Shapes(dict, UnloadRequest, {"model": "NAME"}),
 }

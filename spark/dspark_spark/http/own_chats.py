@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from dspark_spark.chat.conversation import Conversation
+from dspark_spark.chat.documents import write_documents
 from dspark_spark.chat.reasoning_switches import ReasoningSwitches
 from dspark_spark.http.chunks import ChatFacts
 from dspark_spark.http.generation import ChoiceState
@@ -65,7 +66,8 @@ def encode_for_base_model(conversation: Conversation, tokenizer: ChatTokenizer, 
     Raises ApiError 400.
     """
     pieces: list[str] = []
-    for message in conversation.messages:
+    messages = conversation.messages
+    for message in write_documents(messages, conversation.documents) if conversation.documents else messages:
         if pieces and message["role"] != "assistant":
             pieces.append("\n")
         pieces.append(message["content"])

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 
 import msgspec
 from starlette.requests import Request
@@ -17,6 +18,7 @@ from starlette.responses import Response
 from dspark_spark.chat.conversation import chat_conversation
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import AsyncEngine, EngineStatus
+from dspark_spark.http import refusals
 from dspark_spark.http.admission import EMBEDDINGS_PATH, checked_model, explain_wrong_route, model_names, require_engine
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.image_intake import ImageIntake
@@ -50,7 +52,10 @@ EMBEDDING_ARCHITECTURE = Architecture(["text"], ["embeddings"])
 
 
 class ModelCard(msgspec.Struct, kw_only=True):
-    """A name that is served; `root` is the model's own. Clients look for the context length under several names."""
+    """A name that is served; `root` is the model's own. Clients look for the context length under several names.
+
+    The last four fields are those that Anthropic's clients require.
+    """
 
     id: str
     object: str = "model"
@@ -61,6 +66,10 @@ class ModelCard(msgspec.Struct, kw_only=True):
     context_length: int
     meta: ModelMeta
     architecture: Architecture
+    type: str = "model"
+    display_name: str
+    created_at: datetime
+    lifecycle: str = "active"
 
 
 class ModelList(msgspec.Struct, kw_only=True):
@@ -68,6 +77,7 @@ class ModelList(msgspec.Struct, kw_only=True):
 
     object: str = "list"
     data: list[ModelCard]
+    has_more: bool = False
 
 
 class Tokenized(msgspec.Struct):
@@ -173,7 +183,9 @@ class StatusRoutes(ABC):
         engine = self.engine
         return ModelCard(
             id=name,
+            display_name=name,
             created=self.started,
+            created_at=datetime.fromtimestamp(self.started, UTC),
             root=engine.model_name,
             max_model_len=engine.max_context,
             context_length=engine.max_context,
@@ -201,7 +213,9 @@ class ServiceRoutes(StatusRoutes):
 
     async def tokenize(self, request: Request) -> Response:
         """The token ids of a text or a conversation."""
-        fields = await read_model(request, TokenizeRequest, self.settings.max_body_bytes, media=self.images.media)
+        fields = await read_model(
+            request, TokenizeRequest, self.settings.max_body_bytes, refusals.TOKENIZE, media=self.images.media
+        )
         checked_model(self.engine, self.settings, fields.model)
         ids, ignored_fields = await self._tokens(request, fields)
         body = Tokenized(len(ids), self.engine.max_context, ids)
@@ -209,7 +223,7 @@ class ServiceRoutes(StatusRoutes):
 
     async def detokenize(self, request: Request) -> Response:
         """The text of token ids."""
-        fields = await read_model(request, DetokenizeRequest, self.settings.max_body_bytes)
+        fields = await read_model(request, DetokenizeRequest, self.settings.max_body_bytes, refusals.DETOKENIZE)
         checked_model(self.engine, self.settings, fields.model)
         text = await preparation.run(self._text, fields.tokens)
         return json_response(Detokenized(text), headers=await ignored_headers(fields))

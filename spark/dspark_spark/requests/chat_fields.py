@@ -13,6 +13,7 @@ from dspark_spark.requests.field_types import (
     MESSAGES,
     NAMING,
     TOOLS,
+    Absent,
     Arguments,
     Content,
     Effort,
@@ -29,6 +30,8 @@ from dspark_spark.requests.field_types import (
     at_most,
     optional,
 )
+
+MAX_DOCUMENTS = 4096
 
 
 class Prediction(StrictModel):
@@ -50,6 +53,7 @@ class Function(FunctionName):
     description: Text = None
     parameters: dict[str, Any] | None = optional("the JSON schema of an object")
     strict: Switch = None
+    input_schema: Absent = optional("null, and send the schema as parameters")
 
 
 class CustomTool(FunctionName):
@@ -122,6 +126,10 @@ class MessageFields(StrictModel):
     images: object = optional("a list of images, each in base64 or as a data URL")
 
 
+_NoPrefill = Annotated[Literal[False] | None, Field(description="false, and send continue_final_message instead")]
+"""How DeepSeek's, Mistral's and Kimi's APIs mark an answer that is to be continued."""
+
+
 class Message(MessageFields):
     """One message of a conversation."""
 
@@ -137,6 +145,9 @@ class Message(MessageFields):
     tool_call_id: Text = None
     reasoning: Text = None
     reasoning_content: Text = None
+    refusal: Text = None
+    prefix: _NoPrefill = None
+    partial: _NoPrefill = None
 
 
 Messages = Annotated[list[Message], at_most(MAX_MESSAGES), Field(min_length=1, description=MESSAGES)]
@@ -181,6 +192,9 @@ class TemplateFields(StrictModel):
         optional('"auto", "none", "required" or {"type": "function", "function": {"name": NAME}}')
     )
     parallel_tool_calls: Switch = None
+    documents: Annotated[list[dict[str, Any]], at_most(MAX_DOCUMENTS)] | None = optional(
+        f'a list of at most {MAX_DOCUMENTS} objects, such as {{"title": "...", "text": "..."}}'
+    )
     add_generation_prompt: Switch = None
     continue_final_message: Switch = None
     add_special_tokens: Switch = None

@@ -7,7 +7,7 @@ work is done; the description of each field says what it takes, and is what a cl
 from __future__ import annotations
 
 import json
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, SkipValidation, model_validator
 
@@ -89,6 +89,8 @@ Content = Annotated[
 Mode = Literal["auto", "none", "required"]
 Name = Annotated[str, Field(pattern=f"^{NAME}$")]
 NAMING = "a name of 1 to 128 letters, digits and _ . : / -"
+Absent = Annotated[list[object], at_most(0)] | None
+"""A nested field of another API, which would change the answer. Its description names the remedy."""
 ToolType = Annotated[str, Field(description='"function" or "custom"; a tool of another type is ignored')]
 TruncationSide = Literal["left", "right"]
 """The side of a prompt that is cut off, so "left" keeps its end."""
@@ -132,8 +134,6 @@ class StrictModel(BaseModel):
 
     # A validator is built at its first use, since a server seldom gets requests of every API.
     model_config = ConfigDict(strict=True, extra="allow", frozen=True, allow_inf_nan=False, defer_build=True)
-    lenient_fields: ClassVar[frozenset[str]] = frozenset()
-    """The fields for which the endpoint ignores a wrong value, as it ignores an unknown field."""
 
     @model_validator(mode="before")
     @classmethod

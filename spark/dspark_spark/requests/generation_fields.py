@@ -17,6 +17,7 @@ from dspark_spark.requests.field_types import (
     MODEL,
     STOPS,
     WHOLE,
+    Absent,
     BudgetOrZero,
     CacheSalt,
     ChoiceCount,
@@ -111,6 +112,8 @@ class ResponseFormat(StrictModel):
 
     type: FormatType
     json_schema: NamedSchema | None = optional('an object such as {"name": "answer", "schema": {...}}')
+    bare_schema: dict[str, Any] | None = Field(default=None, alias="schema", description=_SCHEMA)
+    """Where llama.cpp's clients have the schema, under either type of JSON."""
 
 
 class Structure(StrictModel):
@@ -122,16 +125,19 @@ class Structure(StrictModel):
     choice: _Choices = None
     grammar: _Grammar = None
     whitespace_pattern: _Regex = None
+    structural_tag: Absent = optional("null, since structural tags are not supported")
 
 
 class LlamaCppFields(StrictModel):
     """The sampling fields of llama.cpp's server, which front ends send to any server."""
 
-    n_predict: Annotated[int, Field(ge=-1, lt=2**31)] | None = optional("a number of tokens, or -1 for the default")
+    n_predict: Annotated[int, Field(ge=-2, lt=2**31), WHOLE] | None = optional(
+        "a number of tokens, or -1 for the default"
+    )
     repeat_penalty: Annotated[float, Field(ge=1e-30)] | None = optional("a number above 0, at least 1e-30")
     repeat_last_n: _Window = None
     dry_multiplier: float | None = optional("a number; 0 switches DRY off")
-    dry_base: Annotated[float, Field(ge=1)] | None = optional("a number of at least 1")
+    dry_base: Annotated[float, Field(ge=0)] | None = optional("a number of at least 1, or 0 for the default")
     dry_allowed_length: Annotated[Count, WHOLE] | None = optional(f"an integer from 0 to {INT32_MAX}")
     dry_penalty_last_n: _Window = None
     dry_sequence_breakers: _Breakers | None = optional(f"a list of at most {MAX_BREAKERS} strings")
@@ -142,8 +148,6 @@ class LlamaCppFields(StrictModel):
 
 class GenerationFields(LlamaCppFields):
     """What all generating routes accept; docs/reference/http-parameters.md has the meaning of each field."""
-
-    lenient_fields = frozenset(LlamaCppFields.model_fields) | {"truncation_side"}
 
     model: ModelName | None = optional(MODEL)
     temperature: Annotated[float, Field(ge=0, le=2)] | None = optional("a number from 0 to 2")
@@ -245,6 +249,8 @@ class GenerationFields(LlamaCppFields):
 
     def answer_format(self) -> AnswerFormat:
         given = self.response_format or ResponseFormat(type="text")
+        if given.bare_schema and given.json_schema is None and given.type != "text":
+            return AnswerFormat("response_format.schema", "json_schema", given.bare_schema)
         path = "response_format.json_schema.schema" if given.type == "json_schema" else "response_format"
         named = given.json_schema or NamedSchema()
         return AnswerFormat(path, given.type, named.json_schema, bool(named.strict))
@@ -252,8 +258,6 @@ class GenerationFields(LlamaCppFields):
 
 class ChoiceFields(GenerationFields):
     """What the two routes accept whose answers have `choices`."""
-
-    lenient_fields = GenerationFields.lenient_fields | {"return_progress"}
 
     n: ChoiceCount = None
     best_of: ChoiceCount = None

@@ -72,7 +72,7 @@ def _make_dry_penalty(multiplier: float, fields: GenerationFields, tokenizer: Ch
     texts = _DEFAULT_BREAKERS if fields.dry_sequence_breakers is None else fields.dry_sequence_breakers
     return DryPenalty(
         multiplier,
-        base=fields.dry_base or default.base,
+        base=fields.dry_base if fields.dry_base and fields.dry_base >= 1 else default.base,  # as in llama.cpp
         allowed_length=default.allowed_length if fields.dry_allowed_length is None else fields.dry_allowed_length,
         window_tokens=fields.dry_penalty_last_n or default.window_tokens,
         breakers=_tokenize_breakers(tokenizer, frozenset(text.encode()[:_MAX_BREAKER_BYTES] for text in texts if text)),

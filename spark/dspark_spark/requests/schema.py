@@ -87,8 +87,6 @@ class CompletionRequest(ChoiceFields):
 class TokenizeRequest(TemplateFields):
     """Body of POST /tokenize: either `prompt` or `messages`."""
 
-    lenient_fields = frozenset({"cache_salt"})
-
     model: ModelName | None = optional(MODEL)
     prompt: Text = None
     messages: Messages | None = optional(MESSAGES)
@@ -105,8 +103,6 @@ class DetokenizeRequest(StrictModel):
 class EmbeddingRequest(StrictModel):
     """Body of POST /v1/embeddings. `user` is accepted without effect."""
 
-    lenient_fields = frozenset({"truncation_side"})
-
     model: ModelName | None = optional(MODEL)
     # `http/embeddings/inputs.py` checks it, and names the element that is wrong.
     input: Annotated[
@@ -119,4 +115,5 @@ class EmbeddingRequest(StrictModel):
         "how many tokens of each input to keep, or -1 for as many as fit"
     )
     truncation_side: Literal["left", "right"] | None = optional('"right" to cut the end, or "left" the beginning')
+    add_special_tokens: Switch = None
     user: Text = None

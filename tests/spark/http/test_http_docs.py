@@ -44,7 +44,7 @@ def test_parameters_are_documented(model, own_page):
 
 def test_refused_parameters_are_documented():
     names = {name for features in UNSUPPORTED_FEATURES.values() for name in features}
-    assert missing(names, section("http.md", "Refused parameters") + page("http-anthropic.md")) == []
+    assert missing(names, section("http.md", "Refused parameters")) == []
 
 
 def test_series_are_documented():

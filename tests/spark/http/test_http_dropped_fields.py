@@ -3,11 +3,13 @@
 import anthropic
 import pytest
 
+from dspark_spark.engine.api import Delta
 from dspark_spark.http import refusals
 from dspark_spark.http.anthropic.request import MessageRequest
 from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.requests.schema import ChatRequest, CompletionRequest
+from tests.spark.http.conftest import EOS
 
 USER = [{"role": "user", "content": "hi"}]
 CHAT, TEXT, RESPONSES, MESSAGES = "/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages"
@@ -116,3 +118,78 @@ def test_anthropics_client_falls_back_from_a_thread_to_the_whole_conversation(en
     for text in ("It is PELICAN.", "What is it?"):
         thread.send({"role": "user", "content": text})
     assert last_prompt(endpoint) == "<system>Be careful.<user>It is PELICAN.<assistant>ok<user>What is it?<assistant>"
+
+
+def test_anthropics_client_lists_models_and_fills_the_cache(endpoint, anthropic_client):
+    assert [model.display_name for model in anthropic_client.models.list()] == ["toy", "org/toy"]
+    assert anthropic_client.models.retrieve("toy").lifecycle == "active"
+    endpoint.engine.script = [Delta(finish_reason="length")]
+    answer = anthropic_client.messages.create(model="toy", max_tokens=0, messages=USER)
+    assert (answer.content, answer.stop_reason, endpoint.engine.requests[-1].params.max_tokens) == ([], "max_tokens", 0)
+
+
+@pytest.mark.parametrize("path", BODIES)
+def test_a_malformed_value_is_refused(endpoint, path):
+    for name, value in {"repeat_penalty": "2.0", "xtc_probability": 7, "truncation_side": "Right"}.items():
+        assert refused_param(ask(endpoint, path, **{name: value})) == name
+
+
+def test_a_count_refuses_what_the_answer_would(endpoint):
+    assert refused_param(ask(endpoint, "/tokenize", system="Be brief.")) == "system"
+    assert refused_param(ask(endpoint, f"{MESSAGES}/count_tokens", thread={"type": "create"})) == "thread"
+    assert ask(endpoint, f"{MESSAGES}/count_tokens", compaction={}, max_tokens=9, temperature=0).status_code == 200
+
+
+CALL = {"id": "1", "function": {"name": "f", "arguments": "{}"}}
+
+
+@pytest.mark.parametrize(
+    ("path", "fields", "param"),
+    [
+        (CHAT, {"messages": [*USER, {"role": "assistant", "content": "a", "prefix": True}]}, "messages[1].prefix"),
+        (CHAT, {"tools": [{"function": {"name": "f", "input_schema": {}}}]}, "tools[0].function.input_schema"),
+        (CHAT, {"tools": [{"type": "web_search"}]}, "tools[0].type"),
+        (RESPONSES, {"input": [{"role": "assistant", "content": "", "tool_calls": [CALL]}]}, "input[0].tool_calls"),
+        (RESPONSES, {"reasoning": {"enabled": False}}, "reasoning.enabled"),
+        (RESPONSES, {"tools": [{"type": "web_search"}]}, "tools[0].type"),
+        (MESSAGES, {"messages": [USER[0] | {"name": "Ann"}]}, "messages[0].name"),
+        (MESSAGES, {"tools": [{"name": "f", "parameters": {}}]}, "tools[0].parameters"),
+        (MESSAGES, {"tools": [{"name": "f"}, {"type": "function", "function": {"name": "g"}}]}, "tools[1].type"),
+        (MESSAGES, {"tools": [{"type": "web_search_20250305", "name": "web_search"}]}, "tools[0].type"),
+    ],
+)
+def test_a_nested_field_that_would_be_lost_is_refused(endpoint, path, fields, param):
+    assert refused_param(ask(endpoint, path, **fields)) == param
+
+
+def test_llama_cpps_place_for_a_schema_is_obeyed(endpoint):
+    endpoint.engine.script = [b"7", (EOS,)]
+    assert ask(endpoint, CHAT, response_format={"type": "json_object", "schema": {"const": 7}}).status_code == 200
+    allowed = endpoint.engine.requests[-1].params.grammar.allowed()
+    assert (allowed[ord("7")], allowed[ord("{")]) == (True, False)
+
+
+def test_a_summary_or_a_refusal_in_the_history_reaches_the_model(endpoint):
+    summary = {"role": "assistant", "content": [{"type": "compaction", "content": "It is PELICAN."}]}
+    ask(endpoint, MESSAGES, messages=[summary, *USER])
+    assert "<assistant>It is PELICAN.<user>hi" in last_prompt(endpoint)
+    ask(endpoint, CHAT, messages=[*USER, {"role": "assistant", "content": None, "refusal": "No."}, *USER])
+    assert "<assistant>No.<user>hi" in last_prompt(endpoint)
+
+
+@pytest.mark.parametrize(("path", "history_field"), [(CHAT, "messages"), (RESPONSES, "input")])
+@pytest.mark.parametrize(
+    ("turns", "prompt"),
+    [
+        ([("user", "Ann", "yes"), ("user", "Bob", "no")], "<user>Ann: yes<user>Bob: no"),
+        ([("user", "User", "a"), ("assistant", "Bot", "b"), ("user", None, "c")], "<user>a<assistant>b<user>c"),
+        (
+            [("user", None, "a"), ("assistant", "Pro", "b"), ("assistant", "Con", "c"), ("user", None, "d")],
+            "<user>a<assistant>Pro: b\nCon: c<user>d",
+        ),
+    ],
+)
+def test_the_model_reads_who_speaks(endpoint, path, history_field, turns, prompt):
+    messages = [{"role": role, "name": name, "content": text} for role, name, text in turns]
+    assert ask(endpoint, path, **{history_field: messages}).status_code == 200
+    assert last_prompt(endpoint) == f"{prompt}<assistant>"

@@ -58,7 +58,6 @@ REFUSED_IN_CHAT = {
     "audio": {"voice": "x"},
     "web_search_options": {},
     "chat_template": "x",
-    "documents": [{}],
     "mm_processor_kwargs": {},
 }
 REFUSED_IN_TEXT = {"suffix": "x", "thinking_token_budget": 10}
@@ -234,7 +233,7 @@ def test_every_field_says_what_it_takes(model: type[BaseModel]) -> None:
 DESCRIBED = {name for name, field in ChatRequest.model_fields.items() if field.description}
 
 
-@pytest.mark.parametrize("name", sorted(DESCRIBED - ChatRequest.lenient_fields))
+@pytest.mark.parametrize("name", sorted(DESCRIBED))
 def test_a_wrong_type_is_answered_with_what_is_allowed(endpoint: Any, name: str) -> None:
     error = error_of(endpoint.chat(**{name: [[[]]]}), 400)
     assert error["param"].startswith(name)

@@ -340,8 +340,8 @@ def test_a_document_is_read_whole_in_the_first_message(server, api):
 
 @pytest.mark.parametrize("route", ["/tokenize", "/v1/chat/completions"])
 def test_what_the_prompt_lacks_is_named(server, route):
-    answer = server.post(route, {"messages": [user({"type": "file"}), ANSWER, user("a") | {"name": "Ann"}]})
-    assert answer.headers[IGNORED] == "messages[0].content[0], messages[2].name"
+    answer = server.post(route, {"messages": [user({"type": "file"}), ANSWER, user("a") | {"mood": "calm"}]})
+    assert answer.headers[IGNORED] == "messages[0].content[0], messages[2].mood"
 
 
 def test_stop_applies_beside_stop_sequences(server):

@@ -115,7 +115,7 @@ def test_marks_within_the_code_are_text(coder):
         ("/v1/completions", {"prompt": "a", "suffix": 1}, "suffix"),
         ("/infill", {"input_prefix": "a"}, "input_suffix"),
         ("/infill", GAP | {"input_extra": [{"filename": "a"}]}, "input_extra[0].text"),
-        ("/infill", GAP | {"n_predict": -2}, "n_predict"),
+        ("/infill", GAP | {"n_predict": -3}, "n_predict"),
         ("/infill", GAP | {"n_cmpl": 2}, "n_cmpl"),
     ],
 )

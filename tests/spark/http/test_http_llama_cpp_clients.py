@@ -39,7 +39,7 @@ def test_the_usual_name_wins_over_that_of_llama_cpp(endpoint):
 
 
 @pytest.mark.parametrize("name", LlamaCppFields.model_fields)
-def test_no_value_fails_a_request(endpoint, name):
+def test_every_value_is_obeyed_or_refused(endpoint, name):
     on = {"dry_multiplier": 0.8, "xtc_probability": 0.5, "top_n_sigma": 1, "repeat_penalty": 1.1}
     logits = np.linspace(-9, 9, 258, dtype=np.float32)
     for value in (-1, 0, 1e-300, 1e300, -1e300, 10**400, [], [""], ["\ud800"], '["x"]', [7], "high", {}, True):
@@ -47,11 +47,12 @@ def test_no_value_fails_a_request(endpoint, name):
         answer = endpoint.http.post(
             "/v1/completions", content=json.dumps(body), headers={"content-type": "application/json"}
         )
-        assert answer.status_code == 200, (value, answer.text)
+        if answer.status_code != 200:
+            assert (answer.status_code, answer.json()["error"]["param"].partition("[")[0]) == (400, name)
+            continue
+        assert IGNORED not in answer.headers
         request = endpoint.engine.requests[-1]
         assert target_row(logits, sampling_policy(request.params), first_edits(request, (), 258)).argmax() == ord("a")
-    assert answer.headers[IGNORED] == name
-    assert endpoint.chat(**{name: "high"}, top_p=7).json()["error"]["param"] == "top_p"
 
 
 class WordTokenizer(ByteChatTokenizer):

@@ -95,7 +95,9 @@ def test_choices_formats_and_a_begun_answer(endpoint, client):
 
 
 def test_what_cannot_be_had_is_named(endpoint, client):
-    fields = {"tools": [{"type": "web_search_20250305", "name": "web_search"}], "thinking": {"type": "adaptive"}}
+    endpoint.engine.max_context = 2000
+    tools = [{"type": "web_search_20250305", "name": "web_search"}, {"name": "read", "input_schema": {}}]
+    fields = {"tools": tools, "thinking": {"type": "adaptive"}}
     answer = client.beta.messages.with_raw_response.create(model="toy", max_tokens=9, messages=USER, **fields)
     assert answer.headers[IGNORED] == "tools[0], thinking"
 

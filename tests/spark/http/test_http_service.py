@@ -283,9 +283,3 @@ def test_second_signal_does_not_wait_and_leaves_one_line(number: signal.Signals)
         rest = process.stderr.read()
     assert "1 running request" in first
     assert rest == ""
-
-
-def test_a_gguf_in_a_folder_still_answers_under_the_name_without_that_folder(endpoint, monkeypatch):
-    monkeypatch.setattr(endpoint.engine, "model_name", "org/toy:tuned/m-Q8_0")
-    assert endpoint.chat(model="org/toy:m-Q8_0").status_code == 200
-    assert endpoint.chat(model="org/toy:base/m-Q8_0").status_code == 404

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dspark_spark.requests.chat_fields import CustomTool, Function
-from dspark_spark.requests.errors import bad_request, clip
+from dspark_spark.requests.errors import bad_request, clip, unsupported_parameter
 from dspark_spark.requests.field_types import NAME
 
 CUSTOM_INPUT = "input"
@@ -65,6 +65,12 @@ class Toolbox:
 
     tools: list[ToolDefinition] = field(default_factory=list)
     ignored_fields: list[str] = field(default_factory=list)
+    omitted_paths: list[str] = field(default_factory=list)
+
+    def omit(self, path: str) -> None:
+        """Leave out a tool that only another server can run or describe, such as a web search."""
+        self.omitted_paths.append(path)
+        self.ignored_fields.append(path)
 
     def add_function(self, path: str, function: Function, namespace: str | None = None) -> None:
         tool = ToolDefinition(
@@ -123,4 +129,8 @@ class Toolbox:
         if mode == "required" and not allowed:
             message = 'tool_choice: a required call needs functions; give some in tools, or send "none" or "auto"'
             raise bad_request(message, "tool_choice")
+        # Agents add such a tool to their functions unasked. A request that has no other tool depends on it.
+        if self.omitted_paths and not self.tools and mode != "none":
+            remedy = "it runs no tools itself, so describe the tool as a function, and run it in the client"
+            raise unsupported_parameter(f"{self.omitted_paths[0]}.type", remedy=remedy)
         return ToolSelection(self.tools, allowed, mode == "required", parallel) if allowed and mode != "none" else None

@@ -40,6 +40,7 @@ class MessageTool(StrictModel):
     description: field_types.Text = None
     input_schema: dict[str, Any] | None = optional("the JSON schema of an object")
     strict: field_types.Switch = None
+    parameters: field_types.Absent = optional("null, and send the schema as input_schema")
     cache_control: object = None
 
 
@@ -86,6 +87,8 @@ class Turn(chat_fields.MessageFields):
 
     role: Annotated[Literal["user", "assistant", "system"], Field(description='"user", "assistant" or "system"')]
     content: _Blocks | None = optional(_BLOCKS)
+    name: field_types.Absent = optional("null, and write the name into the text")
+    tool_calls: field_types.Absent = optional("null, and send each call as a block of the type tool_use")
 
 
 class MessageToolChoice(StrictModel):
@@ -122,8 +125,6 @@ class OutputConfig(StrictModel):
 
 class CountRequest(StrictModel):
     """Body of POST /v1/messages/count_tokens: what makes the prompt."""
-
-    lenient_fields = frozenset({"cache_salt"})
 
     model: field_types.ModelName | None = optional(field_types.MODEL)
     messages: Annotated[
@@ -202,9 +203,9 @@ class CountRequest(StrictModel):
 class MessageRequest(CountRequest, generation_fields.GenerationFields):
     """Body of POST /v1/messages."""
 
-    lenient_fields = generation_fields.GenerationFields.lenient_fields
-
-    max_tokens: Annotated[field_types.TokenBudget, Field(description=field_types.BUDGET)]
+    max_tokens: Annotated[
+        field_types.BudgetOrZero, Field(description=f"{field_types.BUDGET}, or 0 to cache the prompt")
+    ]
     stop_sequences: field_types.Stops | None = optional(field_types.STOPS)
 
     def stops(self) -> Sequence[str]:
@@ -228,8 +229,10 @@ def _add_tool(toolbox: Toolbox, tool: MessageTool, path: str) -> None:
         name = require_field(tool.name, f"{path}.name")
         text = tool.description or ""
         toolbox.tools.append(ToolDefinition(name, text, tool.input_schema, bool(tool.strict), path, "input_schema"))
+    elif tool.type == "function":
+        raise bad_request(f"{path}.type: remove it, and give the tool as name and input_schema", f"{path}.type")
     else:
-        toolbox.ignored_fields.append(path)
+        toolbox.omit(path)
 
 
 def _normalize_turn(turn: Turn, index: int, toolbox: Toolbox, media: MediaReader) -> list[PlainMessage]:

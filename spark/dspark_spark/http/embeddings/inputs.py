@@ -1,23 +1,23 @@
 """Converts the `input` of an embedding request to token ids.
 
-Invariants: an input is cut only on request, and each error names the input that caused it.
+Invariants: an input is cut only on request, token ids that may be another tokenizer's get no vector, and each error
+names the input that caused it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
 import numpy as np
 
 from dspark_spark.engine.embedding_engine import TokenIds
-from dspark_spark.http.embeddings.foreign_ids import ForeignIdCheck
-from dspark_spark.http.embeddings.special_tokens import EmbeddingTokenizer, SpecialTokens
+from dspark_spark.http.embeddings.special_tokens import SpecialTokens
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import OVERFLOW, ApiError, ContextOverflowError, bad_request
 from dspark_spark.requests.field_types import TruncationSide
-from dspark_spark.requests.prompts import all_ints, limit_text, max_prompt_bytes, not_empty
+from dspark_spark.requests.prompts import all_ints, check_ids, limit_text, max_prompt_bytes, not_empty
 from dspark_spark.requests.schema import EmbeddingRequest
 from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import TextTokenizer
@@ -27,6 +27,10 @@ _SLICE_TOKENS = 8192
 _CUT_MARGIN_TOKENS = 256
 """The tokens that are read beyond a cut, so that the kept ones are those that the whole text would give."""
 _TYPICAL_TOKEN_CHARS = 6
+_SEND_TEXTS = (
+    "Send texts instead. LangChain's OpenAIEmbeddings sends OpenAI's token ids unless you set "
+    "check_embedding_ctx_length=False."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,20 +44,20 @@ class _Truncation:
 class InputReader:
     """Reads the inputs of one model's requests. With `auto_truncate`, it cuts what exceeds `max_context` unasked."""
 
-    def __init__(self, tokenizer: EmbeddingTokenizer, max_inputs: int, max_context: int, auto_truncate: bool) -> None:
+    def __init__(self, tokenizer: TextTokenizer, max_inputs: int, max_context: int, auto_truncate: bool) -> None:
         self._tokenizer = tokenizer
         self._max_inputs = max_inputs
         self._max_context = max_context
         self._auto_truncate = auto_truncate
         self._special_tokens = SpecialTokens.of(tokenizer)
-        self._foreign_ids = ForeignIdCheck(tokenizer, self._special_tokens)
 
     async def read(self, fields: EmbeddingRequest) -> list[TokenIds]:
         """Return the ids of each input. Raises ApiError 400."""
         truncation = self._choose_truncation(fields)
         pending = iter(await preparation.run_if_large(_list_inputs, fields.input, self._max_inputs))
+        add_special = fields.add_special_tokens is not False
         inputs: list[TokenIds] = []
-        while tokenized := await preparation.run(self._read_slice, pending, truncation):
+        while tokenized := await preparation.run(self._read_slice, pending, truncation, add_special):
             inputs += tokenized
         return inputs
 
@@ -72,24 +76,26 @@ class InputReader:
             raise bad_request(message, "truncate_prompt_tokens")
         return _Truncation(min(asked_tokens, self._max_context), keeps_end)
 
-    def _read_slice(self, pending: Iterator[tuple[str, object]], truncation: _Truncation | None) -> list[TokenIds]:
+    def _read_slice(
+        self, pending: Iterator[tuple[str, object]], truncation: _Truncation | None, add_special: bool
+    ) -> list[TokenIds]:
         inputs = []
         token_count = 0
         for path, item in pending:
-            inputs.append(self._read_input(item, path, truncation))
+            inputs.append(self._read_input(item, path, truncation, add_special))
             token_count += len(inputs[-1])
             if token_count >= _SLICE_TOKENS:
                 break
         return inputs
 
-    def _read_input(self, item: object, path: str, truncation: _Truncation | None) -> TokenIds:
+    def _read_input(self, item: object, path: str, truncation: _Truncation | None, add_special: bool) -> TokenIds:
         if isinstance(item, str) and truncation:
-            ids = self._tokenize_kept_part(item, truncation)
+            ids = self._tokenize_kept_part(item, truncation, add_special)
         elif isinstance(item, str):
-            ids = tokenize_text(self._tokenizer, item, TextLimit(self._max_context, path), add_special=True)
+            ids = tokenize_text(self._tokenizer, item, TextLimit(self._max_context, path), add_special)
         elif isinstance(item, list) and all_ints(item):
             # This precedes the check of the length, whose advice would not help with foreign ids.
-            self._foreign_ids.check(not_empty(item, path), path)
+            self._check_own_ids(not_empty(item, path), path, needs_special=add_special)
             ids = item
         else:
             raise bad_request(f"{path}: give a text or a non-empty list of token ids", path)
@@ -99,7 +105,24 @@ class InputReader:
             raise _explain_overflow(path, f"{len(ids)} tokens", self._max_context)
         return np.array(not_empty(ids, path), np.int32)
 
-    def _tokenize_kept_part(self, text: str, truncation: _Truncation) -> list[int]:
+    def _check_own_ids(self, ids: Sequence[int], path: str, *, needs_special: bool) -> None:
+        """Raise ApiError 400 for ids that may be another tokenizer's.
+
+        Ids carry no mark of their origin but the model's special tokens, so ids without those need the client's word.
+        """
+        try:
+            check_ids(self._tokenizer, ids, path)
+        except ApiError as error:
+            message = f"{error}. The ids must be this model's own. {_SEND_TEXTS}"
+            raise bad_request(message, error.body.error.param) from None
+        if needs_special and not self._special_tokens.are_in(ids):
+            message = (
+                f"{path}: no special token shows that these ids are this model's, and another tokenizer's would give "
+                f"noise. {_SEND_TEXTS} If they are this model's own, send add_special_tokens: false."
+            )
+            raise bad_request(message, path)
+
+    def _tokenize_kept_part(self, text: str, truncation: _Truncation, add_special: bool) -> list[int]:
         """Tokenize enough of a text's kept side for the cut. The part grows, since whitespace may give no tokens."""
         wanted_tokens = truncation.max_tokens + _CUT_MARGIN_TOKENS
         side: TruncationSide = "left" if truncation.keeps_end else "right"
@@ -107,7 +130,7 @@ class InputReader:
         while True:
             part = text[-part_chars:] if truncation.keeps_end else text[:part_chars]
             limit = TextLimit(truncation.max_tokens, truncated_side=side)
-            ids = self._tokenizer.encode(limit_text(self._tokenizer, part, limit), True)
+            ids = self._tokenizer.encode(limit_text(self._tokenizer, part, limit), add_special)
             if len(ids) >= wanted_tokens or part_chars >= len(text):
                 return ids
             part_chars *= 2

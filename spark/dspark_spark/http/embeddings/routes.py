@@ -12,12 +12,11 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from dspark_spark.engine.embedding_engine import EmbeddingEngine, EmbeddingError, TokenIds, Vectors
-from dspark_spark.http import admission
+from dspark_spark.http import admission, refusals
 from dspark_spark.http.app import guarded_app, status_routes
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.embeddings.answer import build_answer
 from dspark_spark.http.embeddings.inputs import InputReader, tokenize_text
-from dspark_spark.http.embeddings.special_tokens import EmbeddingTokenizer
 from dspark_spark.http.middleware import access_record
 from dspark_spark.http.openapi import ApiDocs
 from dspark_spark.http.service import EMBEDDING_ARCHITECTURE, Architecture, StatusRoutes, Tokenized
@@ -29,11 +28,12 @@ from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import bad_request, engine_error, json_response
 from dspark_spark.requests.schema import EmbeddingRequest, TokenizeRequest
 from dspark_spark.requests.text_limit import TextLimit
+from dspark_spark.requests.tokenizer import TextTokenizer
 
 
 def build_app(
     engine: EmbeddingEngine,
-    tokenizer: EmbeddingTokenizer,
+    tokenizer: TextTokenizer,
     metrics: Metrics,
     settings: EndpointSettings,
     *,
@@ -77,7 +77,7 @@ class EmbeddingRoutes(StatusRoutes):
 
     async def embeddings(self, request: Request) -> Response:
         """Compute a vector for each input."""
-        fields = await read_model(request, EmbeddingRequest, self.settings.max_body_bytes)
+        fields = await read_model(request, EmbeddingRequest, self.settings.max_body_bytes, refusals.EMBEDDINGS)
         model = admission.checked_model(self.engine, self.settings, fields.model)
         admission.require_engine(self.engine, self.settings)
         if (fields.dimensions or 0) > self.engine.dimensions:

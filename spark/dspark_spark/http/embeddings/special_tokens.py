@@ -4,17 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Protocol
 
 from dspark_spark.requests.tokenizer import TextTokenizer
-
-
-class EmbeddingTokenizer(TextTokenizer, Protocol):
-    """What the endpoint of an embedding model needs from its tokenizer."""
-
-    def decode_bytes(self, ids: Sequence[int], /) -> bytes:
-        """Return the text of the ids, in which special tokens are empty."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)

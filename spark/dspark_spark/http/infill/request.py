@@ -30,8 +30,6 @@ class ExtraFile(StrictModel):
 class InfillRequest(generation_fields.GenerationFields):
     """Body of POST /infill. `prompt` is the end of the prefix: editors send the cursor's line there."""
 
-    lenient_fields = generation_fields.GenerationFields.lenient_fields - {"n_predict", "repeat_penalty"}
-
     input_prefix: Annotated[str, Field(description="the text before the gap")]
     input_suffix: Annotated[str, Field(description="the text after the gap")]
     input_extra: Annotated[list[ExtraFile], at_most(_MAX_FILES)] | None = optional(
@@ -45,7 +43,7 @@ class InfillRequest(generation_fields.GenerationFields):
     )
 
     def asked_tokens(self) -> int | None:
-        return super().asked_tokens() if self.n_predict in (None, -1) else self.n_predict
+        return super().asked_tokens() if self.n_predict is None or self.n_predict < 0 else self.n_predict
 
     def normalized(self) -> Self:
         """Return a copy in which llama.cpp's seed and penalty are converted to the fields that all routes share."""

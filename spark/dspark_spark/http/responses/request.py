@@ -19,6 +19,7 @@ from dspark_spark.chat.messages import (
     plain_result,
     require_field,
 )
+from dspark_spark.chat.speakers import write_speakers
 from dspark_spark.chat.tools.selection import CUSTOM_INPUT, Toolbox, full_name
 from dspark_spark.requests import chat_fields, field_types, generation_fields, preparation
 from dspark_spark.requests.errors import unsupported_parameter
@@ -47,6 +48,7 @@ class InnerTool(StrictModel):
     parameters: dict[str, Any] | None = optional("the JSON schema of an object")
     strict: field_types.Switch = None
     format: dict[str, Any] | None = optional('an object, for example {"type": "text"}')
+    input_schema: field_types.Absent = optional("null, and send the schema as parameters")
 
 
 class ResponseTool(InnerTool):
@@ -74,6 +76,7 @@ class InputItem(chat_fields.MessageFields):
     namespace: field_types.Text = None
     output: field_types.Content = None
     tools: Annotated[list[ResponseTool], field_types.FEW_ENOUGH] | None = optional(field_types.TOOLS)
+    tool_calls: field_types.Absent = optional("null, and send each call as an item of the type function_call")
     summary: object = None
     id: object = None
     status: object = None
@@ -115,6 +118,8 @@ class ReasoningOptions(StrictModel):
     """The reasoning effort. No summary is made."""
 
     effort: field_types.Effort = None
+    enabled: field_types.Absent = optional('null, and send an effort such as "none" or "low"')
+    max_tokens: field_types.Absent = optional("null, and send thinking_token_budget")
 
 
 class TextFormat(generation_fields.NamedSchema):
@@ -181,6 +186,7 @@ class ResponseRequest(generation_fields.GenerationFields):
         `image_refusal` says why the server takes no images, and is None if it does.
         """
         messages: list[PlainMessage] = [{"role": "system", "content": self.instructions}] if self.instructions else []
+        speakers: list[str | None] = [None] * len(messages)
         toolbox = Toolbox()
         media = MediaReader(toolbox.ignored_fields, image_refusal)
         later = Toolbox()
@@ -200,13 +206,14 @@ class ResponseRequest(generation_fields.GenerationFields):
                     _add_tool(later, tool, f"{path}.tools[{number}]")
             elif message := _normalize_item(item, path, reader, is_strict=index >= newest):
                 messages.append(message)
+                speakers.append(item.name if item.type in _MESSAGES else None)
         toolbox.update(later)
         require_field(messages or None, "input", "at least one message")
         effort = self.reasoning.effort if self.reasoning else None
         verbosity = self.text.verbosity if self.text else None
         return Conversation(
             # Reasoning and calls are items of their own here; for a template they belong to the assistant's message.
-            merge_adjacent(messages, ("assistant",)),
+            merge_adjacent(write_speakers(messages, speakers), ("assistant",)),
             toolbox.select(*(self.tool_choice or ResponseToolChoice(type="auto")).chosen(), self.parallel_tool_calls),
             self.chat_template_kwargs or {},
             "input",
@@ -222,7 +229,7 @@ class ResponseRequest(generation_fields.GenerationFields):
 def _add_tool(toolbox: Toolbox, tool: InnerTool, path: str, group: InnerTool | None = None) -> None:
     is_group = tool.type == "namespace" and group is None
     if not is_group and tool.type not in ("function", "custom"):
-        toolbox.ignored_fields.append(path)
+        toolbox.omit(path)
         return
     name = require_field(tool.name, f"{path}.name", field_types.NAMING)
     namespace = group.name if group else None
