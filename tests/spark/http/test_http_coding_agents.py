@@ -186,6 +186,7 @@ def test_newer_values_of_the_messages_api(server):
     path, body = claude_code()
     added = {"type": "tool_addition", "tool": {"type": "tool_definition", "definition": {"name": "write"}}}
     removed = {"type": "tool_removal", "tool": {"type": "tool_reference", "name": "rare"}}
+    restored = removed | {"type": "tool_addition"}
     searched = [{"type": "server_tool_use", "id": "s"}, {"type": "web_search_tool_result", "content": {}}]
     body["messages"] += [
         {"role": "assistant", "content": [*searched, text("Found.")]},
@@ -194,9 +195,12 @@ def test_newer_values_of_the_messages_api(server):
         {"role": "system", "output_config": {"effort": "low"}},
     ]
     named = server.post(path, body | {"thinking": {"type": "between_tools"}}).headers[IGNORED].split(", ")
-    assert named[:3] == ["messages[2].content[0]", "messages[2].content[1]", "messages[3].content[1]"]
+    assert named[:2] == ["messages[2].content[0]", "messages[2].content[1]"]
     assert last_prompt(server).endswith("<assistant>Found.<user>hi<assistant>")
     assert allows(server, call("write"))
+    assert not allows(server, call("rare"))
+    server.post(path, body | {"messages": [*body["messages"], {"role": "system", "content": [restored]}]})
+    assert allows(server, call("rare"))
     for role, param in (("user", "messages[0].content"), ("system", "messages")):
         assert server.post(path, {"messages": [{"role": role}], "max_tokens": 9}).json()["error"]["param"] == param
 

@@ -48,6 +48,7 @@ class ChangedTool(StrictModel):
     """A tool that is added or withdrawn within the conversation. A new one has a `definition`."""
 
     type: field_types.Text = None
+    name: field_types.Text = None
     definition: MessageTool | None = optional("an object like those in tools")
 
 
@@ -167,6 +168,8 @@ class CountRequest(StrictModel):
             require_field(messages or None, "messages", "a message with text"), ("system", "user", "assistant")
         )
         toolbox.update(later)
+        withdrawn_names = self._find_withdrawn_tools()
+        toolbox.tools = [tool for tool in toolbox.tools if tool.name not in withdrawn_names]
         choice = self.tool_choice or MessageToolChoice(type="auto")
         parallel = None if choice.disable_parallel_tool_use is None else not choice.disable_parallel_tool_use
         enable_reasoning = None if self.thinking is None else self.thinking.type != "disabled"
@@ -186,6 +189,16 @@ class CountRequest(StrictModel):
             effort=("output_config.effort", effort),
             image_parts=media.images,
         )
+
+    def _find_withdrawn_tools(self) -> set[str | None]:
+        """Return the names of the tools whose last change in the conversation is a `tool_removal`."""
+        last_changes = {
+            block.tool.definition.name if block.tool.definition else block.tool.name: block.type
+            for turn in self.messages
+            for block in turn.content or ()
+            if block.type in _TOOL_CHANGES and block.tool
+        }
+        return {name for name, change in last_changes.items() if change == "tool_removal"}
 
     def _find_new_turns(self) -> set[int]:
         """Return the indices of the turns in which a part that the model cannot take is refused.
@@ -287,5 +300,5 @@ def _normalize_blocks(
 def _add_tool_or_ignore(toolbox: Toolbox, block: Block, path: str) -> None:
     if block.type == "tool_addition" and block.tool and block.tool.definition:
         _add_tool(toolbox, block.tool.definition, f"{path}.tool.definition")
-    else:
+    elif block.type not in _TOOL_CHANGES:
         toolbox.ignored_fields.append(path)
