@@ -49,6 +49,7 @@ import httpx
 
 from dspark.app.options.common import DEFAULT_TARGET
 from dspark.bench.processes import RestartableProcess, process_tree, rss_kib
+from dspark.hub import hub
 from dspark.models.files.gguf_source import find_block
 from dspark.reports.tables import as_columns
 from dspark.targets.source import open_target
@@ -63,6 +64,7 @@ from tests.support.processes import wait_until
 LINK = Cable(1000, 1)
 SLOW_LINK = Cable(100, 10)
 TIMEOUT_S = 1800
+START_TIMEOUT_S = 60
 FIRST_MASTER_PORT = 29500
 STATUS_DELAY_S = 0.5
 SHORT_PROMPT_TOKENS = 16
@@ -175,21 +177,25 @@ class Testbed:
         """Start the default model with a worker, a second stage or a second rank on the second machine."""
         common = ["--threads", 1, "--slots", 16, "--max-context", 1024, "--secret-file", self._secret_file, *options]
         serve = [*DSPARK, "serve", "--port", 0, "--join-listen", "off", "--prefix-cache-gib", 0, *common]
-        if layout in ("worker", "dense"):
-            address = f"{self.hosts.second.address}:{self._take_port()}"
-            other_words = [*DSPARK, "worker", "--target", DEFAULT_TARGET, "--listen", address, *common]
-            serve += ["--workers", 0, "--worker", address, "--fixed-depth", "--draft-deadline-ms", 60_000]
-            if layout == "dense":
-                serve += ["--speculative-config", '{"method": "dspark", "draft_support": "dense"}']
-        else:
+        if layout in ("stages", "ranks"):
             serve += ["--nnodes", 2, "--master-addr", self.hosts.first.address, "--master-port", self._take_port()]
             serve += ["--spec-method", "dspark", "--num-speculative-tokens", 0]
             serve += ["--pipeline-parallel-size", 2] if layout == "stages" else []
-            other_words = [*serve, "--node-rank", 1]
-        other = self.start(self.hosts.second, other_words, core=cores[1])
+            other = self.start(self.hosts.second, [*serve, "--node-rank", 1], core=cores[1])
+            host = self.start(self.hosts.first, serve, core=cores[0])
+            return Server(host.wait_ready(START_TIMEOUT_S).split()[0], [host, other])
+
+        address = f"{self.hosts.second.address}:{self._take_port()}"
+        serve += ["--workers", 0, "--worker", address, "--fixed-depth", "--draft-deadline-ms", 60_000]
+        if layout == "dense":
+            serve += ["--speculative-config", '{"method": "dspark", "draft_support": "dense"}']
+        target = DEFAULT_TARGET if hub.is_cached(DEFAULT_TARGET) else "embedded"  # as `serve` chooses offline
+        worker_words = [*DSPARK, "worker", "--target", target, "--listen", address, *common]
+        worker = self.start(self.hosts.second, worker_words, core=cores[1], ready="worker ready ")
+        worker.wait_ready(START_TIMEOUT_S)
         host = self.start(self.hosts.first, serve, core=cores[0])
-        server = Server(host.wait_ready(TIMEOUT_S).split()[0], [host, other])
-        wait_until(lambda: all(worker["state"] == "up" for worker in server.read_facts()["workers"]), TIMEOUT_S, 0.5)
+        server = Server(host.wait_ready(START_TIMEOUT_S).split()[0], [host, worker])
+        wait_until(lambda: server.read_facts()["workers"][0]["state"] == "up", START_TIMEOUT_S, 0.5)
         return server
 
     def serve_paired(self, layout, options, cores, program=DSPARK):
@@ -382,6 +388,7 @@ def run_encryption(testbed, options):
     for layout in options.layouts:
         clear = testbed.serve_with_secret(layout, ["--private-network"], cores)
         encrypted = testbed.serve_with_secret(layout, [], cores)
+        print(f"{layout}: {httpx.get(clear.url + '/v1/models', trust_env=False).json()['data'][0]['id']}", flush=True)
         for server in (clear, encrypted):
             time_chats(server, QUESTIONS[:1], 8)
         for name, measure in ENCRYPTION_ROWS[layout].items():
@@ -533,7 +540,7 @@ def main():
     large.set_defaults(run=run_large)
     encryption = modes.add_parser("encryption")
     encryption.add_argument("--layouts", nargs="+", choices=ENCRYPTION_ROWS, default=list(ENCRYPTION_ROWS))
-    encryption.add_argument("--row-seconds", type=float, default=30, help="no repetition of a row begins after this")
+    encryption.add_argument("--row-seconds", type=float, default=25, help="no repetition of a row begins after this")
     encryption.set_defaults(run=run_encryption)
     for mode in (real, large):
         mode.add_argument("target", help="a model that is on this machine already, as is its drafter")
