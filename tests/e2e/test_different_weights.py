@@ -1,6 +1,5 @@
 """Servers tell weights apart that differ only in the middle of a file, under the same size and time of modification."""
 
-import os
 import shutil
 import signal
 import sys
@@ -11,9 +10,8 @@ import pytest
 
 from dspark.app.serving.local_worker import free_port
 from dspark.bench.processes import RestartableProcess
-from dspark.models.files.weight_digests import END_BYTES
-from dspark.random_models.tiny_pair import write_target
 from tests.parallel.threads import needs_native
+from tests.support.changed_weights import change_one_weight, write_model
 
 pytestmark = [pytest.mark.system, needs_native]
 REQUEST = {"prompt": "Once upon a time, " * 8, "temperature": 0, "max_tokens": 2}
@@ -21,20 +19,7 @@ REQUEST = {"prompt": "Once upon a time, " * 8, "temperature": 0, "max_tokens": 2
 
 @pytest.fixture
 def model(tmp_path):
-    model = write_target(tmp_path / "model", head_dim=32, num_hidden_layers=4, intermediate_size=2048)
-    assert (model / "model.safetensors").stat().st_size > 2 * END_BYTES + 8
-    return model
-
-
-def change_one_weight(model):
-    file = model / "model.safetensors"
-    stat = file.stat()
-    with file.open("r+b") as opened:
-        opened.seek(stat.st_size // 8 * 4)
-        lowest_byte = opened.read(1)[0]
-        opened.seek(-1, os.SEEK_CUR)
-        opened.write(bytes([lowest_byte ^ 1]))
-    os.utime(file, ns=(stat.st_atime_ns, stat.st_mtime_ns))
+    return write_model(tmp_path / "model")
 
 
 @pytest.fixture

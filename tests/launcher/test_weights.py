@@ -6,20 +6,25 @@ import pytest
 
 from dspark.app.launcher import inspection
 from dspark.app.launcher.cluster import SPARK, VLLM, WORKER
-from tests.e2e.test_different_weights import change_one_weight, model  # noqa: F401 (a fixture)
+from tests.support.changed_weights import change_one_weight, write_model
 
 pytestmark = pytest.mark.system
 
 
 @pytest.fixture
-def other(model):  # noqa: F811
+def model(tmp_path):
+    return write_model(tmp_path / "model")
+
+
+@pytest.fixture
+def other(model):
     other = shutil.copytree(model, model.with_name("other") / model.name)
     change_one_weight(other)
     return other
 
 
 @pytest.mark.parametrize("kind", [SPARK, VLLM, WORKER])
-def test_only_a_worker_is_not_told_apart_by_a_single_weight(kind, model, other):  # noqa: F811
+def test_only_a_worker_is_not_told_apart_by_a_single_weight(kind, model, other):
     first, second = (inspection._target(str(folder), kind, 1, False) for folder in (model, other))
     assert first["digest"] == second["digest"]
     assert (first == second) == (kind == WORKER)
@@ -30,7 +35,7 @@ def test_only_a_worker_is_not_told_apart_by_a_single_weight(kind, model, other):
     [{"main": {"ranks": ["a", "b"]}}, {"one": {"ranks": ["a"]}, "two": {"ranks": ["b"]}}],
     ids=["ranks", "replicas"],
 )
-def test_a_host_with_one_other_weight_fails_preflight(groups, user, model, other):  # noqa: F811
+def test_a_host_with_one_other_weight_fails_preflight(groups, user, model, other):
     hosts = {"a": {}, "b": {"target": str(other)}}
     file = user.write(target=str(model), hosts=hosts, groups=groups, router={"port": 0})
     assert user.start(file).wait() == 3

@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 
 from dspark.errors import DeviceFailedError, GroupBrokenError, HungError, WeightsChangedError
 from dspark.models.segments import Target
@@ -102,6 +102,8 @@ class EngineRunner:
         self._expected_times = expected_times or ExpectedTimes()
         self._hang: HungError | None = None
         self._watchdog = Watchdog("the engine", self._give_up, lambda: _find_peer_wait_s(core, self._expected_times))
+        self.expecting = self._watchdog.expecting
+        """A context manager by which a callback of `on_delivered` tells the watchdog how long it should take."""
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -124,10 +126,6 @@ class EngineRunner:
     def fail(self, error: Exception) -> None:
         """End the loop as if a step had raised this, also while it is idle."""
         self.failure = self._hang or error
-
-    def expecting(self, duration_s: float) -> AbstractContextManager[None]:
-        """Tell the watchdog how long a block in the engine's thread should take, as in a callback of `on_delivered`."""
-        return self._watchdog.expecting(duration_s)
 
     @property
     def alive(self) -> bool:
