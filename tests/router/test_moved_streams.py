@@ -555,6 +555,7 @@ def test_a_stream_stays_with_a_silent_replica_if_the_others_die(rig):
     "difference",
     [
         {"facts": {"target_identity": "other weights"}},
+        {"facts": {"weights_digest": "other weights between the same ends"}},
         {"defaults": SamplingDefaults(top_k=3)},
         {"relay_secret": "another secret"},
         {"relay_secret": None},

@@ -77,7 +77,7 @@ def build_app(
         Route("/docs", docs.as_page),
     ]
     ledger = _make_ledger(settings, metrics)
-    app = guarded_app([*routes, infill, *undocumented], settings, ledger)
+    app = guarded_app([*routes, infill, *undocumented], settings, ledger, engine.describe().get("weights_digest"))
     app.state.slot_ledger = ledger
     app.state.warnings = chat_format.warnings
     app.state.takes_images = images.takes_images
@@ -97,11 +97,16 @@ def _make_ledger(settings: EndpointSettings, metrics: Metrics) -> SlotLedger | N
     return ledger
 
 
-def guarded_app(routes: list[Route], settings: EndpointSettings, ledger: SlotLedger | None = None) -> Starlette:
-    """Return an application that serves `routes` behind the checks of hosts, origins, keys and limits."""
+def guarded_app(
+    routes: list[Route], settings: EndpointSettings, ledger: SlotLedger | None = None, weights_digest: object = None
+) -> Starlette:
+    """Return an application that serves `routes` behind the checks of hosts, origins, keys and limits.
+
+    `weights_digest` is the engine's fact of that name. A stream moves only between replicas that agree in it.
+    """
     return Starlette(
         routes=routes,
-        middleware=_middleware(settings, ledger),
+        middleware=_middleware(settings, ledger, weights_digest),
         exception_handlers={
             ApiError: answer_api_error,
             ClientDisconnect: answer_client_gone,
@@ -138,7 +143,7 @@ def status_routes(service: StatusRoutes) -> list[Route]:
     ]
 
 
-def _middleware(settings: EndpointSettings, ledger: SlotLedger | None) -> list[Middleware]:
+def _middleware(settings: EndpointSettings, ledger: SlotLedger | None, weights_digest: object) -> list[Middleware]:
     stack = [Middleware(RequestEnvelope)]
     origins = origin_pattern(settings.allowed_origins or ())
     if settings.allowed_host:
@@ -152,7 +157,7 @@ def _middleware(settings: EndpointSettings, ledger: SlotLedger | None) -> list[M
         keys = key_digests(settings.api_key or ())
         stack.append(Middleware(ApiKeyGuard, file=file, keys=keys, open_paths=paths_without_key(settings)))
     if settings.relay_secret:
-        stack.append(Middleware(JournalIntake, secret=settings.relay_secret))
+        stack.append(Middleware(JournalIntake, secret=settings.relay_secret, weights_digest=weights_digest))
     if ledger is not None:
         stack.append(Middleware(LoadIntake, ledger=ledger))
     return [

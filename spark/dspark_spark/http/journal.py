@@ -66,6 +66,8 @@ class Origin(msgspec.Struct, kw_only=True):
     """The time that the chat template has seen."""
     digest: str = ""
     """The result of `digest_job`."""
+    weights_digest: object = None
+    """The digest of every byte of the weights, if the first replica has reported one."""
     max_tokens: list[int] | None = None
     """The limit that each choice was granted. A journal of 0.8.0 has none."""
 
@@ -125,11 +127,14 @@ def digest_job(facts: Mapping[str, object], requests: Sequence[GenerateRequest],
 class Journal:
     """The journal of a request from the relay. Unless `is_resumed`, the answer is new, and the journal still empty.
 
-    `headers` are those of the request.
+    `headers` are those of the request, and `weights_digest` is this replica's.
     """
 
-    def __init__(self, is_resumed: bool, headers: Mapping[bytes, bytes] | None = None) -> None:
+    def __init__(
+        self, is_resumed: bool, headers: Mapping[bytes, bytes] | None = None, weights_digest: object = None
+    ) -> None:
         headers = headers or {}
+        self._weights_digest = weights_digest
         self.is_resumed = is_resumed
         self.has_passed_limits = is_resumed and relay_protocol.LIMITED_HEADER not in headers
         self.wants_notices = relay_protocol.NOTICES_HEADER in headers
@@ -152,11 +157,12 @@ class Journal:
         return self.origin
 
     def check_job(self, digest: str) -> None:
-        """Record the `digest_job` of a new answer, or raise ApiError if a resumed one had another."""
+        """Record the `digest_job` and the weights of a new answer, or raise ApiError if a resumed one had others."""
         assert self.origin is not None
         if not self.is_resumed:
             self.origin.digest = digest
-        elif self.origin.digest != digest:
+            self.origin.weights_digest = self._weights_digest
+        elif self.origin.digest != digest or self.origin.weights_digest not in (None, self._weights_digest):
             raise _refusal("this replica has other weights, another chat template, or other defaults")
 
     def record_limits(self, requests: Sequence[GenerateRequest]) -> None:
@@ -242,14 +248,15 @@ def find_journal(scope: Scope) -> Journal | None:
 class JournalIntake:
     """Middleware that recognises the relay by its `secret`, and takes any journal off the end of the body."""
 
-    def __init__(self, app: ASGIApp, secret: str) -> None:
+    def __init__(self, app: ASGIApp, secret: str, weights_digest: object) -> None:
         self._app = app
+        self._weights_digest = weights_digest
         self._secret = secret.encode()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         headers = dict(scope.get("headers", ()))
         if hmac.compare_digest(headers.get(relay_protocol.SECRET_HEADER, b""), self._secret):
-            journal = Journal(relay_protocol.JOURNAL_BYTES_HEADER in headers, headers)
+            journal = Journal(relay_protocol.JOURNAL_BYTES_HEADER in headers, headers, self._weights_digest)
             scope[_SCOPE_KEY] = journal
             if journal.is_resumed:
                 body_bytes = _find_body_bytes(headers)
