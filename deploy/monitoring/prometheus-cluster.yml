@@ -6,7 +6,7 @@ global:
 rule_files: [alerts.yml]
 scrape_configs:
   - job_name: dspark
-    # With `api_key_file`, a verifier's /metrics needs a key:
+    # Beyond loopback, a verifier's /metrics needs a key:
     # authorization: {credentials_file: /etc/prometheus/dspark.key}
     http_sd_configs: &roles
       - url: http://127.0.0.1:8404/metrics/targets

@@ -4,7 +4,7 @@ global:
 rule_files: [alerts.yml]
 scrape_configs:
   - job_name: dspark
-    # With --api-key-file, /metrics needs a key:
+    # On a server with API keys, /metrics needs a key:
     # authorization: {credentials_file: /etc/prometheus/dspark.key}
     static_configs:
       - targets: ["127.0.0.1:8000"]

@@ -6,17 +6,25 @@ import hashlib
 import logging
 import os
 import re
+import stat
+import time
 from collections.abc import Iterable
 from pathlib import Path
 
+from dspark import system
 from dspark.errors import UserError
 from dspark_proto.transports import settings_files
-from dspark_proto.transports.text_file import TextFileError, entries
+from dspark_proto.transports.text_file import Entry, TextFileError, entries
 
 logger = logging.getLogger(__name__)
 
 KEY_VARIABLE = "VLLM_API_KEY"
+MISSING_GRACE_S = 2.0
+"""The time for which the keys of a missing file still hold, so that an editor can replace it."""
 _HASHED = "sha256:"
+_OPTION = "--api-key-file"
+_LABEL = re.compile(r".*\s.*|.*:|\[.*\]|\W+")
+"""A line that is a heading, a label or a rule: `API keys`, `alice:`, `[team]` or `-----`."""
 
 
 class NoKeyError(UserError):
@@ -29,9 +37,16 @@ def read_api_keys(path: Path, option: str) -> tuple[str, ...]:
     Raises UserError, which names the option, also when there is no key: an endpoint that was meant to be guarded must
     not start open.
     """
-    if not (settings_files.is_transient(path) or path.is_file()):
-        raise UserError(f"{option} {path}: no such file: write one key a line into it")
+    lines = _read_lines(path, option)
+    for line in lines:
+        _check_line(line, option)
+    return tuple(line.text for line in lines)
+
+
+def _read_lines(path: Path, option: str) -> list[Entry]:
     try:
+        if not (settings_files.is_transient(path) or path.is_file()):
+            raise UserError(f"{option} {path}: no such file: write one key a line into it")
         lines = entries(settings_files.read(path, is_watched=True).content, path)
     except OSError as error:
         raise UserError(f"{option} {path}: {error.strerror}") from None
@@ -39,14 +54,50 @@ def read_api_keys(path: Path, option: str) -> tuple[str, ...]:
         raise UserError(f"{option} {error}") from None
     if not lines:
         raise NoKeyError(f"{option} {path}: it has no key: write one a line into it, or leave the option out")
-    for line in lines:
-        check_api_key(line.text, f"{option} {line.where}")
-    return tuple(line.text for line in lines)
+    return lines
+
+
+def _check_line(line: Entry, option: str) -> None:
+    check_api_key(line.text, f"{option} {line.where}")
+    if _LABEL.fullmatch(line.text):
+        raise UserError(f"{option} {line.where}: it looks like a label: put # before it, and each key on a line")
+
+
+def _is_public(path: Path) -> bool:
+    """Return whether every user of this machine may read a file.
+
+    Kubernetes mounts a Secret with mode 644, but only into the pod, which has no other users.
+    """
+    is_mounted_secret = "KUBERNETES_SERVICE_HOST" in os.environ or (path.parent / "..data").is_symlink()
+    if not system.IS_POSIX or is_mounted_secret:
+        return False
+    try:
+        status = path.stat()
+    except OSError:  # a child has inherited the content, which its parent has checked
+        return False
+    return stat.S_ISREG(status.st_mode) and bool(status.st_mode & stat.S_IROTH)
+
+
+def _read_valid_keys(path: Path) -> tuple[list[str], list[UserError]]:
+    """Return the keys of a server's file that are safe to accept, and what is wrong with the others."""
+    keys = []
+    errors = []
+    for line in _read_lines(path, _OPTION):
+        try:
+            _check_line(line, _OPTION)
+            keys.append(line.text)
+        except UserError as error:
+            errors.append(error)
+    hashes = [key for key in keys if key.startswith(_HASHED)]
+    if hashes != keys and _is_public(path):
+        remedy = f"run `chmod o-r {path}`, or store only their hashes"
+        return hashes, [*errors, UserError(f"{_OPTION} {path}: all users can read its keys: {remedy}")]
+    return keys, errors
 
 
 def key_to_send(path: Path) -> str:
     """Return the first unhashed key of a client's --api-key-file, which may be the server's file. Raises UserError."""
-    for key in read_api_keys(path, "--api-key-file"):
+    for key in read_api_keys(path, _OPTION):
         if not key.startswith(_HASHED):
             return key
     raise UserError(f"--api-key-file {path}: it has only hashes, and a client needs the key itself")
@@ -82,8 +133,11 @@ def digest(key: bytes) -> bytes:
 
 
 def read_key_digests(path: Path) -> tuple[bytes, ...]:
-    """Digests of the keys in the file. Raises UserError for a file that cannot be used."""
-    return key_digests(read_api_keys(path, "api_key_file"))
+    """Return the digests of the keys in a server's file. Raises UserError for any flaw of that file."""
+    keys, errors = _read_valid_keys(path)
+    if errors:
+        raise errors[0]
+    return key_digests(keys)
 
 
 def key_digests(keys: Iterable[str]) -> tuple[bytes, ...]:
@@ -95,28 +149,40 @@ def key_digests(keys: Iterable[str]) -> tuple[bytes, ...]:
 
 
 class KeyFile:
-    """The digests of a file that may change while the endpoint runs. Raises UserError if it cannot be used at first."""
+    """The digests of a file that may change while the endpoint runs. Raises UserError if it has a flaw at first.
+
+    It fails closed: a key is accepted only while the file has a valid line for it.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._can_change = settings_files.can_reopen(path)
         self._version = self._stat()
         self._digests = read_key_digests(path)
+        self._last_seen_s = time.monotonic()
 
     def digests(self) -> tuple[bytes, ...]:
-        """Return the digests of the file's last readable version. Deleting the last key revokes it like any other."""
+        """Return the digests of the file's valid lines."""
         version = self._stat()
+        if version:
+            self._last_seen_s = time.monotonic()
+        elif time.monotonic() < self._last_seen_s + MISSING_GRACE_S:
+            return self._digests
         if version != self._version:
             self._version = version
-            try:
-                self._digests = read_key_digests(self._path)
-                logger.info("%s: %d API keys", self._path, len(self._digests))
-            except NoKeyError:
-                self._digests = ()
-                logger.warning("%s has no API key: every request is refused", self._path)
-            except UserError as error:
-                logger.warning("%s (the keys stay as they were)", error)
+            self._digests = self._read_again()
         return self._digests
+
+    def _read_again(self) -> tuple[bytes, ...]:
+        try:
+            keys, errors = _read_valid_keys(self._path)
+        except UserError as error:
+            keys, errors = [], [error]
+        if errors:
+            logger.warning("%s (%d API keys are accepted)", errors[0], len(keys))
+        else:
+            logger.info("%s: %d API keys", self._path, len(keys))
+        return key_digests(keys)
 
     def _stat(self) -> tuple[int, ...]:
         if not self._can_change:

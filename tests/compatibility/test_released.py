@@ -82,7 +82,8 @@ def test_a_workers_file_names_the_same_workers():
 
 def test_key_files_hold_the_same_keys(tmp_path):
     assert read_secret(private_copy("link.secret", tmp_path)).hex() == OFFERED["secret"]
-    assert sorted(digest.hex() for digest in read_key_digests(RELEASED / "api_keys.txt")) == OFFERED["api_keys"]
+    digests = read_key_digests(private_copy("api_keys.txt", tmp_path))
+    assert sorted(digest.hex() for digest in digests) == OFFERED["api_keys"]
     public = zmq.curve_public(read_secret_key(private_copy("curve.key", tmp_path)))
     assert read_public_keys(RELEASED / "curve.key.pub") == [public]
 

@@ -240,3 +240,12 @@ def test_a_stream_outlives_its_replica_with_the_same_text_and_id(packed_pair, tm
     assert len({event["id"] for event in moved}) == 1
     texts = ["".join(event["choices"][0]["text"] for event in events) for events in (undisturbed, moved)]
     assert texts[0] == texts[1]
+
+
+def test_replicas_beyond_loopback_take_the_generated_key_which_chat_finds(packed_pair, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    with child(*SERVE, str(packed_pair.target), NO_DRAFTER, "--host=0.0.0.0") as server:
+        url = server.wait_for(r"^ready: (\S+)")
+        assert server.wait_for(r"the API key: +in (.+)") == str(tmp_path / "config" / "dspark" / "api-key")
+        assert httpx.get(f"{url}/v1/models", trust_env=False, timeout=120).status_code == 401
+        assert dspark("chat", "--url", url, "--max-tokens=2", "Why?").exit_code == 0

@@ -48,6 +48,7 @@ def has_ended(process):
 
 def test_a_background_server_is_found_asked_and_stopped_and_a_private_one_answers_alike(packed_pair, tmp_path):
     (keys := tmp_path / "keys").write_text("hush-hush")
+    keys.chmod(0o600)
     serve = ["serve", "-d", packed_pair.target, "--drafter", packed_pair.drafter, "--api-key-file", keys]
     started = subprocess.check_output([sys.executable, "-m", "dspark.cli", *serve, "--port", "0"], text=True)
     (server,) = registry.running()

@@ -96,6 +96,7 @@ class Host:
         self.write_keys("current-key")
 
     def write_keys(self, *keys):
+        (self.folder / "keys").touch(0o600)
         (self.folder / "keys").write_text("\n".join(keys))
 
     def role_at(self, port):

@@ -1,15 +1,18 @@
 """The link secret and the API key that the launcher generates: who gets them, and where they must not appear."""
 
 import stat
+import subprocess
 
+import httpx
 import pytest
 import yaml
 
-from dspark.app.launcher import generated_keys, starting, systemd
+from dspark.app.launcher import generated_keys, local_keys, starting, systemd
 from dspark.app.launcher.kubernetes import manifests
 from dspark.errors import UserError
 from tests.launcher.conftest import read
 from tests.launcher.simulation import simulated
+from tests.router.routers import private_network
 
 pytestmark = pytest.mark.system
 
@@ -112,3 +115,18 @@ async def test_hosts_get_the_api_key_and_follow_its_file(cluster):
     await cluster.until(lambda: [file.read_text() for file in copies] == ["next-key\n"] * 2)
     original.unlink()
     await cluster.until(lambda: [file.read_text() for file in copies] == ["", ""])
+
+
+def test_a_cluster_on_a_network_address_asks_for_its_key_which_chat_finds(user):
+    with private_network():
+        subprocess.run(["ip", "address", "add", "10.9.0.1/24", "dev", "lo"], check=True)
+        launcher = user.launch("--detach", network="10.9.0.0/24", groups={"main": {}}, workers={"pool": {}})
+        assert launcher.wait() == 0
+        url = user.replica()["url"]
+        assert httpx.get(f"{url}/v1/models", trust_env=False, timeout=120).status_code == 401
+        assert user.run("chat", "--url", url, "--max-tokens=2", "Why?").exit_code == 0
+        user.await_pool(1)
+        assert "--secret-file" in user.process("pool-0").cmdline()
+        assert local_keys.find_for_url(url.replace("10.9.0.1", "10.9.0.2")) is None
+        user.run("stop")
+    assert local_keys.find_for_url(url) is None

@@ -150,15 +150,6 @@ def serves(terminal, command):
     )
 
 
-def asks_for_a_key(terminal, command):
-    terminal.write("api-keys", "the-key\n")
-    server = terminal.start(command, f"{TINY} {DRAFTING} {SMALL} --port 0")
-    url = server.wait_for(r"^ready: (\S+)")
-    for key, status in (("the-key", 200), ("another-key", 401)):
-        answer = httpx.get(f"{url}/v1/models", headers={"x-api-key": key}, timeout=120, trust_env=False)
-        assert answer.status_code == status
-
-
 def make_serves(terminal, command):
     assert engine_of(terminal.start(f"{command} {INSTALLED}", "PORT=0 TARGET=embedded"))["worker"] == "up"
 
@@ -388,7 +379,6 @@ SERVING = {
     r"dspark doctor qwen.gguf": expensive(plans_for_a_card),
     r"dspark doctor": says("threads per role"),
     r"dspark serve .*--(worker|workers-file) ": joins,
-    r"dspark serve .*--api-key-file": asks_for_a_key,
     r"dspark serve": serves,
     r"dspark worker": listens,
     r"dspark spark": joins,
@@ -402,7 +392,6 @@ SERVING = {
     r"dspark soak": expensive(soaks),
     r"dspark check": after(a_guarded_worker, says(": ok", "--timeout 60")),
     r"dspark keys": writes("*.key", "*.key.pub"),
-    r"\(umask 077.* api-keys": writes("api-keys"),
     r"\(umask 077": writes("link.secret"),
     r"openssl req": writes("ca.pem", "worker.key", "worker.pem"),
     r"dspark launch cluster.yaml --check": after(a_cluster_file, says("is valid")),

@@ -43,6 +43,7 @@ def spark_arguments(pair, address):
 def deployment(packed_pair, tmp_path_factory):
     """A worker and a verifier that log JSON; the verifier asks for a key."""
     key_file = tmp_path_factory.mktemp("api") / "keys"
+    key_file.touch(0o600)
     key_file.write_text(API_KEY)
     listening = ["--listen", "tcp://127.0.0.1:0", "--http-port", "0", "--log-format", "json"]
     with child("worker", *worker_arguments(packed_pair), *listening) as worker:

@@ -1,5 +1,6 @@
-"""vLLM's variable for the API key guards a server whose options give no key."""
+"""Which API keys guard a server: those of its options, of vLLM's variable, or a generated one."""
 
+import stat
 from contextlib import contextmanager
 
 import pytest
@@ -8,8 +9,9 @@ from starlette.routing import Route
 from starlette.testclient import TestClient
 
 from dspark.app.options.settings import Http
-from dspark.app.serving import endpoints
+from dspark.app.serving import access, endpoints
 from dspark.errors import UserError
+from dspark.process import api_keys
 from dspark_spark.http.app import guarded_app
 from dspark_spark.requests.defaults import SamplingDefaults
 
@@ -31,6 +33,7 @@ def admitted_keys(**options):
 
 
 def test_the_variable_is_the_key_unless_an_option_gives_one(monkeypatch, tmp_path):
+    (tmp_path / "keys").touch(0o600)
     (tmp_path / "keys").write_text("other\n")
     monkeypatch.setenv("VLLM_API_KEY", "hush\n")
     assert admitted_keys() == ["hush"]
@@ -57,3 +60,76 @@ def test_a_malformed_hash_is_refused(monkeypatch):
     monkeypatch.setenv("VLLM_API_KEY", "sha256:12")
     with pytest.raises(UserError, match="VLLM_API_KEY: write 64 hex digits"):
         endpoints.open_endpoint(Http(port=0))
+
+
+def test_an_endpoint_beyond_loopback_gets_a_private_key_that_it_keeps(monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    assert access.with_keys(Http(), ["127.0.0.1", "::1"]).api_key_file is None
+    assert access.with_keys(Http(no_api_key=True), ["0.0.0.0"]).api_key_file is None
+    assert access.with_keys(Http(api_key=["mine"]), ["0.0.0.0"]).api_key_file is None
+    assert list(tmp_path.iterdir()) == []
+
+    http = access.with_keys(Http(), ["127.0.0.1", "192.0.2.7"])
+    key = api_keys.key_to_send(http.api_key_file)
+    assert (len(key), stat.S_IMODE(http.api_key_file.stat().st_mode)) == (64, 0o600)
+    assert api_keys.key_to_send(access.with_keys(Http(), ["0.0.0.0"]).api_key_file) == key
+    said = "\n".join(access.describe(http))
+    assert str(http.api_key_file) in said
+    assert "plain HTTP" in said
+    assert key not in said
+
+
+def test_a_key_that_cannot_be_stored_refuses_the_start(monkeypatch, tmp_path):
+    (tmp_path / "file").touch()
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "file"))
+    with pytest.raises(UserError, match="give --api-key-file"):
+        access.with_keys(Http(), ["0.0.0.0"])
+
+
+@pytest.fixture
+def key_file(tmp_path):
+    (tmp_path / "keys").touch(0o600)
+    (tmp_path / "keys").write_text("first\nsecond\n")
+    return tmp_path / "keys"
+
+
+@pytest.mark.parametrize("bad_line", ["API keys", "alice:", "alice: key", "[team]", "-----", f"sha256:{'ab' * 32}  -"])
+def test_a_bad_line_refuses_the_start_and_later_keeps_no_revoked_key(key_file, bad_line):
+    running = api_keys.KeyFile(key_file)
+    key_file.write_text(f"{bad_line}\nfirst\n")
+    assert running.digests() == api_keys.key_digests(["first"])
+    with pytest.raises(UserError, match=r"--api-key-file .*line 1"):
+        api_keys.KeyFile(key_file)
+
+
+def test_a_file_that_stays_missing_has_no_keys(key_file, monkeypatch):
+    monkeypatch.setattr(api_keys, "MISSING_GRACE_S", 3600)
+    running = api_keys.KeyFile(key_file)
+    moved = key_file.rename(key_file.with_name("moved"))
+    assert len(running.digests()) == 2
+    monkeypatch.setattr(api_keys, "MISSING_GRACE_S", 0)
+    assert running.digests() == ()
+    moved.rename(key_file)
+    assert len(running.digests()) == 2
+
+
+def test_a_file_that_all_can_read_may_hold_only_hashes(key_file, monkeypatch):
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+    running = api_keys.KeyFile(key_file)
+    hashed = f"sha256:{'ab' * 32}"
+    key_file.write_text(f"{hashed}\nfirst\n")
+    key_file.chmod(0o644)
+    assert running.digests() == api_keys.key_digests([hashed])
+    with pytest.raises(UserError, match="chmod o-r"):
+        api_keys.KeyFile(key_file)
+    key_file.write_text(hashed)
+    assert len(api_keys.KeyFile(key_file).digests()) == 1
+
+
+def test_a_mounted_kubernetes_secret_is_accepted(key_file, tmp_path):
+    version = tmp_path / "mount" / "..2027_01_06"
+    version.mkdir(parents=True)
+    key_file.rename(version / "keys").chmod(0o644)
+    (tmp_path / "mount" / "..data").symlink_to(version.name)
+    (tmp_path / "mount" / "keys").symlink_to("..data/keys")
+    assert len(api_keys.KeyFile(tmp_path / "mount" / "keys").digests()) == 2

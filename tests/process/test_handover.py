@@ -79,14 +79,14 @@ def test_an_empty_pipe_of_keys_and_a_piped_certificate_are_refused(piped, tmp_pa
 def test_a_redirected_file_is_still_watched_and_checked_for_its_mode(tmp_path):
     file = tmp_path / "keys"
     file.write_text("first")
-    file.chmod(0o644)
+    file.chmod(0o640)
     with file.open() as opened:
         link = tmp_path / "link"
         link.symlink_to(f"/dev/fd/{opened.fileno()}")
         keys = api_keys.KeyFile(link)
-        file.write_text("the second")
-        assert keys.digests() == api_keys.key_digests(["the second"])
-        assert settings_files.snapshot()[str(link)].content == b"the second"
+        file.write_text("the-second")
+        assert keys.digests() == api_keys.key_digests(["the-second"])
+        assert settings_files.snapshot()[str(link)].content == b"the-second"
         with pytest.raises(TransportError, match="others may read it"):
             security.read_private(link)
 

@@ -427,6 +427,7 @@ def chat(
     Without a question, each line of piped text is one turn of the chat.
     """
     from dspark.app.chat import conversation, session
+    from dspark.app.launcher import local_keys
 
     resumed = _load_saved_chat(resume)
     if words and prompt is not None:
@@ -434,7 +435,7 @@ def chat(
     # Files come before the question, which would otherwise swallow a piped image or key.
     attached_images = [attachments.read_image(path) for path in images or ()]
     attached_files = attachments.read_text_files(files or (), encoding)
-    key = key_to_send(api_key_file) if api_key_file else api_key
+    key = key_to_send(api_key_file) if api_key_file else api_key or local_keys.find_for_url(url)
     if words or prompt is not None:
         question.refuse_unsent_files(words or [prompt or ""], attached_images, resumed)
     if words:

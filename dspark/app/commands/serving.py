@@ -38,6 +38,7 @@ from dspark.app.roles.request import (
     read_request,
 )
 from dspark.app.serving import (
+    access,
     default_pair,
     endpoints,
     groups,
@@ -122,7 +123,7 @@ def spark(
         remedy = "give the drafter's address (repeat it for several), or a --workers-file FILE"
         raise typer.BadParameter(remedy, param_hint="--worker")
     security = link_keys.link_security(link)
-    endpoint = endpoints.open_endpoint(http)
+    endpoint = access.guard(endpoints.open_endpoint(http))
     endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
 
     lenders = None

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from pathlib import Path
 from shlex import quote
 from typing import NamedTuple
 
 from dspark.app.console import say
-from dspark.app.instances import served_models
+from dspark.app.instances import recorded_keys, served_models
 from dspark.app.instances.children import Access
 from dspark.app.instances.registry import Instance
 from dspark.errors import UserError
-from dspark.process.api_keys import key_to_send, read_key_variable_to_send
-from dspark_proto.transports import settings_files
 
 
 class _Offer(NamedTuple):
@@ -34,7 +31,7 @@ def unload(model: str, instances: Sequence[Instance], api_key: str | None) -> bo
     closed_urls = []
     refusals = []
     for instance in filter(_is_ready_gateway, instances):
-        access = Access(instance.record.url, api_key or _read_recorded_key(instance))
+        access = Access(instance.record.url, api_key or recorded_keys.read_for_server(instance))
         try:
             card = served_models.find_card_to_unload(access, model)
         except UserError as refusal:  # another server may still have a model of this name
@@ -66,14 +63,3 @@ def unload(model: str, instances: Sequence[Instance], api_key: str | None) -> bo
 
 def _is_ready_gateway(instance: Instance) -> bool:
     return instance.record.has_several_models and instance.is_running() and instance.is_ready()
-
-
-def _read_recorded_key(instance: Instance) -> str | None:
-    """Return a key from the server's own key file or variable, or None if it has none that can be sent."""
-    if instance.record.has_key_from_variable:
-        return read_key_variable_to_send()
-    recorded = instance.record.api_key_file
-    try:
-        return key_to_send(Path(recorded)) if recorded and not settings_files.is_transient(Path(recorded)) else None
-    except UserError:  # it has only hashes, or has been moved
-        return None

@@ -29,16 +29,21 @@ class NoClusterError(UserError):
     """No cluster, or none of the given name, was ever launched on this machine."""
 
 
+def list_folders() -> list[state.Folder]:
+    """Return the folders of all clusters that were launched here, the latest last."""
+    try:
+        files = sorted(state_root().glob("*/run.json"), key=lambda file: file.stat().st_mtime)
+    except RuntimeError:  # a user without a home has launched none
+        return []
+    return [folder for file in files if (folder := state.Folder(file.parent.name)).record()]
+
+
 def find(given: str | None) -> state.Folder:
     """Return the folder of the cluster with this name or file, or raise UserError.
 
     By default, that is the running cluster, or else the last one that ran.
     """
-    try:
-        files = sorted(state_root().glob("*/run.json"), key=lambda file: file.stat().st_mtime)
-    except RuntimeError:  # a user without a home has launched none
-        files = []
-    folders = [folder for file in files if (folder := state.Folder(file.parent.name)).record()]
+    folders = list_folders()
     if not folders:
         raise NoClusterError("no cluster was launched here: run `dspark launch FILE`")
     known = ", ".join(folder.name for folder in folders)

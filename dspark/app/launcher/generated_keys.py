@@ -15,6 +15,7 @@ from __future__ import annotations
 import ipaddress
 import posixpath
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -67,6 +68,15 @@ def read_or_create(cluster_name: str, file_name: str) -> str:
         return path.read_text("utf-8")
     except (OSError, UnicodeDecodeError) as error:
         raise UserError(f"{path}: {error}: delete that file, or set XDG_STATE_HOME to a folder of yours") from None
+
+
+def read_originals(cluster_name: str) -> dict[str, str]:
+    """Return the current text of the originals, by file name. An API key's file that cannot be read has no keys."""
+    texts = {API_KEY: ""}
+    for file_name in _FILE_NAMES.values():
+        with suppress(OSError, UnicodeDecodeError):
+            texts[file_name] = original(cluster_name, file_name).read_text("utf-8")
+    return texts
 
 
 def describe_access(cluster: Cluster, key_place: str) -> list[str]:

@@ -185,10 +185,10 @@ def describe_differences(profiles: Sequence[Profile], wanted: Sequence[Offer]) -
         for profile in profiles:
             by_setting[aspect.setting(profile)].append(profile)
         lines += filter(None, (_describe_variants(aspect, alike) for alike in by_setting.values()))
-    if with_old_keys := [profile for profile in profiles if profile.keys_fingerprint == UNREADABLE_KEYS]:
+    if with_flawed_file := [profile for profile in profiles if profile.keys_fingerprint == UNREADABLE_KEYS]:
         lines.append(
-            f"the `api_key_file` of {_list_replicas(with_old_keys)} is missing, unreadable or malformed, so the "
-            "earlier keys still work, revoked ones too: fix the file, which needs no restart"
+            f"the `api_key_file` of {_list_replicas(with_flawed_file)} is missing, unreadable or malformed, so only "
+            "its valid lines are keys: fix the file, which needs no restart"
         )
     strays = [profile for profile in profiles if profile.offer not in wanted]
     if strays and len({profile.offer for profile in profiles}) > 1:

@@ -51,7 +51,7 @@ def fingerprint_keys(key_file: str | None, salt: str) -> str:
     except api_keys.NoKeyError:
         digests = ()
     except UserError:
-        return UNREADABLE_KEYS  # the roles keep the keys that they had
+        return UNREADABLE_KEYS
     # 16 bits tell two sets of keys apart, and are too few to confirm a guess.
     return hashlib.sha256(salt.encode() + b"".join(sorted(set(digests)))).hexdigest()[:4]
 

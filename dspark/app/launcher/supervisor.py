@@ -79,7 +79,6 @@ class Supervisor:
         self._read_file = read_file
         self._links = {name: HostLink(host, backend) for name, host in self._cluster.hosts.items()}
         self._shared = Shared(self._links, folder, self._say, folder.append)
-        self._api_key_file = generated_keys.original(self._cluster.name, generated_keys.API_KEY)
         self._rollout: _Request | None = None
         self._rollout_error = ""
         self._differences: list[str] = []
@@ -97,7 +96,7 @@ class Supervisor:
         polling = asyncio.create_task(self._poll_requests())
         comparing = asyncio.create_task(self._keep_comparing())
         publishing = asyncio.create_task(prometheus_targets.keep_published(self._shared))
-        sending_keys = asyncio.create_task(self._keep_sending_api_keys())
+        sending_keys = asyncio.create_task(self._keep_sending_keys())
         try:
             for phase in (self._work, self._stop):
                 self._phase = asyncio.create_task(phase())
@@ -162,7 +161,8 @@ class Supervisor:
             admit(self._shared, runner)
             for router in routers if runner.is_routed else ():
                 await router.wait_until_used(runner)
-        for line in generated_keys.describe_access(self._cluster, f"in {self._api_key_file}"):
+        key_file = generated_keys.original(self._cluster.name, generated_keys.API_KEY)
+        for line in generated_keys.describe_access(self._cluster, f"in {key_file}"):
             self._folder.append(state.LAUNCHER, line)
         self._folder.append(state.LAUNCHER, "ready: " + " ".join(runner.address for runner in endpoints))
         await self._serve()
@@ -257,19 +257,19 @@ class Supervisor:
             self._say("aborting the rollout: a replica that drains finishes its requests, and keeps its old settings")
             self._rollout.abort.set()
 
-    async def _keep_sending_api_keys(self) -> None:
-        """Pass changes of the generated API key's file on to the hosts. Without the file, they have no keys."""
+    async def _keep_sending_keys(self) -> None:
+        """Pass changes of the generated keys' files on to the hosts that have copies."""
         while True:
             await asyncio.sleep(COMPARE_INTERVAL_S)
-            try:
-                text = self._api_key_file.read_text("utf-8")
-            except (OSError, UnicodeDecodeError):
-                text = ""
-            outdated = [one for one in self._links.values() if one.sent_keys.get(generated_keys.API_KEY, text) != text]
+            texts = generated_keys.read_originals(self._cluster.name)
+            sends = [
+                link.send_key(file_name, text)
+                for link in self._links.values()
+                for file_name, text in texts.items()
+                if link.sent_keys.get(file_name, text) != text
+            ]
             with suppress(TimeoutError):  # a silent host must not delay the next change, and is tried again
-                async with asyncio.timeout(SEND_KEY_TIMEOUT_S):
-                    sends = (link.send_key(generated_keys.API_KEY, text) for link in outdated)
-                    await asyncio.gather(*sends, return_exceptions=True)
+                await asyncio.wait_for(asyncio.gather(*sends, return_exceptions=True), SEND_KEY_TIMEOUT_S)
 
     async def _keep_comparing(self) -> None:
         """Follow the replicas' keys, admit those that have become like the others, and report how they differ."""

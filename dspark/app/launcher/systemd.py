@@ -114,8 +114,8 @@ def write_secrets(cluster: Cluster, folder: Path) -> None:
     relative_path = _relay_secret_file(cluster).removeprefix("/")
     earlier_texts = (file.read_text("utf-8") for file in sorted(folder.glob(f"*/{relative_path}")))
     text = next(filter(None, earlier_texts), f"{relay_protocol.SECRET_VARIABLE}={secret_files.generate()}\n")
-    for host in {host for replica in replicas for host in replica.ranks}:
-        secret_files.replace(folder / host / relative_path, text)
+    for name in {name for replica in replicas for name in replica.ranks}:
+        secret_files.replace(folder / name / relative_path, text)
 
 
 def working_directory(host: Host) -> str:

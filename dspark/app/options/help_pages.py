@@ -65,7 +65,7 @@ SHORT_PAGES = {
             "Try dspark with a small default model": "dspark serve",
             "Serve a GGUF from the Hugging Face hub": "dspark serve Qwen/Qwen3-4B-GGUF:Q4_K_M --max-context 16K",
             "Choose the draft model yourself": "dspark serve Qwen/Qwen3-8B --drafter Qwen/Qwen3-0.6B",
-            "Serve a local file to your network": "dspark serve model.gguf --host 0.0.0.0 --api-key-file keys.txt",
+            "Serve a local file to your network": "dspark serve model.gguf --host 0.0.0.0",
             "Let a second machine run the drafter": "dspark serve Qwen/Qwen3-8B --invite",
         },
         everyday_options=(

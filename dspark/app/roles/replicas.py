@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dspark.app import systems
 from dspark.app.data_parallel import options, preparation, supervisor
-from dspark.app.options.settings import ModelOptions
+from dspark.app.options.settings import Http, ModelOptions
 from dspark.app.roles import public, single
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import default_pair
@@ -30,10 +30,16 @@ def run(request: ServeRequest) -> None:
     supervisor.serve(
         deployment,
         public.register(request, start.endpoint, start.model.target),
-        _repeat_arguments(request, start.model),
+        [*_pass_generated_key(request, start.endpoint.http), *_repeat_arguments(request, start.model)],
         request.read_settings_files(),
         request.options.remembering.answers_folder,
     )
+
+
+def _pass_generated_key(request: ServeRequest, http: Http) -> list[str]:
+    """Return the option with a generated key. Replicas check the keys, and on loopback would generate none."""
+    is_generated = http.api_key_file is not None and request.options.http.api_key_file is None
+    return [f"--api-key-file={http.api_key_file}"] if is_generated else []
 
 
 def _repeat_arguments(request: ServeRequest, model: ModelOptions) -> list[str]:

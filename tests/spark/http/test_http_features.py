@@ -211,6 +211,7 @@ def test_the_document_describes_the_routes_and_its_examples_run(endpoint):
 
 def test_keys_share_no_cache_and_stay_out_of_the_access_log(serve_with, tmp_path, caplog):
     caplog.set_level(logging.INFO, "dspark_spark.http.access")
+    (tmp_path / "keys").touch(0o600)
     (tmp_path / "keys").write_text("alpha\nbeta\n")
     with serve_with(EndpointSettings(api_key_file=tmp_path / "keys")) as endpoint:
         for key, salt in (("alpha", None), ("alpha", None), ("alpha", "s"), ("beta", None)):

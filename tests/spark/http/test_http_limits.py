@@ -49,6 +49,7 @@ def test_a_request_is_served_with_any_number_of_host_headers(endpoint, header_co
 @pytest.fixture
 def keys(tmp_path):
     path = tmp_path / "keys"
+    path.touch(0o600)
     path.write_text(f"\ufeffsha256:{hashlib.sha256(b'alpha').hexdigest().upper()}  # Ada\r\nbeta\r\ngamma\r\n")
     return path
 
@@ -67,9 +68,7 @@ def test_keys_may_be_hashes_and_the_file_is_followed(serve_with, keys):
         keys.write_text("alpha\nsha256:12\n")
         with pytest.raises(UserError, match="line 2: write 64 hex digits"):
             read_api_keys(keys, "")
-        assert admitted() == ["beta", "delta"]
-        keys.unlink()
-        assert admitted() == ["beta", "delta"]
+        assert admitted() == ["alpha"]
         keys.write_text("# all revoked\n")
         assert admitted() == []
 

@@ -120,6 +120,7 @@ def test_errors_have_the_shape_of_this_api(endpoint, client):
 
 
 def test_the_key_comes_as_x_api_key(serve_with, tmp_path):
+    (tmp_path / "keys").touch(0o600)
     (tmp_path / "keys").write_text("secret\n")
     with serve_with(EndpointSettings(api_key_file=tmp_path / "keys")) as endpoint:
         sent = [endpoint.get("/v1/models", headers={"x-api-key": key}) for key in ("secret", "other", "")]

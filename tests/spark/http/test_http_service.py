@@ -170,6 +170,7 @@ def test_internal_errors_have_the_shape_and_no_details(endpoint: Any, monkeypatc
 
 def test_api_keys(serve_with: Callable[..., Any], tmp_path: Path) -> None:
     key_file = tmp_path / "keys"
+    key_file.touch(0o600)
     key_file.write_text("# two keys\nalpha\n\nbeta\n")
     with serve_with(EndpointSettings(api_key_file=key_file)) as endpoint:
         for path in ("/health", "/ready"):
@@ -190,6 +191,7 @@ def test_api_keys(serve_with: Callable[..., Any], tmp_path: Path) -> None:
 def test_api_keys_beyond_ascii(serve_with: Callable[..., Any], tmp_path: Path) -> None:
     """Clients send such a letter as UTF-8 or as Latin-1."""
     key_file = tmp_path / "keys"
+    key_file.touch(0o600)
     key_file.write_text("caf\u00e9 # a name\n", "utf-8")
     with serve_with(EndpointSettings(api_key_file=key_file)) as endpoint:
         for key, status in ((b"caf\xc3\xa9", 200), (b"caf\xe9", 200), (b"caf", 401), (b"caf\xc3", 401)):
@@ -199,6 +201,7 @@ def test_api_keys_beyond_ascii(serve_with: Callable[..., Any], tmp_path: Path) -
 
 @pytest.mark.parametrize("in_file", [None, "gamma"])
 def test_keys_of_the_command_line(serve_with: Callable[..., Any], tmp_path: Path, in_file: str | None) -> None:
+    (tmp_path / "keys").touch(0o600)
     (tmp_path / "keys").write_text(in_file or "")
     settings = EndpointSettings(api_key=["alpha", "beta"], api_key_file=in_file and tmp_path / "keys")
     assert "alpha" not in repr(settings)
@@ -210,9 +213,10 @@ def test_keys_of_the_command_line(serve_with: Callable[..., Any], tmp_path: Path
 
 def test_key_file_without_a_key_does_not_open_the_endpoint(serve_with: Callable[..., Any], tmp_path: Path) -> None:
     key_file = tmp_path / "keys"
+    key_file.touch(0o600)
     key_file.write_text("# none\n")
     with (
-        pytest.raises(ValueError, match="api_key_file"),
+        pytest.raises(ValueError, match="--api-key-file"),
         serve_with(EndpointSettings(api_key_file=key_file)),
     ):
         pass

@@ -96,6 +96,7 @@ def test_slashes_too_many_do_not_matter(endpoint: Any, path: str) -> None:
 
 def test_slashes_open_no_path_that_wants_a_key(serve_with: Callable[..., Any], tmp_path: Any) -> None:
     keys = tmp_path / "keys"
+    keys.touch(0o600)
     keys.write_text("secret\n")
     with serve_with(EndpointSettings(api_key_file=keys)) as endpoint:
         assert endpoint.get("/health/").status_code == 200
