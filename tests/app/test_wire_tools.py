@@ -118,9 +118,9 @@ def ready(*command: str) -> tuple[subprocess.Popen[str], str]:
 
 MIDDLE = """
 import sys, typer
-from tests.lab.commands import wire
+from dspark.conformance import wire_commands
 app = typer.Typer()
-wire.register(app)
+wire_commands.register(app)
 app()
 """
 

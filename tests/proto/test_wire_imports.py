@@ -67,7 +67,7 @@ def test_core_does_not_import_the_system() -> None:
 def test_transports_add_only_their_library_to_the_standard_one() -> None:
     paths = [*PACKAGE.glob("transports/*.py"), *PACKAGE.glob("system/*.py")]
     roots = set().union(*(imported_roots(path) for path in paths))
-    assert roots - ALLOWED - sys.stdlib_module_names <= {"zmq", "ucxx"}
+    assert roots - ALLOWED - sys.stdlib_module_names <= {"zmq", "ucxx", "cryptography"}
 
 
 def test_public_names_exist_and_are_sorted() -> None:

@@ -53,7 +53,8 @@ def test_a_worker_is_found_when_its_name_appears_and_again_when_it_moves(kind, k
         kind = replace(kind, server_security=lambda keys: keys.tls_of(NAME))
     with ExitStack() as stack:
         first, second = (stack.enter_context(closing(kind.server(keys))) for _ in range(2))
-        client = stack.enter_context(closing(open_client(f"{kind.scheme}://{NAME}:1", kind.client_security(keys))))
+        security = replace(kind.client_security(keys), private_network=kind.name == "ucx")
+        client = stack.enter_context(closing(open_client(f"{kind.scheme}://{NAME}:1", security)))
         spin_until(lambda: client.poll(10) or "elsewhere has no address" in (client.trouble or ""))
         for server in (first, second):
             resolver.point_at(server)

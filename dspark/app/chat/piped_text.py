@@ -17,6 +17,7 @@ from collections.abc import Iterator
 
 from dspark.app.console import note
 from dspark.errors import UserError
+from dspark.process.queues import get_within
 
 MAX_INPUT_BYTES = 16 << 20
 """A bound far above any model's context, so that an endless pipe cannot fill the memory."""
@@ -48,7 +49,7 @@ def may_have_text() -> bool:
     # Windows cannot poll a pipe, so a thread waits for it.
     threading.Thread(target=read_first_byte, daemon=True).start()
     try:
-        return bool(first_byte.get(timeout=_END_OF_PIPE_TIMEOUT_S))
+        return bool(get_within(first_byte, _END_OF_PIPE_TIMEOUT_S))
     except queue.Empty:
         return not is_socket  # Node gives each child a socket that stays open, while a shell's `|` makes a pipe
 

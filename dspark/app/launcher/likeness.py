@@ -112,7 +112,7 @@ _ASPECTS = (
     ),
     _Aspect(
         "weights",
-        setting=lambda profile: (profile.offer.target, profile.offer.digests_whole_files),
+        setting=lambda profile: profile.offer.target,
         value=lambda profile: profile.weights_digest and profile.weights_digest[-12:],
         remedy="give all hosts the same files, and then `dspark restart` each group",
     ),

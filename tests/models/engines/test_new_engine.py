@@ -292,9 +292,9 @@ def test_a_launchers_host_takes_it(reciter):
     from dspark.app.launcher.start_checks import Demands
 
     assert inspection._target(reciter, "spark", 1, False)["digest"] == open_target(reciter).identity()
-    Demands("worker", 1, 0, None, None, None, {"engine": "toy"}).check_drafters(reciter, [reciter])
+    Demands("worker", 1, 0, None, None, {"engine": "toy"}).check_drafters(reciter, [reciter])
     with pytest.raises(ModelConfigError, match="give at most 65536"):
-        Demands("spark", 1, 65537, None, None, None, {"engine": "toy"}).check_target(reciter)
+        Demands("spark", 1, 65537, None, None, {"engine": "toy"}).check_target(reciter)
 
 
 if __name__ == "__main__":

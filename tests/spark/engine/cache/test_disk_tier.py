@@ -22,7 +22,7 @@ from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup
 from dspark.errors import UserError
 from dspark.models.saved import TRANSFER_BLOCK
-from dspark_spark.build import _digest_weights
+from dspark_spark.build import _digest_for_prefix_files
 from dspark_spark.engine.cache import disk_tier, prefix_files
 from dspark_spark.engine.cache.index import round_up
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
@@ -442,7 +442,7 @@ def test_every_byte_of_the_weights_and_the_configuration_counts(tmp_path):
     pair, digests = SimpleNamespace(engine=SimpleNamespace(source=SimpleNamespace(path=model))), set()
     for change in (id, id, flipped(3 << 19), lambda _: (model / "config.json").write_text("{ }")):
         change(model / "model.safetensors")
-        digests.add(_digest_weights(pair))
+        digests.add(_digest_for_prefix_files(pair))
     assert len(digests) == 3
 
 
