@@ -2,6 +2,7 @@
 
 import os
 import re
+import socket
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -321,3 +322,13 @@ def test_run_asks_a_server_of_several_models_and_resumes_with_the_same_one(sever
         assert CliRunner().invoke(app, ["run", "--resume", "trip", *words], catch_exceptions=False).stdout == "fine \n"
     assert [body["model"] for body in several_models.accepted] == ["org/b:Q8_0"] * 3
     assert several_models.last_prompt == ["Why?", "fine", "How?", "fine", "When?"]
+
+
+def test_nothing_is_sent_to_the_port_of_a_private_server_that_has_ended():
+    with socket.create_server(("127.0.0.1", 0)) as successor:
+        client = Client(f"http://127.0.0.1:{successor.getsockname()[1]}", has_server_ended=lambda: True)
+        with pytest.raises(ChatError, match="server has ended"):
+            client.list_cards()
+        successor.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            successor.accept()

@@ -6,7 +6,7 @@ import http.client
 import json
 import re
 import socket
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -43,6 +43,8 @@ class Client:
     api_key: str | None = field(default=None, repr=False)
     chosen_model: str | None = None
     """The model to ask. With None, it is the first that the server lists at the time of each request."""
+    has_server_ended: Callable[[], bool] = lambda: False
+    """Whether the chat's own server has ended. Nothing is sent then, because another user may have taken its port."""
 
     def model(self) -> str:
         return self.chosen_model or str(self.model_card()["id"])
@@ -111,6 +113,8 @@ class Client:
 
     @contextmanager
     def _response(self, method: str, path: str, body: str | None = None) -> Iterator[http.client.HTTPResponse]:
+        if self.has_server_ended():
+            raise ChatError("this chat's server has ended: /save the conversation, and continue it with --resume")
         connection = self._connection()
         headers = {"Content-Type": b"application/json"}
         connection.response_class = _Response

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 
@@ -33,6 +33,7 @@ class ChatOptions:
     api_key: str | None = field(default=None, repr=False)
     compare: bool = False
     encoding: str | None = None
+    has_server_ended: Callable[[], bool] = lambda: False
     shows_statistics: bool = True
     shows_prefill: bool = True
     """Whether a line may show a prefill's progress. A server's log on the same terminal would run into it."""
@@ -60,7 +61,7 @@ class Conversation:
     def __init__(self, options: ChatOptions, console: Console, notes: Console) -> None:
         self.options = options
         self.display = Display(console, notes)
-        self.client = Client(options.url, options.api_key, options.model)
+        self.client = Client(options.url, options.api_key, options.model, options.has_server_ended)
         self.model = ChatModel("")
         self.history = History(options.system)
         self.think = options.think

@@ -219,6 +219,7 @@ def run(
         think=think,
         resumed=resumed,
         names_model=names_model,
+        has_server_ended=access.has_ended,
     )
     raise typer.Exit(session.run(options))
 

@@ -32,6 +32,8 @@ class Access:
 
     url: str
     api_key: str | None = field(repr=False)
+    has_ended: Callable[[], bool] = field(default=lambda: False, compare=False)
+    """Whether the server is a child of this process that has ended. Any user can then take its port."""
 
 
 def start_in_background(arguments: Sequence[str], files: Mapping[str, SettingsFile]) -> None:
@@ -108,7 +110,7 @@ def private_server(
             server.on_end = explain_hang
             meanwhile()
             ready = server.wait_ready() or exit_like(server)
-            yield Access(ready["url"], api_key)
+            yield Access(ready["url"], api_key, lambda: server.has_ended)
         finally:
             stop(server)
 
