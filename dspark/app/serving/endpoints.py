@@ -329,7 +329,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
         spark.model_name, endpoint.http.generation_config, defaults, reasons_by_default=reasons_by_default
     )
     settings = with_model_names(replace(settings, chat_advice=advice), endpoint, name)
-    settings = replace(settings, slots=spark.engine.settings.slots, queue_limit=spark.engine.settings.queue_limit)
+    settings = replace(settings, slots=spark.engine.settings.slots)
     digests = _digest_request_defaults(settings, spark.tokenizer.template_source)
     facts = ChainMap(spark.group_facts, spark.facts, digests)  # the first two follow the target
     bridge = EngineBridge(spark.engine, name, facts)
@@ -384,7 +384,7 @@ def listen(
 ) -> None:
     """Print the ready lines, and serve `app` on the endpoint's sockets until a signal."""
     from dspark_spark.http import serve
-    from dspark_spark.http.connection import ConnectionLimits
+    from dspark_spark.http.connection import ConnectionLimits, count_affordable_connections
 
     signalled = False
 
@@ -401,6 +401,12 @@ def listen(
             announce(http, model, *last_lines, serves_embeddings=endpoint.serves_embeddings)
         report_ready(endpoint, port, model)
 
+    max_connections = count_affordable_connections(endpoint.http.max_requests)
+    if max_connections < endpoint.http.max_requests:
+        say(
+            f"warning: the hard limit on open files allows only {max_connections} connections, which is below "
+            f"--max-requests {endpoint.http.max_requests}; raise `ulimit -Hn`"
+        )
     port = ports.number(endpoint.sockets)
     ports.allow_restart(endpoint.sockets)
     try:
@@ -417,7 +423,7 @@ def listen(
                 on_signal=on_signal,
                 interruption=endpoint.interruption,
                 inherited_port=ports.read_inherited_port(),
-                limits=ConnectionLimits(endpoint.http.client_timeout),
+                limits=ConnectionLimits(endpoint.http.client_timeout, max_connections=max_connections),
             )
     except OSError as error:
         if error.errno != errno.EADDRINUSE:

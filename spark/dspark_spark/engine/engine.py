@@ -320,8 +320,7 @@ class Engine:
             output.outbox.append((scheduler.release(sequence), replace(end, stats=sequence.stats())))
         output.outbox += [(sink, end) for _, sink in (*scheduler.waiting, *scheduler.parked.values())]
         output.outbox += [(event.sink, end) for event in self._arrived if isinstance(event, Submit)]
-        scheduler.waiting.clear()
-        scheduler.parked.clear()
+        scheduler.drop_queue()
         self._arrived.clear()
         self.embeddings.cancel_all()
         if self._answers is not None:

@@ -17,7 +17,6 @@ class EngineSettings:
     slots: int = 8
     max_context: int = 2048
     prefill_chunk: int = 256
-    queue_limit: int = 0
     audit_rate: float = 1.0
     """The share of drafted tokens whose draw the verifier repeats to check it, from 0 to 1."""
     adaptive_depth: bool = True

@@ -71,7 +71,6 @@ class EndpointSettings:
     """The secret by which a replica recognises its router's relay, which gets the journals of streams."""
     slots: int | None = None
     """The engine's slots, which routers are told. Without them, a router sends requests without a limit."""
-    queue_limit: int = 0
     allowed_host: Sequence[str] | None = None
     allowed_origins: Sequence[str] | None = None
     max_requests: int = 1024
