@@ -209,7 +209,8 @@ def on_disk(where: str) -> Path | None:
         return None
     file = resolved.find_path()
     program = resolved.store
-    say_once(f"{where} is {program}'s {file}; {program}'s own settings, such as a system text, are ignored")
+    unused = "template" if program is Store.OLLAMA else "settings"
+    say_once(f"{where} is {program}'s {file}, without {program}'s own {unused}")
     return file
 
 

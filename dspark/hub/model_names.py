@@ -67,6 +67,10 @@ class ResolvedName:
             case Store.NONE:
                 return None
 
+    def read_modelfile(self) -> ollama.Modelfile:
+        """Return the settings that the name brings, which only a model of Ollama has. Raises ModelConfigError."""
+        return ollama.read_modelfile(self.name) if self.store is Store.OLLAMA else ollama.Modelfile()
+
 
 def resolve(name: str) -> ResolvedName:
     """Return the model that a user's name stands for.
@@ -105,13 +109,17 @@ def resolve_requested(name: str) -> ResolvedName:
 
 
 def is_same_model(first: ResolvedName, second: ResolvedName) -> bool:
-    """Return whether two names stand for the same model, as two tags of one GGUF do, or a name and its path."""
+    """Return whether two names stand for the same model, as two tags of one GGUF do, or a name and its path.
+
+    Two models of Ollama with the same weights differ if their Modelfiles do.
+    """
     if first == second:
         return first.store is not Store.NONE
     with suppress(ModelConfigError, OSError):
         first_path = first.find_path()
         second_path = second.find_path()
-        return bool(first_path and second_path and os.path.samefile(first_path, second_path))
+        has_same_weights = bool(first_path and second_path and os.path.samefile(first_path, second_path))
+        return has_same_weights and first.read_modelfile() == second.read_modelfile()
     return False
 
 

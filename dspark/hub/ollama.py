@@ -11,6 +11,7 @@ import re
 import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import unquote
@@ -53,6 +54,14 @@ class _Manifest(NamedTuple):
     path: Path
 
 
+@dataclass(frozen=True, slots=True)
+class Modelfile:
+    """The SYSTEM and PARAMETER lines of an Ollama model. Models with the same weights may differ in them."""
+
+    system_prompt: str = ""
+    parameters: dict[str, Any] = field(default_factory=dict)
+
+
 def find_listed_name(name: str) -> str | None:
     """Return the name under which `ollama list` shows this model, or None if Ollama lacks it."""
     found = _find_manifest(name)
@@ -71,9 +80,25 @@ def find_manifest_file(name: str) -> Path | None:
 
 
 def find(name: str) -> Path | None:
-    """Return the GGUF of an Ollama model, or None. Raise ModelConfigError if it has an adapter, or no readable GGUF."""
+    """Return the GGUF of an Ollama model, or None. Raise ModelConfigError if dspark cannot serve it as Ollama would."""
     found = _find_manifest(name)
     return _weights(name, found.root, found.path) if found else None
+
+
+def read_modelfile(name: str) -> Modelfile:
+    """Return the settings of an Ollama model, which are empty if Ollama lacks it. Raises ModelConfigError."""
+    found = _find_manifest(name)
+    return _read_modelfile(name, _read_layers(found.root, found.path)) if found else Modelfile()
+
+
+def _read_modelfile(name: str, layers: dict[str, list[Path]]) -> Modelfile:
+    try:
+        system_prompt = layers["system"][-1].read_text("utf-8") if "system" in layers else ""
+        return Modelfile(system_prompt, read_json(layers["params"][-1]) if "params" in layers else {})
+    except (OSError, ValueError) as error:
+        raise ModelConfigError(
+            f"the system prompt or the parameters of Ollama's {name} cannot be read ({error}): pull or create it again"
+        ) from None
 
 
 def find_projector(name: str, gguf: Path) -> Path | None:
@@ -169,6 +194,11 @@ def _weights(name: str, root: Path, manifest: Path) -> Path:
     if "model" not in layers:
         raise ModelConfigError(f"Ollama keeps no GGUF of {name} on this disk: {_suggest_source([name])}")
     blob, *further_parts = layers["model"]
+    if "messages" in layers:
+        raise ModelConfigError(
+            f"Ollama's {name} has MESSAGE lines, which dspark does not put before a chat: create it without them, or "
+            f"name {blob} for the weights alone"
+        )
     if further_parts:
         raise ModelConfigError(
             f"Ollama keeps {name} in several parts, which dspark cannot join: {_suggest_source([name])}"
@@ -177,6 +207,7 @@ def _weights(name: str, root: Path, manifest: Path) -> Path:
         problem = f"{blob} is missing or closed to this user: run `ollama pull {name}`, or allow reading"
         namesakes = _describe_namesakes(name)
         raise ModelConfigError(f"{problem}, or {namesakes}" if namesakes else problem)
+    _read_modelfile(name, layers)
     return blob
 
 

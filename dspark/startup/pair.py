@@ -90,7 +90,8 @@ class Pair:
         return replace(self, speculative=speculative, drafter=None)
 
     def tokenizer(self) -> ChatTokenizer:
-        return self.outline.tokenizer().ending_at(self.engine.description.eos_ids)
+        tokenizer = self.outline.tokenizer().ending_at(self.engine.description.eos_ids)
+        return tokenizer.with_system_prompt(self.target.located.modelfile.system_prompt)
 
     def lookup_settings(self, beside_drafter: bool) -> PromptLookupSettings | None:
         """Return the settings of prompt lookup, limited to the depth that the engine can roll back."""

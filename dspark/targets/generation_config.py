@@ -1,7 +1,8 @@
-"""What the makers of a model recommend for sampling: its `generation_config.json`, or the keys of a GGUF."""
+"""The makers' defaults for sampling: a model's `generation_config.json`, or a GGUF's keys and Ollama's parameters."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -9,7 +10,7 @@ from typing import Any, Final
 import numpy as np
 
 from dspark.errors import UserError
-from dspark.hub import hub
+from dspark.hub import hub, model_names
 from dspark.models.config import read_json
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.weight_files import is_gguf
@@ -31,8 +32,14 @@ _GGUF_KEYS = {
     "top_k": "top_k",
     "min_p": "min_p",
     "penalty_repeat": "repetition_penalty",
+    "penalty_last_n": "repeat_last_n",
 }
 """The request field for each GGUF sampling key that has one. The other keys keep their whole names."""
+_OLLAMA_KEYS = {"repeat_penalty": "repetition_penalty", "num_predict": "max_new_tokens", "stop": "stop_strings"}
+"""The parameters of Ollama that have another name in a generation config."""
+_OLLAMA_RUNNER_KEYS = re.compile(r"num_(ctx|batch|gpu|thread|keep|gqa)|main_gpu|use_m(map|lock)|draft_num_predict")
+"""The parameters that only tune Ollama's own process."""
+_OLLAMA_REPEAT_LAST_N = 64
 
 
 def generation_config(choice: str, target: str, gguf: GgufContainer | None = None) -> Mapping[str, Any]:
@@ -47,12 +54,25 @@ def generation_config(choice: str, target: str, gguf: GgufContainer | None = Non
         return EMBEDDED_SAMPLING
     path = hub.locate(target).download() if choice == AUTO else Path(choice).expanduser()
     if choice == AUTO and is_gguf(path):
-        return _of_gguf(gguf or GgufContainer(path))
+        parameters = model_names.resolve(target).read_modelfile().parameters
+        return _of_gguf(gguf or GgufContainer(path)) | _of_ollama(parameters)
     if (file := path / FILE).is_file():
         return read_json(file)
     if choice == AUTO:
         return {}
     raise UserError(f"--generation-config {choice}: give 'auto', 'vllm', or a folder that has a {FILE}")
+
+
+def _of_ollama(parameters: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert the PARAMETER lines of a Modelfile."""
+    config = {
+        _OLLAMA_KEYS.get(key, key): value for key, value in parameters.items() if not _OLLAMA_RUNNER_KEYS.fullmatch(key)
+    }
+    if config.get("max_new_tokens") in (0, -1, -2):  # Ollama's values for no limit
+        del config["max_new_tokens"]
+    if "repetition_penalty" in config:
+        config.setdefault("repeat_last_n", _OLLAMA_REPEAT_LAST_N)
+    return config
 
 
 def _of_gguf(file: GgufContainer) -> dict[str, Any]:

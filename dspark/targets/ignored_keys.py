@@ -15,13 +15,13 @@ _CHANGES_NO_TEXT = re.compile(
     r"_.*|transformers_version|(bos|pad)_token_id|use_cache|cache_.*|.*compile.*|attn_implementation|output_.*"
     r"|return_.*|renormalize_logits|trust_remote_code|.*assistant.*|target_lookbehind"
     # These only tune a sampler that another key switches on.
-    r"|general\.sampling\.(xtc_threshold|mirostat_tau|mirostat_eta)"
+    r"|(general\.sampling\.)?(xtc_threshold|mirostat_tau|mirostat_eta)"
 )
 _NEUTRAL = {
     **dict.fromkeys(("num_beams", "num_beam_groups", "num_return_sequences", "typical_p", "guidance_scale"), 1),
-    **dict.fromkeys(("length_penalty", "encoder_repetition_penalty"), 1),
+    **dict.fromkeys(("length_penalty", "encoder_repetition_penalty", "tfs_z"), 1),
     "max_length": 20,  # transformers writes its own default into the file
-    "general.sampling.penalty_last_n": -1,
+    "seed": -1,
 }
 """The values that ask for nothing, besides null, false, zero and an empty list."""
 _OF_THE_MODEL = ("eos_token_id", "suppress_tokens")

@@ -37,14 +37,11 @@ from dspark.models.files import (
 )
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.models.files.gguf_target import GgufSource as GgufSource
-from dspark.models.files.lora_advice import MERGING_GUIDE
 from dspark.models.files.ngram_table import NgramTable
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.files.weight_files import (
-    ADAPTER_CONFIG,
-    ADAPTER_WEIGHTS,
     DRAFTER_PREFIX,
     GGUF_PART,
     TOWER_PREFIX,
@@ -121,8 +118,6 @@ class DirectorySource:
         found = {}
         wrapped = self._wrapped
         for file in weight_files(folder):
-            if file.name == ADAPTER_WEIGHTS:
-                continue
             for name, tensor in safetensors_file.raw(file).items():
                 text_name = tensor_names.unwrapped(name) or (None if wrapped else name)
                 if text_name and not text_name.startswith((DRAFTER_PREFIX, f"model.{DRAFTER_PREFIX}", TOWER_PREFIX)):
@@ -160,6 +155,7 @@ class LocatedTarget:
     def __init__(self, name: str, files: hub.Located, digest_whole_files: bool) -> None:
         self.name = name
         self.files = files
+        self.modelfile = model_names.resolve(name).read_modelfile()
         if files.is_whole:
             self._keep_files()
         headers = None if files.is_whole else files.headers()
@@ -170,7 +166,8 @@ class LocatedTarget:
     @property
     def on_disk(self) -> str:
         """A name that opens the downloaded model without another request to the hub."""
-        return self.name if self.name == EMBEDDED else str(self.files.path)
+        needs_name = self.name == EMBEDDED or self.modelfile != ollama.Modelfile()
+        return self.name if needs_name else str(self.files.path)
 
     def download(self) -> TargetSource:
         """Download the weights if they are missing, and return the whole source.
@@ -198,11 +195,8 @@ class LocatedTarget:
         if not os.path.isfile(path / "config.json") or wrong_names.has_only_an_adapter(path):
             raise ModelConfigError(wrong_names.explain(self.name), option="--target", value=repr(self.name))
         listed = self.files.listed
-        if (path / ADAPTER_CONFIG).is_file() or (listed and ADAPTER_CONFIG in listed.files):
-            hub.say_once(
-                f"warning: the LoRA adapter in {self.name} is not applied: unless the weights beside it already "
-                f"include it, merge it into them ({MERGING_GUIDE})"
-            )
+        if adapter := wrong_names.describe_adapter_beside_weights(self.files.path, listed.files if listed else None):
+            raise ModelConfigError(f"it has {adapter}", option="--target", value=repr(self.name))
         return DirectorySource(hub_name or path.resolve().name.lower(), path, digest_whole_files)
 
 

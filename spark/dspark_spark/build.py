@@ -249,6 +249,7 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
         "max_context": core.max_context,
     }
     optional = {"chat_template": settings.chat_template, "suppress_tokens": model.description.suppressed_ids}
+    optional["system_prompt"] = tokenizer.default_system_prompt
     facts |= {name: hashlib.sha256(repr(value).encode()).hexdigest()[:12] for name, value in optional.items() if value}
     return Spark(
         engine,

@@ -1,5 +1,6 @@
 """An empty home, and the folders that Ollama writes there."""
 
+import hashlib
 import json
 
 import pytest
@@ -25,10 +26,18 @@ def put(file, content=""):
     return file
 
 
-def pulled(root, path=f"{OWN_HOST}/library/tiny/1b", layers=("template", "model", "params")):
+def pulled(root, path=f"{OWN_HOST}/library/tiny/1b", layers=("template", "model", "params"), **contents):
     from tests.models.gguf_files import write_gguf  # it needs torch, which the tests under Wine lack
 
-    listed = [{"mediaType": f"application/vnd.ollama.image.{kind}", "digest": f"sha256:{kind}"} for kind in layers]
+    digests = {kind: kind for kind in layers}
+    put(root / "blobs" / "sha256-params", "{}")
+    for kind, text in contents.items():
+        digests[kind] = hashlib.sha256(text.encode()).hexdigest()
+        put(root / "blobs" / f"sha256-{digests[kind]}", text)
+    listed = [
+        {"mediaType": f"application/vnd.ollama.image.{kind}", "digest": f"sha256:{digest}"}
+        for kind, digest in digests.items()
+    ]
     put(root / "manifests" / path, json.dumps({"schemaVersion": 2, "layers": listed}))
     write_gguf(blob := put(root / "blobs" / "sha256-model"), lambda writer: writer.add_sampling_temp(0.5))
     return blob

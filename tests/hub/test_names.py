@@ -6,9 +6,11 @@ import shutil
 import pytest
 from huggingface_hub.constants import HUGGINGFACE_CO_URL_HOME as HOME
 
-from dspark.hub import addresses, local_paths
+from dspark.hub import addresses, local_paths, notes
+from dspark.hub.model_names import find_cached
 from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, SINGLE
+from dspark.startup.model_summary import summarize
 from dspark.startup.speculative import SpeculativeConfig
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
@@ -108,13 +110,23 @@ def test_the_hidden_files_of_macos_are_passed_over(hub, home):
     assert open_target(str(folder)).identity() == open_outline(str(folder)).identity() == identity
 
 
-def test_an_adapter_is_named_and_never_taken_for_weights(hub, home, capsys):
-    put(home / "original" / ADAPTER_CONFIG, "{}")
-    put(home / "original" / ADAPTER_WEIGHTS, "never read")
+@pytest.mark.parametrize("file", [ADAPTER_CONFIG, ADAPTER_WEIGHTS, "adapter_model.bin"])
+def test_weights_beside_an_adapter_are_refused(hub, home, file):
+    put(home / "original" / file, "{}")
+    with pytest.raises(ModelConfigError, match=r"LoRA adapter beside its weights.*move the files adapter_\* away"):
+        open_target(str(home / "original"))
+    assert "LoRA adapter beside" in summarize(home / "original").refusal
+    open_target("org/Cached")
+    notes.write("org/Cached", "listing", find_cached("org/Cached").name, [*hub.files, file])
+    hub.files[file] = b"{}"
+    for name in ("org/Cached", "org/Tuned"):
+        with pytest.raises(ModelConfigError, match=f"LoRA adapter beside its weights.*hf download {name} --exclude"):
+            open_target(name)
+    assert not (find_cached("org/Tuned") or home).joinpath(SINGLE).exists()
+
+
+def test_an_adapter_alone_is_refused(hub):
     hub.files[ADAPTER_CONFIG] = b"{}"
-    for name in (str(home / "original"), "org/Tuned"):
-        assert list(open_target(name).stored())
-        assert capsys.readouterr().err.count(f"the LoRA adapter in {name} is not applied") == 1
     del hub.files[SINGLE]
     with pytest.raises(ModelConfigError, match="only a LoRA adapter"):
         open_target("org/Adapter")

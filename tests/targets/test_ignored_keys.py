@@ -66,7 +66,8 @@ def gguf_with(path, keys):
 def test_a_gguf(tmp_path, capsys):
     quiet = {"general.sampling.temp": 0.5, "general.sampling.mirostat": 0, "general.sampling.mirostat_tau": 5.0}
     quiet |= {"tokenizer.ggml.clean_spaces": True, "tokenizer.ggml.add_sep_token": False}
-    loud = {"general.sampling.xtc_probability": 0.5, "general.sampling.penalty_last_n": 64}
+    quiet |= {"general.sampling.penalty_last_n": 64}
+    loud = {"general.sampling.xtc_probability": 0.5}
     loud |= {"tokenizer.ggml.add_space_prefix": True, "tokenizer.ggml.normalizer.lowercase": True}
     loud |= {"tokenizer.chat_template.tool_use": "x", "tokenizer.ggml.fim_pre_token_id": 0}
     path = gguf_with(tmp_path / "m.gguf", quiet | loud)

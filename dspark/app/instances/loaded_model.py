@@ -47,18 +47,24 @@ def _stamp_files(target: str) -> dict[str, _Stamp | None]:
 
     resolved = model_names.resolve_stored(target)
     path = None if resolved.store is model_names.Store.EMBEDDED else resolved.find_path()
-    return stamp_path(path) if path else {}
+    return stamp_path(path, resolved.name) if path else {}
 
 
-def stamp_path(path: Path) -> dict[str, _Stamp | None]:
-    """Return a stamp for each file that the model has on disk, and None for each optional one that it lacks."""
-    from dspark.hub import hub
+def stamp_path(path: Path, target: str = "") -> dict[str, _Stamp | None]:
+    """Return a stamp for each file that the model has on disk, and None for each optional one that it lacks.
+
+    If the model's name `target` is Ollama's, its manifest counts too, since `ollama create` may change only that.
+    """
+    from dspark.hub import hub, ollama
     from dspark.models.files.weight_files import gguf_files, visible_files
 
     if path.is_dir():
         names = [*hub.DESCRIPTIONS, *(file.name for file in visible_files(path, "*.safetensors"))]
         return {name: _stamp(path / name) for name in names}
-    return {name: _stamp(path.with_name(name)) for name in gguf_files(path.name)}
+    stamps = {name: _stamp(path.with_name(name)) for name in gguf_files(path.name)}
+    if path.parent.name == "blobs" and (manifest := ollama.find_manifest_file(target)):
+        stamps["manifest"] = _stamp(manifest)
+    return stamps
 
 
 def _stamp(file: Path) -> _Stamp | None:

@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 from dspark.app.instances.children import Access
 from dspark.errors import UserError
-from dspark.hub import model_names, stores
+from dspark.hub import model_names, ollama, stores
 from dspark.process import http_client
 
 PATH_DIGEST_FIELD = "dspark_path_digest"
@@ -54,14 +54,20 @@ def find_card(access: Access, model: str) -> dict[str, Any] | None:
         raise UserError(f"{access.url}: {error['message']}")
     if "id" in answer and _is_listed_name(model, answer):
         return answer
-    path = model_names.resolve(model).find_path()
+    resolved = model_names.resolve(model)
+    path = resolved.find_path()
     if path is None:
         return None
     digest = digest_path(path)
-    if answer.get(PATH_DIGEST_FIELD) == digest:
+
+    def is_same(card: dict[str, Any]) -> bool:
+        """Models of Ollama may share their weights, and differ in their Modelfiles."""
+        return card.get(PATH_DIGEST_FIELD) == digest and ollama.read_modelfile(card["id"]) == resolved.read_modelfile()
+
+    if is_same(answer):
         return answer
     cards = _get(access, "/v1/models").get("data", [])
-    matches = {card["id"]: card for card in cards if card[PATH_DIGEST_FIELD] == digest and card["id"] == card["root"]}
+    matches = {card["id"]: card for card in cards if is_same(card) and card["id"] == card["root"]}
     if len(matches) > 1:  # they may have different settings
         names = " or ".join(sorted(matches))
         raise UserError(f"the server at {access.url} has several models of {model}: give {names}")

@@ -82,7 +82,7 @@ class Discovery:
         stamped = []
         for model in self._find_unstamped(name):
             with suppress(OSError):  # it has just been deleted, or this user may not read it
-                stamps = None if model.is_refused else loaded_model.stamp_path(model.path)
+                stamps = None if model.is_refused else loaded_model.stamp_path(model.path, model.target)
                 stamped.append(replace(model, stamps=stamps))
         return stamped
 

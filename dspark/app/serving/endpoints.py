@@ -298,7 +298,7 @@ def _digest_request_defaults(settings: EndpointSettings, template: str) -> dict[
     values = {
         common_kv.TEMPLATE_FACT: [template, json.loads(settings.default_chat_template_kwargs)],
         common_kv.DEFAULTS_FACT: [
-            {name: float(value) for name, value in settings.defaults.changed().items()},
+            {name: one if isinstance(one, tuple) else float(one) for name, one in settings.defaults.changed().items()},
             settings.reasoning_budget,
         ],
     }

@@ -53,6 +53,9 @@ class ChatTokenizer:
     earlier tokenizer of the same vocabulary, which need not be computed again.
     """
 
+    default_system_prompt = ""
+    """The system prompt of a chat that begins without one, if the model has one outside its template."""
+
     def __init__(
         self,
         tokenizer: Tokenizer,
@@ -93,12 +96,19 @@ class ChatTokenizer:
         other.eos_ids = tuple(dict.fromkeys((*self.eos_ids, *eos_ids)))
         return other
 
+    def with_system_prompt(self, text: str) -> ChatTokenizer:
+        """Return the same tokenizer with another `default_system_prompt`."""
+        other = copy(self)
+        other.default_system_prompt = text
+        return other
+
     def with_template(self, template: str) -> ChatTokenizer:
         """The same vocabulary under another chat template. Raises ModelConfigError."""
         ends = (*self.eos_ids, *_turn_ends(self._tokenizer, template))
         named = self.named_tokens
         digest = self.file_digest
-        return ChatTokenizer(self._tokenizer, template, special_tokens=named, eos_ids=ends, file_digest=digest)
+        other = ChatTokenizer(self._tokenizer, template, special_tokens=named, eos_ids=ends, file_digest=digest)
+        return other.with_system_prompt(self.default_system_prompt)
 
     def _piece(self, token: int, text: str | None) -> bytes:
         if token in self._added:

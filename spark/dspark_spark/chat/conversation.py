@@ -168,7 +168,14 @@ class Conversation:
             **adapter.switches.variables(self.enable_reasoning, self.effort[1], self.variables),
         }
         has_tools = bool(self.selection and self.selection.listed)
-        return adapt_to_order(tokenizer, adapter, _without_attribution(self.messages), has_tools, arguments)
+        return adapt_to_order(tokenizer, adapter, self._messages_for(tokenizer), has_tools, arguments)
+
+    def _messages_for(self, tokenizer: ChatTokenizer) -> list[PlainMessage]:
+        """Return the messages that the model sees. As in Ollama, a leading system message replaces the model's."""
+        messages = _without_attribution(self.messages)
+        if tokenizer.default_system_prompt and messages[0]["role"] != "system":
+            return [{"role": "system", "content": tokenizer.default_system_prompt}, *messages]
+        return messages
 
     def _render(self, tokenizer: ChatTokenizer, adapter: TemplateAdapter, limit: TextLimit) -> Prompt:
         for name in RESERVED_VARIABLES & self.variables.keys():
@@ -191,7 +198,7 @@ class Conversation:
         limit: TextLimit,
     ) -> Prompt:
         may_answer = not (self.selection and self.selection.required)
-        messages = _without_attribution(self.messages)
+        messages = self._messages_for(tokenizer)
         messages, variables = adapter.for_template(messages, listed_tools, self.answer_schema if may_answer else None)
         variables |= adapter.switches.variables(self.enable_reasoning, self.effort[1], self.variables)
         others = [*variables.values(), *(one[key] for one in messages for key in _OTHER_PROMPT_KEYS if key in one)]

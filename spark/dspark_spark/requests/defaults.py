@@ -31,6 +31,8 @@ class SamplingDefaults:
     frequency_penalty: float = 0.0
     repetition_window: int | None = None
     """How many last tokens the default `repetition_penalty` looks at, or None for all."""
+    stop: tuple[str, ...] = ()
+    """The stop strings of a request that has none of its own."""
     is_sampling_chosen: bool = field(default=False, compare=False)
     """Whether the operator or the model has set the temperature or a truncation, even to OpenAI's value."""
     operator_names: frozenset[str] = field(default=frozenset(), compare=False)
@@ -42,7 +44,7 @@ class SamplingDefaults:
     def is_sampling_chosen_by_operator(self) -> bool:
         return not self.operator_names.isdisjoint(_SAMPLER_NAMES)
 
-    def changed(self) -> dict[str, float]:
+    def changed(self) -> dict[str, float | tuple[str, ...]]:
         """Return the defaults that differ from OpenAI's, by name."""
         return {
             parameter.name: getattr(self, parameter.name)
@@ -53,7 +55,7 @@ class SamplingDefaults:
 
 _SAMPLER_NAMES = ("temperature", "top_p", "top_k", "min_p")
 NAMES = (*_SAMPLER_NAMES, "repetition_penalty", "max_tokens", "presence_penalty", "frequency_penalty")
-OBEYED = (*NAMES, *_OTHER_NAMES, "do_sample")
+OBEYED = (*NAMES, *_OTHER_NAMES, "do_sample", "stop_strings", "repeat_last_n")
 """The keys of a generation config that `read_defaults` reads."""
 
 
@@ -69,13 +71,19 @@ def read_defaults(
     renamed = {_OTHER_NAMES.get(name, name): value for name, value in config.items() if value is not None}
     known = {name: value for name, value in renamed.items() if name in NAMES}
     try:
-        GenerationFields.model_validate(known)
+        checked = GenerationFields.model_validate(
+            {**known, "stop": config.get("stop_strings"), "repeat_last_n": config.get("repeat_last_n")}
+        )
     except ValidationError as error:
         problem = error.errors(include_url=False)[0]
         raise UserError(f"{where}: {problem['loc'][0]} {problem['input']!r}: {problem['msg']}") from None
     is_chosen = any(name in known for name in _SAMPLER_NAMES)
     typed_names = frozenset(_OTHER_NAMES.get(name, name) for name in typed or {})
     values = SamplingDefaults(**known)  # type: ignore[arg-type]
+    # The model's window belongs to the model's penalty.
+    has_window = "repetition_penalty" not in typed_names and config.get("repeat_last_n") != -1
+    window = checked.repeat_last_n if has_window else None
+    values = replace(values, stop=tuple(checked.stops()), repetition_window=window)
     return replace(values, is_sampling_chosen=is_chosen, operator_names=typed_names, chosen_names=frozenset(known))
 
 

@@ -47,7 +47,7 @@ def sampling_params(
         top_k=max(_given(fields.top_k, defaults.top_k), 0),
         min_p=_given(fields.min_p, defaults.min_p),
         seed=_signed(fields.seed),
-        stop=tuple(fields.stops()),
+        stop=tuple(fields.stops()) or defaults.stop,
         stop_token_ids=check_ids(tokenizer, fields.stop_token_ids or (), "stop_token_ids"),
         ignore_eos=bool(fields.ignore_eos),
         logit_bias=bias_by_id(tokenizer, fields.logit_bias or {}),

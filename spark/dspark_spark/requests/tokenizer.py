@@ -53,6 +53,11 @@ class ChatTokenizer(TextTokenizer, Protocol):
         """The chat template; empty where there is none."""
         ...
 
+    @property
+    def default_system_prompt(self) -> str:
+        """The system prompt of a chat that begins without one; empty where there is none."""
+        ...
+
     def __hash__(self) -> int:
         """Return a hash, by which searches of the vocabulary are cached. That of `object` will do."""
         ...

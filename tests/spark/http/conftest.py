@@ -41,6 +41,7 @@ class ByteChatTokenizer:
     special_texts = MappingProxyType({BOS: "<s>", EOS: "</s>"})
     named_tokens = MappingProxyType({"bos_token": "<s>"})
     template_source = ""
+    default_system_prompt = ""
 
     def encode(self, text: str, add_special: bool = False) -> list[int]:
         return [BOS] * add_special + list(text.encode())

@@ -69,7 +69,8 @@ class LlamaCppTokenizer(ChatTokenizer):
         self._adds_space_after_markers = self._adds_space(ids_after_marker)
 
     def with_template(self, template: str) -> ChatTokenizer:
-        return LlamaCppTokenizer(self._vocabulary, template).ending_at(self.eos_ids)
+        other = LlamaCppTokenizer(self._vocabulary, template).ending_at(self.eos_ids)
+        return other.with_system_prompt(self.default_system_prompt)
 
     def encode(self, text: str, add_special: bool = False) -> list[int]:
         ids = self._encode_covered(text)
