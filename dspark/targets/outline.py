@@ -23,7 +23,7 @@ from dspark.hub.partial_model import PartialModel
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, add_path_to_errors, integer, read_json
 from dspark.models.engines.register import read_tokenizer
-from dspark.models.files import kept_files, quantized_tensors, safetensors_file
+from dspark.models.files import kept_files, lm_head, quantized_tensors, safetensors_file
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.safetensors_file import RawTensor
@@ -153,6 +153,14 @@ class DirectoryOutline:
             # A drafter may hand on a matrix of floats as it is, so an FP8 matrix must not depend on factors.
             yield name, quantized_tensors.read_all(located, with_factors=False)[stored_name]
 
+    @cached_property
+    def has_own_head(self) -> bool:
+        """Whether it stores an LM head that differs from its embedding. To tell, this may download both."""
+        if not quantized_tensors.tensors_of(_HEAD, self.files.tensors()):
+            return False
+        located = {name: tensors for name, _, tensors in self._locate({_HEAD, _EMBEDDING})}
+        return lm_head.differs_from_embedding(located[_HEAD], located.get(_EMBEDDING, {}))
+
     def _locate(self, names: Collection[str]) -> Iterator[tuple[str, str, quantized_tensors.Located]]:
         """Fetch those of these tensors that the model has, each with its scales.
 
@@ -204,13 +212,15 @@ class DirectoryOutline:
 
 
 def is_tied(target: TargetOutline) -> bool:
-    """Whether the verifier takes the embedding for the head. In a wrapper it goes by the tensors, whatever is stated.
+    """Return whether the verifier takes the embedding for the head, which the tensors decide as in `DirectorySource`.
 
     An outline's `config` has only what is stated, since a list of the tensors may cost a download.
     """
-    if isinstance(target, DirectoryOutline) and families.is_wrapper(read_json(target.files.first_of(CONFIGS))):
+    if not isinstance(target, DirectoryOutline):
+        return target.config.tied_embeddings
+    if families.is_wrapper(read_json(target.files.first_of(CONFIGS))):
         return not any((unwrapped(name) or "").startswith("lm_head.") for name in target.files.tensors())
-    return target.config.tied_embeddings
+    return target.config.tied_embeddings and not target.has_own_head
 
 
 def architecture_of(target: TargetOutline) -> str:

@@ -29,7 +29,10 @@ from dspark.models.engines.engine import Options
 from dspark.models.families.family import Family, Fields
 from dspark.models.files import (
     checkpoint_tensors,
+    file_cache,
+    holes,
     kept_files,
+    lm_head,
     ngram_table,
     quantized_tensors,
     safetensors_file,
@@ -48,6 +51,7 @@ from dspark.models.files.weight_files import (
     is_gguf,
     listed_weights,
     text_weight_files,
+    visible_files,
     weight_files,
 )
 from dspark.models.shapes import HEAD
@@ -55,6 +59,7 @@ from dspark.models.text import tokenizer as tokenizers
 from dspark.models.text.tokenizer import ChatTokenizer
 
 EMBEDDED = "embedded"
+_EMBEDDING = "model.embed_tokens.weight"
 
 
 @dataclass
@@ -70,10 +75,19 @@ class DirectorySource:
         with add_path_to_errors(self.path):
             config = replace(families.from_hf(self._stated), eos_ids=self._eos_ids())
             families.check_modelopt_file(self._folder, self._stated)
-            if not self._wrapped:
-                return config
-            # A wrapper and its text model each say whether they are tied, and published ones contradict each other.
-            return replace(config, tied_embeddings=not quantized_tensors.tensors_of(HEAD, self._raw()))
+            if self._wrapped:
+                # A wrapper and its text model each say whether they are tied, and published ones contradict each other.
+                return replace(config, tied_embeddings=not quantized_tensors.tensors_of(HEAD, self._raw()))
+            return replace(config, tied_embeddings=config.tied_embeddings and not self._has_own_head())
+
+    def _has_own_head(self) -> bool:
+        if not visible_files(self._folder, "*.safetensors"):  # a config alone is enough for the sizes
+            return False
+        raw = self._raw()
+        head, embedding = (
+            {part: raw[part] for part in quantized_tensors.tensors_of(name, raw)} for name in (HEAD, _EMBEDDING)
+        )
+        return lm_head.differs_from_embedding(head, embedding)
 
     @property
     def _folder(self) -> Path:
@@ -131,6 +145,16 @@ class DirectorySource:
         ngrams = self.config.ngrams
         with add_path_to_errors(self.path):
             return ngram_table.in_checkpoint(ngrams, self._raw()) if ngrams else None
+
+    def find_hole(self) -> str:
+        has_plain_norms = not self._family.norm_offset
+
+        def search() -> str:
+            tensors = {name: tensor for name, (_, tensor) in self._raw().items()}
+            return holes.find_in_checkpoint(tensors, has_plain_norms=has_plain_norms)
+
+        files = kept_files.read(self.path, weight_files)
+        return file_cache.cached(f"{holes.CACHE_KIND} {has_plain_norms=}", files, search)
 
     def close(self) -> None:
         """Nothing is kept."""

@@ -7,14 +7,11 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-import torch
 from huggingface_hub import hf_hub_download
-from safetensors.torch import load_file, save_file
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.models.config import ModelConfigError
-from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 
 WEIGHTS = "model.safetensors"
@@ -75,38 +72,3 @@ def test_a_directory_of_ones_own(tiny_pair, tmp_path):
     assert ("is all zeros" in shown, "tokenizer.json: is no whole tokenizer" in shown) == (True, True)
     with pytest.raises(ModelConfigError, match=r"tokenizer\.json is no whole tokenizer"):
         open_target(str(folder)).tokenizer()
-
-
-@pytest.mark.parametrize("dtype", ["packed", "fp32"])
-def test_zeroed_weights_of_ones_own_are_not_served(packed_pair, tmp_path, dtype):
-    folder = shutil.copytree(packed_pair.target, tmp_path / "mine")
-    data = (folder / WEIGHTS).read_bytes()
-    (folder / WEIGHTS).write_bytes(DAMAGES["zeroed"](data))
-    with pytest.raises(ModelConfigError, match=r"mine is damaged, its \S+ is all zeros"):
-        load_for_serving(open_target(str(folder)), device="cpu", dtype=dtype)
-
-
-@pytest.mark.parametrize(
-    ("edit", "warned"),
-    [
-        (
-            lambda t: {"model.layers.1.mlp.up_proj.weight": torch.zeros_like(t["model.layers.1.mlp.up_proj.weight"])},
-            True,
-        ),
-        (
-            lambda t: {
-                "model.layers.1.mlp.down_proj.weight": torch.zeros_like(t["model.layers.1.mlp.down_proj.weight"])
-            },
-            False,
-        ),
-        (lambda _: {"model.layers.0.self_attn.rotary_emb.inv_freq": torch.zeros(16)}, False),
-        (lambda t: {name: tensor.double() for name, tensor in t.items()}, False),
-    ],
-    ids=["a layer", "a layer switched off", "never read", "F64"],
-)
-def test_what_may_be_a_makers_intent_is_served(packed_pair, tmp_path, caplog, edit, warned):
-    folder = shutil.copytree(packed_pair.target, tmp_path / "mine")
-    tensors = load_file(packed_pair.target / WEIGHTS)
-    save_file(tensors | edit(tensors), folder / WEIGHTS)
-    load_for_serving(open_target(str(folder)), device="cpu", dtype="fp32")
-    assert ("may be damaged, its model.layers.1.mlp.up_proj.weight is all zeros" in caplog.text) == warned

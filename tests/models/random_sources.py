@@ -22,6 +22,7 @@ def source_of(config):
         config=config,
         stored=lambda only=None: [(name, from_floats(value)) for name, value in values.items()],
         ngram_table=lambda: table_of(config),
+        find_hole=lambda: "",
         close=lambda: None,
     )
 

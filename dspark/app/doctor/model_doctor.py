@@ -16,12 +16,11 @@ from dspark.models.config import add_path_to_errors, read_json
 from dspark.models.engines import register
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, LLAMA, Options
-from dspark.models.files import safetensors_file
+from dspark.models.files import holes, safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_files import NO_SAFETENSORS, PHRASES, gguf_files, is_gguf, listed_weights, visible_files
-from dspark.models.files.zeroed import zeroed
 from dspark.models.shapes import check_target
 from dspark.models.text.tokenizer_files import chat_template, stored_tokenizer, tokenizer_config, tokenizer_file
 from dspark.startup.model_summary import DEFAULT_EMBEDDING_CONTEXT_TOKENS, summarize
@@ -178,14 +177,9 @@ def _problem(file: Path) -> str | None:
         return None if cache_digests.matches(file, digest) else "its digest is not the hub's"
     try:
         if file.suffix == ".safetensors":
-            tensors = safetensors_file.raw(file).items()
-            # Some families keep their norms as differences from one, which may be zeros.
-            empty = zeroed((name, one.data) for name, one in tensors if len(one.shape) > 1 and one.data.size)
-            return f"{empty[0]} is all zeros" if empty else None
+            return holes.find_in_checkpoint(safetensors_file.raw(file), has_plain_norms=False) or None
         if is_gguf(file) and gguf_files(file.name)[0] == file.name:
-            opened = GgufContainer(file)
-            empty = zeroed((name, tensor.data) for name, tensor in opened.tensors.items())
-            return f"{empty[0]} is all zeros" if empty else None
+            return holes.find_in_gguf(GgufContainer(file)) or None
         if file.name == PHRASES:
             phrases.read(file.parent, VOCAB_MAX)
         elif file.name == "tokenizer.json":

@@ -60,6 +60,7 @@ def engine_options(options: ModelOptions) -> Options:
         dtype=runtime.dtype,
         threads=runtime.threads,
         may_use_efficiency_cores=cores.may_use_efficiency_cores(),
+        allows_zero_weights=options.allow_zero_weights,
         quantization=options.quantization,
         kv_cache_dtype=options.kv_cache_dtype,
         max_num_batched_tokens=given_or(options.max_num_batched_tokens, None),

@@ -10,7 +10,6 @@ from typing import Any
 from dspark.models import families
 from dspark.models.config import ModelConfigError, add_path_to_errors
 from dspark.models.engines.engine import ModelEngine, Options
-from dspark.models.engines.layer_ranges import holds_tensor
 from dspark.models.engines.shares import Share, check_ranks
 from dspark.models.families import quantization_config
 from dspark.models.families.quantization_config import Scheme
@@ -18,9 +17,8 @@ from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.ngram_table import GGUF_TABLE
 from dspark.models.files.stored_tensor import TERNARY_FORMATS, check_format, format_name
 from dspark.models.files.target_source import TargetSource
-from dspark.models.files.zeroed import zeroed
 from dspark.models.segments import Target
-from dspark.models.shapes import check_target, target_shapes
+from dspark.models.shapes import check_target
 
 logger = logging.getLogger(__name__)
 
@@ -64,13 +62,12 @@ class DecoderEngine(ModelEngine):
         families.from_hf(raw)
 
     def check_tensors(self) -> None:
+        super().check_tensors()
         with add_path_to_errors(self.source.path):
-            _find_zeroed_layer_tensors(self.source)
             check_target(self.source.config, dict(self.source.stored()))
 
     def load(self, positions: int | None = None, share: Share | None = None) -> Target:
         with add_path_to_errors(self.source.path):
-            self._warn_of_zeroed_tensors()
             self._log_quantization()
             return super().load(positions, share)
 
@@ -88,21 +85,3 @@ class DecoderEngine(ModelEngine):
             with suppress(ModelConfigError):  # a family's own format, such as gpt-oss's MXFP4
                 return quantization_config.schemes_of_checkpoint(self.source.path)
         return set()
-
-    def _warn_of_zeroed_tensors(self, layers: range | None = None) -> None:
-        source = self.source
-        if names := _find_zeroed_layer_tensors(source, layers):
-            logger.warning("%s may be damaged, its %s is all zeros: copy or download it again", source.name, names[0])
-
-
-def _find_zeroed_layer_tensors(source: TargetSource, layers: range | None = None) -> list[str]:
-    """Return the layers' tensors that are all zeros, which may be intended. Refuse any other tensor of zeros.
-
-    With `layers`, only the tensors of that pipeline stage are read.
-    """
-    config = source.config
-    read = {name for name in target_shapes(config) if layers is None or holds_tensor(config, layers, name)}
-    names = zeroed((name, tensor.storage) for name, tensor in source.stored() if name in read)
-    if vital := [name for name in names if not name.startswith("model.layers.")]:
-        raise ModelConfigError(f"{source.name} is damaged, its {vital[0]} is all zeros: copy or download it again")
-    return names

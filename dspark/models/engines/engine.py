@@ -73,6 +73,8 @@ class Options:
     """
     draft_quantization: str = "int8"
     """The format that the packed engine gives a draft model which is stored in floats: `int8` or `int4`."""
+    allows_zero_weights: bool = field(default=False, kw_only=True)
+    """Whether to load a target whose files have what looks like a hole."""
     may_use_efficiency_cores: bool = False
     """Whether large batches may run on all physical cores, because `threads` is only the default."""
     max_num_batched_tokens: int | None = None
@@ -145,6 +147,15 @@ class Options:
             names.append("tensor_split")
         given = [name for name in names if getattr(self, name) != getattr(defaults, name)]
         return f"--{given[0].replace('_', '-')} {getattr(self, given[0])}" if given else None
+
+
+def refuse_holes(source: TargetSource, options: Options) -> None:
+    """Raise ModelConfigError if a model's files have zeros where weights should be, unless the options allow that."""
+    if not options.allows_zero_weights and (hole := source.find_hole()):
+        raise ModelConfigError(
+            f"{source.name} is damaged, its {hole}: copy or download it again, or give --allow-zero-weights if its "
+            "author meant that"
+        )
 
 
 class ModelEngine(ABC):
@@ -228,14 +239,20 @@ class ModelEngine(ABC):
             on_gpu=self.options.device != "cpu",
         )
 
-    def check_tensors(self) -> None:  # noqa: B027 (an engine may have no way to tell)
+    def check_tensors(self) -> None:
         """Raise ModelConfigError for a tensor that `load` would refuse, as far as that shows without loading any."""
+        self._refuse_holes()
+
+    def _refuse_holes(self) -> None:
+        if self.options.role == "verifier":  # a damaged draft model changes no answer
+            refuse_holes(self.source, self.options)
 
     def load(self, positions: int | None = None, share: Share | None = None) -> Target:
         """Load the model, or this rank's `share` of it.
 
         `positions` is the maximum length of a slot, by default the model's context length.
         """
+        self._refuse_holes()
         if self.choice_reason:
             logger.info("%s runs on the engine %s, because %s", self.source.name, self.name, self.choice_reason)
         suppressed = self.source.suppressed_ids() if self.options.role == "verifier" else ()

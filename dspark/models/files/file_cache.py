@@ -52,9 +52,9 @@ def folder() -> Path:
     return derived_cache.folder() / "files"
 
 
-def cached(kind: str, descriptors: Sequence[int], compute: Callable[[], str]) -> str:
-    """Return the result of `compute`, which may depend only on `kind` and on these open files. Raises OSError."""
-    versions = list(map(FileVersion.of, descriptors))
+def cached(kind: str, files: Sequence[int | Path], compute: Callable[[], str]) -> str:
+    """Return the result of `compute`, which may depend only on `kind` and on these files. Raises OSError."""
+    versions = list(map(FileVersion.of, files))
     name = hashlib.sha256(msgspec.json.encode([kind, versions])).hexdigest()
     if name in _in_memory:
         return _in_memory[name]
@@ -64,7 +64,7 @@ def cached(kind: str, descriptors: Sequence[int], compute: Callable[[], str]) ->
     for version in versions:
         _await_next_tick(version)
     result = compute()
-    if versions == list(map(FileVersion.of, descriptors)):
+    if versions == list(map(FileVersion.of, files)):
         _in_memory[name] = result
         with suppress(OSError):
             put_bytes(folder() / name, msgspec.json.encode(result))

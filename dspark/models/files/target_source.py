@@ -36,6 +36,10 @@ class TargetSource(Protocol):
         """Open the table of `config.ngrams`, which is not among the `stored` weights. Raises ModelConfigError."""
         ...
 
+    def find_hole(self) -> str:
+        """Describe the first of the weights' `holes`, or return an empty string. The result is cached."""
+        ...
+
     def close(self) -> None:
         """Let go of what was read of the files; it is read again when it is wanted."""
         ...

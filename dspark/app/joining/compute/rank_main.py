@@ -60,6 +60,7 @@ def _follow_host(job: Job) -> None:
         dtype=settings.dtype,
         quantization=settings.quantization,
         kv_cache_dtype=settings.kv_cache_dtype,
+        allow_zero_weights=True,  # a stage has only its own layers, and the host has checked what it sends
     )
     process_setup.prepare(options)
     engine = model_setup.open_engine(options)

@@ -24,6 +24,7 @@ class ModelOptions:
 
     TITLE: ClassVar[str] = "Model and machine"
     TARGET_ONLY: ClassVar[tuple[str, ...]] = (
+        "allow_zero_weights",
         "quantization",
         "kv_cache_dtype",
         "enable_prefix_caching",
@@ -77,6 +78,13 @@ class ModelOptions:
             "--digest-whole-files",
             help="Verifier and worker compare digests of their whole weight files, not only of the files' sizes and "
             "ends. Give it to both.",
+        ),
+    ] = False
+    allow_zero_weights: Annotated[
+        bool,
+        Option(
+            "--allow-zero-weights",
+            help="Serve a target whose weights are partly zeros, which otherwise counts as an interrupted copy.",
         ),
     ] = False
     enable_prefix_caching: Annotated[

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.device import Device
-from dspark.models.engines.engine import AUTO_LAYERS, Options
+from dspark.models.engines.engine import AUTO_LAYERS, Options, refuse_holes
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.engine import LlamaCppEngine, select_gpus
 from dspark.models.engines.llama_cpp.library.embedding_context import EmbeddingContext
@@ -81,6 +81,7 @@ class EmbeddingModel:
 
     def load(self) -> EmbeddingContext:
         """Load the weights. Raises ModelConfigError."""
+        refuse_holes(self.source, self._options)
         path = gguf_paths(self.source.path)[0]
         setup = self._setup if self.gpus else replace(self._setup, gpu_layers=0)
         model = library.Model(path, setup, self.gpus)

@@ -123,11 +123,11 @@ class PackedEngine(DecoderEngine):
         return ModelCosts(layers, ends=LayerCost(config.vocab_size * config.hidden_size, weight_bytes[None]))
 
     def load_stage(self, positions: int | None, layers: range) -> PackedStage:
-        """Load one pipeline stage. Of the weights, it reads only those that `layer_ranges.holds_tensor` names."""
+        """Load one pipeline stage. Of the weights, it loads only those that `layer_ranges.holds_tensor` names."""
         config = self._config
         layer_ranges.check_stages(config, stage_count=2)
+        self._refuse_holes()
         with add_path_to_errors(self.source.path):
-            self._warn_of_zeroed_tensors(layers)
             self._log_quantization()
             has_ngrams = config.ngrams is not None and config.ngrams.layer in layers
             tensors = self._tensors()

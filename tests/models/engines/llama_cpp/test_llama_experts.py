@@ -117,7 +117,7 @@ def test_a_moe_that_exceeds_the_ram_is_served_from_its_file_on_request(hollow_mo
 @pytest.mark.skipif(not psutil.LINUX, reason="only Linux reports the shared pages")
 def test_mapped_experts_take_no_memory_that_the_system_could_not_evict(hollow_moe):
     options = ("--mmap-experts", "-c", "2048", "-np", "2", "--spec-draft-n-max", "0", "-a", "it")
-    with serving(*options, target=(str(hollow_moe),)) as server:
+    with serving(*options, "--allow-zero-weights", target=(str(hollow_moe),)) as server:
         assert server.client.completions.create(model="it", prompt="Hello", max_tokens=1).usage.completion_tokens
         used = psutil.Process(server.pid).memory_info()
     assert used.rss - used.shared < hollow_moe.stat().st_size / 4
