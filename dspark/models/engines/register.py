@@ -41,6 +41,11 @@ def choose(source: TargetSource, options: Options) -> ModelEngine:
         raise _refuse_embedding_model(source, options)
     if options.pooling and source.path.is_dir():
         raise ModelConfigError(f"--pooling needs an embedding model in GGUF, and {source.path} is none: name its GGUF")
+    if options.role == "verifier" and options.engine != LLAMA and _lacks_pre_tokenizer(source):
+        raise ModelConfigError(
+            f"{source.path} lacks tokenizer.ggml.pre, so its text may be split otherwise than in its training: "
+            f"take a newer GGUF of the model, or take that risk with --engine {LLAMA}"
+        )
     if options.role == "draft model" and source.path.is_dir():  # such as the sibling that dspark has chosen
         options = _without_llama(options, source.name)
     names = candidates(options)
@@ -171,6 +176,17 @@ def _explain_other_purpose(source: TargetSource, pooling: str | None = None) -> 
             purpose = gguf_purpose.describe_other_purpose(source.file.container.optional, pooling)
             return purpose and f"{source.path} is {purpose}"
     return None
+
+
+def _lacks_pre_tokenizer(source: TargetSource) -> bool:
+    """Return whether a GGUF's byte-level BPE names no rules for splitting words, which llama.cpp would guess."""
+    from dspark.models.files.gguf_target import GgufSource
+
+    with suppress(ModelConfigError):  # the engines explain an unreadable file
+        if isinstance(source, GgufSource):
+            read_value = source.file.container.optional
+            return read_value("tokenizer.ggml.model", "") == "gpt2" and not read_value("tokenizer.ggml.pre", "")
+    return False
 
 
 def is_servable_embedding_model(source: TargetSource, pooling: str | None = None) -> bool:

@@ -17,7 +17,7 @@ _ROWS_PER_READ = 4096
 
 
 def differs_from_embedding(head: Located, embedding: Located) -> bool:
-    """Return whether a stored head has other values than the embedding. Each is given with its scales, if it has any."""
+    """Return whether a stored head has other values than the embedding. Each comes with its scales, if any."""
     if not head or not embedding:
         return bool(head)
     head_parts = [tensor for _, tensor in head.values()]

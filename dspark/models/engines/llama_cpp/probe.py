@@ -36,7 +36,7 @@ from dspark.process.shared_files import put_bytes
 from dspark.process.user_folders import user_folder
 
 TIMEOUT_S = 300
-_PROBE_VERSION = 4
+_PROBE_VERSION = 5
 """The version of the questions. It is part of the cache key, so answers to other versions are not used."""
 # llama.cpp reports the size of a KV cache only in its log, to a hundredth of a MiB. A large cache makes that precise.
 _CELLS = 1 << 16
@@ -177,9 +177,11 @@ def _read_facts(model: library.Model, context: library.Context) -> Facts:
     kv_caches_mib = [float(match[1]) for line, match in sizes if match and line.startswith("llama_kv_cache")]
     states_mib = sum(float(match[1]) for line, match in sizes if match and " rs_seq" in line)
     states_mib += 0.005  # the log may have rounded down
-    shares_entries = not any("DSV4" in line for line in lines)  # DeepSeek-V4's KV cache compresses positions
+    is_compressed = any("DSV4" in line for line in lines)  # DeepSeek-V4's KV cache compresses positions
+    shares_entries = not (is_compressed or model.needs_separate_sequences)
     if not shares_entries:  # each sequence has cells of its own
         kv_caches_mib = [size / _SEQUENCES for size in kv_caches_mib]
+    if is_compressed:
         states_mib = _compressor_state_bytes(lines) * _SEQUENCES * (1 + context.snapshots) / 2**20
     has_window_cache = len(kv_caches_mib) == 2 and any(line.startswith("llama_kv_cache_iswa") for line in lines)
     has_rings = has_window_cache and shares_entries and not model.has_mrope and not model.recurrent

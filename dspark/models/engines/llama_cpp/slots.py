@@ -169,3 +169,12 @@ class Slots:
     def _drop_cells(self, slot: int, length: int) -> bool:
         """Drop a slot's cells from position `length` on. Return False if its recurrent state does not allow that."""
         return self.context.truncate(slot, self._images[slot].translate(length))
+
+
+class SeparateSlots(Slots):
+    """Slots that each have cells of their own, between which llama.cpp copies only whole sequences."""
+
+    def _share(self, source: int, sequence: int, start: int, end: int) -> None:
+        self.context.truncate(sequence)
+        self.context.share(source, sequence)
+        self.context.truncate(sequence, end)

@@ -10,7 +10,7 @@ from dspark.models.description import Description, layer_of_tap
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.passes import Passes
 from dspark.models.engines.llama_cpp.recurrent_slots import RecurrentSlots
-from dspark.models.engines.llama_cpp.slots import MAX_TIMING_LENGTH, Slots
+from dspark.models.engines.llama_cpp.slots import MAX_TIMING_LENGTH, SeparateSlots, Slots
 from dspark.models.engines.llama_cpp.window_slots import RingContext, WindowSlots
 from dspark.models.saved import TRANSFER_BLOCK, Saved
 from dspark.models.segments import ForwardResult, Segment
@@ -93,7 +93,7 @@ class LlamaCppTarget:
                 "give fewer --slots, or a smaller --max-context"
             ) from None
         if description.rollback is None:
-            return Slots(context, slots, length, window)
+            return (SeparateSlots if model.needs_separate_sequences else Slots)(context, slots, length, window)
         return self._recurrent_slots(context, slots, length, description.rollback)
 
     def copy_kv(self, cache: Slots, source: int, slot: int, count: int, start: int = 0) -> None:

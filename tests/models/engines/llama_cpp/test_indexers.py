@@ -81,6 +81,21 @@ def test_a_long_sequence_is_offloaded_in_stages_that_hold_no_cells_afterwards(fi
     model.forward(slots, [Segment(1, 0, tokens(dice, 520), 520)], logit_rows=[])
 
 
+def test_minimax_m3_keeps_its_sparse_attention_with_several_slots(files):
+    """Without flash attention, llama.cpp computes it densely, which is the same only while no block is dropped."""
+    text = tokens(random.Random(5), 200)
+
+    def logits(flash_attn):
+        model = load(files("minimax-m3"), flash_attn=flash_attn)
+        return model.forward(
+            model.new_cache(3, 256), [Segment(1, 0, text, len(text))], logit_rows=[7, 199]
+        ).logits.copy()
+
+    early, late = abs(logits("auto") - logits("off")).max(axis=1)
+    assert early < 0.01
+    assert late > 0.05
+
+
 @architectures("deepseek4", among=["deepseek4", "deepseek41"])
 def test_a_compressed_cache_takes_what_is_stated(files, name):
     model = load(files(name))
@@ -96,7 +111,7 @@ def test_a_compressed_cache_takes_what_is_stated(files, name):
 
 
 @pytest.mark.expensive
-@architectures("qwen4exp", "deepseek4")
+@architectures("qwen4exp", "deepseek4", "minimax-m3")
 def test_hits_beside_running_requests_with_drafts_and_a_preemption(files, name, monkeypatch):
     suspended = []
     suspend = Scheduler.suspend
@@ -121,7 +136,7 @@ def test_hits_beside_running_requests_with_drafts_and_a_preemption(files, name, 
     assert 0 < sum(one.accepted for one in stats) < sum(one.verified for one in stats)
 
 
-@architectures("qwen4exp", among=[name for name in METADATA if not name.startswith("deepseek4")])
+@architectures("qwen4exp", among=[name for name in METADATA if not name.startswith(("deepseek4", "minimax"))])
 def test_a_chat_returns_from_the_ram_tier(files, name, monkeypatch):
     with served(files(name), PROMPT_LOOKUP, slots=1, **attention_options(name)) as server:
         traffic = Traffic(server)

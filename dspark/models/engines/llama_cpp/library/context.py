@@ -35,6 +35,8 @@ _NO_MEMORY = -2
 
 _IO_MAGIC = 0xAF143CD8
 """The first word of a saved sequence (`io_magic` in llama-context.cpp)."""
+_DENSE_FALLBACK = "running DENSE attention"
+"""What llama.cpp logs when it computes a model otherwise than it was trained."""
 _HEADER_WORDS = 4
 """The 32-bit words that a saved sequence begins with: `_IO_MAGIC`, its id, and the numbers of streams and cells."""
 
@@ -65,6 +67,8 @@ class Embedding(ctypes.Structure):
 
 class Context:
     """A KV cache of `cells` positions, which all sequences share. It is not thread-safe.
+
+    If the model `needs_separate_sequences`, each sequence has that many instead.
 
     Args:
         sequences: the number of sequences to declare. Those with higher ids can hold cells, but cannot run passes.
@@ -105,7 +109,7 @@ class Context:
         params.n_seq_max = sequences * len(self._sequence_offsets)
         self.max_tokens = max(max_tokens, params.n_seq_max)
         self.max_outputs = max(min(max_outputs, max_tokens), params.n_seq_max)
-        params.n_ctx = max(cells, self.max_tokens)
+        params.n_ctx = max(cells, self.max_tokens) * (params.n_seq_max if model.needs_separate_sequences else 1)
         params.n_batch = self.max_tokens
         params.n_outputs_max = self.max_outputs
         params.n_threads = params.n_threads_batch = setup.threads
@@ -113,7 +117,7 @@ class Context:
         params.type_v = CACHE_TYPES[setup.value_type]
         params.flash_attn_type = FLASH_ATTENTION[setup.flash_attention]
         params.n_rs_seq = snapshots
-        params.kv_unified = True
+        params.kv_unified = not model.needs_separate_sequences
         params.swa_full = not window_only
         params.no_perf = True
         params.n_ubatch = setup.micro_batch_tokens
@@ -129,6 +133,8 @@ class Context:
         weakref.finalize(self, _free_context, self._handle, self._batch, model)
         attach_thread_pool = bind("llama_attach_threadpool", None, c_void_p, c_void_p, c_void_p)
         attach_thread_pool(self._handle, model.thread_pool, model.thread_pool)
+        if setup.flash_attention == "auto" and any(_DENSE_FALLBACK in line for _, line in self.init_log):
+            raise ModelConfigError("its sparse attention needs flash attention, which this device lacks")
         self._declared_sequences: int = params.n_seq_max
         self.cells: int = api.llama_n_ctx(self._handle)
         self.uses_long_rope = 0 < setup.short_context < self.cells

@@ -127,6 +127,10 @@ class Model:
         """Whether a KV cell has a position on several axes. It is then saved in another format."""
         self.input_size: int = bind("llama_model_n_embd_inp", ctypes.c_int32, c_void_p)(self.handle)
         """The width of an image token's embedding. With Qwen3-VL's DeepStack it is a multiple of `hidden_size`."""
+        architecture = ctypes.create_string_buffer(64)
+        api.llama_model_meta_val_str(self.handle, b"general.architecture", architecture, len(architecture))
+        self.needs_separate_sequences = architecture.value == b"minimax-m3"
+        """Whether each sequence needs cells of its own. In shared cells, its sparse attention would be dense."""
         self.continues_text = not (
             api.llama_model_has_encoder(self.handle) or api.llama_model_is_diffusion(self.handle)
         )
