@@ -35,7 +35,8 @@ _ROW_SLACK_BYTES = 32
 _MIN_MATRIX_ROWS = 3
 """A matrix with fewer rows, such as an encoder's token types, may never have been trained."""
 _MAY_BE_ALL_ZEROS = re.compile(
-    r"\b(o_proj|out_proj|down_proj|attn_output|ssm_out|ffn_down(_exps|_shexp)?)(\.|_blocks|_scales|$)|(bias|zero_point)$"
+    r"\b(o_proj|out_proj|down_proj|attn_output|ssm_out|ffn_down(_exps|_shexp)?)(\.|_blocks|_scales|$)"
+    r"|(bias|zero_point)$"
 )
 
 
