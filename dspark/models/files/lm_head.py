@@ -44,6 +44,6 @@ def _have_same_values(first: RawTensor, second: RawTensor) -> bool:
         pieces = first.rows(rows), second.rows(rows)
         with read_once(*(piece.data for piece in pieces)):
             values = [piece.data if first.dtype == second.dtype else piece.flat_floats() for piece in pieces]
-            if not np.array_equal(*values):
+            if not np.array_equal(values[0], values[1]):
                 return False
     return True

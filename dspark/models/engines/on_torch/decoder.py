@@ -208,7 +208,7 @@ class TargetModel:
         return streams[wanted], torch.cat([tap.to(torch.bfloat16) for tap in taps], dim=-1) if taps else None
 
     def _average(self, streams: Tensor) -> Tensor:
-        return streams.unflatten(1, (-1, self.config.hidden_size)).mean(1, dtype=torch.float32)
+        return streams.reshape(len(streams), -1, self.config.hidden_size).mean(1, dtype=torch.float32)
 
     def _embed_ngrams(self, cache: KVCache, segments: Sequence[Segment]) -> np.ndarray:
         """Read the n-gram embeddings of a pass from the table. The result is empty for a model without one."""
