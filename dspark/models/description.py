@@ -163,6 +163,7 @@ class Description(TargetSizes):
             config.vocab_size,
             config.layers,
             config.tied_embeddings,
+            config.embedding_scale == config.hidden_size**0.5,
             max_context=config.max_context,
             even_passes=config.experts is None,
             position_bytes=kv_bytes + config.index_bytes_per_token(number_bytes),

@@ -127,7 +127,8 @@ def test_a_prefix_file_supplies_no_taps_of_the_other_kind(targets, tmp_path):
 
 
 def describe(target, spec):
-    return "\n".join(drafter_inputs.describe_inputs(spec, open_outline(str(target)), None, None))
+    described = model_setup.describe(ModelOptions(str(target), threads=1))
+    return "\n".join(drafter_inputs.describe_inputs(spec, described.outline, described.engine, None))
 
 
 @pytest.mark.parametrize(
