@@ -4,8 +4,6 @@ DSPARK_WHEEL_FOR names one of PLATFORMS, and then zig builds for that, on any ma
 ctypes loads the libraries, so they suit every Python and need none of its headers.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import shlex

@@ -1,7 +1,5 @@
 """Builds `dspark-cpu`: setuptools runs on a copy of the checkout that has this name and does not ask for torch."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

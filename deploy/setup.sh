@@ -10,7 +10,6 @@ extras=${2:-dev}
 system_python=${SYSTEM_PYTHON:-/usr/bin/python3}
 torch_index=${TORCH_INDEX:-https://download.pytorch.org/whl/cpu}
 torch='torch>=2.13,<2.17'
-tested_cpu_torch='torch==2.13.0+cpu'
 
 # pyenv, asdf and a plain `make` build Python without a profile, and it then needs up to half as long again as a
 # distribution's build. So the system's takes its place, if that is of the same series and can do the whole set-up.
@@ -26,7 +25,7 @@ sys.exit(str(sys.version_info[:2]) != sys.argv[1])' "$series" 2>/dev/null; then
 }
 
 is_supported() {
-    "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
+    "$1" -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null
 }
 
 # A Mac's own python3 is 3.9, and stays first on the PATH beside the versioned commands of Homebrew and uv.
@@ -35,9 +34,8 @@ find_python() {
         default_python
         return
     fi
-    from_uv=$(uv python find --system --no-project '>=3.11' 2>/dev/null) || true
-    for candidate in python3.14 python3.13 python3.12 python3.11 python3.15 "$from_uv" "$system_python" \
-        "$venv/bin/python"; do
+    from_uv=$(uv python find --system --no-project '>=3.14' 2>/dev/null) || true
+    for candidate in python3.14 python3.15 "$from_uv" "$system_python" "$venv/bin/python"; do
         if is_supported "$candidate"; then
             echo "$candidate"
             return
@@ -48,7 +46,7 @@ find_python() {
 
 python=${PYTHON:-$(find_python)}
 is_supported "$python" || {
-    echo "dspark needs Python 3.11 or newer, and $python is $("$python" --version 2>/dev/null || echo missing)." >&2
+    echo "dspark needs Python 3.14 or newer, and $python is $("$python" --version 2>/dev/null || echo missing)." >&2
     echo "Install one with 'brew install python', with 'uv python install' or from python.org, and try again." >&2
     echo "If you have one that is not on the PATH, set PYTHON=/path/to/python3." >&2
     exit 1
@@ -56,6 +54,11 @@ is_supported "$python" || {
 if [ ! -e "$venv" ]; then
     mkdir -p "$venv"
     : >"$venv/.made-by-dspark"  # `make clean` deletes no folder that was there before
+fi
+# An environment of an older Python cannot be upgraded in place, and may hold packages that the user has added.
+if [ -x "$venv/bin/python" ] && ! is_supported "$venv/bin/python"; then
+    echo "$venv has $("$venv/bin/python" --version), and dspark needs 3.14 or newer. Run 'make clean', and try again." >&2
+    exit 1
 fi
 # pip comes last, so an environment without it is one whose creation was interrupted, or lacked python3-venv.
 if ! "$venv/bin/python" -m pip --version >/dev/null 2>&1; then
@@ -85,12 +88,11 @@ install_torch() {
         return
     fi
     echo "setup: installing the CPU build of torch (about 200 MB)"
-    install --quiet --no-deps --no-index "$tested_cpu_torch" 2>/dev/null && return
     # Without a user's other sources, where a newer CUDA build would win.
     PIP_EXTRA_INDEX_URL=$torch_index install --no-deps --retries 2 --index-url "$torch_index" "$torch" && return
     echo "setup: no CPU build of torch came from $torch_index (TORCH_INDEX names a mirror of it)." >&2
     echo "setup: taking the build of your usual index, which may come with CUDA (about 3 GB)" >&2
-    install "${tested_cpu_torch%+cpu}" || install "$torch"
+    install "$torch"
 }
 
 if [ "$extras" = torch ]; then

@@ -3,8 +3,6 @@
 They import what they need when they run, so that tests without a model do not wait for torch.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 90
     container:
       # .ci/run calls apt-get, so it needs root, which the steps in a container have.
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       # --privileged lets tests create network namespaces; without it they are skipped. Use it on disposable runners only.
       # --init reaps orphaned processes, which would otherwise look alive to the tests that kill their parents.
       # --shm-size is for tensor-parallel ranks, which exchange tensors through shared memory.
@@ -44,4 +44,8 @@ jobs:
             ~/.cache/dspark/mypy
           key: ci-${{ runner.arch }}-${{ hashFiles('pyproject.toml', 'deploy/setup.sh', '.ci/llama*', 'tests/native/install_arm_python.sh', '.github/workflows/ci.yml') }}
           restore-keys: ci-${{ runner.arch }}-
+      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: .ci/run

@@ -4,8 +4,6 @@ Nothing heavy is imported before a command runs: `--help` answers at once, and a
 settings that it needs are in place (see `dspark.app.serving.process_setup`).
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What a command tells its user while it starts."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import textwrap

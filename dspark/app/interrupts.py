@@ -1,7 +1,5 @@
 """Ignores Ctrl-C while a process cleans up, where it would leave a worker running and print a traceback."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable, Iterator

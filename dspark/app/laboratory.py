@@ -4,8 +4,6 @@ The laboratory lies in `tests/`, so no wheel has it. In a checkout, `make setup`
 `tests/lab/pyproject.toml` declares. They are the product's only way to that code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -8,8 +8,6 @@ For a file that dspark's own engines refuse, it falls back to a build for the CP
 nothing for a file that is truncated, or that lacks its embedding or vocabulary.
 """
 
-from __future__ import annotations
-
 import sys
 
 from dspark.app.installing import llama, staging

@@ -1,7 +1,5 @@
 """What does not run on Windows, and is refused there before any of it is imported."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dspark import system

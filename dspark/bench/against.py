@@ -18,8 +18,6 @@ as independent, and leaves out what lasts for many of them, such as a long pause
 its memory. To see how much that is, compare a build with itself.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

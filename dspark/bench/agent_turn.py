@@ -4,8 +4,6 @@ The files are modules of Python's standard library, which every installation has
 which would suit prompt lookup far better than most of an agent's turns do.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable
 from importlib import import_module

@@ -2,8 +2,6 @@
 templates, so they are more alike than most real traffic.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Sequence

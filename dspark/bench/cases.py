@@ -10,8 +10,6 @@ request, also to peers. They apply no penalty. An agent's turn reads the start o
 standard library, another in each repetition. Its rate is the written tokens over the whole time, prefill included.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

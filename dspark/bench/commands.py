@@ -1,7 +1,5 @@
 """Registers `dspark bench`. Each subcommand imports its implementation only when it runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -3,8 +3,6 @@
 Each function runs as a `Check`, because even a question to a broken driver can crash or hang.
 """
 
-from __future__ import annotations
-
 import platform
 import re
 import shutil

@@ -3,8 +3,6 @@
 The limits add up to more than the report's ten minutes, since they are for hangs. The checks that say most come first.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from dataclasses import dataclass

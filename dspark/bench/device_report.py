@@ -16,8 +16,6 @@ Beside `doctor`'s comparisons and a server with SmolLM2 at a fixed depth, these 
 - In vLLM, SmolLM2-135M alone, with the plugin, and after its worker is killed. No request may fail.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections import Counter

@@ -3,8 +3,6 @@
 The weights are random, so nothing is downloaded. Only the wire is left out.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 import time

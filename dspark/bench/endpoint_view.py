@@ -3,8 +3,6 @@
 Reads only.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from http.client import HTTPException

@@ -3,8 +3,6 @@
 A GPU's logits depend on the batch, so drafts may swap two nearly tied tokens. Any other change is a fault.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

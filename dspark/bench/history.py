@@ -3,8 +3,6 @@
 A longer history begins with a shorter one, so a server computes each part once.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable
 from pydoc_data.topics import topics

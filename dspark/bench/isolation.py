@@ -3,14 +3,12 @@
 This file is also the child's script.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from contextlib import closing
 from functools import partial
 from pkgutil import resolve_name
-from typing import Any, TypeVar, cast, get_type_hints
+from typing import Any, cast, get_type_hints
 
 from pydantic import TypeAdapter, validate_call
 
@@ -20,8 +18,6 @@ from dspark.process.calls.child import serve
 from dspark.process.calls.messages import Reply
 from dspark.process.calls.parent import ChildEndedError, ChildError, ChildTimeoutError, Connection
 
-Result = TypeVar("Result")
-
 _TITLE = "the measuring process"
 
 
@@ -29,7 +25,7 @@ class CrashError(UserError):
     """The child has ended without a result. The text says how, and holds nothing private."""
 
 
-def call_isolated(call: partial[Result], timeout_s: float = math.inf) -> Result:
+def call_isolated[Result](call: partial[Result], timeout_s: float = math.inf) -> Result:
     """Call a module's function in a new process, and return its result once that process has ended.
 
     The arguments and the result are rebuilt from JSON by the function's type annotations.

@@ -1,7 +1,5 @@
 """The questions of the `json` cases, each with a JSON schema of four short string fields. They are model-written."""
 
-from __future__ import annotations
-
 from typing import Any
 
 MAX_FIELD_CHARACTERS = 40

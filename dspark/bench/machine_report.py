@@ -4,8 +4,6 @@ The report holds nothing private: no path, no name of a host or of a model, and 
 process runs no kernel and loads no model, so it outlives their crashes and can report them.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import time

@@ -8,8 +8,6 @@ docs/reference/benchmark-methods.md explains the limits, and tests/benchmarks/be
 margins.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

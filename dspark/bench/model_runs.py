@@ -3,8 +3,6 @@
 `prepare` and `measure` each need a new process, because they fix its instruction set and its threads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 The check's process is rank 0. This file is also the script of rank 1.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

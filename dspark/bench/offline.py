@@ -4,8 +4,6 @@ Both engines stay loaded with the same options, and take turns in alternating or
 `cache_salt`, so that no repetition reuses the prefixes or the answers of an earlier one.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 import uuid

@@ -1,7 +1,5 @@
 """Implements `dspark bench offline`."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 from typing import Annotated

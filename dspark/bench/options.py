@@ -1,7 +1,5 @@
 """The options that several benchmarks take, and their progress lines."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from enum import StrEnum

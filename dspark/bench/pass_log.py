@@ -4,8 +4,6 @@ A copy of this file is the `sitecustomize` module of a measured server and of it
 and knows only the name of the native function, so it works for other builds too.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

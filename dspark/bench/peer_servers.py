@@ -4,8 +4,6 @@ Each listens on a loopback port of its own, is waited for with a deadline, and i
 printed last is in the error when it does not start, or ends while it answers.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

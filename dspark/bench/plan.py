@@ -8,8 +8,6 @@ adds one request at depth 1. Then it runs other loads and delayed links, and pri
 one.
 """
 
-from __future__ import annotations
-
 import queue
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`dspark bench plan`, which measures the inputs of `dspark plan` and tests its predictions."""
 
-from __future__ import annotations
-
 import json
 from typing import Annotated
 

@@ -4,8 +4,6 @@ They are other programs, other builds of dspark, and servers that a run freezes 
 children they have no link: they are ready when they print the line for which a user's script would wait.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
@@ -14,7 +12,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 import psutil
 
@@ -22,8 +19,6 @@ from dspark.errors import UserError
 from dspark.process.api_keys import KEY_VARIABLE
 from dspark.process.children import child
 from dspark.system import termination_signals
-
-_Value = TypeVar("_Value")
 
 
 class StartError(UserError):
@@ -161,11 +156,11 @@ def bound_to(cores: Sequence[int]) -> Iterator[None]:
         os.sched_setaffinity(0, before)
 
 
-def ask_process(pid: int, read: Callable[[psutil.Process], _Value], if_ended: _Value) -> _Value:
+def ask_process[Value](pid: int, read: Callable[[psutil.Process], Value], if_ended: Value) -> Value:
     """Return what `read` finds out about a process, or `if_ended`. Runs kill processes while they are being read."""
     try:
         return read(psutil.Process(pid))
-    except (psutil.NoSuchProcess, psutil.AccessDenied):  # An ended process denies access to its descriptors.
+    except psutil.NoSuchProcess, psutil.AccessDenied:  # An ended process denies access to its descriptors.
         return if_ended
 
 

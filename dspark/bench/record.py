@@ -1,7 +1,5 @@
 """The measurements of a serving benchmark, and the statistics that all its reports share."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import Counter

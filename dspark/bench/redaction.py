@@ -3,8 +3,6 @@
 In doubt it removes too much. A frame of a traceback keeps its module's name if that is dspark's or a library's.
 """
 
-from __future__ import annotations
-
 import getpass
 import os
 import re

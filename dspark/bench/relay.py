@@ -7,8 +7,6 @@ the next arrival or departure, because an asyncio loop rounds a delay of 0.1 ms 
 that closes. `RelayThread` runs one in a thread. `dspark_proto.capture` has the man in the middle that harms frames.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

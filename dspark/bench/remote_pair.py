@@ -1,7 +1,5 @@
 """A remote drafter on one machine: `dspark spark` and `dspark worker` on cores of their own, with a relay between."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass

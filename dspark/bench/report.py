@@ -1,7 +1,5 @@
 """What the results of all benchmarks share."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """`dspark bench report`: options and output."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Annotated

@@ -5,8 +5,6 @@ so that drift of the machine cancels. Arms may share a server, and then differ o
 must not take CPU time from the one that works, so its CPU use is recorded, and so is that of other programs.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import time

@@ -10,8 +10,6 @@ the embeddings. The log comes from a temporary `sitecustomize` module, so it wor
 engine, the figure is missing or includes that engine's passes.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Starts a server, and times its answers with and without drafts, for both forms of `dspark bench report`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The checks of `dspark bench report --device` that start a whole `dspark serve` on a GPU."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator, Sequence

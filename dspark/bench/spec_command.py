@@ -1,7 +1,5 @@
 """`dspark bench spec`: options and output."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Annotated

@@ -20,8 +20,6 @@ Each of the last three is also compared with the arm before it, under the key `v
 of the worker's guesses that were right. `speculation_report` lists the other keys.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -31,8 +31,6 @@ prompts. A round has these stages:
 - `sample`: computing p, accepting drafts and making the text
 """
 
-from __future__ import annotations
-
 import re
 import statistics
 from collections import Counter

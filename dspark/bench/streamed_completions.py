@@ -4,8 +4,6 @@ What arrives is stored with its time and read after the clock has stopped, so th
 takes as little from them as it can. Nothing is retried.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import threading

@@ -1,7 +1,5 @@
 """Scores a text with a target: the log-probabilities at each position, from a prefill in chunks."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from pathlib import Path

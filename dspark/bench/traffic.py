@@ -13,8 +13,6 @@ standard `error`, the acceptance length `tokens_per_step`, the median `ttft_ms`,
 reached their limit (`cut`) and of `remembered` ones, and its `command`. `winner` names the fastest.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import shlex

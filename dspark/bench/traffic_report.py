@@ -1,7 +1,5 @@
 """The table and the advice that `dspark bench spec --requests` makes of what it measured."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 vLLM keeps its defaults for compilation and CUDA graphs. It listens on loopback, and sends no usage statistics.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """`dspark conformance`: test a drafter, a verifier or a codec against the wire standard."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

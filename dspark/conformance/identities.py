@@ -1,7 +1,5 @@
 """`dspark conformance facts`: what a verifier of a target says in HELLO, as a facts file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

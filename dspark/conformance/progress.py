@@ -1,7 +1,5 @@
 """What a conformance run says on stderr while it lasts: each failure at once, and every few seconds where it is."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

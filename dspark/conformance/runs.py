@@ -4,8 +4,6 @@ The cases and the judging are in `dspark_proto.conformance`, which needs no torc
 and the terminal. Our own peers are testees in `worker` and `verifier`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -180,7 +178,7 @@ def remote_verifier(
         testee = RemoteVerifier(listen, _with_secret(known, listen, security), security)
     except (Unreachable, TransportError) as error:
         raise UserError(f"--listen {error}") from None
-    except (LocalProtocolError, ValueError):
+    except LocalProtocolError, ValueError:
         raise UserError(
             f"--listen {listen}: without --secret-file the harness listens on loopback only: use 127.0.0.1"
         ) from None

@@ -7,8 +7,6 @@ under way. Time is the harness's, so `LinkMachine` lets it run until it would bl
 Draws are not audited: the harness in the drafter's place has no drafter's random numbers.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ before a command runs. Exit codes: 0 as expected, 1 a requirement is broken, 4 t
 usage.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

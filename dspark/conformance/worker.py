@@ -1,7 +1,5 @@
 """The product's worker as a testee: the real one, with tiny drafters that are made for the run."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 Only the exit code is changed: the message is the parser's own, or one line for a `UserError`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final

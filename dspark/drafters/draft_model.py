@@ -1,7 +1,5 @@
 """The drafter kind `draft_model`: any model that dspark can serve, with the target's tokenizer or another one."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ the same drafts after a prefix cache hit, after a miss, and after a failover to 
 `dspark_spark.drafting.kept_contexts` draws the intervals into which the window divides a request's positions.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, NamedTuple, cast
 

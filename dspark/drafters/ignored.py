@@ -9,8 +9,6 @@ The readers themselves refuse an unused tensor in a layer, `fc`, the Markov head
 warning.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterable, Mapping
 from functools import cache

@@ -8,12 +8,10 @@ A drafter returns logits and an estimate of acceptance, and nothing more. It nev
 distributions, sampling, the wire and the audit are the same for all kinds, so no kind can make the output inexact.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, cast, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -346,7 +344,7 @@ class DeviceDrafter(DrafterSlots, Protocol):
         """
 
 
-Drafter: TypeAlias = HostDrafter | DeviceDrafter
+Drafter = HostDrafter | DeviceDrafter
 
 
 class ColocatedTarget(NamedTuple):

@@ -1,7 +1,5 @@
 """The registry of drafter kinds. To add one, write a module that implements `Kind`, and list it here."""
 
-from __future__ import annotations
-
 from dspark.drafters import draft_model, third_party
 from dspark.drafters.blocks import dflash, dspark_checkpoint
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4

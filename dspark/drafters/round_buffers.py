@@ -1,7 +1,5 @@
 """The static GPU buffers of a drafting round. They are allocated once, so that CUDA graphs can read and write them."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from numpy.typing import NDArray

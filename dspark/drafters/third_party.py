@@ -5,8 +5,6 @@ The verifier knows it from a JSON "facts file", which gives its identity and the
 in the handshake (HELLO) to be another model.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn

@@ -1,7 +1,5 @@
 """Turns an address that was copied from a browser, or from another program's instructions, into a model's name."""
 
-from __future__ import annotations
-
 import re
 from urllib.parse import parse_qs, quote, unquote, urlsplit
 

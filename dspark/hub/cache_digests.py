@@ -1,7 +1,5 @@
 """Checks files against the hub's digests, after a download and for `dspark doctor MODEL`."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Reads the short list of models that `dspark ls --suggest` chooses from."""
 
-from __future__ import annotations
-
 import tomllib
 from dataclasses import dataclass, field
 from functools import cache

@@ -10,8 +10,6 @@ If the hub does not answer when a tag is first used, dspark goes by the files th
 takes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Downloads files into the hub's cache, with one progress bar, so that Ctrl-C stops it at once."""
 
-from __future__ import annotations
-
 import errno
 import math
 import shutil

@@ -3,8 +3,6 @@
 Python's threads and Xet's cannot be interrupted, but a process can be killed. The parent does that at Ctrl-C.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from typing import Any
 

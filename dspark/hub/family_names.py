@@ -3,8 +3,6 @@
 Nothing here looks at the disk, so the results are the same on every machine.
 """
 
-from __future__ import annotations
-
 import re
 
 from dspark.hub import catalog

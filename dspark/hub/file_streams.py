@@ -4,8 +4,6 @@ After an interruption, only the bytes that were in flight are fetched twice. Ove
 connection's buffers, whereas Xet fetches large blocks over many connections.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import threading

@@ -5,8 +5,6 @@ llama.cpp, it also skips the folder `MTP/`. A file with `DFlash2-` or a similar 
 other file fits.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from pathlib import PurePosixPath

@@ -4,8 +4,6 @@ Its files are sparse: they have their true sizes, with holes for the weights. So
 Only the rotary factors and the last norm are there, since they belong to its configuration and tell its drafter.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import re
@@ -54,7 +52,7 @@ def header_only_model(
                 (_gguf if one.name.endswith(".gguf") else _safetensors)(sparse_file)
                 if kept_in and sparse_file.size > END_BYTES:
                     sparse_file.fill(max(END_BYTES, sparse_file.size - END_BYTES), END_BYTES)
-        except (NoRangesError, _DiskError):
+        except NoRangesError, _DiskError:
             yield None
         else:
             yield folder

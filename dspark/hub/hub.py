@@ -8,8 +8,6 @@ A shard that holds only Qwen's vision tower is not downloaded. Unlike the hub's 
 two repositories have it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys

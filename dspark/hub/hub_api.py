@@ -4,8 +4,6 @@ The hub's client adds the token and waits out rate limits. It is imported only w
 of a second.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

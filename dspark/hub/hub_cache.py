@@ -1,7 +1,5 @@
 """What the hub's cache holds, by its documented layout. The client looks up only a file whose name is known."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress

@@ -4,8 +4,6 @@ Files lie in PUBLISHER/REPOSITORY/. A name of its catalogue, such as `qwen/qwen3
 points at such folders or at another name. A quantisation may follow after `@`.
 """
 
-from __future__ import annotations
-
 import glob
 import os
 import re

@@ -1,7 +1,5 @@
 """A model's files, in a directory or on the hub. Of the hub's, only those are downloaded that somebody reads."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

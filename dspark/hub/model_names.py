@@ -14,8 +14,6 @@ Invariants:
 - The meaning does not depend on which servers run, or on whether dspark can serve the model.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

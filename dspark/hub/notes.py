@@ -1,7 +1,5 @@
 """Reads and writes the small files in which dspark records its choices, in a repository's folder of the hub's cache."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ A name is the path of a manifest, HOST/NAMESPACE/MODEL/TAG. The manifest names i
 they lie in `blobs/`. It may instead list further manifests, one for each of Ollama's runners.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -5,8 +5,6 @@ model's, and a tensor is filled in when it is first read. The hub has no digests
 acceptance.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Iterator, Sequence

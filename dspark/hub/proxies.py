@@ -1,7 +1,5 @@
 """Makes the proxy settings that desktops export usable for the hub's client."""
 
-from __future__ import annotations
-
 import os
 import re
 from urllib.request import getproxies

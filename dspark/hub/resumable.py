@@ -21,8 +21,6 @@ Failures are handled so:
   that is an hour old.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -7,8 +7,6 @@ Invariants:
 - Any other short name must fit exactly one downloaded model or, if it fits none of those, exactly one in the catalog.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from functools import lru_cache

@@ -4,8 +4,6 @@ A server calls `list_spellings` once, at its start. It then only compares a requ
 no client's text reaches the disk, and no later download changes what the server accepts.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import suppress

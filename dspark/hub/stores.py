@@ -1,7 +1,5 @@
 """The places that a model's name can refer to, and the lookup of a name in those that come before the hub."""
 
-from __future__ import annotations
-
 import os
 from enum import StrEnum
 

@@ -14,8 +14,6 @@ Other programs see only `refs/main` when they are offline. A download of safeten
 transformers depend on that. The update of a GGUF does not, if that commit has also changed other cached files.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

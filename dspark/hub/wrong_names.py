@@ -1,7 +1,5 @@
 """Explains why a name stands for no model, and finds the name that the user may have meant."""
 
-from __future__ import annotations
-
 import difflib
 import os
 import re
@@ -33,7 +31,7 @@ def explain(name: str) -> str:
         path.stat()
     except PermissionError:
         return "this user may not open its folder: check the permissions"
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return _explain_missing(name, path)
     if not os.access(path, os.R_OK):
         return "this user may not read it: check its permissions"

@@ -4,8 +4,6 @@ It is separate from the vision tower's, because only a process that holds neithe
 have a tight limit on its memory.
 """
 
-from __future__ import annotations
-
 from dataclasses import astuple
 
 from PIL import AvifImagePlugin

@@ -7,15 +7,13 @@ Invariants:
 - An upright RGB image of at most `max_pixels` keeps its size and every value.
 """
 
-from __future__ import annotations
-
 import io
 import math
 import re
 import threading
 import warnings
 from itertools import islice
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,7 +23,7 @@ from dspark.images.formats import FORMAT_NAMES, PILLOW_FORMATS, detect_media_typ
 from dspark.images.interface import ImageError, ImageFile
 from dspark.images.tone_mapping import ToneMapping, choose_tone_mapping, reduce_to_rgb
 
-Pixels: TypeAlias = NDArray[np.uint8]
+type Pixels = NDArray[np.uint8]
 """A contiguous array of shape [height, width, 3]."""
 
 MAX_FILE_BYTES = 64 * 2**20

@@ -14,8 +14,6 @@ A request that is cancelled stops the encoding after the current tile. Files are
 that a client sends again is not decoded again unless it has to be encoded.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging
@@ -28,7 +26,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 
@@ -59,7 +56,6 @@ CALL_TIMEOUT_S = 60.0
 TIMEOUT_S_PER_TOKEN = 0.5
 """The time that a tile may take in addition. It is generous, because a large tower on a few cores takes minutes."""
 
-Result = TypeVar("Result")
 Pieces = tuple[int | Tile, ...]
 
 
@@ -260,7 +256,7 @@ class MtmdEncoder:
         return embeddings
 
 
-def _repeat_for_bystander(work: Callable[[], Result]) -> Result:
+def _repeat_for_bystander[Result](work: Callable[[], Result]) -> Result:
     try:
         return work()
     except BystanderError:

@@ -1,7 +1,5 @@
 """Recognises the image formats that dspark reads by a file's first bytes. This needs no Pillow."""
 
-from __future__ import annotations
-
 import re
 
 FORMAT_NAMES = "PNG, JPEG, WebP, GIF, AVIF, BMP or TIFF"

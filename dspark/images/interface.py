@@ -5,19 +5,17 @@ is quick. `PreparedImage.encode` runs the vision tower, which is expensive. The 
 prefix cache does not have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
-Embeddings: TypeAlias = NDArray[np.float32]
+type Embeddings = NDArray[np.float32]
 """An array of shape [image tokens, hidden size]."""
-ImageFile: TypeAlias = bytes | memoryview
+ImageFile = bytes | memoryview
 """The bytes of an image file. A large one is a view of its request's body, and is released when that request ends."""
 
 

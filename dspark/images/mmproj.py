@@ -5,8 +5,6 @@ must show by its name or its metadata that it belongs to the target. One that is
 never taken.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -181,7 +179,7 @@ def _read_facts(file: Path) -> _Facts | None:
         if not _has_vision_tower(header):
             return None
         return _Facts(header.optional("general.name", ""), header.optional("clip.vision.projection_dim", None))
-    except (ModelConfigError, OSError):  # a damaged or unfinished file must not keep the model from serving text
+    except ModelConfigError, OSError:  # a damaged or unfinished file must not keep the model from serving text
         return None
 
 

@@ -1,7 +1,5 @@
 """The settings that the server passes to the vision tower's process."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

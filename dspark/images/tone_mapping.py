@@ -4,8 +4,6 @@ Two things are not in an image's file, and are chosen from its pixels: the backg
 range that greyscale values of more than 8 bits use. All work is done in bands, which avoids copies at full size.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Encoding runs in a second thread, so another request's image can be laid out meanwhile.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import json
 import sys

@@ -3,8 +3,6 @@
 `DecoderConfig` describes a Llama block and every departure from it that the networks compute; `families` fills it.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import sys
@@ -12,12 +10,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from dspark.errors import UserError
 from dspark_proto.transports.text_file import TextFileError, decode
-
-Number = TypeVar("Number", int, float)
 
 _MAX_SIZE = 1 << 24
 _MAX_SIZE_BY_FIELD = {
@@ -561,11 +557,11 @@ def positive(raw: Mapping[str, Any], field: str, default: float | None = None) -
     return float(value)
 
 
-def number(kind: Callable[[Any], Number], field: str, value: Any) -> Number:
+def number[Number: (int, float)](kind: Callable[[Any], Number], field: str, value: Any) -> Number:
     """Convert a field that some files store as a float or as text. Raises ModelConfigError with the field's name."""
     try:
         return kind(value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         raise ModelConfigError(f"{field} must be a number, it is {value!r}") from None
 
 

@@ -4,8 +4,6 @@ The scheduler, the prefix cache and the memory planner know a model through this
 before any weights are loaded.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from dataclasses import dataclass

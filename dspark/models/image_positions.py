@@ -5,8 +5,6 @@ image share one time, and add their row and column in the grid to it. The text a
 plus the grid's longer side, so its rotary position lags behind its position in the KV cache.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

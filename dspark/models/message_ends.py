@@ -6,8 +6,6 @@ advance.
 Messages are found by the model's end tokens, so this also works for `/v1/completions`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 OPENING = 4

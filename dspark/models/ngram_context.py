@@ -3,8 +3,6 @@
 They are part of the slot's recurrent state: an engine saves and restores `NgramContext.rings[slot]` with it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -14,8 +14,6 @@ Invariants:
 - A pass never moves a state backwards, unless its segment starts at 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

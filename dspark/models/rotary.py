@@ -4,8 +4,6 @@ Field names and formulas are those of transformers' `modeling_rope_utils`. The e
 those of `portable_math`, so that all machines get the same tables.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace

@@ -3,21 +3,19 @@
 The bytes may be written to disk and restored by another process, so each function that reads them checks their sizes.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dspark.system import anonymous_memory
 
-Bytes: TypeAlias = NDArray[np.uint8]
-Saved: TypeAlias = list[Bytes]
+type Bytes = NDArray[np.uint8]
+type Saved = list[Bytes]
 """Flat arrays of bytes. The first is a header of a few int64 values, and the engine defines the others."""
 TRANSFER_BLOCK = 256
 """The block size of KV transfers, in tokens. A transferred range starts at a multiple of it."""

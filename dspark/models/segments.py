@@ -6,12 +6,10 @@ no call for a rollback: a segment that starts before the end of its slot replace
 Every model is a `Target`. Its `Description` says which of the further protocols it implements.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,8 +18,8 @@ from dspark.models.description import EMBEDDING_TAP as EMBEDDING_TAP
 from dspark.models.description import FINAL_NORM as FINAL_NORM
 from dspark.models.description import Description
 
-Logits: TypeAlias = NDArray[np.float32]
-Taps: TypeAlias = NDArray[np.uint16]
+type Logits = NDArray[np.float32]
+type Taps = NDArray[np.uint16]
 """The bits of bf16 values, for which numpy has no type."""
 
 

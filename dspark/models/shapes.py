@@ -1,7 +1,5 @@
 """Which tensors a checkpoint must have, and their shapes: checked before anything computes with them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
 

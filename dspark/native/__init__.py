@@ -5,8 +5,6 @@ equal results, except that a drafter's phrases are not read and no answers can b
 when this package is imported.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Iterator, Mapping

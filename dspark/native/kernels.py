@@ -9,8 +9,6 @@ their values. The caller then runs the numpy reference, which gives the same res
 have no error messages of their own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from ctypes import Structure, c_double, c_size_t, c_void_p
 from struct import pack

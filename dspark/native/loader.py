@@ -5,8 +5,6 @@ suffixes. One with another ABI version (`interface`) is refused, because after a
 would mean something else. `DSPARK_NATIVE=0` in the environment disables all libraries. Nothing is ever built here.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Interleaves weights across NUMA nodes, because any thread may read any of them."""
 
-from __future__ import annotations
-
 import ctypes
 from pathlib import Path
 

@@ -5,8 +5,6 @@ Those of `math` and NumPy do not: their last bits depend on the C library and on
 `cos_and_sin` serves whole arrays, with only the additions and multiplications that IEEE 754 rounds exactly.
 """
 
-from __future__ import annotations
-
 import math
 from decimal import Context, Decimal
 from functools import lru_cache

@@ -7,8 +7,6 @@ Without the library (no compiler at installation, another system, `DSPARK_NATIVE
 on torch's operators.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Callable

@@ -7,8 +7,6 @@ Invariants:
 - Whatever exception ends a batch carries the results so far.
 """
 
-from __future__ import annotations
-
 import threading
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence

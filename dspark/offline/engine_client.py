@@ -9,8 +9,6 @@ Invariants:
 - Request ids are never reused, so a late reply to a cancelled batch cannot pass for one of a later batch.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os
@@ -27,7 +25,6 @@ from typing import Any
 
 from dspark.app.options import file_options
 from dspark.process import child_processes, handover
-from dspark.process.queues import get_within
 from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
 
 MAX_CHOICES_IN_FLIGHT = 128
@@ -164,9 +161,9 @@ class EngineClient:
         """Return the engine's next message, or raise the reason why it has ended."""
         while not self._is_closed:
             try:
-                return get_within(self._incoming, SIGNAL_POLL_INTERVAL_S)
+                return self._incoming.get(timeout=SIGNAL_POLL_INTERVAL_S)
             except queue.Empty:
-                pass  # not `suppress`, for the reason that `get_within` gives
+                pass  # `suppress` is Python code, so a Ctrl-C inside it would show `Empty` in its traceback
             if self._child.has_ended and self._incoming.empty():
                 self.close()
                 raise self._explain_exit()

@@ -12,8 +12,6 @@ The process ends on SIGTERM, and with the process that the option `parent_pid` n
 show that, because the parent's forks keep the pipe open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import json

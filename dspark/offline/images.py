@@ -1,7 +1,5 @@
 """Converts the image objects in a conversation to inline data, which is all that the engine's process takes."""
 
-from __future__ import annotations
-
 import base64
 import io
 import os

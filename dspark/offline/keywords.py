@@ -1,7 +1,5 @@
 """Checks the keywords of `LLM`, before the engine's process reads them as options of `dspark serve`."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The class `LLM`, which generates text for batches of prompts in a Python program."""
 
-from __future__ import annotations
-
 import operator
 import os
 import random

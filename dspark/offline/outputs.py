@@ -1,7 +1,5 @@
 """The results of the Python API, and how they are read from the HTTP API's answers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any

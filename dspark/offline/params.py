@@ -1,7 +1,5 @@
 """The parameters of a generation. They become the fields of an HTTP request, and the engine validates them there."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass

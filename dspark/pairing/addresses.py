@@ -1,7 +1,5 @@
 """The address of a host, which uses two consecutive TCP ports: one for the link, and the next for pairing."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from contextlib import suppress

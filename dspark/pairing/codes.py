@@ -3,8 +3,6 @@
 The number is public, and tells a guest which host to try. The two words are the secret.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 import secrets

@@ -4,8 +4,6 @@ ZeroMQ normally hides connections, and reconnects silently. That would leave a g
 attempt gets a socket of its own, whose monitor reports the result of the CURVE handshake and the connection's end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import socket
@@ -57,7 +55,7 @@ class Connection:
                 address = await _resolve_name(address)
             self.dealer.socket.ipv6 = ":" in address.host
             self.dealer.socket.connect(address.endpoint)
-        except (OSError, UnicodeError, zmq.ZMQError):
+        except OSError, UnicodeError, zmq.ZMQError:
             self.handshake.set_result(None)
 
     def _on_frame(self, parts: list[zmq.Frame]) -> None:

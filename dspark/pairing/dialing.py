@@ -6,8 +6,6 @@ mDNS. Only the owner of the host's key can complete the CURVE handshake, so a wr
 All servers of one user on a machine have the same key, and only their ports differ. So a guest keeps to one port.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -8,8 +8,6 @@ says so, because a guest cannot tell by the address if the host's cable is in th
 Anyone can announce anything, so a discovered address is only a candidate. The code or the key authenticates the host.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import ipaddress

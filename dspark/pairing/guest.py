@@ -8,8 +8,6 @@ Invariants:
 - The host can revoke the pairing only over that link. A rejected handshake, which anyone could forge, deletes nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

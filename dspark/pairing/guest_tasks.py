@@ -1,7 +1,5 @@
 """Decides which task each guest of a host gets, and sends it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

@@ -11,8 +11,6 @@ Invariants:
 - No stream is open to a service for which the guest lacks the permission, also within a second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

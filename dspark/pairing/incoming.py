@@ -5,8 +5,6 @@ cannot close a single one, and buffers a message of many parts without limit. So
 its own, and this module relays the ciphertext between the two, and counts what ZeroMQ holds of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -6,8 +6,6 @@ about the code, and an active attacker can test one guess per attempt. Both side
 Each frame is preceded by its length, as two bytes in little-endian order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -4,8 +4,6 @@ Request and answer are files in the pairings' folder, which the server polls any
 any machine already, whereas a port would be open to every user of this one.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

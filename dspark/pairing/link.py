@@ -11,8 +11,6 @@ speaks the wire unchanged. A message passes six threads here and costs ten times
 bypass the tunnel.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -3,8 +3,6 @@
 The ports share the process's file descriptors with the HTTP endpoint, and any machine on the network can reach them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import logging
@@ -76,7 +74,7 @@ class Acceptor:
     def _accept(self, listener: socket.socket) -> None:
         try:
             connection, peer = listener.accept()
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             return
         except OSError:  # such as too many open files
             self._loop.remove_reader(listener.fileno())

@@ -4,8 +4,6 @@ Routes are judged by the names and speeds of the interfaces. A cable, on either 
 link uses counts as a better route.
 """
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 import platform
@@ -73,7 +71,7 @@ def _list_mac_wifi_names() -> list[str]:
     command = ["/usr/sbin/networksetup", "-listallhardwareports"]
     try:
         ports = subprocess.check_output(command, text=True, errors="replace", timeout=_NETWORKSETUP_TIMEOUT_S)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return []
     return re.findall(r"^Hardware Port: (?:Wi-Fi|WLAN|AirPort)\nDevice: (\S+)", ports, re.MULTILINE)
 

@@ -10,8 +10,6 @@ A change of latency can be mistaken for a change of the queue. That error is sho
 piece of at most 16 MiB, and the next one measures anew.
 """
 
-from __future__ import annotations
-
 import math
 
 from dspark_proto.join.messages import DRAFTS, WINDOW_BYTES

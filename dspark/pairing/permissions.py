@@ -4,8 +4,6 @@ Drafting needs none, because the host verifies every draft. A guest that compute
 answer. It gets the permissions for what it offers when it redeems the code, and later only from `dspark pairings`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from dspark_proto.join.messages import COMPUTE, MEMORY

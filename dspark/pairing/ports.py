@@ -1,7 +1,5 @@
 """Opens and closes the two ports of a host: the link's, which it announces, and that of an invitation."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

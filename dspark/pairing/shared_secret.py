@@ -4,8 +4,6 @@ Each machine's key pair is a function of the secret and the machine's name. So e
 public keys, and anyone who has the secret can act as any of them.
 """
 
-from __future__ import annotations
-
 import hmac
 from datetime import date
 from functools import cached_property

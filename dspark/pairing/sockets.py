@@ -1,19 +1,15 @@
 """Runs ZeroMQ sockets on an asyncio event loop in a background thread."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import zmq
 
 from dspark import system
 from dspark_proto.join.messages import FRAME_BYTES_MAX
-
-Result = TypeVar("Result")
 
 MAX_QUEUED_MESSAGES = 1 << 16
 """The send queue's limit. Flow control keeps an honest peer below it, so a full queue means that nothing is read."""
@@ -38,7 +34,7 @@ class LoopThread:
         self._thread = threading.Thread(target=self._loop.run_forever, name="dspark-link", daemon=True)
         self._thread.start()
 
-    def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+    def run[Result](self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         """Run `coroutine` from another thread, and wait for its result. Raises RuntimeError after `close`.
 
         The wait is made of short ones, so that Ctrl-C can interrupt it.

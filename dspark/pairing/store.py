@@ -13,8 +13,6 @@ go to the note, because rewriting the pairing's own file could undo a concurrent
 reason the permissions are not in the note.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """A TCP or TLS connection between rank 0 and another rank. Each frame names its kind, its step and its length."""
 
-from __future__ import annotations
-
 import os
 import selectors
 import socket
@@ -11,13 +9,10 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 import msgspec
 
 from dspark.process import streams
-
-Message = TypeVar("Message")
 
 _HEADER = struct.Struct("<4sQQ")
 MESSAGE = b"dsrm"
@@ -92,7 +87,9 @@ class Connection:
         self._send_available()
         return bool(self._unsent)
 
-    def receive(self, decoder: msgspec.msgpack.Decoder[Message], step: int = 0, limit: int = 1 << 16) -> Message:
+    def receive[Message](
+        self, decoder: msgspec.msgpack.Decoder[Message], step: int = 0, limit: int = 1 << 16
+    ) -> Message:
         """Receive and decode the message of `step`, which may have at most `limit` bytes."""
         length = self._read_header(MESSAGE, step)
         if length > limit:
@@ -202,5 +199,5 @@ class Connection:
                     timeout_s -= _WAIT_SLICE_S
             # A process that was itself stopped looks once more before it blames its peer.
             return bool(selector.select(timeout_s) or selector.select(0))
-        except (ValueError, KeyError):  # another thread has closed the selector
+        except ValueError, KeyError:  # another thread has closed the selector
             raise ConnectionError("the connection was closed") from None

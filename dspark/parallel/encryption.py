@@ -4,8 +4,6 @@ Each end first states in the clear how it protects the connection. That only let
 adapts to the other, so nobody on the path can force a downgrade.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from typing import Literal

@@ -11,14 +11,12 @@ A rank also fails if it raises an exception, is at another step, or sends invali
 only after every rank has done its part.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 import numpy as np
 from msgspec.msgpack import Decoder
@@ -38,9 +36,6 @@ if TYPE_CHECKING:
 
     from dspark.parallel.torch_backend import TorchBackend
 
-Array = TypeVar("Array", bound=NDArray[Any])
-Plan = TypeVar("Plan")
-Result = TypeVar("Result")
 
 _MAX_PLAN_BYTES = 1 << 31
 _IDLE_S = 1.0
@@ -208,7 +203,7 @@ class RankGroup:
             if self.heartbeats.reason != STOPPED:
                 raise
 
-    def plans(self, decoder: Decoder[Plan]) -> Iterator[Plan]:
+    def plans[Plan](self, decoder: Decoder[Plan]) -> Iterator[Plan]:
         """The plans of rank 0, within `following`."""
         (leader,) = self.connections
         while True:
@@ -239,7 +234,7 @@ class RankGroup:
 
     # Collectives: `sampling.collectives.Group` and `models.shares.Ranks`.
 
-    def all_gather(self, values: Array) -> Array:
+    def all_gather[Array: NDArray[Any]](self, values: Array) -> Array:
         parts = np.empty((self.size, *values.shape), values.dtype)
         parts[self.rank] = values
         if not parts.size:
@@ -250,7 +245,7 @@ class RankGroup:
             self.check()
         return cast(Array, parts)
 
-    def broadcast(self, values: Array, source: int) -> Array:
+    def broadcast[Array: NDArray[Any]](self, values: Array, source: int) -> Array:
         return cast(Array, self.all_gather(values)[source])
 
     def sum_tensor(self, part: Tensor) -> Tensor:
@@ -279,7 +274,7 @@ class RankGroup:
         can_post = self.size == 2 and self._torch is None
         return self._native_gather.address, self._native_post.address if can_post else 0, 0
 
-    def _on_torch(self, collective: Callable[[Any], Result], values: object) -> Result:
+    def _on_torch[Result](self, collective: Callable[[Any], Result], values: object) -> Result:
         self.on_torch_collective()
         began = self.system.now_s()
         if self._leading and self.backend == "nccl":  # the call only queues its work: the plan waits for it later
@@ -344,7 +339,7 @@ class RankGroup:
 
     # Failure.
 
-    def _transfer(self, connection: Connection, transfer: Callable[[Any, int], Result], what: object) -> Result:
+    def _transfer[Result](self, connection: Connection, transfer: Callable[[Any, int], Result], what: object) -> Result:
         try:
             return transfer(what, self.step)
         except OSError as error:

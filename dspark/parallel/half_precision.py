@@ -3,8 +3,6 @@
 Plain fp16 would overflow on the largest activations of some models. A token's bits do not depend on other tokens.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

@@ -4,8 +4,6 @@ A rank sends one byte as its heartbeat, and one last line that says why the grou
 that every rank's log names the one at fault.
 """
 
-from __future__ import annotations
-
 import selectors
 import threading
 from collections.abc import Callable

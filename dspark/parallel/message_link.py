@@ -3,13 +3,10 @@
 Each direction numbers its frames, so a frame that is lost, repeated or overtaken ends the group.
 """
 
-from __future__ import annotations
-
 import selectors
 from collections import deque
 from collections.abc import Callable
 from contextlib import closing, suppress
-from typing import Generic, TypeVar
 
 from msgspec.msgpack import Decoder
 
@@ -17,12 +14,10 @@ from dspark.errors import GroupBrokenError
 from dspark.parallel.connection import Connection
 from dspark.parallel.group import RankGroup
 
-Message = TypeVar("Message")
-
 _MAX_SLEEP_S = 1.0
 
 
-class MessageLink(Generic[Message]):
+class MessageLink[Message]:
     """The only user of one of a group's `connections`, until the group ends. Any failure here ends the group.
 
     `on_message` gets each message in the link's thread, and may raise OutOfStepError for one that is not due.
@@ -67,7 +62,7 @@ class MessageLink(Generic[Message]):
                 self._exchange_messages()
             except OSError as error:
                 group.blame(self._connection.peer, error, self._received_count + 1)
-            except (ValueError, KeyError):
+            except ValueError, KeyError:
                 group.check()  # the socket was closed after the group's end, while the selector still had it
                 raise
 

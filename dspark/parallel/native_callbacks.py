@@ -1,7 +1,5 @@
 """Lets the compiled pass call a collective that is written in Python, which has the TLS sockets and torch."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress

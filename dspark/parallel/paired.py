@@ -6,8 +6,6 @@ Networks at home have outages, and a new group would have to compute all cached 
 outlasts `COMPUTING_SILENCE_S` while no request waits for the silent machine. A request has the step deadline.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 from functools import partial

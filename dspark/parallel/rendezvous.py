@@ -5,8 +5,6 @@ compares their facts (versions, weights, options) before anything is loaded. The
 restarted rank can never enter a running group.
 """
 
-from __future__ import annotations
-
 import errno
 import hmac
 import ipaddress

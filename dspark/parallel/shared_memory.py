@@ -1,7 +1,5 @@
 """Collectives of ranks on one host (`dspark/native/step/ranks/shared_memory.c`)."""
 
-from __future__ import annotations
-
 import ctypes
 import logging
 import mmap

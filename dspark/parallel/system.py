@@ -1,7 +1,5 @@
 """What a group asks of the operating system besides its connections: the time, a thread, and ways to wait."""
 
-from __future__ import annotations
-
 import selectors
 import socket
 import threading

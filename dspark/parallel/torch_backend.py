@@ -3,8 +3,6 @@
 The process group is an object of its own, not torch's global one, so that a process can form another after a failure.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable

@@ -9,8 +9,6 @@ folder that `is_addon` is imported, and it is replaced or removed only if the us
 Every process runs this module first, so it imports nothing slow.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reports problems that no request reveals, as the gauge `dspark:alarm` and with a log line at their start and end."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Iterable

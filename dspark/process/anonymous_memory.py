@@ -4,8 +4,6 @@ The resident size can fall while a process leaks, because the kernel reclaims id
 and weight files, and swaps out the leaked ones. This measure leaves out the former and still counts the latter.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

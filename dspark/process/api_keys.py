@@ -1,7 +1,5 @@
 """Reads the API keys that the server accepts. It imports nothing heavy, so that a bad file is refused at once."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """Warns 30 days before the link's TLS certificates expire, since an expired one is noticed only at a reconnect."""
 
-from __future__ import annotations
-
 import base64
 import re
 import threading

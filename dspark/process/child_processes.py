@@ -1,7 +1,5 @@
 """Starts the Python child processes with which dspark talks over their standard input and output."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Linux's control groups, by which Slurm, systemd and containers hold a process to its share of the host."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -5,8 +5,6 @@ checksum of that name and the data, and the data. So an entry that is stale, dam
 folder that cannot be written costs only time. Weights and users' text do not belong here.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

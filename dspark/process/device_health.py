@@ -6,8 +6,6 @@ new process helps. An exception's type and text do not say which case it is, so 
 The probe runs after each error, and every 5 s while the process is idle. Two failures end the process.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterator
@@ -102,7 +100,7 @@ def probe_on_error(device: str) -> Iterator[None]:
     """Probe `device` if the block raises an exception, and raise DeviceFailedError instead if the device has failed."""
     try:
         yield
-    except (UserError, DeviceFailedError):
+    except UserError, DeviceFailedError:
         raise
     except Exception:
         check(device)

@@ -4,8 +4,6 @@ Its heartbeats come from another thread, so its parent would not notice. And no 
 only that loop could send one. The exit closes their connections instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Tunes Python's garbage collector. Objects that are loaded at start-up are frozen, and moved into huge pages."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import sys

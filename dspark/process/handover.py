@@ -6,8 +6,6 @@ secret reaches neither the disk, nor a command line, nor the environment. `VARIA
 Invariant: a child that does not receive the whole message exits. It never starts without a part of its settings.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Measures how much RAM a process can take without making the system swap."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The functions of `socket` raise UnicodeError for one, which escapes every handler for OSError.
 """
 
-from __future__ import annotations
-
 
 def is_well_formed(host: str) -> bool:
     """Return whether `socket` accepts this name or IP address. Nothing is looked up."""

@@ -1,7 +1,5 @@
 """A small HTTP client for the commands that talk to a running server. It ignores the environment's proxy settings."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from http.client import HTTPResponse

@@ -1,7 +1,5 @@
 """Linux's transparent huge pages. Where a call is refused, as on an old kernel, nothing changes."""
 
-from __future__ import annotations
-
 import ctypes
 import threading
 from collections.abc import Iterable, Iterator

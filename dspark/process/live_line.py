@@ -1,7 +1,5 @@
 """One line at the foot of a terminal that is rewritten in place, below everything else that the process prints."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

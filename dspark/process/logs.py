@@ -4,8 +4,6 @@ Modules log through the standard library; `configure` is called once, by the com
 lines, so that a full disk or a pipe that nobody reads never holds up a round.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os
@@ -21,7 +19,6 @@ from typing import Any, NoReturn
 
 from dspark.process import streams
 from dspark.process.children import link
-from dspark.process.queues import get_within
 
 ACCESS = "dspark_spark.http.access"
 ROOTS = ("dspark", "dspark_proto", "dspark_spark", "dspark_workers")
@@ -127,7 +124,7 @@ class Writer(logging.Handler):
     def _write_until(self, end_s: float) -> threading.Event | None:
         with suppress(queue.Empty):
             while (left_s := end_s - time.monotonic()) > 0:
-                item = get_within(self._queue, left_s)
+                item = self._queue.get(timeout=left_s)
                 if isinstance(item, threading.Event):
                     return item
                 try:

@@ -1,7 +1,5 @@
 """Lists this host's NVIDIA GPUs through nvidia-smi, without importing torch."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil
@@ -73,5 +71,5 @@ def _run_smi(*arguments: str) -> subprocess.CompletedProcess[str] | None:
         return subprocess.run(
             [program, *arguments], capture_output=True, text=True, errors="replace", timeout=TIMEOUT_S
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None

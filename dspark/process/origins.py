@@ -1,7 +1,5 @@
 """Parses the allowed CORS origins. It imports nothing heavy, so that a bad origin is refused at once."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable
@@ -28,7 +26,7 @@ def _listed(value: str) -> list[str]:
         return value.split(",")
     try:
         origins = json.loads(value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         origins = [None]
     if not all(isinstance(origin, str) for origin in origins):
         example = """'["http://localhost:3000"]'"""

@@ -1,7 +1,5 @@
 """Keeps a command from overwriting the user's files in a folder that it is told to write into."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Packages that an installation may lack, above all torch, and the commands that add one to this very installation."""
 
-from __future__ import annotations
-
 import filecmp
 import importlib.util
 import shlex

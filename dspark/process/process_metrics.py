@@ -1,7 +1,5 @@
 """The `process_*` series that verifiers and workers export."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import prometheus_client

@@ -17,8 +17,6 @@ An engine is sampled once a second, and its limit is the largest of these times:
 A thread that gets a fraction of a core counts as having at least a tenth.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

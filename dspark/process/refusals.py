@@ -1,7 +1,5 @@
 """Explains a failed handshake between a verifier and a worker, for both logs: what differs, and how to fix it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from pathlib import PurePath
 

@@ -1,7 +1,5 @@
 """Generates secrets, and stores them in files that only their owner can read."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from pathlib import Path

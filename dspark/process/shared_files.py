@@ -1,7 +1,5 @@
 """Writes files atomically, so that another process, or this one after a crash, never reads half of one."""
 
-from __future__ import annotations
-
 import os
 import uuid
 from collections.abc import Callable, Iterator

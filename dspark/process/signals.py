@@ -1,7 +1,5 @@
 """The signals that end a process, turned into exceptions so that it can clean up."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable, Iterator

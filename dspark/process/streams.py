@@ -8,8 +8,6 @@ passes it. Only code that draws on the terminal gets around it, through `unescap
 The process also keeps working whatever its streams are: closed, never read, or in a legacy encoding.
 """
 
-from __future__ import annotations
-
 import codecs
 import io
 import os

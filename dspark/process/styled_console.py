@@ -1,7 +1,5 @@
 """The console for colours, progress bars and text that is redrawn in place."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Provides a temporary folder in a container whose root file system is read-only, or says how to give it one."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ pass has hundreds of stages, each of which ends with its slowest thread. Only a 
 efficiency cores too.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection
 from contextlib import suppress

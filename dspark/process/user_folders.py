@@ -3,8 +3,6 @@
 They are the same on every system. platformdirs would choose others on macOS and Windows, where users have files here.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Literal

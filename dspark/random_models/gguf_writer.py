@@ -3,8 +3,6 @@
 It spells keys and bytes through the `gguf` library alone, so that dspark's own reader can be tested with its files.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager

@@ -4,8 +4,6 @@ The weights come from a hash of their names, and pass only through operations th
 depend neither on NumPy's generators nor on any library's float functions. Nothing is written to disk.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from dataclasses import replace

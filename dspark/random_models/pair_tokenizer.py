@@ -1,7 +1,5 @@
 """A tiny tokenizer of bytes and some pairs of them, for a drafter that has other tokens than its target."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers

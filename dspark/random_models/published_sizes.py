@@ -3,17 +3,15 @@
 A further model is a function for one of its layers, and a line in `MODELS`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from itertools import accumulate, count, islice
-from typing import Any, TypeAlias
+from typing import Any
 
-Shapes: TypeAlias = dict[str, tuple[int, ...]]
+type Shapes = dict[str, tuple[int, ...]]
 """The shape of each tensor by its name, with the input dimension last."""
-Metadata: TypeAlias = Mapping[str, Any]
+type Metadata = Mapping[str, Any]
 NGRAM_TABLE = "per_layer_token_embd.weight"
 _NGRAM_HEADS = 16
 

@@ -1,7 +1,5 @@
 """Random weights in GGUF's formats, made as blocks: quantising billions of random numbers would take many minutes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 

@@ -17,8 +17,6 @@ token still reads 16 rows of a smaller table, but that table soon lies in the pa
 nothing about reads from disk. ik_llama.cpp does not load this file.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import shutil

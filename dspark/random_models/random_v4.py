@@ -1,7 +1,5 @@
 """A checkpoint with the tensors and sizes of the drafter of DeepSeek-V4-Flash or V4.1-Flash, and random weights."""
 
-from __future__ import annotations
-
 import json
 import math
 import shutil

@@ -1,7 +1,5 @@
 """Tiny random decoders that together have all the arithmetic of the MoE and recurrent families."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

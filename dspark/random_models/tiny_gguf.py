@@ -1,7 +1,5 @@
 """Tiny random GGUFs of architectures that only llama.cpp computes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ Its sizes let the compiled pass run it. Some of its states forget within a few t
 mistake in a state shows in the logits, early and late.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

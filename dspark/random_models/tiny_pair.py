@@ -5,8 +5,6 @@ Purpose: a real pair, small enough that its exact distributions can be computed,
 The drafter is good on purpose and never perfect.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

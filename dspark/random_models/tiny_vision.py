@@ -1,7 +1,5 @@
 """Tiny random models that take images: mmproj files that libmtmd runs, and targets for them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

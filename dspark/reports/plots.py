@@ -1,7 +1,5 @@
 """What all plots share. They need matplotlib (the extra `train`), which is imported only when one is drawn."""
 
-from __future__ import annotations
-
 import base64
 import html
 import importlib.util

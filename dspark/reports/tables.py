@@ -1,7 +1,5 @@
 """Tables of reports, as plain text, markdown and HTML. In each, the first row is the head."""
 
-from __future__ import annotations
-
 import html
 from collections.abc import Callable, Sequence
 
@@ -17,7 +15,9 @@ def as_columns(rows: Rows, align: Callable[[str, int], str] = str.rjust) -> str:
     """Format a table for a terminal. The first column is left-aligned, and `align` applies to the others."""
     cells = [[str(cell) for cell in row] for row in rows]
     first, *widths = (max(map(len, column)) for column in zip(*cells, strict=True))
-    return "\n".join("  ".join([row[0].ljust(first), *map(align, row[1:], widths)]).rstrip() for row in cells)
+    return "\n".join(
+        "  ".join([row[0].ljust(first), *map(align, row[1:], widths, strict=True)]).rstrip() for row in cells
+    )
 
 
 def as_markdown(rows: Rows) -> str:

@@ -12,8 +12,6 @@ Invariants:
 Source: largest remainders in FP64; proto/SPEC.md, "q, p and lanes".
 """
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 import numpy as np

@@ -16,8 +16,6 @@ Invariants:
 Source: proto/SPEC.md, "Random numbers and replay"; the rule is ``dyadic.draw``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

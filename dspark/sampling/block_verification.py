@@ -33,8 +33,6 @@ Source: Sun et al., "Block verification accelerates speculative decoding" (2403.
 for it are ours.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The rows and draws of a whole chain of drafts, in one call of `native/chain.c`."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Sequence
 from struct import pack

@@ -16,17 +16,13 @@ It knows no token, no device and no random number.
 Source: numpy's pairwise summation (``numpy/_core/src/umath/loops_utils.h.src``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import numpy as np
 
 from dspark.sampling.dyadic import Float64s, Int64s
-
-Numbers = TypeVar("Numbers", Int64s, Float64s)
 
 # numpy adds up to this many values in one unrolled loop and halves longer ranges, the left half a multiple of 8.
 _LEAF = 128
@@ -44,14 +40,14 @@ class Group(Protocol):
     def size(self) -> int:
         """How many ranks there are, >= 1."""
 
-    def all_gather(self, values: Numbers) -> Numbers:
+    def all_gather[Numbers: (Int64s, Float64s)](self, values: Numbers) -> Numbers:
         """[size, *shape]: the arrays of all ranks, of one shape and dtype, in rank order."""
 
-    def broadcast(self, values: Numbers, source: int) -> Numbers:
+    def broadcast[Numbers: (Int64s, Float64s)](self, values: Numbers, source: int) -> Numbers:
         """The array of rank ``source``; the others pass one of the same shape and dtype, which is not looked at."""
 
 
-def gather_each(group: Group, arrays: Sequence[Numbers]) -> list[Numbers]:
+def gather_each[Numbers: (Int64s, Float64s)](group: Group, arrays: Sequence[Numbers]) -> list[Numbers]:
     """All-gather several vectors in one collective. Return [size, length] for each."""
     if not arrays:
         return []

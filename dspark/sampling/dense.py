@@ -16,8 +16,6 @@ It never makes a random number and never sees the target distribution.
 Source: proto/SPEC.md, "ROW" and "q, p and lanes".
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -11,8 +11,6 @@ Invariants:
 It never makes a random number.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 from torch.nn import functional as F

@@ -4,8 +4,6 @@ The best k of every shard contain the best k of all, ties to the lowest id inclu
 logits is the row of the whole vocabulary, count for count, and only the leader ever computes a count.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from dspark.sampling.collectives import Group

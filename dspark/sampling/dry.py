@@ -12,19 +12,17 @@ Invariants:
 Source: llama.cpp's sampler of this name, designed by p-e-w.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 
 from dspark.native import portable_math
 from dspark.sampling.row import Float64s, Int64s
 
-Breakers: TypeAlias = Mapping[int, frozenset[tuple[int, ...]]]
+type Breakers = Mapping[int, frozenset[tuple[int, ...]]]
 """Sequence breakers in tokens. A token in which one begins maps to the *tails* that complete it, which may be empty."""
 
 MAX_TAIL_TOKENS = 20

@@ -17,8 +17,6 @@ vocabulary are made and read by ``dspark.sampling.dense``.
 Source: proto/SPEC.md, "q, p and lanes"; largest remainders in FP64.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -16,8 +16,6 @@ Source: reduction by multiples of ln 2 in two parts, Cody and Waite, "Software M
 (1980); Taylor series up to the 13th power, whose remainder is below 2**-57 at ln(2) / 2.
 """
 
-from __future__ import annotations
-
 from math import factorial
 from typing import Any
 

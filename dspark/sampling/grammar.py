@@ -13,8 +13,6 @@ It never sees logits and never draws.
 ``guidance`` compiles the grammars of requests to such states.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, Protocol

@@ -3,8 +3,6 @@
 A client's grammar must not come here, because only `grammar_trial` bounds the work on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from llguidance import LLTokenizer, TokenizerWrapper

@@ -7,8 +7,6 @@ the server, and a limit of processor time: the server compiles only what the chi
 The child runs this file, which therefore imports nothing that needs numpy.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import astuple

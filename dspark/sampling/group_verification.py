@@ -33,12 +33,10 @@ whole row is fetched, as it is when more than 2,048 tokens of one rank survive, 
 and rank 0 must find the reason.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -71,7 +69,7 @@ MAX_SINGLE_IDS = 8192
 _ROUNDING = 1e-9
 """A relative margin that is far larger than the difference between two orders of adding a row's weights."""
 
-TicketsAt: TypeAlias = Callable[[int], Int64s]
+type TicketsAt = Callable[[int], Int64s]
 
 
 class ShardedLogits(Protocol):
@@ -235,7 +233,7 @@ class _TargetRows:
 
         try:
             return round_.rule(tickets_at)
-        except (LogitsError, GrammarError, ResidualIdentityError):
+        except LogitsError, GrammarError, ResidualIdentityError:
             return None
 
     def _ask(self, queries: Sequence[Query]) -> dict[int, Any]:

@@ -7,8 +7,6 @@ Requests share only a `GrammarDefinition`, which never changes. Each request bui
 copies of a matcher share one lexer, with its lock, its limits and its first error.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

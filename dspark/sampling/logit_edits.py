@@ -17,8 +17,6 @@ Sources: OpenAI's API reference for logit_bias and the presence and frequency pe
 section 4.1, for the repetition penalty, in the form that divides positive logits and multiplies the others.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 They are read from the row that the token was verified on, so they do not depend on whether it was drafted.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

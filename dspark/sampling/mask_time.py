@@ -1,7 +1,5 @@
 """Limits the engine's time for one request's grammar masks, and computes the rest in a background thread."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -20,8 +20,6 @@ Sources: vLLM's sampler for the order; Nguyen et al. 2407.01082 for min_p; Tang 
 llama.cpp for the details of top_n_sigma and XTC.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

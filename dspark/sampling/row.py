@@ -13,8 +13,6 @@ It never allocates, draws or checks: ``dspark.sampling.dyadic`` and ``dspark.sam
 Source: proto/SPEC.md, "q, p and lanes".
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from dataclasses import dataclass
 from enum import StrEnum

@@ -4,8 +4,6 @@ A pattern can backtrack, and nested unions can take exponential time. Neither ca
 the child has a limit of processor time. It is not the child that compiles grammars, where a call may wait for a minute.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from concurrent.futures import ThreadPoolExecutor

@@ -17,8 +17,6 @@ It never draws, never sees a row, and keeps no state.
 Sources: DSpark paper 2607.05147, section 5 (survival, throughput, algorithm 1) and appendix A (the counterexample).
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
@@ -26,9 +24,9 @@ from dataclasses import dataclass
 from fractions import Fraction
 from itertools import accumulate
 from operator import mul
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 
-Number: TypeAlias = float | Fraction
+Number = float | Fraction
 """Serving uses floats; proofs pass fractions through the same code."""
 
 

@@ -13,14 +13,12 @@ Invariants:
 It never sees a random number, a draft distribution's counts or an acceptance rule.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Annotated, Any, NamedTuple, TypeAlias
+from typing import Annotated, Any, NamedTuple
 
 import numpy as np
 from msgspec import Meta, Struct
@@ -124,7 +122,7 @@ class ReadSpan(_Query):
     start: Annotated[int, Meta(ge=0)]
 
 
-Query: TypeAlias = ReadLogits | EditLogits | FindCandidates | SumSpans | ReadSpan
+Query = ReadLogits | EditLogits | FindCandidates | SumSpans | ReadSpan
 
 
 class Candidates(NamedTuple):

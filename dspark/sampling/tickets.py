@@ -16,8 +16,6 @@ It never makes a random number and never knows an acceptance mode.
 Sources: Leviathan et al. 2211.17192 and Chen et al. 2302.01318 for the rule.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -19,8 +19,6 @@ Sources: Leviathan et al. 2211.17192, algorithm 1; Chen et al. 2302.01318. ``mat
 rows (accept x with p(x), else p without x), written as "sample p, compare".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum

@@ -3,8 +3,6 @@
 Later drafts are left out because their number follows the depth, and so the machine's load.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import NamedTuple

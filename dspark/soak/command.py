@@ -1,7 +1,5 @@
 """`dspark soak`: options and output."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -3,8 +3,6 @@
 Every client repeats the same cycle of prompts, so acceptance has no reason to change. Nothing is kept per request.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import signal

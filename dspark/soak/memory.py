@@ -6,8 +6,6 @@ the warm-up, times their span; it must stay below `BOUND_MIB`, or `BOUND_SHARE` 
 lives than `SHORTEST_S` after the warm-up are shown and not checked.
 """
 
-from __future__ import annotations
-
 import statistics
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The verdict of a soak, and its lines. What could not be checked is a problem, never a pass."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise

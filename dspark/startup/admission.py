@@ -3,8 +3,6 @@
 Only what can never work is refused: the weights alone are compared with all memory, not with what is free today.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The sizes of a server's caches that follow its machines, and so can change whenever the target is loaded again."""
 
-from __future__ import annotations
-
 import sys
 from typing import NamedTuple
 

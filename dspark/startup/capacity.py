@@ -17,8 +17,6 @@ A round's time is the sum of four parts:
   entry of a draft distribution brings 8 bytes back.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace

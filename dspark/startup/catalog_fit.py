@@ -3,8 +3,6 @@
 It needs no network. So a model's footprint is an estimate, in which all layers have the same size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """A target whose engine has been chosen, from which the choices of its drafter and its image encoder start."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from dspark.models.engines.engine import ModelEngine

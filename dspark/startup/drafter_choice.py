@@ -19,8 +19,6 @@ neither ask nor wait. It is asked again after a login, by a worker, and with `--
 universal draft model only if it has a worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial

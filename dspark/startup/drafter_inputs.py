@@ -6,8 +6,6 @@ The verifier alone decides how several residual streams become one tap. A worker
 so the two ends cannot disagree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dspark.drafters.blocks import gguf_config

@@ -4,12 +4,9 @@ An encoder that the user has named is required, so whatever keeps it from workin
 is optional: the server then serves text as it would without that file, and tells a client why it takes no images.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TypeAlias
 
 from dspark.images import mmproj
 from dspark.images.encoder import MtmdEncoder
@@ -63,7 +60,7 @@ class ChosenEncoder:
         return self.request.mmproj is not None
 
 
-EncoderChoice: TypeAlias = ChosenEncoder | NoImageEncoder
+EncoderChoice = ChosenEncoder | NoImageEncoder
 
 
 def choose(

@@ -1,7 +1,5 @@
 """Decides to how many tokens an image is scaled, from the user's options, the target's engine and the encoder."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import NamedTuple

@@ -4,8 +4,6 @@
 margins. It chooses nothing: `plan` searches among layouts.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Measures this machine's memory for the planner."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from dspark.models.engines.footprint import Footprint

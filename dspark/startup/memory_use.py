@@ -3,8 +3,6 @@
 These are pure functions of a `Footprint`. They choose nothing: `plan` and `spread` do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

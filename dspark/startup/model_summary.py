@@ -6,8 +6,6 @@ Invariant: a refusal here has the words with which `dspark serve` refuses the mo
 more, and may refuse a model that passes here.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Finds the drafter for a target, and checks that the target's engine can work with it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path

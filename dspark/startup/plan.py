@@ -23,15 +23,13 @@ beyond 32K tokens, the KV cache may take all the remaining memory with llama.cpp
 or with torch on a GPU, and a quarter with llama.cpp or torch on a CPU.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from itertools import product
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
@@ -66,8 +64,6 @@ SLOT_GROWTH_TOLERANCE = 0.1
 """The share by which further slots may grow the KV cache past its soft limit."""
 MAX_PREFIX_CACHE_GIB = 8.0
 """The most RAM that the prefix cache gets by default."""
-
-Option = TypeVar("Option")
 
 
 class Rank(NamedTuple):
@@ -489,7 +485,7 @@ def _describe_layers(requested: Footprint, placed: Footprint) -> GpuLayers | Non
     )
 
 
-def _largest(options: Sequence[Option], fits: Callable[[Option], bool]) -> Option:
+def _largest[Option](options: Sequence[Option], fits: Callable[[Option], bool]) -> Option:
     """Return the last of the ascending options that fits, or the first if none does."""
     fitting_count = bisect_left(options, True, key=lambda option: not fits(option))
     return options[max(fitting_count - 1, 0)]

@@ -1,13 +1,8 @@
 """Describes what a user asks of the memory planner: each size is either given, or left to dspark."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
-from typing import Final, TypeVar
-
-Value = TypeVar("Value")
-Default = TypeVar("Default")
+from typing import Final
 
 
 class Auto(Enum):
@@ -20,7 +15,7 @@ AUTO: Final = Auto.AUTO
 """The value of a setting that the user leaves to dspark."""
 
 
-def given_or(requested: Value | Auto, default: Default) -> Value | Default:
+def given_or[Value, Default](requested: Value | Auto, default: Default) -> Value | Default:
     """Return the user's value, or `default` if the setting was left to dspark."""
     return default if isinstance(requested, Auto) else requested
 

@@ -7,8 +7,6 @@ A target is recognised by its shape and architecture, never by its name. So a hu
 fine-tune of one model all get the same draft model.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from dspark.targets.outline import TargetOutline, architecture_of

@@ -11,8 +11,6 @@ engine gets.
 Invariant: with `num_speculative_tokens` 0 the target runs alone, and no drafter is read, loaded or validated.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 from pathlib import Path

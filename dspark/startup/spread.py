@@ -3,8 +3,6 @@
 Like `plan`, this is pure arithmetic. llama.cpp sees a lender's GPU or RAM as one more device of the `Offload`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

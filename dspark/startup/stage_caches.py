@@ -7,8 +7,6 @@ The context follows the machines that are there, and not the order in which they
 memory plan has announced at the start.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The slowest pipeline stage sets the pace of a prompt, so the division makes that one as fast as memory allows.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence

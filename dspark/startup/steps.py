@@ -15,8 +15,6 @@ takes the result of the one before:
 - load starts the local workers, and gives a `Spark`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache, partial

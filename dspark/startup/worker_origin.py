@@ -1,7 +1,5 @@
 """Who starts a verifier's drafter workers, which limits the drafters that it may choose."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 

@@ -1,7 +1,5 @@
 """Measures the disk space of files that may be sparse."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

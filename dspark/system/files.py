@@ -1,7 +1,5 @@
 """Provides file locks, positioned reads, links to open files, sparse files, and private folders."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os
@@ -81,7 +79,7 @@ def try_lock(descriptor: int) -> bool:
             msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
         else:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return False
     return True
 

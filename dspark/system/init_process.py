@@ -8,8 +8,6 @@ process. The other forwarded signals have an effect only if the program handles 
 The program could not reap by itself, because waiting for any child would take exit statuses away from `subprocess`.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

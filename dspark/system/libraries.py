@@ -1,7 +1,5 @@
 """Finds functions in shared libraries."""
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from pathlib import Path

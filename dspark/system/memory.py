@@ -1,7 +1,5 @@
 """Reserves address space, and controls which pages of it, or of a mapped file, take physical memory."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import sys
@@ -19,8 +17,6 @@ else:
 
 MUST_COMMIT: Final = sys.platform == "win32"
 """Whether `sparse_memory` needs a `commit` before it is read or written. Windows does not overcommit memory."""
-MAP_NORESERVE = 0x4000
-"""Linux's value, which Python's `mmap` lacks before 3.13."""
 _READ_AHEAD_BYTES = 1 << 17
 """The usual read-ahead size of a disk. Linux reads no more than that size for one hint."""
 
@@ -34,7 +30,7 @@ def sparse_memory(size: int) -> Memory:
     if sys.platform == "win32":
         return allocate_region(size, MEM_RESERVE)
     elif sys.platform == "linux":
-        return map_anonymous(size, MAP_NORESERVE, advice=[mmap.MADV_NOHUGEPAGE])
+        return map_anonymous(size, mmap.MAP_NORESERVE, advice=[mmap.MADV_NOHUGEPAGE])
     else:
         return map_anonymous(size)
 

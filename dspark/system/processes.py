@@ -5,8 +5,6 @@ passes the name in the child's environment. There, `prepare_process` starts a th
 is set.
 """
 
-from __future__ import annotations
-
 import ctypes
 import faulthandler
 import io
@@ -324,17 +322,14 @@ def raise_max_open_files(wanted_count: int) -> None:
             try:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (count, hard_limit))
                 return
-            except (OSError, ValueError):  # macOS has a further limit, which `getrlimit` does not show
+            except OSError, ValueError:  # macOS has a further limit, which `getrlimit` does not show
                 count //= 2
 
 
 if sys.platform == "win32":
 
     def _use_precise_timers() -> None:
-        if time.get_clock_info("monotonic").resolution > 1e-6:  # before Python 3.13 it ticks every 15.6 ms
-            time.monotonic = time.perf_counter
-            time.monotonic_ns = time.perf_counter_ns
-        ctypes.WinDLL("winmm").timeBeginPeriod(1)  # timeouts would be rounded up to that tick too
+        ctypes.WinDLL("winmm").timeBeginPeriod(1)  # timeouts would be rounded up to a tick of 15.6 ms
 
     def _use_utf8_streams() -> None:
         """Make this process and its children use UTF-8, because a pipe's default code page lacks most scripts."""

@@ -1,7 +1,5 @@
 """Queries the operating system about the CPUs. `dspark.process.topology` derives a number of threads from this."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

@@ -4,8 +4,6 @@ On Linux and macOS, the system's own programs do that for as long as a command r
 process, so it ends with this process however that ends. Windows forgets the request with the thread that has made it.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Provides the HTTP server's event loop, and ways to wait for a socket that also work on Windows."""
 
-from __future__ import annotations
-
 import select
 import socket
 import sys

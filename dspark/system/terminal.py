@@ -1,7 +1,5 @@
 """Handles the terminal's job control and its echo of typed keys."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The makers' defaults for sampling: a model's `generation_config.json`, or a GGUF's keys and Ollama's parameters."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

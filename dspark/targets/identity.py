@@ -3,8 +3,6 @@
 Both roles compute them from the same files. Equal digests mean that draft token ids and the taps mean the same thing.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 import numpy as np

@@ -3,8 +3,6 @@
 An unknown key counts as ignored. A key with a neutral value does not, nor one that cannot change the output.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Load a target in one call, as benchmarks, checks and training want it."""
 
-from __future__ import annotations
-
 from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO, Options
 from dspark.models.engines.engine import PACKED as PACKED

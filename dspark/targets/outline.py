@@ -4,8 +4,6 @@ Workers and the vLLM plugin never compute the target, so they take models that `
 it knows, the identities are those of `source`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shutil

@@ -4,8 +4,6 @@
 lazily, so that a worker can read the embedding alone and `--help` reads nothing.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

@@ -4,8 +4,6 @@ Building a tokenizer takes seconds for a large vocabulary, mostly for its merges
 of those. So the bytes of all tokens are cached on disk, under the digest of the files that they come from.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property

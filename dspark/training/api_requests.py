@@ -7,8 +7,6 @@ Many logs append the answer to its request, so what the assistant says at the en
 server is known to continue it: with `continue_final_message`, or where the log names Anthropic's API.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

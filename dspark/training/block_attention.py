@@ -3,8 +3,6 @@
 Every block sees the context rows below its own anchor and its own rows; blocks of one text share the context.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

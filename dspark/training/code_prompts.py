@@ -5,8 +5,6 @@ Benchmarks take them in order, so languages and kinds of change alternate. Keep 
 taken at different times can be compared only then.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 NEW_CODE = (

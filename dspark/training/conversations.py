@@ -3,15 +3,13 @@
 Only what the system and the user say is read. The target answers every turn itself: a drafter must learn its words.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any
 
 from dspark.training.json_records import is_message
 
-Messages: TypeAlias = list[dict[str, str]]
+type Messages = list[dict[str, str]]
 
 _ROLES = {
     **dict.fromkeys(("system", "developer"), "system"),

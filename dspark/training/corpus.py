@@ -5,8 +5,6 @@ never run again. A corpus is a directory of numbered shards, and `corpus.json`, 
 depends on its number and the seed alone, so those that an interruption caught under way are simply begun again.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter

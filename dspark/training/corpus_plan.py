@@ -4,8 +4,6 @@ A limit that the user leaves out suits the model and the prompts. A resumed run 
 that a release with other defaults continues the same corpus.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ Shards are memory-mapped, so a corpus larger than memory trains too. Whole conve
 blocks or turns, and no answer to a held-out prompt is trained on.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Sequence

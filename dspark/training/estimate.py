@@ -4,8 +4,6 @@ The VRAM estimate is tested against the peak on the mock CUDA device. The times 
 GPU's.
 """
 
-from __future__ import annotations
-
 import math
 import timeit
 from collections.abc import Callable, Mapping

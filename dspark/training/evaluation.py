@@ -5,8 +5,6 @@ on answers sampled at T > 0. accept_t0[j] is the same for argmax hits on greedy 
 sum of the survivals. `calibration` pairs mean confidence with mean acceptance in ten bins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

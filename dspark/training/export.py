@@ -3,8 +3,6 @@
 An embedding that is the target's is not written. `d2t` holds offsets (target id = draft id + d2t[draft id]).
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Mapping

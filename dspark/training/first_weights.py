@@ -7,8 +7,6 @@ In both cases `fc` passes the deepest tap through, and the embedding and the LM 
 frozen, so a resumed run must get the same ones again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

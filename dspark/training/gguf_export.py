@@ -7,8 +7,6 @@ It differs from what llama.cpp's converter writes in two ways that decide whethe
   over longer distances than it was trained on.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Mapping
 from contextlib import closing

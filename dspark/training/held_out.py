@@ -6,8 +6,6 @@ imitations of chat questions, although their set is named `people`. They are ano
 The sets `code` and `edit` are in `code_prompts`. `FOREIGN` and `REASONING_PROMPTS` are model-written too.
 """
 
-from __future__ import annotations
-
 from dspark.training.code_prompts import EDITS, NEW_CODE
 
 PROMPTS = (

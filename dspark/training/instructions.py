@@ -4,8 +4,6 @@
 open, and writes the texts and the code that it is then asked to summarise or edit.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Generator, Mapping, Sequence

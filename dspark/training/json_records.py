@@ -4,8 +4,6 @@ A text that is valid throughout may be laid out in any way. In any other, each l
 costs only itself.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Generator, Iterator

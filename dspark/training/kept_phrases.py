@@ -4,8 +4,6 @@ The phrases that ship with dspark are public, and are kept by default. Any other
 prompts, so they are kept only with `--phrases`. A run appends its own answers, so shipped ones are always at the start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -15,8 +15,6 @@ p is known for the target's likeliest tokens only, and counts as 0 elsewhere and
 acceptance is a lower bound, and KL is that of the known part.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

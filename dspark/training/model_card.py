@@ -1,7 +1,5 @@
 """A checkpoint's README: what the drafter is for, what it saw, what it reached, and the command that made it."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import PureWindowsPath

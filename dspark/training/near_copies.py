@@ -1,7 +1,5 @@
 """Tell whether a text repeats one of some prompts, in the same words or nearly."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -5,8 +5,6 @@ On answers that are in the text, looking up would always be right, and the perce
 The perceptron is fitted for two modes: 0 is greedy decoding, and 1 is sampling.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

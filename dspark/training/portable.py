@@ -7,8 +7,6 @@ What is added changes no draft. New features are zeros, and the norms make up fo
 vocabulary get a bias from one more rank of the Markov head that no sampling overcomes.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Mapping

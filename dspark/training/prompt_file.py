@@ -1,7 +1,5 @@
 """`--prompts FILE`: the scripts by which the target answers the requests and conversations of a file."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Iterable

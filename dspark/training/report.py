@@ -1,7 +1,5 @@
 """The training report: one HTML page with its plots inside, and the curve's figures as CSV."""
 
-from __future__ import annotations
-
 import csv
 import html
 import io

@@ -7,15 +7,13 @@ Which requests are held out depends on the file's content alone. A benchmark can
 trained on the file, with whatever options, on requests that it has not seen.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from dspark.errors import UserError
 from dspark.training.api_requests import ApiRequest, find_request
@@ -38,7 +36,7 @@ _JSON_START = re.compile(r'\s*(\{\s*"|\[\s*[{\["])')
 _RECORD_FIELD = re.compile(rf'"({"|".join((*CONVERSATION_FIELDS, "input", "role", "from"))})"\s*:')
 _ESCAPED_BYTE = re.compile("[\udc80-\udcff]")
 
-Entry: TypeAlias = Prompt | ApiRequest
+Entry = Prompt | ApiRequest
 
 
 @dataclass

@@ -7,8 +7,6 @@ them, and so on. Of one long conversation, this leaves the last turns.
 Invariant: no other request repeats or continues a held-out one, unless no other choice is left.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections import defaultdict

@@ -3,8 +3,6 @@
 The run directory holds `corpus/`, `training/` (state), `checkpoint/` (native layout), `curve.csv` and `report.html`.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import math

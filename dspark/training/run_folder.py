@@ -1,7 +1,5 @@
 """Decides whether `dspark train` may write into its --output, whose names are also common in other projects."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path

@@ -1,12 +1,10 @@
 """What the corpus writer is told to write. A script yields requests to the target and is sent each one's text."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Generator
 from dataclasses import dataclass
 from random import Random
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from dspark.training.api_requests import ApiRequest
 from dspark.training.conversations import Messages
@@ -24,7 +22,7 @@ class Request:
     finish_instruction: bool = False
 
 
-Script: TypeAlias = Generator[Request | ApiRequest, str, None]
+type Script = Generator[Request | ApiRequest, str]
 
 
 class Scripts(Protocol):

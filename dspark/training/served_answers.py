@@ -3,8 +3,6 @@
 Only the temperature is the corpus's own, and its samples are not truncated by `top_p` or `top_k`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from dataclasses import replace

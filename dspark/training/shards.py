@@ -6,8 +6,6 @@ A long prompt has a gap: the positions that have left the draft context window b
 Shards of version 0.1.0 hold taps in bf16 and the hidden state; their likeliest tokens are computed when first used.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from array import array

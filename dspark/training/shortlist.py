@@ -5,8 +5,6 @@ The list is a priority sample (Duffield, Lund and Thorup, 2007). A token that is
 1 / c tokens in both distributions, so sums over the list estimate sums over the vocabulary.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import NamedTuple
 

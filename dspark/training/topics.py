@@ -4,8 +4,6 @@ A drafter learns the phrases of the topics that it is trained on, and a list tha
 again. A vocabulary has thousands of nouns, chosen by how often people write them. English endings tell which they are.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

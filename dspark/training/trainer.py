@@ -7,8 +7,6 @@ Every minute or `save_every` steps all goes to disk, so an interrupted run resum
 On a GPU the products with weights are in bf16; the weights themselves, the optimiser and all else stay in fp32.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Mapping

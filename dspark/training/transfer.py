@@ -5,8 +5,6 @@ target's embedding and head. Only `fc` is new: the old target reads the new one'
 the map from the new taps to the context rows that the drafter is used to. Training goes on from there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 

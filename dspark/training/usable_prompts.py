@@ -5,8 +5,6 @@ is too long, or that the target refuses, is read as a plain conversation instead
 usable request, as the late turns of a real log do: their conversation is in use already.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

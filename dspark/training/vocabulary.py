@@ -1,7 +1,5 @@
 """Give a trained drafter another draft vocabulary of the same size, which suits a new corpus better."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import torch

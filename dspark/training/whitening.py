@@ -6,8 +6,6 @@ more text to learn them. So Adam sees the gradient for whitened inputs, and its 
 weights. Nothing of this is left in a checkpoint.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

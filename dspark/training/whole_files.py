@@ -1,7 +1,5 @@
 """Files of a run are there whole or not at all, whenever the process or the machine dies."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from pathlib import Path
 

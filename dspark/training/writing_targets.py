@@ -1,7 +1,5 @@
 """The target as the corpus needs it: a prompt into one slot, then a token of every slot at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

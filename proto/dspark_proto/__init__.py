@@ -44,8 +44,6 @@ legal moves are tables in ``states``. Both sides apply the same rules from ``slo
 
 # ruff: noqa: F405
 
-from __future__ import annotations
-
 from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING

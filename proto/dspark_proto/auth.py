@@ -7,8 +7,6 @@ wherever two proofs differ; the secret is in no message and no repr; nothing her
 section "Authentication" (RFC 2104). The caller provides secret and nonces.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

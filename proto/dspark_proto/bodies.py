@@ -3,8 +3,6 @@
 Spec: SPEC.md, section "Bodies".
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from struct import unpack

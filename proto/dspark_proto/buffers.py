@@ -1,12 +1,10 @@
 """Byte buffers: the type that the core accepts and hands out, and the 64-byte alignment arithmetic."""
 
-from __future__ import annotations
-
-from typing import Final, TypeAlias
+from typing import Final
 
 from .limits import ALIGNMENT_BYTES
 
-Buffer: TypeAlias = bytes | bytearray | memoryview
+Buffer = bytes | bytearray | memoryview
 """A C-contiguous byte buffer. numpy arrays and tensors pass as ``memoryview(array).cast("B")``."""
 
 ZEROS: Final = bytes(ALIGNMENT_BYTES)

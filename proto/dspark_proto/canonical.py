@@ -5,9 +5,7 @@ integers, byte strings and ASCII strings only, in their shortest forms, at most 
 re-encodes and compares. Spec: SPEC.md, section "Control profile".
 """
 
-from __future__ import annotations
-
-from typing import Final, TypeAlias, cast
+from typing import Final, cast
 
 import msgpack  # type: ignore[import-untyped]  # ships no annotations
 
@@ -16,8 +14,8 @@ from .errors import RemoteProtocolError
 from .limits import CONTROL_DEPTH_MAX, STATS_COUNTERS_MAX
 from .registry import ErrorCode
 
-Scalar: TypeAlias = int | bytes | str
-Value: TypeAlias = Scalar | list["Value"]
+Scalar = int | bytes | str
+type Value = Scalar | list[Value]
 
 ARRAY_LENGTH_MAX: Final = STATS_COUNTERS_MAX
 """Values of the longest array. msgpack makes room for an array when it reads the header, and nests 1,024 deep."""

@@ -4,8 +4,6 @@ Checksums find transport damage; they do not authenticate a peer. A body checksu
 the size of a control block never depends on its value. Spec: SPEC.md, section "Checksums".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -4,10 +4,6 @@ Invariants: the state moves only along its table in ``states``; every drop is co
 Spec: SPEC.md, sections "Life cycle" and "Errors".
 """
 
-from __future__ import annotations
-
-from typing import Generic
-
 from .errors import LocalProtocolError, RemoteProtocolError
 from .frame import decode_control, descriptors_of, encode_frame
 from .messages import Message
@@ -15,10 +11,10 @@ from .negotiation import HelloParameters, Negotiated
 from .prefix import NO_KEY, Key, Prefix
 from .registry import ErrorCode, SupportPolicy
 from .rows import ReplyLayout
-from .states import S, Table
+from .states import State, Table
 
 
-class ConnectionState(Generic[S]):
+class ConnectionState[S: State]:
     """One side's view of a connection. ``table`` has the moves of ``state``; ``negotiated`` is set at ACCEPT."""
 
     def __init__(self, parameters: HelloParameters, table: Table[S], state: S) -> None:

@@ -5,8 +5,6 @@ covers every position before the anchor. It detects a peer with another history,
 SPEC.md, section "Prefix digest".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from struct import Struct
 from typing import Final

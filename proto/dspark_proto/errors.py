@@ -5,8 +5,6 @@ caller. ``RemoteProtocolError``: the peer's bytes are wrong; the codec raises it
 into a counter and an event, so it never leaves ``receive()``. Both carry a registry code, where, and scope.
 """
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 from .registry import SCOPES, ErrorCode, Scope

@@ -5,10 +5,7 @@ long as it does; views in ``ProposalReady`` point into leased staging and live u
 It holds no logic.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from .digest import EMPTY_DIGEST
 from .hello import Hello
@@ -147,7 +144,7 @@ class StatsReceived:
     stats: Stats
 
 
-VerifierEvent: TypeAlias = (
+VerifierEvent = (
     Accepted
     | Rejected
     | ProposalReady
@@ -280,7 +277,7 @@ class SlotClosed:
     cause: Cause | None
 
 
-DrafterEvent: TypeAlias = (
+DrafterEvent = (
     HelloReceived
     | SlotOpened
     | ContextArrived

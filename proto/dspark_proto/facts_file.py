@@ -4,8 +4,6 @@ A drafter compares identities before it talks, so a verifier or the conformance 
 value is guessed. People edit the file, so every refusal names the field and what to write there.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import MISSING, asdict, dataclass, field, fields
 from difflib import get_close_matches
@@ -169,5 +167,5 @@ def _from_hex(value: Any) -> bytes:
     """Empty for what is not hex."""
     try:
         return bytes.fromhex(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return b""

@@ -6,8 +6,6 @@ in the layouts, hence they hold before anything is sized from a field. Spec: SPE
 It never touches bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import IntEnum

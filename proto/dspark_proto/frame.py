@@ -6,8 +6,6 @@ bodies: each part is checked before the next is sized. Encoding writes into one 
 returns views into the received one. Spec: SPEC.md, section "Framing". It knows no connection state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -201,7 +199,7 @@ def check_body(descriptor: BodyDescriptor, padded: memoryview) -> memoryview:
 
 def checked_bodies(prefix: Prefix, message: Message, view: memoryview) -> tuple[memoryview, ...]:
     """Views of all bodies, checked."""
-    return tuple(map(check_body, descriptors_of(message), body_views(prefix, message, view)))
+    return tuple(map(check_body, descriptors_of(message), body_views(prefix, message, view), strict=True))
 
 
 def decode_frame(buffer: Buffer) -> Frame:

@@ -6,8 +6,6 @@ rule. Invariants: nothing is allocated before ACCEPT; no field is silently upgra
 deadline is positive and bounded. Spec: SPEC.md, section "HELLO, ACCEPT, REJECT".
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar, Final
 

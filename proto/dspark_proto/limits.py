@@ -4,8 +4,6 @@ Invariant: a negotiated value may be smaller than its limit here, never larger. 
 table of ``proto/registry.toml`` (a test compares them). Spec: SPEC.md, section "Limits".
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 U8_MAX: Final = 2**8 - 1

@@ -5,8 +5,6 @@ long if its two ends lie differently in their cache lines. That includes the ker
 always starts 16 bytes into a cache line.
 """
 
-from __future__ import annotations
-
 from ctypes import addressof, c_char
 
 from .limits import ALIGNMENT_BYTES

@@ -6,8 +6,6 @@ counts travel in the RECORDS body and checksums as fixed-size byte strings, so a
 on what was drafted. Spec: SPEC.md, section "Messages". HELLO and its kin are in ``hello``.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import ClassVar, Final
 

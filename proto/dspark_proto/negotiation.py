@@ -5,8 +5,6 @@ rule, so nothing is upgraded or downgraded silently; a verifier accepts no versi
 for, no term above its offer and no size but its own. Spec: SPEC.md, section "HELLO, ACCEPT, REJECT". It sends nothing.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields, replace
 from hashlib import sha256
 from typing import Final

@@ -4,8 +4,6 @@ For the conformance harness and its reference drafter. It shares no code with th
 path has its own in ``dspark.sampling.philox``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -10,16 +10,13 @@ its block quarantined until then. Spec: SPEC.md, sections "Staging and leases" a
 nothing of what was written.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from .prefix import Key
 from .staging import Lease, LeaseState
 
-Place: TypeAlias = Callable[[memoryview], memoryview | None]
+type Place = Callable[[memoryview], memoryview | None]
 """The prefix of a frame under way: where all of its last body goes, or None for no such place."""
 
 
@@ -39,7 +36,7 @@ class PlacedFrame:
         return b"".join((self.head, self.body))
 
 
-Received: TypeAlias = memoryview | PlacedFrame
+Received = memoryview | PlacedFrame
 """What a client transport hands out; the second only where somebody has set its ``place``."""
 
 

@@ -7,8 +7,6 @@ drop a stale frame, or size a receive, from it alone, before any control byte is
 section "Prefix". It never looks at control or bodies.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from struct import Struct
 from typing import Final, Protocol

@@ -5,8 +5,6 @@ both directions). The toml is not read at run time, so an installed package does
 Spec: SPEC.md, section "Registries". It calls nothing.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final
 

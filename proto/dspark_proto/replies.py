@@ -6,10 +6,6 @@ checksum and the row crcs are checked on what is staged, so damage on the way in
 Spec: SPEC.md, sections "ROW" and "COMPLETION".
 """
 
-from __future__ import annotations
-
-from typing import TypeAlias
-
 from .bodies import BodyDescriptor, have_shapes
 from .buffers import aligned
 from .checksums import body_checksum
@@ -25,7 +21,7 @@ from .rows import RECORD_BYTES, ReplyLayout, check_reply, implied_entries
 from .slots import VerifierSlot
 from .staging import Lease
 
-Spans: TypeAlias = tuple[tuple[int, int], ...]
+type Spans = tuple[tuple[int, int], ...]
 """(offset, bytes) in the slot's block of each body of a ROW."""
 
 

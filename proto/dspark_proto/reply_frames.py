@@ -10,8 +10,6 @@ One ROW carries all positions of a sparse reply, because a small frame costs mor
 fields of fixed size and not in msgpack, because a size that depended on the drafts could bias the output.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -10,13 +10,11 @@ confidence, crcs. Whether the values are a dyadic row (order, sum, support) is s
 package, on the views handed out. Spec: SPEC.md, section "ROW".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from struct import Struct, pack
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from .buffers import Buffer, aligned, byte_view
 from .checksums import crc32c
@@ -32,10 +30,10 @@ _UNDER_CRC: Final = Struct("<iII")
 _ONE: Final = pack("<f", 1.0)
 _NO_OPINION: Final = (CONFIDENCE_MAX,)
 
-Columns: TypeAlias = tuple[Sequence[int], ...]
+type Columns = tuple[Sequence[int], ...]
 """Tokens, entries and confidences of some rows, in this order."""
 
-BodyShape: TypeAlias = tuple[BodyKind, Dtype, int, int, int]
+type BodyShape = tuple[BodyKind, Dtype, int, int, int]
 """(kind, dtype, rows, entries, bytes) of a body, as its descriptor must show it."""
 
 

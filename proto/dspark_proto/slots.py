@@ -6,8 +6,6 @@ lives, a round is used at most once per generation, and context rows are contigu
 "STEP" and "Generations". It sends nothing.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from .bodies import TOKEN_BYTES, tokens_of

@@ -6,8 +6,6 @@ quarantine is lifted; a quarantined block is never leased. Nothing allocates blo
 Spec: SPEC.md, section "Staging and leases".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final

@@ -5,11 +5,9 @@ caller a LocalProtocolError, for a received message a counted drop. Spec: SPEC.m
 tables show the same rows).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 from .registry import MessageType
 
@@ -51,10 +49,9 @@ class SlotState(State):
     DORMANT = "dormant"
 
 
-S = TypeVar("S", bound=State)
-Table: TypeAlias = Mapping[S, Mapping[str, S]]
+type Table[S: State] = Mapping[S, Mapping[str, S]]
 
-_V: TypeAlias = VerifierState
+_V = VerifierState
 VERIFIER_CONNECTION: Final[Table[VerifierState]] = {
     _V.IDLE: {"hello": _V.HELLO_SENT},
     _V.HELLO_SENT: {
@@ -70,7 +67,7 @@ VERIFIER_CONNECTION: Final[Table[VerifierState]] = {
     _V.LOST: {"hello": _V.HELLO_SENT, "lose": _V.LOST},
 }
 
-_D: TypeAlias = DrafterState
+_D = DrafterState
 DRAFTER_CONNECTION: Final[Table[DrafterState]] = {
     _D.AWAITING_HELLO: {"hello": _D.HELLO_RECEIVED},
     _D.HELLO_RECEIVED: {
@@ -85,7 +82,7 @@ DRAFTER_CONNECTION: Final[Table[DrafterState]] = {
     _D.LOST: {"hello": _D.HELLO_RECEIVED},
 }
 
-_S: TypeAlias = SlotState
+_S = SlotState
 SLOT: Final[Table[SlotState]] = {
     _S.FREE: {"open": _S.READY},
     _S.READY: {
@@ -111,7 +108,7 @@ SLOT: Final[Table[SlotState]] = {
 """Both sides keep this table per slot. "step" in AWAITING is the identical retry; "discard" and "fail" end a round
 whose reply was refused: after "discard" the slot goes on, after "fail" only RESET or CLOSE revive it."""
 
-_T: TypeAlias = MessageType
+_T = MessageType
 VERIFIER_RECEIVES: Final[Mapping[MessageType, frozenset[VerifierState]]] = {
     _T.ACCEPT: frozenset({_V.HELLO_SENT, _V.PROOF_SENT}),
     _T.REJECT: frozenset({_V.HELLO_SENT, _V.PROOF_SENT}),

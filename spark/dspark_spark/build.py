@@ -1,7 +1,5 @@
 """Builds a verifier (Spark): loads the target, and connects tokenizer, engine and drafter workers."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace

@@ -12,8 +12,6 @@ There is no such plugin for SGLang. Going by the source of SGLang 1.0.1, one wou
 - Get taps through `set_dflash_layers_to_capture`, pass q as dense `draft_probs`, and broadcast the drafts from rank 0.
 """
 
-from __future__ import annotations
-
 import logging
 
 METHOD = "dspark_remote"

@@ -12,8 +12,6 @@ while the plugin waits for drafts on the host. It is counted only after a step t
 of that step's requests goes on, which leaves out an idle server's time.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

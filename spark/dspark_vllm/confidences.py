@@ -1,7 +1,5 @@
 """What vLLM's adaptive verification learns of a proposal. `dspark prove` runs this beside a model of vLLM's rule."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dspark_proto import CONFIDENCE_MAX

@@ -4,8 +4,6 @@ Pipeline parallelism needs asynchronous scheduling. Without it, vLLM would sched
 follow, and hang.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 from typing import Any

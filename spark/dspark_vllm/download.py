@@ -1,7 +1,5 @@
 """What a step has computed, brought to the host. Starting does not wait for the device."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ Audio and video are treated as images, since they too are placeholder tokens wit
 Each block of the tap memory is keyed by the images that begin before its end, so a new image keeps earlier taps valid.
 """
 
-from __future__ import annotations
-
 import hashlib
 from array import array
 from collections.abc import Iterable

@@ -8,8 +8,6 @@ larger one, no taps are copied and nothing is waited for. The plugin then resume
 times `worker_slots`, and a drafter that reads taps begins the running requests' contexts anew.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ vLLM has no channel for that. The front end makes a private directory, which its
 each engine listens there on a Unix socket, and a scrape reads them all.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os
@@ -96,7 +94,7 @@ def _scrape(path: Path) -> list[Metric]:
             connection.settimeout(SCRAPE_S)
             connection.connect(str(path))
             return list(text_string_to_metric_families(stream.read().decode()))
-    except (OSError, ValueError):  # an engine that is gone must not take vLLM's own series with it
+    except OSError, ValueError:  # an engine that is gone must not take vLLM's own series with it
         return []
 
 

@@ -1,7 +1,5 @@
 """`speculator_options`. Those that `dspark spark` has too carry the names of its options."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterator, Mapping

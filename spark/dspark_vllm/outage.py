@@ -7,8 +7,6 @@ vLLM's methods are wrapped; for any other speculative method they do what they d
 The plugin has vLLM capture CUDA graphs for steps without drafts, so that such steps can run while no worker is up.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from functools import wraps

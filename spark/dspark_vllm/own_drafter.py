@@ -1,7 +1,5 @@
 """The method `dspark_record`: vLLM's own DSpark drafter, unchanged, with a `Recorder` on its first rank."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Resolves vLLM's speculative configuration to the target and the drafter, as workers know them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any

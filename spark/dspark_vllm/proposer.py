@@ -11,8 +11,6 @@ So a prefill chunk's taps are stored and sent during the next step, and a step i
 for the GPUs at all. A step in which a prompt ends stores all its taps at once, because the first drafts need them.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection, Sequence

@@ -1,7 +1,5 @@
 """Follows vLLM's steps into a recording. It waits for the device in each, and does nothing once the file is full."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ After `MAGIC` come records, each with its length and CRC-32. The first is `Heade
 step: five numbers, then tokens and drafts as int32, then the taps in bf16. All is little-endian.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import struct

@@ -1,7 +1,5 @@
 """What the plugin keeps of a vLLM request, and what a step tells it about one."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import secrets

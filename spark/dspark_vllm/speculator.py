@@ -1,7 +1,5 @@
 """vLLM's speculator interface. Each rank of the last pipeline stage has one; its first rank talks to the workers."""
 
-from __future__ import annotations
-
 import logging
 import math
 from contextlib import ExitStack

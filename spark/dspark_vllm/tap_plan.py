@@ -9,8 +9,6 @@ V4.1 needs no cache of taps, because vLLM recomputes the last 128 tokens of a pr
 `--no-swa-bounded-replay`, V4.1 is treated like V4.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The releases of vLLM that the plugin works with. vLLM calls its speculator interface experimental."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Sequence

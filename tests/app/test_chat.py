@@ -1,7 +1,5 @@
 """`dspark chat`: the answer, the acceptance under it, and one clear line when something is wrong."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """The command line as a user meets it: help that answers at once, and mistakes that get one clear line."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import json

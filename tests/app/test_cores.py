@@ -1,7 +1,5 @@
 """How a role is placed on a machine: threads, waits, dtype; and when that may be decided."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The supervised worker process: it starts, comes back when it dies, and never outlives its owner."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

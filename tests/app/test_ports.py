@@ -1,7 +1,5 @@
 """The endpoint's port: held from the start, refused to others, free again after a restart."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The commands explain, replay, capture and codec, as they are mounted under a group."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

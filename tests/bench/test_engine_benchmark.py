@@ -1,7 +1,5 @@
 """`dspark bench spec` on the tiny pair: every figure that it promises, and figures that agree with each other."""
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Children: ready lines, deaths, stopped processes; and the endings that must come whatever state a child is in."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

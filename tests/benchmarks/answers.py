@@ -9,8 +9,6 @@ nearest earlier prompt. *Repeated runs* are an answer's runs of four words that 
 docs/images/answers.json` redraws the picture.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path

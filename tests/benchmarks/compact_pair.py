@@ -1,7 +1,5 @@
 """Two ranks with the compact exchange on this machine, used like one target, to measure what the exchange changes."""
 
-from __future__ import annotations
-
 import multiprocessing
 import secrets
 from collections.abc import Iterator, Mapping, Sequence

@@ -26,8 +26,6 @@ is made. The entries of `rows` have these keys:
 - `status`: what the server itself has estimated and decided
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence

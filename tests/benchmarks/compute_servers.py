@@ -18,8 +18,6 @@ Each option adds rows to the result. This is what they show, and how they are ma
   tensor` over an RPC server on each machine
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import socket

@@ -17,8 +17,6 @@ round touches, in one stretch of one mapped shard and with as many threads.
 - `rounds_with_equal_drafts`: the rounds in which two ranks drafted what one did
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import time

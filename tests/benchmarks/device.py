@@ -6,8 +6,6 @@ small operators at each position. The verifier's figures are for one pass of a m
 proportions of Qwen3-8B, at a 64th of its widths.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass

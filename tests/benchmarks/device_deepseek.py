@@ -1,7 +1,5 @@
 """The row of `dspark bench device` for DeepSeek-V4.1's drafter, which is counted with its Triton kernels."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The verifier's part of `dspark bench device`: the GPU operations of a step, and the peak VRAM while loading."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

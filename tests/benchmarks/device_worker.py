@@ -1,7 +1,5 @@
 """The worker's part of `dspark bench device`: the GPU operations of a DSpark drafter's sampled round."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 An RPC server or a lender runs on half of the cores. A relay in the link adds latency and counts round trips.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -8,8 +8,6 @@ The command then compares a cached prompt with a fresh one. Finally it abandons 
 verifier's memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The plot of `dspark bench spec`: tokens per step against the length of the chat history before a question."""
 
-from __future__ import annotations
-
 import json
 import textwrap
 from collections.abc import Mapping
@@ -25,7 +23,7 @@ def figures_in(file: Path) -> dict[str, Any] | None:
         found = json.loads(file.read_bytes())
         if "peer_version" in found or not ("curves" in found or "speculative_config" in found):
             return None
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
     try:
         figures = found if "curves" in found else _figures_of(found)
@@ -36,7 +34,7 @@ def figures_in(file: Path) -> dict[str, Any] | None:
         }
         if SPECULATIVE in curves:
             return {"model": str(figures["model"]), "method": str(figures["method"]), "curves": curves}
-    except (ValueError, LookupError, TypeError, AttributeError):
+    except ValueError, LookupError, TypeError, AttributeError:
         pass
     raise UserError(f"{file} has nothing to draw: measure it with `dspark bench spec --case behind_TOKENS --json`")
 

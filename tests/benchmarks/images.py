@@ -12,8 +12,6 @@ The command exits with 1 if the servers' prompts differ by more than two tokens,
 can explain.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 import random

@@ -23,8 +23,6 @@ The result has these keys:
 - `machines`: what each server says of its paired machine
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -9,8 +9,6 @@ thread for each physical core, and the shortest chain of samplers that gives the
   without. Its options are `--ik-args` and `--ik-spec`.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

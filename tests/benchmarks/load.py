@@ -13,8 +13,6 @@ is the speed with speculation over that without, `speedup_error` is its standard
 the lowest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

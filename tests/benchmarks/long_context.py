@@ -32,8 +32,6 @@ With fewer layers than the real model, the LM head and the MTP head take a large
 `read_gb_s` has the median rate of reading memory for each point of decoding, by its context.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 import subprocess

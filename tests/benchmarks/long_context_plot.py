@@ -1,7 +1,5 @@
 """The plot of `dspark bench long-context`: the speeds of decoding and of prefill against the context's length."""
 
-from __future__ import annotations
-
 import json
 import textwrap
 from collections.abc import Mapping, Sequence
@@ -25,7 +23,7 @@ def figures_in(file: Path) -> dict[str, Any] | None:
         saved = json.loads(file.read_bytes())
         if "peer" not in saved or "curves" not in saved:
             return None
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
     try:
         return figures_of(saved)

@@ -8,8 +8,6 @@ A round has three drafts, unless `--mtp-drafts` sets another number. `ratio_roun
 times. Drafts pay if a round gives more tokens than that.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from itertools import pairwise

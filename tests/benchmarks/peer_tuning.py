@@ -26,8 +26,6 @@ but then drafts nothing. So short a search cannot tell candidates apart that dif
 uses the set's first prompts. dspark itself is not tuned.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -30,8 +30,6 @@ out. Memory that a peer allocates gets huge pages.
 `peers_report` lists the keys of the result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path

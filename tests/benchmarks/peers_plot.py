@@ -8,8 +8,6 @@ Prefill is many times as fast as decoding, so bars are scaled to the peer's and 
 cases with the same model and options share a panel. The caption of stacked panels gives each run's repetitions.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import textwrap

@@ -34,8 +34,6 @@ quarters of its greedy answers leave dspark's within their first eight character
 answers in the run, and another peer's server that passes. With a single peer, read `text_differences` yourself.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

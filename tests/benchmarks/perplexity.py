@@ -11,8 +11,6 @@ With `--reference MODEL`, which runs in fp32, `divergence` is the mean KL diverg
 that model's, in nats. It shows errors that cancel out in perplexity.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import statistics

@@ -4,8 +4,6 @@ The figure is how far the private resident memory of this process grows, with a 
 process. That worker's drafter has the taps and the window of V4.1's, and is small otherwise.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import math

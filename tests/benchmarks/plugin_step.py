@@ -4,8 +4,6 @@ All runs on one core: it writes q, which a GPU would do, and no taps come from a
 its pages have been written before, as in a server that has run for a while.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 import time

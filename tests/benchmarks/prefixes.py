@@ -1,7 +1,5 @@
 """`dspark bench prefixes`: what the disk tier gains after a restart, and what KV transfers cost another stream."""
 
-from __future__ import annotations
-
 import os
 import statistics
 import tempfile

@@ -3,8 +3,6 @@
 It compares greedy and seeded requests. `--faults` then kills a rank and later stops one, and times the recovery.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

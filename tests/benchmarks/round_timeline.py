@@ -5,8 +5,6 @@ as a hit if no pass really ran while the verifier waited, whatever the worker be
 the same clock.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -18,8 +18,6 @@ With `--slowed`, one of two threads waits after each piece of work as long as th
 take 2/3 of the time that both threads spend working in it. `over ideal` is its real time divided by that.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 from collections.abc import Callable, Sequence

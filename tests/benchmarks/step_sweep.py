@@ -26,8 +26,6 @@ options in a process of its own, and the two take turns to go first in each pass
 For Qwen4, `attention_ms` includes the indexer, whose bytes and products are not counted.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """`dspark bench peers`: a mock of llama-server against `dspark serve` with the tiny pair, and the arithmetic."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Perplexity of a target: the windows and passes through the cache, the formats, and texts that cannot be used."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`dspark bench wire`: real rounds against processes of their own, every key is there, and ratios are of one turn."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

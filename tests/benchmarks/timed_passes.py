@@ -5,8 +5,6 @@ what earlier builds have too. The script takes a `Setup` in JSON as its argument
 and then answers each line of its input, a `Pass` in JSON, with the milliseconds that this took.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

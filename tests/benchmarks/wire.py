@@ -32,8 +32,6 @@ Most keys have the form `{sparse or dense}_FIGURE_{transport}_{requests}`:
 the replies.
 """
 
-from __future__ import annotations
-
 import gc
 import socket
 import statistics

@@ -6,8 +6,6 @@ have, and nothing else. Both run on other cores than the verifier, for they stan
 puts both ends of a socket on one core, as it sometimes does, they share its caches and need no wake-up across cores.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import socket

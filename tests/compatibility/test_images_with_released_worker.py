@@ -46,7 +46,7 @@ def answer(engine, parts, temperature=0.0, **fields):
 def test_a_released_worker_drafts_in_a_chat_with_images(tmp_path, name):
     try:
         release = unpack_release(tmp_path, RELEASE)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip("this checkout lacks the released commit")
     target, speculative = MODELS[name].write(tmp_path / "models")
     models = ("--target", target, "--drafter", speculative.get("model", f"mtp:{target}"))

@@ -177,7 +177,7 @@ def test_a_peer_before_wire_2_2_and_one_with_the_final_norm_part_at_hello(tmp_pa
 def unpacked(folder, commit):
     try:
         return unpack_release(folder, commit)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip("this checkout lacks the released commit")
 
 

@@ -1,7 +1,5 @@
 """`dspark conformance`: list, show, run and selftest, the report files, and every exit code."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

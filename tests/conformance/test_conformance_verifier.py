@@ -1,7 +1,5 @@
 """The production draft link, driven as the engine drives it, under every case for verifiers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

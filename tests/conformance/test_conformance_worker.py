@@ -1,7 +1,5 @@
 """The real worker, with a tiny drafter, under every case of the conformance harness for drafters."""
 
-from __future__ import annotations
-
 import pytest
 
 from dspark.conformance.worker import worker_peers

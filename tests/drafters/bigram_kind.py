@@ -3,8 +3,6 @@
 A drafter of this kind is a directory with `bigrams.npy`, float32 [vocabulary, vocabulary].
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path

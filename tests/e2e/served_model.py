@@ -1,7 +1,5 @@
 """`dspark serve` with a real model."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

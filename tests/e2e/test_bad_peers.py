@@ -4,8 +4,6 @@ One verifier has a pool of a good worker and of many bad ones at once. Nothing m
 text stays what it is, the good worker drafts, and the bad ones are tried again and again.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Sequence

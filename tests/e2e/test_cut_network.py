@@ -4,8 +4,6 @@ No packet is refused, so that only timers can tell. What is seen is that the ver
 network is down, instead of waiting for the kernel's ever rarer attempts; then it is there when the network is.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import shutil

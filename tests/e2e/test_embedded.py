@@ -1,7 +1,5 @@
 """The shipped pair, as a newcomer meets it: `dspark serve` in its own processes, judged by the official client."""
 
-from __future__ import annotations
-
 import json
 import os
 import urllib.request

@@ -1,7 +1,5 @@
 """An engine that dies takes its process with it, for a supervisor to start another; what was asked gets an answer."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import urllib.error

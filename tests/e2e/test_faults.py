@@ -3,8 +3,6 @@
 The engine runs in this process and is slowed down by `Pace`, so that faults land in the middle of a stream.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

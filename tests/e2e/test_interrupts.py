@@ -1,7 +1,5 @@
 """Ctrl-C, as often as an impatient person presses it: the process ends, its worker too, and nothing is spilled."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

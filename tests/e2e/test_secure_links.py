@@ -1,7 +1,5 @@
 """Both ends of a protected link as a user starts them: CURVE with dense rows, TLS with a secret; and a wrong secret."""
 
-from __future__ import annotations
-
 import re
 import urllib.request
 from collections.abc import Iterator, Sequence

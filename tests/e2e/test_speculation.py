@@ -1,7 +1,5 @@
 """The real path on a tiny pair: HTTP, engine, v2 wire, a worker in its own process."""
 
-from __future__ import annotations
-
 import json
 import urllib.error
 import urllib.request

@@ -1,7 +1,7 @@
 """The README's first two commands, in a new Debian 12 that has Python, make and git, but no compiler.
 
-The test needs root and debootstrap. The commands run as an ordinary user, and download what they would for any user.
-DEBIAN_MIRROR names another mirror than debootstrap's default.
+The test needs root, debootstrap and micromamba.
+The commands run as an ordinary user, and download what they would for any user.
 """
 
 import os
@@ -10,19 +10,17 @@ import shutil
 import signal
 import subprocess
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 
 from tests.manual.blocks import commands_in
-from tests.support.installations import NETWORK_FILES, NETWORK_VARIABLES, ROOT, call, make_repository
+from tests.support.installations import NETWORK_VARIABLES, ROOT, call, make_debian, make_repository
 
 pytestmark = [
     pytest.mark.install,
     pytest.mark.skipif(not (shutil.which("debootstrap") and os.geteuid() == 0), reason="needs root and debootstrap"),
 ]
 
-PACKAGES = "python3,python3-venv,make,git,ca-certificates"
 USER = "1000:1000"
 
 
@@ -30,10 +28,7 @@ USER = "1000:1000"
 def debian(tmp_path):
     """The root folder of the new system, with a clone of this repository in the user's home."""
     root = tmp_path / "debian"
-    mirror = os.environ.get("DEBIAN_MIRROR", "").split()
-    call("debootstrap", "--variant=minbase", f"--include={PACKAGES}", "bookworm", root, *mirror, cwd=tmp_path)
-    for name in NETWORK_FILES:
-        shutil.copyfile(Path("/", name), root / name)
+    make_debian(root, "make", "git")
     call("chroot", root, "useradd", "--create-home", "--uid", "1000", "user", cwd=tmp_path)
     make_repository(root / "home/user/dspark")
     call("chown", "--recursive", USER, root / "home/user", cwd=tmp_path)

@@ -1,9 +1,9 @@
 """Builds the CPU image from its Containerfile, and serves a chat and an embedding in it as its ordinary user.
 
-The test needs root, buildah and debootstrap, but no container engine and no registry of images. With buildah's chroot
+The test needs root, buildah, debootstrap and micromamba, but no container engine and no registry of images. With chroot
 isolation it touches no cgroup, so it cannot test limits or published ports. The build differs from a user's in that:
 
-- The base is a new Debian 12 with its Python 3.11. DEBIAN_MIRROR names another mirror than debootstrap's default.
+- The base is a new Debian 12 with conda-forge's Python. DEBIAN_MIRROR names another mirror than debootstrap's default.
 - llama.cpp's index of wheels is empty, so the build takes its fallback, and compiles llama.cpp.
 - A stub replaces `build-ucx.sh`, which downloads from GitHub.
 - A CPU wheel of torch in a folder of PIP_FIND_LINKS is used if there is one. Otherwise, TORCH_INDEX may name a mirror.
@@ -20,7 +20,7 @@ import pytest
 
 from tests.embeddings import models
 from tests.support.first_answer import QUESTION
-from tests.support.installations import NETWORK_FILES, NETWORK_VARIABLES, call, clean, make_repository
+from tests.support.installations import NETWORK_VARIABLES, clean, make_debian, make_repository
 
 HAS_TOOLS = os.geteuid() == 0 and shutil.which("buildah") and shutil.which("debootstrap")
 pytestmark = [
@@ -70,11 +70,7 @@ class Buildah:
 
 def make_base_image(buildah, root):
     """Make the image `base`, which reaches the package registries as this machine does."""
-    mirror = os.environ.get("DEBIAN_MIRROR", "").split()
-    packages = "--include=python3,python3-venv,ca-certificates"
-    call("debootstrap", "--variant=minbase", packages, "bookworm", root, *mirror, cwd=root.parent)
-    for name in NETWORK_FILES:
-        shutil.copyfile(Path("/", name), root / name)
+    make_debian(root)
     variables = {name: value for name, value in os.environ.items() if NETWORK_VARIABLES.fullmatch(name)}
     variables["PATH"] = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
     container = buildah.call("from", "scratch")
@@ -87,7 +83,7 @@ def choose_indexes(shared):
     """Return the build arguments that say where torch and llama.cpp come from."""
     arguments = {"DSPARK_LLAMA_INDEX": f"file://{SHARED_FOLDER}/no-wheels"}
     folders = map(Path, os.environ.get("PIP_FIND_LINKS", "").split())
-    if wheel := next((file for folder in folders for file in folder.glob("torch-*+cpu-cp311-*.whl")), None):
+    if wheel := next((file for folder in folders for file in folder.glob("torch-*+cpu-cp314-*.whl")), None):
         (shared / "torch").mkdir()
         shutil.copyfile(wheel, shared / "torch" / wheel.name)
         (shared / "torch/index.html").write_text(f'<!DOCTYPE html><a href="{wheel.name}">{wheel.name}</a>')

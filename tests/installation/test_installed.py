@@ -6,8 +6,6 @@ wheel of either first, whatever it is asked to install. Only the first resolves 
 the newest releases that are allowed, without the dev extra.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 `make reference` writes the users' page, which is in git. `make docs` adds the page of the commands that test dspark.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys

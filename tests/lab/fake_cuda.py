@@ -14,8 +14,6 @@ It uses plain torch operators, unless `TRITON_INTERPRET=1` lets Triton interpret
 `FakeCuda(is_integrated=True)` claims to share the host's RAM, as a DGX Spark does.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -4,8 +4,6 @@ As on a card, a capture fails at a call that makes the host wait, and a replay u
 that were captured. Unlike there, a capture also computes, and what it makes is not renewed by a replay.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Runs our Triton kernels on the CUDA mock. Triton reads `ENVIRONMENT` on import, so they need a new process."""
 
-from __future__ import annotations
-
 from typing import Any
 
 ENVIRONMENT = {"TRITON_INTERPRET": "1"}

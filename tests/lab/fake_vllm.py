@@ -1,7 +1,5 @@
 """Requests and batches as vLLM hands them to a speculator, for measuring and testing the plugin without vLLM."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import SimpleNamespace
 

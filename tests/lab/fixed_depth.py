@@ -1,7 +1,5 @@
 """The simplest stopping rule, which proofs compare the served ones with."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from dspark.sampling.stopping_rules import Visible

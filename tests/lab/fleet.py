@@ -4,8 +4,6 @@ It is given the times of a pass, a batch and the link. Placement, batching and q
 those are what the capacity model has to predict.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any

@@ -4,19 +4,15 @@ Invariant: a ``LocalGroup`` cannot hang in a collective: when a rank fails or le
 call.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import numpy as np
 
 from dspark.sampling.collectives import Group, Numbers
 from dspark.sampling.dyadic import Float64s, Int64s
-
-Result = TypeVar("Result")
 
 
 class GroupError(RuntimeError):
@@ -45,7 +41,7 @@ class LocalGroup:
         if self.size < 1:
             raise ValueError(f"size={self.size}; a group has at least one rank")
 
-    def run(self, work: Callable[[Group], Result]) -> list[Result]:
+    def run[Result](self, work: Callable[[Group], Result]) -> list[Result]:
         """What ``work`` returned on every rank, in rank order.
 
         Raises:

@@ -16,8 +16,6 @@ Layers:
 - *processors* (``Rules`` .. ``survivors``): which logits a row is made of, and which ids it keeps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction

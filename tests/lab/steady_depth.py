@@ -6,8 +6,6 @@ requests, and confidences still stop rounds early. Drafting counts as free, even
 gets the rounds in which it promises more than the drafter. Pauses have a series of their own (`proof.pauses`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace

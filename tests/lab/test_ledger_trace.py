@@ -1,7 +1,5 @@
 """Ledger events: what the watches see of real connections, and what the trace checker lets pass."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import count

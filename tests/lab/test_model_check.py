@@ -1,7 +1,5 @@
 """The models hold, planted bugs are found in them, and traces are judged as the models are."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -5,9 +5,6 @@ pair, whose rate a token bucket limits. Many kernels lack netem, so latency come
 between which a thread delays each packet. Rate and latency can both change under open connections.
 """
 
-from __future__ import annotations
-
-import ctypes
 import json
 import os
 import select
@@ -27,7 +24,6 @@ BURST_BYTES = 3100
 _CABLE = "cable"
 _DETOUR = "detour"
 _CURRENT_NAMESPACE = "/proc/thread-self/ns/net"
-_CLONE_NEWNET = 0x40000000
 _TUNSETIFF = 0x400454CA
 _TUNSETOFFLOAD = 0x400454D0
 _TUN_FLAGS = 0x5001
@@ -58,7 +54,7 @@ class Machine:
     def __init__(self, address: str, stack: ExitStack) -> None:
         self.address = address
         with _restore_namespace():
-            _call_libc("unshare", _CLONE_NEWNET)
+            os.unshare(os.CLONE_NEWNET)
             self.descriptor = os.open(_CURRENT_NAMESPACE, os.O_RDONLY)
         stack.callback(os.close, self.descriptor)
 
@@ -66,7 +62,7 @@ class Machine:
     def enter(self) -> Iterator[None]:
         """Move this thread here for the block. The sockets, threads and processes that it creates stay here."""
         with _restore_namespace():
-            _call_libc("setns", self.descriptor, _CLONE_NEWNET)
+            os.setns(self.descriptor, os.CLONE_NEWNET)
             yield
 
     def run(self, command: str) -> str:
@@ -168,11 +164,4 @@ def _restore_namespace() -> Iterator[None]:
         try:
             yield
         finally:
-            _call_libc("setns", original.fileno(), _CLONE_NEWNET)
-
-
-def _call_libc(function: str, *arguments: int) -> None:
-    """Call `setns` or `unshare`, which `os` has only from Python 3.12 on. Raises OSError."""
-    if getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments):
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
+            os.setns(original.fileno(), os.CLONE_NEWNET)

@@ -42,7 +42,7 @@ def set_event():
 
 @dataclass
 class Role:
-    host: "Host"
+    host: Host
     number: int
     words: list
     weights: str

@@ -1,7 +1,5 @@
 """Targets that the model tests share: tiny random ones of both families, and the embedded SmolLM2."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Chat templates in the manners of several model families, and a tokenizer that has their control tokens."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

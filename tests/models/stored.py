@@ -1,7 +1,5 @@
 """Tensors as a file would have them."""
 
-from __future__ import annotations
-
 import torch
 from gguf import GGMLQuantizationType as Kind
 from torch import Tensor

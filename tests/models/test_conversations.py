@@ -1,7 +1,5 @@
 """Conversations to ids: as transformers does it, but for control tokens that a message spells out."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

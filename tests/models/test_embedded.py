@@ -1,7 +1,5 @@
 """The shipped target, SmolLM2-135M-Instruct from its GGUF, against independent paths: weights, logits, greedy text."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import cast

@@ -1,7 +1,5 @@
 """Safetensors files read in place: the library's own tensors, and files that are broken."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

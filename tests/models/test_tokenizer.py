@@ -1,7 +1,5 @@
 """Text to ids and back, byte for byte; special tokens; chat templates."""
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

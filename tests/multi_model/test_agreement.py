@@ -121,7 +121,7 @@ def dspark(*words):
 def none_if_refused(ask):
     try:
         return ask()
-    except (UserError, ChatError, KeyError):
+    except UserError, ChatError, KeyError:
         return None
 
 

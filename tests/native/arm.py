@@ -1,4 +1,4 @@
-"""Commands that run programs for ARM in QEMU, among them the Python that `install_arm_python.sh` unpacks."""
+"""Commands that run programs for ARM in QEMU, among them the Python that `install_arm_python.sh` installs."""
 
 import os
 import shutil
@@ -11,7 +11,8 @@ from tests.native.compiler import ROOT
 COMPILER = "aarch64-linux-gnu-gcc"
 EMULATOR = "qemu-aarch64"
 FOLDER = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "dspark", "arm-python")
-PYTHON = FOLDER / "usr" / "bin" / "python3"
+PYTHON = FOLDER / "python" / "bin" / "python3"
+C_LIBRARY_ROOT = "/usr/aarch64-linux-gnu"
 
 needs_emulation = pytest.mark.skipif(
     not (shutil.which(COMPILER) and shutil.which(EMULATOR) and PYTHON.exists()),
@@ -20,7 +21,7 @@ needs_emulation = pytest.mark.skipif(
 
 
 def emulator(cpu):
-    return [EMULATOR, "-L", FOLDER, "-cpu", cpu]
+    return [EMULATOR, "-L", C_LIBRARY_ROOT, "-cpu", cpu]
 
 
 def python(cpu, installation=None):

@@ -1,7 +1,5 @@
 """Building the kernels of rows for a test, with the flags of the package and every warning an error."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

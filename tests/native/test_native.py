@@ -1,7 +1,5 @@
 """The C kernels against the numpy code they stand in for: equal bits and equal refusals, on every input."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import numpy as np

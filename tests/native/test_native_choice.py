@@ -1,7 +1,5 @@
 """Whether the C kernels are used: the environment, the file beside the package, and what it was built from."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import subprocess

@@ -106,7 +106,7 @@ def test_a_division_is_found_exactly_if_some_cut_fits(seed):
             return needed_bytes <= capacity.free_bytes and sum(one.file_bytes for one in own) <= capacity.disk_bytes
 
         all_cuts = combinations(range(1, 7), len(guests))
-        fits = any(all(map(holds, capacities, pairwise([0, *cuts, 7]))) for cuts in all_cuts)
+        fits = any(all(map(holds, capacities, pairwise([0, *cuts, 7]), strict=True)) for cuts in all_cuts)
         assert can_hold(costs, capacities, shape) == divide_layers(costs, capacities, shape).fits == fits
         verdicts.add(fits)
     assert verdicts == {True, False}

@@ -85,7 +85,7 @@ def ready_again(url, epoch):
     for _ in range(2400):
         try:
             response = httpx.get(f"{url}/ready", timeout=120)
-        except (httpx.RemoteProtocolError, httpx.ReadError):
+        except httpx.RemoteProtocolError, httpx.ReadError:
             continue
         assert response.status_code in (200, 503)
         assert "engine" in response.json()

@@ -9,8 +9,6 @@ mutator as often as by libFuzzer's own. An escape ends the run, and libFuzzer wr
 module: pytest does not collect it, and CI does not need atheris.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The pair of connections that most protocol tests start from."""
 
-from __future__ import annotations
-
 import pytest
 from wire_pairs import Pair, connect
 

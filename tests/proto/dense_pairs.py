@@ -1,7 +1,5 @@
 """Connections and replies with dense rows."""
 
-from __future__ import annotations
-
 from array import array
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Captures: the file, the recording transports, and the explanation of frames."""
 
-from __future__ import annotations
-
 import json
 import os
 import struct

@@ -1,7 +1,5 @@
 """The man in the middle: faithful without rules, and each fault is what it says, between our own peers."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

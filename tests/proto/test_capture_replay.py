@@ -1,7 +1,5 @@
 """Replay: the verifier's side of a capture against our own drafter, and against drafters that answer otherwise."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The codec pipe: the reference testee is right about every vector, and wrong or dead testees are found out."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -3,8 +3,6 @@
 The whole gallery is run by `dspark conformance selftest`; here are all decoders, and one case for each of some peers.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Ids of cases are for ever: none vanishes, none changes its meaning, and new ones are written down."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

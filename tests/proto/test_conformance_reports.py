@@ -1,7 +1,5 @@
 """Reports, exit codes and known failures of the conformance harness."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

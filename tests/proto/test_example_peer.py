@@ -1,7 +1,5 @@
 """The example peer, which shares no code with the package: every case of its roles, and our verifier over ZeroMQ."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import os

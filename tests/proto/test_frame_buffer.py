@@ -1,7 +1,5 @@
 """Frames out of a byte stream: cut anywhere, checked before memory is taken, and never more memory than allowed."""
 
-from __future__ import annotations
-
 import ctypes
 
 import pytest

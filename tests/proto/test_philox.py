@@ -1,7 +1,5 @@
 """The harness's draws are the standard's: the example of SPEC.md, and the serving path's own code."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Small text files: however they were saved they mean the same, and what cannot be read says how to save it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The second decoder and the package's codec agree on every vector, and on damaged ones."""
 
-from __future__ import annotations
-
 import ast
 import json
 import random

@@ -1,7 +1,5 @@
 """Challenge and response in HELLO: who proves what, when, and what a side without the secret learns (nothing)."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """When a wait spins: the policy against clocks that are made up, and the ends of the transports that obey it."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import random

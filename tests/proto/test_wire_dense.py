@@ -1,7 +1,5 @@
 """Dense rows and confidences: negotiated in HELLO, asked for in OPEN, carried by one or several ROWs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Version 2.2: token ids beside the tap behind the final norm, and what other peers are told."""
 
-from __future__ import annotations
-
 import pytest
 from wire_pairs import (
     ANCHOR,

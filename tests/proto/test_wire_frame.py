@@ -1,7 +1,5 @@
 """Prefix, control profile, descriptors, padding: what a receiver accepts, and the one code for each fault."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ Small and the same on every run; `dspark fuzz` and `atheris_frames.py` are for l
 is tested in `test_wire_fuzz_oracle.py`.
 """
 
-from __future__ import annotations
-
 import struct
 from functools import cache
 

@@ -4,8 +4,6 @@ Hypothesis chooses the callers' calls and what becomes of each frame; every fram
 holds the connections to the fuzzer's invariants, and every run ends with its liveness probe.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from hypothesis import HealthCheck, settings

@@ -1,7 +1,5 @@
 """The fuzzer itself: its frames, its mutations, and that every kind of escape is seen when it happens."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the fuzzer has found in the connections, each as its smallest frame."""
 
-from __future__ import annotations
-
 import tracemalloc
 from dataclasses import replace
 

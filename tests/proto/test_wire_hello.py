@@ -1,7 +1,5 @@
 """HELLO, ACCEPT, REJECT: the compatibility hash, the minimum rule, bounds, and reconnection."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from hashlib import sha256
 from typing import Any

@@ -1,7 +1,5 @@
 """The core imports nothing that reads a clock, opens a socket, draws a number or starts a task."""
 
-from __future__ import annotations
-
 import ast
 import re
 import sys
@@ -13,7 +11,6 @@ import dspark_proto
 
 PACKAGE = Path(dspark_proto.__file__).parent
 ALLOWED = {
-    "__future__",
     "collections",
     "crc32c",
     "dataclasses",

@@ -1,8 +1,6 @@
 """Rows that a transport receives straight into leased staging: the same events, errors and counters as of any others,
 and a block that is not leased again while somebody may write into it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Dense rounds over real connections: q comes to lie in the leased block without a copy, also after a broken link."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Frames that a drafter rarely sees: of the wrong direction, with a key too many, with something else than a list."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

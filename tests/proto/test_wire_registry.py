@@ -1,7 +1,5 @@
 """The enumerations, scopes and limits equal proto/registry.toml, in both directions."""
 
-from __future__ import annotations
-
 import tomllib
 from enum import IntEnum
 from pathlib import Path

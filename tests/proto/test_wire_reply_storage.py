@@ -1,7 +1,5 @@
 """Replies whose storage is used again, replies under CRC32C, and replies in several ROWs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Rounds and replies: both connections joined in memory, read top to bottom as a protocol."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Who may connect, and what a worker refuses to do without a secret."""
 
-from __future__ import annotations
-
 import stat
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Slots, commits, context credit and heartbeats: both connections joined in memory."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """SPEC.md against the code: generated parts, field tables, requirements, key words and the round in bytes."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

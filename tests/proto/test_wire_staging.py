@@ -1,7 +1,5 @@
 """Leases, reply layout, row crcs and the prefix digest."""
 
-from __future__ import annotations
-
 import ctypes
 import struct
 from typing import Any

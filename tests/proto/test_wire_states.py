@@ -1,7 +1,5 @@
 """The state tables of the code, and the tables and diagrams of SPEC.md, are the same and complete."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from enum import Enum

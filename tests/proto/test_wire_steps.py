@@ -1,7 +1,5 @@
 """STEP frames: their size, their retries, and the bodies of their items."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Replies that leave row by row: the frames of ``reply``, checked before the first, answered with the last."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator
 from typing import Any

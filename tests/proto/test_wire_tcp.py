@@ -1,7 +1,5 @@
 """Plain TCP and TLS with peers that do not keep the rules: garbage, silence, floods, resets, half-closed streams."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

@@ -1,7 +1,5 @@
 """The transport contract, on every transport; and a worker that is killed and restarted."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import socket

@@ -4,8 +4,6 @@ What needs the package `ucxx` is skipped without it; the contract is in test_wir
 test_wire_ucx_staging.py.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import re

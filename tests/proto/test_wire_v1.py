@@ -1,7 +1,5 @@
 """Version 1 of the exchange: who may speak it with whom, greedy sessions only, and replies that are tokens alone."""
 
-from __future__ import annotations
-
 from array import array
 from dataclasses import replace
 from typing import Any

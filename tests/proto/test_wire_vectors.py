@@ -1,7 +1,5 @@
 """The golden vectors in proto/vectors: other implementations are held to the same files."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

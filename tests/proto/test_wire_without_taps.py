@@ -1,7 +1,5 @@
 """Version 2.1: token ids in place of taps, cache scopes, and what peers of 2.0 are told."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from hashlib import sha256
 

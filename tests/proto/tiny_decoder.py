@@ -7,8 +7,6 @@ It has its own CRC32C table, subset of msgpack and check of rows. The table of f
 `read_rows` does the same for a block of q rows. The golden vectors hold it and the package's codec to each other.
 """
 
-from __future__ import annotations
-
 import struct
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """Both ends of every transport, on loopback, with keys of their own: for the tests of the transports."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 import sys

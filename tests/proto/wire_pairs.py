@@ -1,7 +1,5 @@
 """Two connections joined in memory: the fixture of the transcript tests."""
 
-from __future__ import annotations
-
 import hashlib
 from array import array
 from dataclasses import dataclass, field, replace

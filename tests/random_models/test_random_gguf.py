@@ -1,7 +1,5 @@
 """`dspark bench random-model`: sizes and formats as published, weights of a sound size, and no half file."""
 
-from __future__ import annotations
-
 import errno
 import math
 from dataclasses import replace

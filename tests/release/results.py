@@ -33,7 +33,7 @@ class Checkout:
     """None if the product itself has uncommitted changes. Two such trees may differ in anything."""
 
     @classmethod
-    def read(cls, root: Path) -> "Checkout":
+    def read(cls, root: Path) -> Checkout:
         commit = product.run_git(root, "rev-parse", "HEAD").strip()
         # The published results do not count, because the runner writes them.
         published_paths = (RESULTS_PAGE, RESULTS_DATA)
@@ -45,7 +45,7 @@ class Checkout:
     def has_product(self, digest: str | None) -> bool:
         return digest is not None and digest == self.product_digest
 
-    def merge(self, later: "Checkout") -> "Checkout":
+    def merge(self, later: Checkout) -> Checkout:
         """Return the state that a check has seen, if it began on this checkout and ended on `later`."""
         if later == self:
             return self

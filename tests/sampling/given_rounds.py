@@ -1,7 +1,5 @@
 """Rounds with chosen rows, for the rules of acceptance."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from dspark.sampling.dyadic import Int64s, Row, draw, sparse_row

@@ -1,7 +1,5 @@
 """A small target and drafter whose exact laws can be computed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from fractions import Fraction
 

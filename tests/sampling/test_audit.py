@@ -1,7 +1,5 @@
 """The draft audit: an honest reply always passes, and everything that checksums cannot see is named."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Block verification against its paper, its oracle, and token verification; the joint laws are with the proofs."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 import numpy as np

@@ -1,10 +1,7 @@
 """Local groups: order, privacy, failures that end all ranks; and the sum and the choice over parts."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
-from typing import TypeVar
 
 import numpy as np
 import pytest
@@ -15,10 +12,9 @@ from dspark.sampling.collectives import Group, split_sums
 from tests.lab.local_group import GroupError, LocalGroup
 
 SIZES = [1, 2, 3, 4]
-Result = TypeVar("Result")
 
 
-def run(size: int, work: Callable[[Group], Result]) -> list[Result]:
+def run[Result](size: int, work: Callable[[Group], Result]) -> list[Result]:
     """``LocalGroup.run`` under a watchdog: a group that hangs fails its test instead of stopping the suite."""
     outcome: list[list[Result] | BaseException] = []
 

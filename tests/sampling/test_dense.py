@@ -1,7 +1,5 @@
 """Dense rows: equal to sparse rows over everything, read back from the wire as sent, and refused when malformed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from fractions import Fraction

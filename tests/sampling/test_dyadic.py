@@ -1,7 +1,5 @@
 """Proposal rows against the oracle: allocation, support, ties, the draw law, and refusals."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from fractions import Fraction
 

@@ -1,7 +1,5 @@
 """The exponential function against exact arithmetic: how near, where it ends, and that C and numpy agree."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from decimal import Context, Decimal
 

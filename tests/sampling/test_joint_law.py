@@ -1,7 +1,5 @@
 """Tier 0: the joint law of several tokens equals the target's, exactly, and no mutant of the step has it."""
 
-from __future__ import annotations
-
 from bisect import bisect
 from fractions import Fraction
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The match lane: every committed token is the target's own sample, whatever was drafted, admitted or discarded."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from fractions import Fraction

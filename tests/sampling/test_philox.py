@@ -1,7 +1,5 @@
 """The random number ABI: Random123 known answers, injective fields, bounds, word order."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

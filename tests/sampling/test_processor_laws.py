@@ -5,8 +5,6 @@ production path: states that advance over the drafts of a block and start again 
 rejection. One state object per prefix, and one row per state, serve every branch of the enumeration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Target processors against the oracle: edits, order, ties, survivors, temperature 0, and refusals."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from fractions import Fraction

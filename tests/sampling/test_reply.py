@@ -1,7 +1,5 @@
 """Rows on the wire: what is packed is what is read, and every malformed reply is refused with its code."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 

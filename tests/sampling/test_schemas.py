@@ -124,7 +124,7 @@ class Square(BaseModel):
 
 class Tree(BaseModel):
     title: str
-    children: list["Tree"] = []
+    children: list[Tree] = []
 
 
 class Pair(NamedTuple):

@@ -3,8 +3,6 @@
 Each test runs the production verification step; only who decides the depth differs.
 """
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 import pytest

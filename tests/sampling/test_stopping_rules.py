@@ -3,8 +3,6 @@
 The verification step is the production one throughout; confidences are functions of the drafts before a position.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field

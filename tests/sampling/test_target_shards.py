@@ -1,7 +1,5 @@
 """Rows and rounds over shards equal the whole row's, token for token, in few exchanges."""
 
-from __future__ import annotations
-
 import zlib
 from types import SimpleNamespace
 

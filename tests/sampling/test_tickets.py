@@ -1,7 +1,5 @@
 """Target tickets, acceptance, residual and choice against the oracle, at the edges of the integers."""
 
-from __future__ import annotations
-
 from decimal import Context, Decimal
 from fractions import Fraction
 

@@ -1,7 +1,5 @@
 """Tier 1: the verification round equals the oracle, decision for decision, on the same random integers."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

@@ -1,7 +1,5 @@
 """The speculative path in one thread (`tests.support.rig`), as fixtures."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

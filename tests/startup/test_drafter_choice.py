@@ -1,7 +1,5 @@
 """Which kind a drafter is, which models fit a target, and what drafts when nobody says."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """`--speculative-config`: parsing, resolution against a target, and identities of the pair."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

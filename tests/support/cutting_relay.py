@@ -1,7 +1,5 @@
 """A relay in front of a real worker that passes bytes up to a point, and then does what a bad peer or network does."""
 
-from __future__ import annotations
-
 import select
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Ways into a worker's drafting for tests: a chain over a given block, and a worker whose proposals are changed."""
 
-from __future__ import annotations
-
 import copy
 from types import SimpleNamespace
 

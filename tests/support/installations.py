@@ -46,3 +46,19 @@ def make_repository(folder: Path) -> Path:
 def commit_all(repository: Path) -> None:
     call("git", "add", "--all", cwd=repository)
     call("git", "-c", "user.name=test", "-c", "user.email=test", "commit", "--quiet", "-m", "all", cwd=repository)
+
+
+def make_debian(root, *packages):
+    """Install a new Debian 12 in `root`, with conda-forge's Python, because Debian's is too old for dspark.
+
+    DEBIAN_MIRROR names another mirror than debootstrap's default.
+    """
+    mirror = os.environ.get("DEBIAN_MIRROR", "").split()
+    include = ",".join(["--include=ca-certificates", *packages])
+    call("debootstrap", "--variant=minbase", include, "bookworm", root, *mirror, cwd=root.parent)
+    python = "python=" + (ROOT / ".python-version").read_text().strip()
+    prefixes = ["--prefix", root / "opt/python", "--relocate-prefix", "/opt/python"]
+    call("micromamba", "create", "--yes", *prefixes, "--channel", "conda-forge", python, cwd=root.parent)
+    (root / "usr/bin/python3").symlink_to("/opt/python/bin/python3")
+    for name in NETWORK_FILES:
+        shutil.copyfile(Path("/", name), root / name)

@@ -1,7 +1,5 @@
 """Keys of both ends of a link, made anew for a test: CURVE pairs, and certificates of a private authority."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

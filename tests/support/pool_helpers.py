@@ -1,7 +1,5 @@
 """What the tests of a pool do to it: requests that run, workers that die or fall silent, and what must hold then."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

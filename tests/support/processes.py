@@ -1,7 +1,5 @@
 """Processes that tests start, and waiting for what they do. Each is ended by its own process id."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess
@@ -12,11 +10,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 ROOT = Path(__file__).resolve().parents[2]
 START_S = 90.0
-T = TypeVar("T")
 
 
 @dataclass
@@ -62,7 +58,7 @@ def child(*arguments: str) -> Iterator[WatchedProcess]:
         reader.join(5)
 
 
-def wait_until(condition: Callable[[], T], timeout_s: float = 60.0, interval_s: float = 0.02) -> T:
+def wait_until[T](condition: Callable[[], T], timeout_s: float = 60.0, interval_s: float = 0.02) -> T:
     """Poll `condition` until it returns a true value, and return that value."""
     deadline = time.monotonic() + timeout_s
     while not (result := condition()):
@@ -71,7 +67,7 @@ def wait_until(condition: Callable[[], T], timeout_s: float = 60.0, interval_s: 
     return result
 
 
-async def wait_until_async(condition: Callable[[], T], timeout_s: float = 60.0, interval_s: float = 0.005) -> T:
+async def wait_until_async[T](condition: Callable[[], T], timeout_s: float = 60.0, interval_s: float = 0.005) -> T:
     """Poll `condition` as `wait_until` does, and let the event loop run meanwhile."""
     deadline = time.monotonic() + timeout_s
     while not (result := condition()):

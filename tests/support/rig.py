@@ -4,8 +4,6 @@
 `CLOCK`, so heartbeats and deadlines fall into the same turn on every machine. Tests drive `engine.step()` themselves.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@
 `--spin` keeps a core busy from the start on; `--cached` says that it took the prompt from a cache.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Where a target comes from: what opens, what is refused, what its identity covers, what a checkpoint must hold."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import replace

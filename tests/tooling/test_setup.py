@@ -27,11 +27,10 @@ PYTHON = f"""case "$*" in
 esac
 case "$*" in
     *"pip --version") [ -z "$NO_PIP" ];;
-    *--no-index*) [ -n "$ON_DISK" ];;
     *--index-url*) [ -z "$OFFLINE" ];;
     *" -e ."*) [ -z "$BUILD_FAILS" ];;
 esac"""
-DISK, INDEX, USUAL = "--no-index torch==", "--index-url file:///cpu torch>=", "--no-compile torch>="
+INDEX, USUAL = "--index-url file:///cpu torch>=", "--no-compile torch>="
 
 
 @pytest.fixture
@@ -53,7 +52,7 @@ def make(tmp_path):
 
 @pytest.mark.parametrize(
     ("machine", "tries"),
-    [({"ON_DISK": "1"}, [DISK]), ({}, [DISK, INDEX]), ({"GPU": "1"}, [USUAL]), ({"SYSTEM": "Darwin"}, ["deps torch"])],
+    [({}, [INDEX]), ({"GPU": "1"}, [USUAL]), ({"SYSTEM": "Darwin"}, ["deps torch"])],
 )
 def test_torch_fits_the_machine(make, machine, tries):
     result = make("setup", **machine)
@@ -67,7 +66,7 @@ def test_behind_a_mirror_the_usual_index_serves_after_a_warning(make):
     assert result.returncode == 0
     assert "TORCH_INDEX" in result.stderr
     assert "3 GB" in result.stderr
-    assert "--no-compile torch==2.13.0\n" in result.stdout
+    assert f"--no-compile {packages.TORCH}\n" in result.stdout
 
 
 def test_torch_and_test_tools_come_only_when_they_are_asked_for(make, tmp_path):
@@ -122,10 +121,10 @@ def test_an_unoptimised_python_yields_to_the_systems(tmp_path, usual, system, na
 @pytest.mark.parametrize(
     ("new_python", "named", "said"),
     [
-        ("python3.12", "", "venv by python3.12"),
+        ("python3.14", "", "venv by python3.14"),
         ("managed", "", "venv by managed"),
         ("elsewhere", "", "python3 is Python 3.9.6.\nInstall one with"),
-        ("python3.12", "python3", "python3 is Python 3.9.6"),
+        ("python3.14", "python3", "python3 is Python 3.9.6"),
     ],
 )
 def test_a_mac_s_old_python_yields_to_a_newer_one_unless_it_is_named(tmp_path, new_python, named, said):
@@ -151,6 +150,18 @@ def test_on_a_mac_dspark_is_found_without_the_pth_file_that_icloud_hides(make, t
     subprocess.run([python, ROOT / "deploy" / "import_stubs.py"], check=True)
     program = "import dspark.errors, dspark_spark; print(dspark.errors.__file__)"
     assert subprocess.check_output([python, "-I", "-c", program], text=True) == f"{ROOT}/dspark/errors.py\n"
+
+
+def test_an_environment_of_an_older_python_is_refused_with_the_remedy(tmp_path):
+    old_python = tmp_path / "bin" / "python"
+    old_python.parent.mkdir()
+    old_python.write_text('#!/bin/sh\n[ "$1" = --version ] && echo Python 3.11.7\n')
+    old_python.chmod(0o755)
+    environment = {"PATH": os.environ["PATH"], "PYTHON": sys.executable}
+    result = subprocess.run([ROOT / "deploy" / "setup.sh", tmp_path], env=environment, capture_output=True, text=True)
+    assert result.returncode == 1
+    assert "has Python 3.11.7" in result.stderr
+    assert "make clean" in result.stderr
 
 
 def test_an_environment_without_pip_is_made_again(make):
@@ -252,15 +263,17 @@ def test_the_ucx_extra_takes_the_cuda_of_torch_and_vllm():
     [
         ("Containerfile", {"TORCH": "cu130"}, "ucx"),
         ("Containerfile", {"TORCH": "cu128"}, "ucx-cu12"),
-        ("Containerfile.vllm", {"CUDA_VERSION": "13.0.2"}, "ucx"),
-        ("Containerfile.vllm", {"CUDA_VERSION": "12.9.1"}, "ucx-cu12"),
+        ("Containerfile.vllm", {}, "vllm,ucx"),
     ],
 )
 def test_images_have_the_ucxx_of_their_cuda_and_a_ucx_with_verbs(file, machine, extra):
     text = (ROOT / "deploy" / "containers" / file).read_text().replace("\\\n", "")
-    step = 'pip() { echo "$@"; }; python3() { echo "$@"; }; dspark() { :; }; ' + re.search(r"case .* esac .*", text)[0]
+    step = (
+        'pip() { echo "$@"; }; python3() { echo "$@"; }; dspark() { :; }; '
+        + re.search(r"(case .* esac|python3 -m pip) .*", text)[0]
+    )
     assert f" /src[{extra}]\n" in subprocess.check_output(["/bin/sh", "-c", step], env=machine, text=True)
-    assert extra in EXTRAS
+    assert set(extra.split(",")) <= EXTRAS.keys()
     last_stage = text.rpartition("\nFROM ")[2]
     assert all(part in last_stage for part in ("--from=ucx", "ldconfig", "RAPIDS_LIBUCX_PREFER_SYSTEM_LIBRARY=true"))
     assert "!" + re.search(r"COPY (\S+build-ucx.sh)", text)[1] in (ROOT / ".dockerignore").read_text().split()

@@ -1,7 +1,5 @@
 """House rules that a machine can check, over every tracked Python file and the includes of the kernels."""
 
-from __future__ import annotations
-
 import ast
 import gc
 import re

@@ -1,7 +1,5 @@
 """A tiny target and a small corpus that it wrote, shared by the training tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The corpus that a target writes for itself: what a sequence holds, interruption, resumption, refusals."""
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Batches of blocks: anchors, labels, teacher rows, padding; the reduced vocabulary; the held-out part."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The loss on the teacher's likeliest tokens against the formula on whole rows."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

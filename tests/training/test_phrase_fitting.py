@@ -1,7 +1,5 @@
 """Phrases from a corpus: what goes into their text, and that a worker drafts as the fit has judged."""
 
-from __future__ import annotations
-
 from array import array
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """`dspark train` on a tiny target: every stage, interrupted and resumed; the checkpoint and the report it leaves."""
 
-from __future__ import annotations
-
 import base64
 import csv
 import json

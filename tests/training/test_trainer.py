@@ -1,7 +1,5 @@
 """One training run: what it starts from, what a block may see, exact resumption, and that it learns."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 

@@ -55,7 +55,7 @@ def test_the_build_asks_for_zig_and_packs_what_that_writes(wine):
     paths = {"PYTHONPATH": f"{wine.path(folder)};{wine.path(ROOT / 'cpu')}", "PYTHONDONTWRITEBYTECODE": "1"}
     assert "['ziglang==" in wine.run("-c", hooks, **paths)
     with zipfile.ZipFile(*folder.glob("dspark_cpu-*-win_amd64.whl")) as wheel:
-        assert b"'x86_64-windows-gnu'" in wheel.read("dspark/native/_step.cp312-win_amd64.pyd")
+        assert b"'x86_64-windows-gnu'" in wheel.read("dspark/native/_step.cp314-win_amd64.pyd")
 
 
 def test_every_module_of_the_path_imports(wine):

@@ -1,7 +1,5 @@
 """What one chain draws: rows by lane and support, and confidences that were fixed before the draw."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import replace
 from typing import Any

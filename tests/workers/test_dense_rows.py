@@ -1,7 +1,5 @@
 """A worker that was asked for dense rows: what travels is the row of the draw, for that request alone."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Where a worker and the endpoint listen, and what they say when that is not where they were meant to."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What leaves a worker when: small replies together, large ones while they are made, nothing behind a gap."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The serving drafter computes what the training drafter was trained to compute, whatever its cache held before."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """The worker's promise: it serves many verifiers, refuses what it cannot do, and nothing that arrives ends it."""
 
-from __future__ import annotations
-
 import random
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A verifier that talks to a worker in memory."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

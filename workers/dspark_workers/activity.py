@@ -3,8 +3,6 @@
 A thread reads the worker's counters once a second, so a round pays nothing for it.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import deque

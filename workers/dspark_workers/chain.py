@@ -13,8 +13,6 @@ a round are therefore fixed before its first draw. Until then a chain takes the 
 without drawing, and may end early, as in any mode. The other modes are exact at any timing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf, isnan, tanh

@@ -4,8 +4,6 @@ This serves a packed drafter with phrases. The loop in Python serves the other d
 rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dspark.drafters.answers.recall import Recall

@@ -23,8 +23,6 @@ its draws run in graphs, and the ranks merge their best logits from GPU to GPU. 
 `--stop-below` afterwards, unless the request is sampled without a seed.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from functools import partial

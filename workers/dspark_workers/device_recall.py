@@ -8,8 +8,6 @@ The rule is that of `native/answers.c`: a candidate's probability p becomes p * 
 the draft vocabulary is left out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

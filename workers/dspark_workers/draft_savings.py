@@ -10,8 +10,6 @@ share of a round.
 - Guesses need a single request, and a dense model with neither a recurrent state nor a short sliding window.
 """
 
-from __future__ import annotations
-
 from math import prod
 
 from gguf import GGMLQuantizationType

@@ -3,8 +3,6 @@
 They read the worker's counters when somebody asks, so a round pays nothing for them.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import socket

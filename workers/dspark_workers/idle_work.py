@@ -1,7 +1,5 @@
 """Background work between STEPs, in short slices: first the prefill of prompts, then working ahead."""
 
-from __future__ import annotations
-
 import math
 import socket
 import time

@@ -5,8 +5,6 @@ and runs a step when the verifier polls for a reply. It therefore never competes
 threads it uses.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -7,8 +7,6 @@ A state slot is either free or belongs to one lease. If none is free, or a reque
 lease has no state slot, and gets no drafts until the verifier sends RESET. Other leases are not affected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """What a worker keeps of each verifier, and of each of its requests."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from dspark.drafters.answers.recall import Answer

@@ -1,7 +1,5 @@
 """What a worker tells its operator: counters, and log lines about its verifiers."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable

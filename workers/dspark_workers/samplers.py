@@ -1,7 +1,5 @@
 """Chooses the sampler for a drafter, according to where its logits are computed."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from dspark.drafters.answers.recall import Recall

@@ -4,8 +4,6 @@ SIGTERM drains (verifiers are told, running steps are answered) and ends; a seco
 the socket, so an idle worker costs nothing.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import signal

@@ -10,8 +10,6 @@ Taps are the target's hidden states. The "opening" is a text's first few positio
 attention sinks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -10,8 +10,6 @@ other. A verifier that is gone leaves no state. No frame and no failing request 
 what it cannot do. A draining worker finishes open requests and accepts no new ones.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from typing import cast

@@ -1,7 +1,5 @@
 """An answer as it is collected from a stream's events, with its line of statistics and the verdict of `/compare`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ Invariant: an argument that is a file's path is attached, is the model, or is re
 question.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence, Set

@@ -8,8 +8,6 @@ Invariants:
   named it for `UNUSED_GRACE_S`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Reads the images and text files that the user attaches to a question."""
 
-from __future__ import annotations
-
 import base64
 import os
 import re

@@ -1,7 +1,5 @@
 """What `dspark chat` asks of an endpoint: plain HTTP and server-sent events, over the standard library."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re
@@ -98,7 +96,7 @@ class Client:
         with self._response("GET", f"/ready{self._model_query}") as response:
             return dict(json.loads(response.read())["engine"])
 
-    def stream(self, fields: Mapping[str, object]) -> Generator[dict[str, Any], None, None]:
+    def stream(self, fields: Mapping[str, object]) -> Generator[dict[str, Any]]:
         """Events of one chat completion; closing the iterator closes the connection. Fields of None are not sent."""
         body = {
             "model": self.model(),
@@ -171,5 +169,5 @@ def _refusal(status: int, body: bytes) -> ChatError:
     try:
         error = json.loads(body)["error"]
         return ChatError(f"{status}: {error['message']}", error.get("code"))
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return ChatError(f"{status}: {body[:200].decode(errors='replace')}")

@@ -1,7 +1,5 @@
 """A conversation with a running endpoint: it asks questions, shows the answers, and keeps the turns."""
 
-from __future__ import annotations
-
 import secrets
 import shlex
 from collections.abc import Callable, Sequence

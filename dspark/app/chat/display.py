@@ -1,7 +1,5 @@
 """Shows a conversation. Answers go to standard output. Reasoning, statistics, notes and errors go to standard error."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Mapping
 from contextlib import closing

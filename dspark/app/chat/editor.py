@@ -1,7 +1,5 @@
 """The line editor of `dspark chat`, in which a pasted block is one question."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -4,8 +4,6 @@ Turns are dropped only once the server has refused the prompt or has run out of 
 tokenizer. A refusal is cheap, because it comes before any forward pass. The chat page follows the same rules.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import closing
@@ -47,7 +45,7 @@ class Exchange:
     shows_prefill: bool = True
     answer: Answer = field(default_factory=Answer)
 
-    def stream(self, fields: Mapping[str, object]) -> Generator[Piece, None, None]:
+    def stream(self, fields: Mapping[str, object]) -> Generator[Piece]:
         """Yield the answer's pieces, and collect them in `answer`. Every request gets `fields`. Raises ChatError."""
         if self.history.max_context:
             self._restore_turns_if_context_grew(self.client.max_context())

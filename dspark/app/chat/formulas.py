@@ -4,8 +4,6 @@ A formula counts from its opening delimiter on, so that it is also right while i
 so text that is mistaken for a formula loses no character. It ends before a backtick, which leaves code to Markdown.
 """
 
-from __future__ import annotations
-
 import re
 
 from markdown_it import MarkdownIt

@@ -4,8 +4,6 @@ These classes are immutable, so a question that fails leaves the history as it w
 a saved conversation: see `saved_format.py` before you change one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple

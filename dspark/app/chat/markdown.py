@@ -4,8 +4,6 @@ The text may be unfinished, so a layout also says which of its lines no further 
 in `dspark_spark/ui/markdown.mjs`, with the same parser.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect
 from collections.abc import Iterator

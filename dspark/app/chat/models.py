@@ -5,8 +5,6 @@ keeps the name that `model_names.resolve` gives the model, wherever this machine
 Failing that, it keeps the digest of their path, which a server of several models puts into each card.
 """
 
-from __future__ import annotations
-
 import glob
 import os
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 chardet detects any encoding other than UTF-8. For a legacy code page, a note names its guess.
 """
 
-from __future__ import annotations
-
 import codecs
 import errno
 import os
@@ -17,7 +15,6 @@ from collections.abc import Iterator
 
 from dspark.app.console import note
 from dspark.errors import UserError
-from dspark.process.queues import get_within
 
 MAX_INPUT_BYTES = 16 << 20
 """A bound far above any model's context, so that an endless pipe cannot fill the memory."""
@@ -34,7 +31,7 @@ def may_have_text() -> bool:
     try:
         descriptor = sys.stdin.fileno()
         is_socket = stat.S_ISSOCK(os.fstat(descriptor).st_mode)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     if os.isatty(descriptor):
         return False
@@ -49,7 +46,7 @@ def may_have_text() -> bool:
     # Windows cannot poll a pipe, so a thread waits for it.
     threading.Thread(target=read_first_byte, daemon=True).start()
     try:
-        return bool(get_within(first_byte, _END_OF_PIPE_TIMEOUT_S))
+        return bool(first_byte.get(timeout=_END_OF_PIPE_TIMEOUT_S))
     except queue.Empty:
         return not is_socket  # Node gives each child a socket that stays open, while a shell's `|` makes a pipe
 

@@ -1,7 +1,5 @@
 """Shows the progress of a long prefill in one line on standard error, which is erased before the answer begins."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Builds one question from the words of a command line and from piped text."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

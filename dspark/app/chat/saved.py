@@ -8,8 +8,6 @@ Invariants:
 - No two conversations get names that differ only in case or in Unicode normal form.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

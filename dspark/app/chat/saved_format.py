@@ -5,8 +5,6 @@ content. In format 2 it has only its `digest`, under which `attachment_store.py`
 format is refused, and so is never rewritten.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -87,5 +85,5 @@ def _parse_json(content: bytes) -> Any:
     try:
         # A file of format 1 can have hundreds of MiB, which `json` would first copy into a string of 1 to 4 times that.
         return msgspec.json.decode(content)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return json.loads(content)  # it also reads UTF-16, a byte order mark and a lone surrogate

@@ -1,7 +1,5 @@
 """Shows reasoning or an answer while it streams: as Markdown on a terminal, and as raw text anywhere else."""
 
-from __future__ import annotations
-
 import sys
 import time
 from contextlib import AbstractContextManager, nullcontext

@@ -1,7 +1,5 @@
 """Runs a conversation from start to exit status: for one question, for piped lines, or at a terminal."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

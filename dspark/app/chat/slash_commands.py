@@ -1,7 +1,5 @@
 """Tells a chat's commands, such as `/save`, from its questions, and runs them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

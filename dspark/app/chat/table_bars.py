@@ -4,8 +4,6 @@ The parser splits a row at every bar before any inline rule sees it. So these ba
 The page has the same rules in `dspark_spark/ui/table_bars.mjs`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

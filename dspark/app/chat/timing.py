@@ -4,8 +4,6 @@ The wait has the model's loading, the queue and the prefill. The tokens of a str
 the wait, so they do not count as decoded, however many they are. The page has the same rules in `ui/timing.mjs`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any

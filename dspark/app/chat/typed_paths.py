@@ -1,7 +1,5 @@
 """Finds files in typed text. A terminal quotes or escapes the path of a file that is dragged into it."""
 
-from __future__ import annotations
-
 import glob
 import os
 import re

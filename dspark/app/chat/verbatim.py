@@ -34,8 +34,6 @@ This code loses signs, because it looks like Markdown:
 - A heading, a quote or a list: `# comment`, `> out.txt` or `- 3` at the start of a line.
 """
 
-from __future__ import annotations
-
 import re
 
 from markdown_it import MarkdownIt

@@ -1,7 +1,5 @@
 """Implements `dspark run`, which finds or starts its server, and `dspark chat`, which is given the URL of one."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """`dspark check`: test a worker that runs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Implements `dspark launch`, `apply` and `restart` for clusters, and `status`, `logs` and `stop` also for servers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import partial

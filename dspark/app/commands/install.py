@@ -1,7 +1,5 @@
 """Implements `dspark install`."""
 
-from __future__ import annotations
-
 import re
 from enum import StrEnum
 from typing import Annotated

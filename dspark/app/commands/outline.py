@@ -1,7 +1,5 @@
 """`dspark outline`, which writes a model stub: the parts of a large target that a worker needs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """`dspark join` and `dspark pairings`: work for a server on another machine, and manage the pairings."""
 
-from __future__ import annotations
-
 import json
 import math
 from typing import TYPE_CHECKING, Annotated

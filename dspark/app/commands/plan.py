@@ -1,7 +1,5 @@
 """`dspark plan`: what a pool of workers will give, by the capacity model."""
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import fields

@@ -3,8 +3,6 @@
 `serve` runs a verifier together with its drafter. `spark` runs only the verifier, and `worker` only the drafter.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`dspark pull`, `ls` and `rm`, which manage what is on disk, and `dspark hf`, which runs the hub client's tool."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """`dspark train` and `dspark export`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, ClassVar

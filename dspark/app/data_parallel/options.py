@@ -1,7 +1,5 @@
 """Checks the options that come with --data-parallel-size, and derives those of each replica."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ This runs in a short-lived process. Choosing an engine may load torch or llama.c
 supervisor would hold that RAM and VRAM for as long as it runs.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

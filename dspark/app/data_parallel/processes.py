@@ -3,8 +3,6 @@
 Invariant: each ends by itself when the supervisor is killed.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import secrets

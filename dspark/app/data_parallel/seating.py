@@ -5,8 +5,6 @@ defaults then differ from those of the serving replicas, one request would get t
 none of those serves any more.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass

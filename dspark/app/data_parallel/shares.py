@@ -1,7 +1,5 @@
 """Divides this machine's cores and GPUs among replicas."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass

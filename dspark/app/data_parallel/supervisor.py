@@ -7,8 +7,6 @@ Invariants:
   error.
 """
 
-from __future__ import annotations
-
 import logging
 import signal
 import tempfile

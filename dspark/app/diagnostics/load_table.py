@@ -1,7 +1,5 @@
 """The load and the cache hit rate of each replica as a table, for `dspark status`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 

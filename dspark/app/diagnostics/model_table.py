@@ -3,8 +3,6 @@
 /ready needs no API key, so a server that has keys leaves out the models' names there. It lists them in its folder.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

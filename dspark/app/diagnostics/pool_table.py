@@ -1,7 +1,5 @@
 """A running endpoint's workers and alarms as a table, for `dspark status`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from http.client import HTTPException
@@ -24,7 +22,7 @@ def fetch(url: str, timeout_s: float = 2.0) -> dict[str, Any]:
     except OSError as error:
         remedy = "start `dspark serve`, or give the URL of a running endpoint"
         raise UserError(f"{url}: {error}: {remedy}") from None
-    except (HTTPException, ValueError, KeyError, TypeError):
+    except HTTPException, ValueError, KeyError, TypeError:
         raise UserError(f"{url} is not a dspark endpoint: give the URL of its ready line") from None
 
 

@@ -3,8 +3,6 @@
 It needs no model files: the check before it has learnt what the worker serves. It takes one of the worker's slots.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 The router would pass a request for /ready to any one replica. So the server lists their own URLs in its folder.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -31,7 +29,7 @@ def fetch(folder: Path, url: str) -> dict[str, Any] | None:
     """Return the facts of the endpoint at `url`, with its `replicas`. Return None if the server has no replicas."""
     try:
         replica_urls = json.loads((folder / REPLICAS_FILE).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return fetch_facts(url) | {"replicas": [fetch_facts(replica_url) for replica_url in replica_urls]}
 

@@ -1,7 +1,5 @@
 """`dspark status --watch`: look once a second, until Ctrl-C."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -5,8 +5,6 @@ placeholders and adopts one value after the other until the worker accepts. A wo
 those who have them.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from contextlib import closing
@@ -113,7 +111,7 @@ class Probe:
         try:
             value = _parsed(refusal.peer, asdict(ours)[refusal.field])
             self.offer = replace(self.offer, compatibility=replace(ours, **{refusal.field: value}))
-        except (KeyError, ValueError, LocalProtocolError):
+        except KeyError, ValueError, LocalProtocolError:
             raise CheckError("it answers, but does not say which models it serves: name them with --target") from None
 
     def _ask(self, frame: memoryview, *kinds: type) -> Any:

@@ -10,8 +10,6 @@ Invariants:
 The child is `dspark doctor --check-folder`, since the mock CUDA device follows only dspark's commands into children.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import time
 import traceback

@@ -3,8 +3,6 @@
 A check names its function instead of importing it, so the process that lists checks never touches a GPU's driver.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -4,8 +4,6 @@ A check answers with what it saw, or raises `MismatchError`. Models compute in f
 enough for the same tokens, and once more in bf16, as they are served.
 """
 
-from __future__ import annotations
-
 import itertools
 import tempfile
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 The same seed gives the same taps, texts and keys on every device, whatever is drafted, so two devices can be compared.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

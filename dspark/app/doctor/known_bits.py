@@ -4,8 +4,6 @@ A few tiny networks run a prefill and some short passes. Their logits, taps, KV 
 digests. `tests/native/bit_matrix.py` does the same for all families and formats. This needs no torch.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 

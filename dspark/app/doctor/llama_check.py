@@ -1,7 +1,5 @@
 """Checks llama.cpp's results with a tiny random MoE model in K-quants, for `doctor`, `install` and `bench report`."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from dataclasses import replace
@@ -64,7 +62,7 @@ def run(gpu: int | None) -> Iterator[tuple[str, bool, str]]:
         else:  # without dspark's kernels, llama.cpp's other implementation of attention is the only reference
             other = _results(file, Options(LLAMA, n_gpu_layers=0, flash_attn="off"))
     for name, wanted, found in zip(PASSES, on_cpu, other, strict=True):
-        logits, taps = map(_distance, found, wanted)
+        logits, taps = map(_distance, found, wanted, strict=True)
         yield (
             name,
             logits <= TOLERANCE and taps <= TOLERANCE,

@@ -1,7 +1,5 @@
 """`dspark doctor`: what this machine has, what dspark will choose on it, and what will not work."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

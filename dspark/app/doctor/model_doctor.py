@@ -1,7 +1,5 @@
 """`dspark doctor MODEL`: reads every byte of a model's files, and compares it with the hub's digests."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

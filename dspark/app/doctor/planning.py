@@ -1,7 +1,5 @@
 """Implements `dspark doctor MODEL --memory SIZE`: shows what `dspark serve` would choose on any machine."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

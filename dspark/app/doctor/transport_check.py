@@ -3,8 +3,6 @@
 Needs no model; makes keys for CURVE in a directory of its own and removes them.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import ssl

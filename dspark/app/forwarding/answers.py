@@ -1,7 +1,5 @@
 """Passes another server's answer on to the client, and ends a stream that breaks off with its API's error event."""
 
-from __future__ import annotations
-
 import msgspec
 from starlette.types import Send
 

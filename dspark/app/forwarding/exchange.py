@@ -4,8 +4,6 @@ This runs for every token on the cores that compute the next one, so it drives u
 HTTP client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterable
@@ -104,7 +102,7 @@ class Exchange(asyncio.Protocol):
         assert self._parser is not None
         try:
             self._parser.feed_data(data)
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+        except httptools.HttpParserError, httptools.HttpParserUpgrade:
             self.close()
         if self.is_stream and self._unread_bytes > _PIECE_BYTES and not self._is_paused:  # the client reads slowly
             self._is_paused = True

@@ -7,8 +7,6 @@ For NVIDIA, the newest wheel that the driver supports is tried first, and then o
 Without a GPU, or with `--backend cpu`, the CPU's wheel is tried before a build.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import re

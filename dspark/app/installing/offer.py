@@ -4,8 +4,6 @@ Nothing is asked or installed unless a person is at the terminal. `dspark run` c
 start its server, so the engines are imported only once there is somebody to ask.
 """
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 

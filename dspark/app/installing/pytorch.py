@@ -3,8 +3,6 @@
 torch's default build brings 3 GB of CUDA on Linux, and no CUDA on Windows. The others are in its makers' indexes.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import platform

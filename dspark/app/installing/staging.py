@@ -8,8 +8,6 @@ Invariants:
 - All output goes to standard error, because `dspark run` keeps standard output for the answer.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import shutil

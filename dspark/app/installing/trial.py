@@ -3,8 +3,6 @@
 If the add-on fails, the exit status is 1, and the last line of standard error says why.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """Starts `dspark serve` as a child process: in the background for `serve -d`, or privately for `dspark run`."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import secrets

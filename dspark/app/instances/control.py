@@ -1,7 +1,5 @@
 """Implements `dspark logs` and `dspark stop` for the servers of `dspark serve`."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -6,8 +6,6 @@ It kills the server if that freezes, so that its clients get an error and its me
 the server does not depend on it. The server inherits its standard streams, and with them the settings and the log.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 

@@ -5,8 +5,6 @@ after it has planned the memory. So each child begins as a bare `dspark serve` o
 its standard input after its imports. It has no effect until then, and exits if that pipe closes instead.
 """
 
-from __future__ import annotations
-
 import atexit
 import json
 import subprocess

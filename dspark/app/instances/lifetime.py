@@ -1,7 +1,5 @@
 """The server's side of being managed: it ends on `dspark stop`, or with the process that has started it."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

@@ -4,8 +4,6 @@ A file counts as the same while its size and modification time are. Links are fo
 keeps the model's files is no change. Nothing here asks the hub.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path
@@ -35,7 +33,7 @@ def is_outdated(instance: registry.Instance) -> bool:
     try:
         current = _stamp_files(instance.record.target)
         loaded = json.loads(stamps_file.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     # A further shard is no change: another program may download a vision tower that dspark has left on the hub.
     has_changed = any(current.get(name) != (stamp and _Stamp(*stamp)) for name, stamp in loaded.items())

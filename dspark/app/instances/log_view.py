@@ -1,7 +1,5 @@
 """Prints log files as they grow, across restarts of their roles."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Reads the API key of a server that this user runs here, from where its record says that it is."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from dspark.app.instances.registry import Instance

@@ -13,8 +13,6 @@ Invariants:
 - A record holds no API key.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -136,7 +134,7 @@ def known() -> list[Instance]:
     """Return all servers that have a record, the oldest first."""
     try:
         folders = sorted(_servers_root().iterdir())
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         return []
     names = {field.name for field in fields(Record)}
     instances = []

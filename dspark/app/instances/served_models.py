@@ -1,7 +1,5 @@
 """What `dspark run` and `dspark stop` ask of a server of several models: which of its models a name stands for."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -121,7 +119,7 @@ def _get(access: Access, path: str) -> dict[str, Any]:
     """Return the body of the answer, or an empty one if the server has just stopped."""
     try:
         return _request(access, path, None, TIMEOUT_S)
-    except (OSError, HTTPException, ValueError):
+    except OSError, HTTPException, ValueError:
         return {}
 
 

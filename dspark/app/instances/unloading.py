@@ -1,7 +1,5 @@
 """Implements `dspark stop MODEL` for a model that a server of several models has loaded."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from shlex import quote
 from typing import NamedTuple

@@ -10,8 +10,6 @@ them.
 Taps need no round trip of their own. Saving a prefix or a recurrent state takes about two for each remote layer.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence

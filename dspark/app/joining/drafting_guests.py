@@ -1,7 +1,5 @@
 """Presents a host's guests to the verifier, which chooses the machine that drafts."""
 
-from __future__ import annotations
-
 import logging
 from functools import cache, partial
 

@@ -9,8 +9,6 @@ Invariants:
 - No more than a piece's declared size is written, whatever a source sends.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import time

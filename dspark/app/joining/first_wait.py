@@ -1,7 +1,5 @@
 """Answers 503 while a start waits for the machines without which it cannot even plan the memory."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 The port stays closed unless a machine is paired or invited.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING

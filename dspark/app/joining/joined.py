@@ -5,8 +5,6 @@ handling those events and advancing the task. Only a different task replaces the
 while the link is down or the host restarts.
 """
 
-from __future__ import annotations
-
 import math
 import queue
 import socket
@@ -28,7 +26,6 @@ from dspark.pairing.guest import Connected, Disconnected, Event, Guest, HostChoi
 from dspark.pairing.link import Service
 from dspark.pairing.store import Store
 from dspark.process import live_line
-from dspark.process.queues import get_within
 from dspark.process.signals import exit_on_signals
 from dspark_proto.join.messages import COMPUTE, DRAFTS, Open, Status, Unused
 from dspark_proto.join.session import RefusedTask
@@ -68,7 +65,7 @@ def run(
             try:
                 while True:
                     client.step()
-            except (KeyboardInterrupt, SystemExit):
+            except KeyboardInterrupt, SystemExit:
                 client.leave()  # a second Ctrl-C interrupts this
                 raise
 
@@ -116,7 +113,7 @@ class JoinClient:
         with suppress(queue.Empty):
             while True:
                 is_idle = self._runner_steps is None
-                self._handle_event(get_within(self._events, POLL_INTERVAL_S if is_idle else 0))
+                self._handle_event(self._events.get(timeout=POLL_INTERVAL_S if is_idle else 0))
         self._follow_rank()
         self._spare_part_while_wanted()
         self.guest.set_computing(self._compute is not None and self._compute.is_computing)

@@ -4,8 +4,6 @@ Tensors of 64 KiB or more are cached, and the least recently used are evicted. T
 load, and a damaged one is sent again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 

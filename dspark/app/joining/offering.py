@@ -8,8 +8,6 @@ Invariants:
 - Files are hashed and read in background threads, never in the link's thread, which also carries the drafts.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import threading

@@ -3,8 +3,6 @@
 `serve` and `spark` use this package only through `PairedMachines`, and import it only if a machine may connect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field

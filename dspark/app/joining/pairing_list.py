@@ -1,7 +1,5 @@
 """Lists and changes the stored pairings for `dspark pairings`. A running server or guest notices within a second."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 

@@ -10,8 +10,6 @@ A guest that offers to compute is also asked to draft, until the host has measur
 part of the model meanwhile, or a guest whose part fills the cache would download that at every start.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import re

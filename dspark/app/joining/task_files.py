@@ -5,8 +5,6 @@ files in full, but of a weight file only the header, the tensors that the drafte
 worker computes the model's identity for its handshake.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 from collections.abc import Callable, Collection, Iterator

@@ -7,8 +7,6 @@ The task comes from another machine and is not trusted. So the worker cannot rea
 chat template from the task's files, and has the control characters in its output escaped.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

@@ -1,9 +1,7 @@
 """Tells a replica that starts which context and type of KV cache the replicas behind its router serve with."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from dspark.app.launcher.cluster import SPARK, Cluster, Replica, Service
 from dspark.app.launcher.likeness import Profile
@@ -27,9 +25,6 @@ class Runner(Protocol):
     def is_serving(self) -> bool: ...
 
 
-AnyRunner = TypeVar("AnyRunner", bound=Runner)
-
-
 def advise(runner: Runner, runners: Iterable[Runner], wanted: Cluster | None = None) -> Advice:
     """Return the advice for a replica that is about to start among these `runners`, in a rollout towards `wanted`."""
     service = runner.replica.service
@@ -42,7 +37,7 @@ def advise(runner: Runner, runners: Iterable[Runner], wanted: Cluster | None = N
     return Advice.from_facts([peer.engine for peer in peers], earlier_facts)
 
 
-def list_serving(runners: Iterable[AnyRunner]) -> list[AnyRunner]:
+def list_serving[AnyRunner: Runner](runners: Iterable[AnyRunner]) -> list[AnyRunner]:
     """Return the replicas that get the router's requests, or are about to."""
     return [one for one in runners if one.seat is not None and one.is_serving and one.listed and not one.objection]
 

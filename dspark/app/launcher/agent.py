@@ -5,8 +5,6 @@ shell. It decides nothing. When its session with the launcher ends, it ends its 
 `agent_session` says when that is.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -10,8 +10,6 @@ stdio and a Unix socket of the first. Nothing is lost or done twice across conne
 - The launcher repeats the calls that have no answer. Their ids rise, so the agent skips those that it has had.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import os
@@ -180,7 +178,7 @@ class Session:
                 peer.sendall(encode({"id": call["id"], "error": AGENT_GONE}))  # this is another launch's
                 peer.close()
                 return False
-        except (OSError, ValueError, LookupError, TypeError):
+        except OSError, ValueError, LookupError, TypeError:
             peer.close()
             return False
         connection = _Connection(peer)

@@ -5,8 +5,6 @@ model knows what its engine and its GPU have room for. A replica that starts tak
 `dspark.app.serving.common_kv` describes. If it can only afford less, the others are started again to match it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """A clock that stands still while its process is paused, so that nobody else is blamed for that time."""
 
-from __future__ import annotations
-
 import time
 
 from dspark.process.progress import MAX_TICK_S

@@ -1,7 +1,5 @@
 """How the supervisor reaches a host's agent: as a child process, or through ssh."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

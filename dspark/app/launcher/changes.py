@@ -4,8 +4,6 @@ A running replica is matched by its service and its hosts, and not by its number
 a list removes only that host's replica, and merely renames the later ones.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import itertools
 from collections import defaultdict

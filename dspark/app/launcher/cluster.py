@@ -5,8 +5,6 @@ the router. A service has replicas. A replica is a set of ranks that start and e
 processes.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Reads and validates a cluster file, without touching a host. Every error names the line and the remedy."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import re

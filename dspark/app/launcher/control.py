@@ -1,7 +1,5 @@
 """`status`, `logs`, `stop`, `restart` and `apply` of a cluster that a supervisor runs, through its folder."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -1,11 +1,9 @@
 """A mapping of a cluster file whose keys are taken one by one; what nobody takes is an error with its line."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Callable, Collection, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import yaml
 
@@ -16,7 +14,6 @@ from dspark.errors import UserError
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-Fields = TypeVar("Fields", bound="DataclassInstance")
 
 NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
 _LISTEN_HOST = re.compile(r"(?!-)[\w.:%\[\]-]*")
@@ -139,7 +136,7 @@ class Section:
                 raise field.error("a secret's value would show in manifests: name a file, as HF_TOKEN_PATH does")
         return {name: written(field) for name, field in fields.items()}
 
-    def fill(self, defaults: Fields) -> Fields:
+    def fill[Fields: DataclassInstance](self, defaults: Fields) -> Fields:
         """A dataclass of numbers and texts, from the whole section."""
         values = {
             key: self.number(key, default) if isinstance(default, int) else self.text(key) or default

@@ -10,8 +10,6 @@ place, so no secret appears in a command line, a log or a manifest:
 Both keys outlive the cluster, so clients keep working after a new launch.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import posixpath
 from collections.abc import Collection

@@ -7,8 +7,6 @@ systemd units are written before anybody has counted a host's GPUs, so they star
 On a host with two GPUs, this third role gets cuda:0.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

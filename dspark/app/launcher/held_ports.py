@@ -4,8 +4,6 @@ Linux gives a port that is bound to nobody who asks for a free one, and lets a r
 long as the holder does not. During preflight a second socket listens there, so that other hosts can try the very port.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import sys

@@ -4,8 +4,6 @@ A host is lost when nothing has come from it for `deadlines.host_s`, or when its
 ssh connection is replaced, and callers notice only a delay. `agent_session` describes the protocol.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

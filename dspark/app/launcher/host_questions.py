@@ -1,7 +1,5 @@
 """Asks an inspected host the questions that need a process of their own, with exactly one service's environment."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from dspark.app.launcher import resources

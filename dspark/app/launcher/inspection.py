@@ -1,7 +1,5 @@
 """Prints what preflight wants to know of this host, as one line of JSON. It imports no torch and loads no weights."""
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 import json

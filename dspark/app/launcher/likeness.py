@@ -16,8 +16,6 @@ In a rollout's preflight, a difference from a group that is not being restarted 
 and the launcher sees only a short salted fingerprint of them. The comparison is repeated every second.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Invariant: a key is found only for the URL of the running server that has it, and so is sent to no other.
 """
 
-from __future__ import annotations
-
 import re
 
 from dspark import system

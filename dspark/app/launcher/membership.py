@@ -4,8 +4,6 @@ A worker gets its work through the groups' workers files, which they reread. A g
 Either is first withdrawn there, and only then stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
@@ -98,7 +96,7 @@ async def change_pools(shared: Shared, group: ReplicaRunner, pools: tuple[str, .
         for worker in [one for one in shared.runners if one.replica.service.name in added_pools]:
             if worker.state == "running":
                 await _wait_until_taken(shared, group, worker, deadline)
-    except (UserError, asyncio.CancelledError):
+    except UserError, asyncio.CancelledError:
         await _write_pools(group, old_pools)
         raise
 

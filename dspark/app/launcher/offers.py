@@ -1,7 +1,5 @@
 """What a cluster file offers the clients of an endpoint, and how another file changes that. Nothing here does I/O."""
 
-from __future__ import annotations
-
 import itertools
 import posixpath
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Says which changes of a running cluster will make requests fail. Nothing here contacts a host."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dspark.app.launcher.changes import Changes, Match, usable_ports

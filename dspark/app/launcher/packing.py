@@ -1,7 +1,5 @@
 """Packs ranks without a named host onto Slurm's nodes, if the cluster file says how many GPUs a node has."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

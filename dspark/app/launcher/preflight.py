@@ -1,7 +1,5 @@
 """Looks at all hosts at once before anything starts, and finds their addresses and ports."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import secrets

@@ -1,7 +1,5 @@
 """What an agent asks over the network. It asks the roles of its own host, so an API key never leaves that host."""
 
-from __future__ import annotations
-
 import hashlib
 import http.client
 import json
@@ -28,7 +26,7 @@ def http_get(url: str, route: str, timeout_s: float) -> tuple[int, Any]:
     """Return the status and JSON body of a route. The status is 0 if no answer comes."""
     try:
         return _request(url, route, timeout_s, {})
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return 0, {}
 
 

@@ -5,8 +5,6 @@ in that of each router with a `metrics_port`, whose relay serves it. A role that
 series `up` shows that. One that is being stopped does not, since it has closed its port, which a successor may have.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Both belong to the launcher's process, so Ray removes them when that ends, however it ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Keeps one replica running. When one of its ranks fails, all end, and all start again."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import secrets
@@ -147,7 +145,7 @@ class ReplicaRunner:
         try:
             async with asyncio.timeout(self.layout.cluster.deadlines.health_s):
                 self._keys_fingerprint = await self._leader.call("keys", key_file=key_file, salt=self._shared.salt)
-        except (UserError, TimeoutError):  # the host is lost, or the file is being replaced
+        except UserError, TimeoutError:  # the host is lost, or the file is being replaced
             self._keys_fingerprint = None
 
     def rename(self, name: str) -> None:

@@ -3,8 +3,6 @@
 Only a lower bound of the weights is counted, so whatever fails here cannot start.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The command line and environment of every role. All backends take them from here."""
 
-from __future__ import annotations
-
 import json
 import math
 import posixpath

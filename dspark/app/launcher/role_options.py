@@ -1,7 +1,5 @@
 """Options of `dspark spark` and `dspark worker` as keys of a cluster file, checked by the commands' own parsers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path
@@ -139,7 +137,7 @@ def _check_speculative(text: str, value: Value, kind: str) -> None:
 
     try:
         fields = {**json.loads(text)}
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise value.error("give a mapping, such as {num_speculative_tokens: 5}") from None
     try:
         if kind == VLLM and is_prompt_lookup(fields):

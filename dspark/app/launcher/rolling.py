@@ -12,8 +12,6 @@ Invariants:
 - The last replica that the router uses is not stopped while another one is coming back, or is held back as unlike.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Collection, Coroutine, Sequence

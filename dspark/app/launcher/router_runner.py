@@ -1,7 +1,5 @@
 """Keeps a router running and informed of the replicas that take requests, and replaces it without an outage."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

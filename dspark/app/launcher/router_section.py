@@ -1,7 +1,5 @@
 """Reads the `router` section of a cluster file."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from dspark.app.launcher.cluster import NO_RELAY, ROUTER, Service

@@ -1,7 +1,5 @@
 """Slurm: a batch job runs the supervisor, which reaches each node's agent through a step of `srun`."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import socket

@@ -6,8 +6,6 @@ Every error begins with the flag at fault, by which the cluster file's reader fi
 files and a `generation_config` folder.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Where a launch's supervisor runs: in this process, in a detached one, or in a Slurm job."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

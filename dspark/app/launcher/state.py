@@ -3,8 +3,6 @@
 These are files and no socket, so that a login node can look at a launcher that runs on a compute node.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os
@@ -87,7 +85,7 @@ class Folder:
     def record(self) -> dict[str, Any]:
         try:
             return dict(json.loads((self.path / "run.json").read_text("utf-8")))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return {}
 
     def update(self, **fields: object) -> None:

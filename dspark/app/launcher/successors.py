@@ -8,8 +8,6 @@ A replica keeps its port across restarts. So a successor starts on a spare port,
 as soon as that is closed. The routers go on using the spare one, and any later restart has only the inherited one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any

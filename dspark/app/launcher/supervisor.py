@@ -1,7 +1,5 @@
 """The launcher's life: preflight, start everything at once, serve requests, stop everything."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

@@ -3,8 +3,6 @@
 The ranks of a broken group all end by themselves, so restarting each unit on its own forms the group again.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Runs a scheduler's own client."""
 
-from __future__ import annotations
-
 import subprocess
 
 from dspark.errors import UserError

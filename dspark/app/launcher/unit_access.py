@@ -5,8 +5,6 @@ Such a unit fails before Python starts, and is restarted for ever. Only this mac
 neither ACLs nor the real hosts are known, so the result is a warning.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

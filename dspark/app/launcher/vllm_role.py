@@ -1,7 +1,5 @@
 """`vllm serve` with the same command line on every node, and with its API key from a file instead of an argument."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """What the gateway says about its models when it starts."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

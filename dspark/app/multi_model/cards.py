@@ -3,8 +3,6 @@
 Invariant: what a model's server has said about itself is repeated only while that model's files are unchanged.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

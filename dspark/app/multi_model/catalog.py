@@ -3,15 +3,12 @@
 Invariant: a loaded model keeps answering under its names when its files have vanished or can no longer be served.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from dspark.app.instances.served_models import UNAVAILABLE_CODE
 from dspark.app.multi_model.discovery import Discovery
@@ -28,8 +25,6 @@ LIST_MAX_AGE_S = 5.0
 DISK_TIMEOUT_S = 120.0
 """The longest wait for the disk, which may be a network share that has stopped answering."""
 _MAX_PAST_MEANINGS = 1024
-
-Result = TypeVar("Result")
 
 
 class Catalog:
@@ -148,7 +143,7 @@ class Catalog:
                 await self.look_up(name)
 
 
-async def _read_disk(read: Callable[[], Result]) -> Result:
+async def _read_disk[Result](read: Callable[[], Result]) -> Result:
     try:
         async with asyncio.timeout(DISK_TIMEOUT_S):  # `wait_for` can lose the cancellation of a client that has left
             return await asyncio.to_thread(read)

@@ -6,8 +6,6 @@ bounds the first kind, and this module the second.
 Invariant: a request waits only while its own model is answering others, so busy models cannot block an idle one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

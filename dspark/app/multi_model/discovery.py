@@ -12,8 +12,6 @@ Invariants:
 - Looking up a name opens only the repositories and folders that it can refer to.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress
@@ -152,7 +150,7 @@ class Discovery:
             stored = self._stores.find(resolved)
         except AmbiguousNameError:
             raise
-        except (UserError, OSError):  # such as the address of a data set
+        except UserError, OSError:  # such as the address of a data set
             return []
         if stored:
             return self._configure([stored])
@@ -205,7 +203,7 @@ class Discovery:
             models = self._find_section_target(section.name, name)
         except AmbiguousNameError as error:
             return [replace(missing, summary=ModelSummary(refusal=str(error)))]
-        except (UserError, OSError):
+        except UserError, OSError:
             models = []
         if not models:
             return [replace(missing, name=self._listed_names.get(section.name, section.name))]

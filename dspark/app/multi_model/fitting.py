@@ -1,7 +1,5 @@
 """Asks the memory planner whether a model fits beside those that are loaded, before any weight is read."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 

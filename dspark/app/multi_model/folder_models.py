@@ -8,8 +8,6 @@ Invariants:
 - A broken link, or a checkpoint without its weights, is a refused model. So its name never passes to a namesake.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import deque

@@ -1,7 +1,5 @@
 """Sends a request to a model server, and passes its answer on."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -1,7 +1,5 @@
 """Runs the gateway until a signal, and then stops its model servers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path

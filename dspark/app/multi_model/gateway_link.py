@@ -10,8 +10,6 @@ After that, SIGTERM makes the model server drain, and the end of its input makes
 Invariant: that port is on loopback, and answers no request without the secret, which only the two processes know.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import os

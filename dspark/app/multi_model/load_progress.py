@@ -4,8 +4,6 @@ A load makes progress when it reads, or when its memory grows. CPU time alone sh
 share needs almost none, and a loop that polls a driver needs some for ever.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import NamedTuple

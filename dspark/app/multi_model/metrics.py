@@ -1,7 +1,5 @@
 """The gateway's /metrics: the series of all loaded models with the label `model_name`, and those of the pool."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 

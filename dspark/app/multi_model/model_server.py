@@ -3,8 +3,6 @@
 Invariants: the child cannot download anything, and it ends by itself when the gateway is killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A model that the gateway knows by name."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The options of a server of several models, and the section `models` of its --config."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, fields

@@ -14,8 +14,6 @@ Invariants:
 - A start that has stalled holds up no other model, and loses its place to one that needs it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

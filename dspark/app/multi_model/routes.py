@@ -1,7 +1,5 @@
 """The gateway's HTTP application. It has the routes of a server of one model, behind the same guards."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,14 +1,10 @@
 """Remembers what was read from the disk, for as long as the files and folders behind it are unchanged."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Hashable, Iterable
 from pathlib import Path
-from typing import Generic, NamedTuple, TypeVar
-
-Value = TypeVar("Value")
+from typing import NamedTuple
 
 SETTLED_AFTER_NS = 2_000_000_000
 """The age from which a file's times can be trusted to show its next change. On FAT they have steps of two seconds."""
@@ -21,7 +17,7 @@ class _Stamp(NamedTuple):
     changed_ns: int
 
 
-class ScanCache(Generic[Value]):
+class ScanCache[Value]:
     """A value for each key. Several threads may use it."""
 
     def __init__(self) -> None:

@@ -1,7 +1,5 @@
 """Finds the models of the hub's cache, of Ollama and of LM Studio, under their names in `dspark ls`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

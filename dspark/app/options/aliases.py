@@ -4,8 +4,6 @@ An option that means the same as one of dspark's is an alias of it. The harmless
 other is refused with a hint that says what dspark has instead.
 """
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Collection
 

@@ -4,8 +4,6 @@ A field's annotation declares its option. The parser knows nothing of `AUTO`: it
 and this module translates in both directions.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import functools

@@ -3,8 +3,6 @@
 The parser knows no aliases, and would read llama.cpp's `-ngl` as `-n -g -l`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import deque

@@ -1,7 +1,5 @@
 """Options that several commands share, each declared and documented once."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Annotated, Any, get_args

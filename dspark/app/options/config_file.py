@@ -4,8 +4,6 @@ A value stays the text that was written, and the option's own parser converts it
 guesses (`no` is false, `1:30` is ninety) therefore never apply. Every error names the file, the line and the field.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The one table of options that exclude each other. `make reference` writes it into the manual."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any

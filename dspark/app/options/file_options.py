@@ -1,7 +1,5 @@
 """Collects the files that the options of `dspark serve` name, for a child that `handover.start_child` starts."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

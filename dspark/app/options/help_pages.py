@@ -7,8 +7,6 @@ only `--help-all` has those that test dspark itself.
 The pages are plain text under headings, because typer's tables truncate long option names and give every flag a value.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

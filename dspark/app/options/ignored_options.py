@@ -7,8 +7,6 @@ refused. Some options are harmless only with certain values, such as `--pipeline
 The Python API imports this module in the caller's process, so it imports nothing slow.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 _BOOLEANS = {**dict.fromkeys(("true", "yes", "on", "1"), True), **dict.fromkeys(("false", "no", "off", "0"), False)}

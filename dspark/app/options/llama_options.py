@@ -1,7 +1,5 @@
 """Applies llama.cpp's rules for its options: their defaults, and which of them a draft model inherits."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.app.options.settings import ModelOptions

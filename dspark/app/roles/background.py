@@ -1,7 +1,5 @@
 """The role of `dspark serve -d`: it starts the same command in the background, and returns when that is ready."""
 
-from __future__ import annotations
-
 import typer
 
 from dspark.app.installing import offer

@@ -1,7 +1,5 @@
 """Chooses the role of a `dspark serve` process, and runs it."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from importlib import import_module
 

@@ -1,7 +1,5 @@
 """The role of a rank above 0, which computes its share of the model for rank 0."""
 
-from __future__ import annotations
-
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import default_pair, groups
 

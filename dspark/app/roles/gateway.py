@@ -1,7 +1,5 @@
 """The role of a server of several models, which starts this command again for each model that is requested."""
 
-from __future__ import annotations
-
 from dspark.app.multi_model import cards, gateway
 from dspark.app.roles import public
 from dspark.app.roles.request import ServeRequest

@@ -1,7 +1,5 @@
 """The role of a gateway's child. Its checks come first, so that nothing is evicted for a model that cannot start."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The role of the server of one `dspark run`. It shares that command's terminal, and keeps out of its answers."""
 
-from __future__ import annotations
-
 import io
 import logging
 from contextlib import redirect_stdout

@@ -1,7 +1,5 @@
 """What the roles with a public port share: their record for other commands, and their paired machines."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 

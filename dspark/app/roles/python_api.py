@@ -1,7 +1,5 @@
 """The role of the engine behind an `LLM`, which answers on pipes instead of on a port."""
 
-from __future__ import annotations
-
 from dspark.app.roles import single
 from dspark.app.roles.request import ServeRequest
 

@@ -1,7 +1,5 @@
 """The role of one replica of `dspark serve --data-parallel-size`, whose port only its router uses."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 

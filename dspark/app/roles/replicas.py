@@ -1,7 +1,5 @@
 """The role of `dspark serve --data-parallel-size`, which starts this command again for each replica."""
 
-from __future__ import annotations
-
 from dspark.app import systems
 from dspark.app.data_parallel import options, preparation, supervisor
 from dspark.app.options.settings import Http, ModelOptions

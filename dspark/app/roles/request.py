@@ -1,7 +1,5 @@
 """Declares the options of `dspark serve`, and reads them into the request from which a role is chosen."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated

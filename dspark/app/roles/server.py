@@ -1,7 +1,5 @@
 """The role of a plain `dspark serve`: one model at a public port, in the foreground or in the background."""
 
-from __future__ import annotations
-
 from dspark.app.roles import public, single
 from dspark.app.roles.request import ServeRequest
 

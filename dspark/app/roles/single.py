@@ -1,7 +1,5 @@
 """The start of a server of one model, in the steps that its roles combine. `dspark spark` uses the functions too."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -18,8 +18,6 @@ reach a lost replica whose port is open. So can a resend that passes to a router
 is not handed over.
 """
 
-from __future__ import annotations
-
 import secrets
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -6,8 +6,6 @@ list every second, which is also its health check of the router. On Kubernetes, 
 DNS.
 """
 
-from __future__ import annotations
-
 import csv
 import math
 import re

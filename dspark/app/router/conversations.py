@@ -9,8 +9,6 @@ they read only the body's beginning, and make no query whose result they can for
 That beginning is 256 KiB. If no user's text ends within it, those bytes name the conversation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dspark.app.router.rules import PLAIN_PATH, set_variable

@@ -3,8 +3,6 @@
 Only for headers that are unfinished or not valid HTTP does HAProxy before 3.3 send its own HTML page.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from http import HTTPStatus

@@ -9,8 +9,6 @@ until the router runs short, and then take away conveniences first: keep-alive, 
   conversation's replica, and do not move after a failure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from dspark.app.router.errors import HEADERS_TOO_LARGE

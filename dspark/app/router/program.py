@@ -1,7 +1,5 @@
 """Finds HAProxy, and turns the process of `python -m dspark.app.router.program` into a router."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

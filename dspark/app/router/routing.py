@@ -30,8 +30,6 @@ of those named only if no other is up, or after it has waited in the queue.
 HAProxy before 2.9 cannot look a server up by a variable, so many of these rules exist once for each seat.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from dspark.app.router import errors, limits

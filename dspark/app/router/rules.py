@@ -1,7 +1,5 @@
 """The pieces of HAProxy rules that several parts of the configuration use."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 PLAIN_PATH = "path,regsub(/+,/,g),rtrim(/)"

@@ -8,8 +8,6 @@ HAProxy sets open files aside for every check, and prints an alert if the limit 
 only the first seats therefore have checks in `slots`. A replica in a later seat is like one that reports no slots.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 

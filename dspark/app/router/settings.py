@@ -1,7 +1,5 @@
 """The optional features of a router, and their form on its command line."""
 
-from __future__ import annotations
-
 import argparse
 import re
 from dataclasses import dataclass, fields

@@ -15,8 +15,6 @@ So the old process stays until such a client hangs up, or until `deadlines.stop_
 removal of a replica wait as long, but no answer is cut.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import time

@@ -1,7 +1,5 @@
 """Checks the router's certificate and key, and shows them to HAProxy without copying the key."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 from typing import NoReturn

@@ -1,7 +1,5 @@
 """Decides which API keys guard an endpoint. Beyond loopback it always has one, unless the user gives --no-api-key."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 from collections.abc import Sequence

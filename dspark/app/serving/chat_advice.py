@@ -3,8 +3,6 @@
 The advice changes no answer of the API. A client that follows it sends the sampling parameters in its requests.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

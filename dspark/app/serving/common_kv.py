@@ -11,8 +11,6 @@ Invariants:
   to what fits, so advice never prevents a first start. Its supervisor then lowers the others to match.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterable, Mapping
@@ -108,7 +106,7 @@ class Advice:
             settings = KvSettings(int(given["context_tokens"]), bool(given["is_int8"])) if given else None
             peer_urls = tuple(fields.get("peer_urls", ()))
             return cls(settings, fields.get("binding_for"), peer_urls, int(fields.get("predecessor_ram_bytes", 0)))
-        except (ValueError, TypeError, KeyError, AttributeError):
+        except ValueError, TypeError, KeyError, AttributeError:
             raise UserError(f"{VARIABLE} is not as the launcher sets it: remove it from the environment") from None
 
     def as_variables(self) -> dict[str, str]:

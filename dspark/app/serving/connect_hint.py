@@ -1,7 +1,5 @@
 """The command that makes another machine use a worker, for the worker to print."""
 
-from __future__ import annotations
-
 import shlex
 import socket
 from typing import TYPE_CHECKING

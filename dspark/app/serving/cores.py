@@ -8,8 +8,6 @@ because glibc otherwise returns and refaults such buffers at every operation.
 `prepare` must run before torch is imported: the OpenMP runtime reads its environment when it is loaded.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import sys

@@ -4,8 +4,6 @@ The other commands keep `embedded` as their default: a verifier and a worker of 
 Only a worker that lacks `embedded` takes the default of `serve`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 A start comes here after `EmbeddingModelError`, so a language model's start imports none of this.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Opens a verifier's HTTP endpoint, reads its request defaults, and serves it until a signal arrives."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import ipaddress

@@ -5,8 +5,6 @@ reported by its name, and no rank loads the model. A fact holds what an option h
 between machines. Instruction sets and threads may differ, and so may whatever changes only the last bits of drafts.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast

@@ -4,11 +4,9 @@ The rule is that of --data-parallel-size: equal parts, unless the user has chose
 the replicas, and each computes its own part, because nobody has looked at the host when a systemd unit is written.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from dspark.app.console import say
 from dspark.errors import UserError
@@ -18,8 +16,6 @@ if TYPE_CHECKING:
     from dspark.models.engines.engine import ModelEngine
 
 VARIABLE = "DSPARK_REPLICAS_ON_HOST"
-
-Plan = TypeVar("Plan")
 
 
 def count_replicas(environment: Mapping[str, str] = os.environ) -> int:
@@ -40,7 +36,7 @@ def compute_ram_share_bytes(replica_count: int, weight_bytes: float, inherited_b
     return int(min(share_bytes, host_memory.free_bytes() + inherited_bytes))
 
 
-def plan_within_share(make_plan: Callable[[], Plan], engine: ModelEngine, inherited_bytes: int = 0) -> Plan:
+def plan_within_share[Plan](make_plan: Callable[[], Plan], engine: ModelEngine, inherited_bytes: int = 0) -> Plan:
     """Plan for this replica's part of the RAM, or for all of it if the user's settings need more. Raises UserError.
 
     `inherited_bytes` count as free, since the replica that holds them ends as soon as this one serves.

@@ -1,7 +1,5 @@
 """Reads the keys that protect the link between verifier and worker. An error names the option at fault."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -8,8 +8,6 @@ Invariants:
   TCP, a worker `with_secret` and its verifier prove a random secret to each other.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import socket

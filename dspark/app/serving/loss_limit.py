@@ -1,7 +1,5 @@
 """Decides when a server has lost the parts of its model so often that another load would only fail again."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from dspark.process.children.restart import FailureHistory, RestartPolicy

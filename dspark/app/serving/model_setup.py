@@ -3,8 +3,6 @@
 Every function here raises UserError for a request that cannot be met.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -58,7 +56,7 @@ class ResolvedModel:
     @property
     def planned(self) -> CacheLimits:
         """The sizes that the memory plan has announced."""
-        return CacheLimits(*map(min, self.first_limits, self.largest))
+        return CacheLimits(*map(min, self.first_limits, self.largest, strict=True))
 
     @property
     def cache_sizes(self) -> CacheSizes:

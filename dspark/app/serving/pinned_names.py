@@ -5,8 +5,6 @@ would then differ from its parent's, which would refuse it. A file on this disk 
 any other name may have changed its meaning, which `kept_files` makes up for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The parts of a model that is split by options: the other ranks of `--tp`, `-pp` or `--nnodes`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

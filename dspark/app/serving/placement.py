@@ -1,7 +1,5 @@
 """Works out which rank of a group this process is, from its options or from torchrun's variables."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 from collections.abc import MutableMapping

@@ -1,7 +1,5 @@
 """The endpoint's port, taken before anything is loaded: a port in use is reported at once, not after the model."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

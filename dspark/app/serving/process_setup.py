@@ -1,7 +1,5 @@
 """Resolves the settings that depend only on the machine, dtype and threads, and configures the process for them."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass, replace
 

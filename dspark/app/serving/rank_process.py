@@ -1,7 +1,5 @@
 """Runs a process as one rank: starts the other ranks of its node, joins the group, and exits when the group ends."""
 
-from __future__ import annotations
-
 import logging
 import os
 import secrets

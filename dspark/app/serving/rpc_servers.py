@@ -1,7 +1,5 @@
 """The parts of a model that has layers on RPC servers or lenders."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterator

@@ -10,8 +10,6 @@ losses. There are two ways to recover:
   until a new engine has loaded. This also follows if the first way exceeds the load deadline or the `LossLimit`.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading
@@ -21,7 +19,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from dspark import system
 from dspark.app.serving import ports
@@ -45,8 +43,6 @@ RETRY_INTERVAL_S = 15.0
 """The pause after a load that has failed on another machine, which is expensive for both."""
 LAST_ANSWERS_S = 1.0
 """The time for which a server still answers 503 before it exits and leaves the restart to a supervisor."""
-
-Loaded = TypeVar("Loaded")
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,7 +192,7 @@ class SplitServer:
 
     # Loading.
 
-    def _load(self, load: Callable[[Parts], Loaded]) -> Loaded:
+    def _load[Loaded](self, load: Callable[[Parts], Loaded]) -> Loaded:
         """End any group, and `load` on the next one."""
         self._group.close()
         with ExitStack() as on_failure:

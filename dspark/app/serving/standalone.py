@@ -3,8 +3,6 @@
 These callers usually give every size themselves, so that their results do not depend on the machine's free memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path

@@ -4,8 +4,6 @@ A gateway's child calls this before it asks for memory. Each check is the start'
 disagree. Any other server needs no such rehearsal: it meets these errors while its drafter loads.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from dspark.app.options.settings import Http, ModelOptions

@@ -1,7 +1,5 @@
 """Tells the user when a model runs on the CPU although the machine has a GPU. It avoids the slow import of torch."""
 
-from __future__ import annotations
-
 from dspark.app.console import say
 from dspark.app.options.settings import ModelOptions
 from dspark.models.engines.engine import AUTO_LAYERS, LLAMA, ModelEngine

@@ -1,7 +1,5 @@
 """Configures and loads the verifier (Spark) of a resolved model."""
 
-from __future__ import annotations
-
 import gc
 import math
 import threading

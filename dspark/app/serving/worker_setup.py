@@ -1,7 +1,5 @@
 """Configures and starts drafter workers: as child processes, inside the verifier's process, or as this process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The client's `scan_cache_dir` is not used, because it omits damaged repositories and follows links out of the cache.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Implements `dspark ls`: finds everything that dspark has stored, and the models of Ollama and LM Studio."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

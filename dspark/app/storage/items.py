@@ -1,7 +1,5 @@
 """Describes the things that `dspark ls` lists, each with the exact files that it consists of."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Finds what symbolic links depend on, such as those that a deduplicating tool leaves in the hub's cache."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Implements `dspark pull`: runs the steps of start-up as far as the download, so that `serve` needs no network."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

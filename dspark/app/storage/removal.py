@@ -15,8 +15,6 @@ downloaded is refused, also while the download waits for the hub, and so is a ca
 Running servers that use the model, or may still need the add-on, cause a warning.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

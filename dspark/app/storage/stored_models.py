@@ -3,8 +3,6 @@
 `dspark ls` and a server of several models both ask here, so that they agree.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -70,7 +68,7 @@ def _inspect_checkpoint(repository: str, repository_folder: Path) -> StoredModel
     try:
         path = model_names.find_cached(repository)
         is_whole = hub.is_cached(repository)
-    except (ModelConfigError, OSError):  # a damaged repository must not hide the others
+    except ModelConfigError, OSError:  # a damaged repository must not hide the others
         return StoredModel(repository_folder, incomplete)
     if path is None:
         return StoredModel(repository_folder, incomplete)

@@ -1,7 +1,5 @@
 """Implements `dspark ls --suggest`: measures this machine, and prints the models of the catalog that fit it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

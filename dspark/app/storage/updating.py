@@ -4,8 +4,6 @@ The new version is downloaded beside the old one, with its image encoder and its
 only once all of that has succeeded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from dspark.drafters.mtp import companion

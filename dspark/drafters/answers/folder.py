@@ -7,8 +7,6 @@ finds its scopes again, also in its workers' files, and no other verifier can fi
 A scope is the set of requests that may learn from each other's answers: those with one API key and `cache_salt`.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import logging

@@ -4,8 +4,6 @@ A scope is a number that a verifier derives from the API key and `cache_salt`, u
 a preallocated matrix. One scope's tokens are never visible to another: scopes only compete for the rows.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

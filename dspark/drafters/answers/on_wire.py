@@ -4,8 +4,6 @@ The scope is a 64-bit number that tells the worker whose earlier answers it may 
 which a verifier starts a request on a worker.
 """
 
-from __future__ import annotations
-
 from dspark_proto import SlotOpened
 
 MARK = 0x73636F70

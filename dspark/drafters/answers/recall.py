@@ -8,8 +8,6 @@ lookup drafts.
 An answer joins the memory when its request ends, which is never during a round. Prompts are not remembered.
 """
 
-from __future__ import annotations
-
 import ctypes
 from array import array
 from collections.abc import Sequence

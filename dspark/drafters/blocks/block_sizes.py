@@ -1,7 +1,5 @@
 """The sizes that a worker needs of any drafter that computes all its draft positions (a block) in one pass."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

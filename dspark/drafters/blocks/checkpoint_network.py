@@ -1,7 +1,5 @@
 """Loads the network of a DSpark or DFlash checkpoint: on the packed CPU engine if possible, and otherwise on torch."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from dspark.drafters.blocks import packed_drafter

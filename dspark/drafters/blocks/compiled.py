@@ -3,8 +3,6 @@
 That needs a network on the packed CPU engine, and the n-gram index of `phrases`.
 """
 
-from __future__ import annotations
-
 from numpy.typing import ArrayLike
 
 from dspark.drafters.blocks.draft_source import BlockDraftSource

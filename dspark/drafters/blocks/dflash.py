@@ -1,7 +1,5 @@
 """The kind `dflash`: DFlash and DFlash 2. They are the dense DSpark network without a Markov head, and load like it."""
 
-from __future__ import annotations
-
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.blocks.drafter_layouts import is_dflash
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec

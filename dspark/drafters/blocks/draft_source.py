@@ -3,8 +3,6 @@
 The C structure points at the drafter's Markov head, confidence head and n-gram index, and at one request's inputs.
 """
 
-from __future__ import annotations
-
 import ctypes
 from array import array
 

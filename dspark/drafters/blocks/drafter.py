@@ -12,8 +12,6 @@ There is no explicit rollback. The KV entries that a block leaves after the end 
 next committed tokens before they can be read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Sequence
 from math import log1p
 from typing import cast

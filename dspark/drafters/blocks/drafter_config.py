@@ -18,8 +18,6 @@ These are refused too:
 - a layout that leaves `sample_from_anchor` open
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -22,8 +22,6 @@ is how vLLM gives it, whereas the last of transformers' `hidden_states` is norme
 `num_target_layers` as the target's depth, since in TorchSpec the latter counts the taps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, NoReturn
 

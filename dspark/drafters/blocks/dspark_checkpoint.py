@@ -4,8 +4,6 @@ This module implements `kind.Kind`: it recognises such a checkpoint, describes i
 worker.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from pathlib import Path

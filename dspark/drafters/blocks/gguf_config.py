@@ -13,8 +13,6 @@ they always apply, because drafts are sampled.
 A file with any feature that `DrafterConfig` cannot express is refused, so that llama.cpp computes it instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -4,8 +4,6 @@ llama.cpp's converter renames the tensors and changes no value or order of rows.
 them, in any quantisation.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from functools import cached_property

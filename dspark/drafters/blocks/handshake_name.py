@@ -8,8 +8,6 @@ distribution over the target's ids. HELLO compares them only to reveal a misconf
 target and the tokenizer are always compared.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any, NamedTuple

@@ -8,8 +8,6 @@ The index depends only on committed tokens, and its memory is bounded by the tex
 never received, because rounds ran without it, hold `UNKNOWN`, and no match crosses them.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ It also looks inside `dflash_config`, `transformer_layer_config` and the rotary 
 setting of training, and a field that trainers copy from a Qwen or Gemma target cause no warning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

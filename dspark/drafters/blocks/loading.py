@@ -1,7 +1,5 @@
 """Wraps a loaded block network in the drafter that suits a worker's device and ranks."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import TYPE_CHECKING, cast

@@ -4,8 +4,6 @@ The target's hidden states (taps) of committed tokens go in. For each request on
 all its draft positions. These may be arrays of any type, because they are only handed back to the network.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Protocol
 

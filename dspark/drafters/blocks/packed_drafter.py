@@ -8,8 +8,6 @@ Matrices in floats are quantised to 8 bits while they load. That changes the acc
 the output, because the verifier receives the very distribution that each draft was sampled from.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ Qwen3's and Gemma 4's layers need only a config and some other names. What no ta
 attention mask of a block, and DFlash 2's convolutions.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.drafters.blocks.drafter_config import DrafterConfig

@@ -8,8 +8,6 @@ distribution that it has used. The candidates do not depend on any draw, and eve
 Ties and sums have a fixed order, so that a seed gives the same drafts on every processor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

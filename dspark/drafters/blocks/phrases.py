@@ -11,8 +11,6 @@ It is a safetensors file in xz, with the tensors of `Phrases`. It holds the text
 must drop the phrases that were seen once, and with them about a third of the gain.
 """
 
-from __future__ import annotations
-
 import ctypes
 import lzma
 from array import array

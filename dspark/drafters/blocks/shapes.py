@@ -1,7 +1,5 @@
 """Which tensors a DSpark or DFlash checkpoint must have, and their shapes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import numpy as np

@@ -7,10 +7,8 @@ each draft position it sends the tokens so far, and gets every rank's top logits
 When it merges them, ties go to the lowest id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from msgspec import Struct
@@ -52,7 +50,7 @@ class _Step(_Plan):
     also: int
 
 
-_AnyPlan: TypeAlias = _NewContexts | _Extend | _Blocks | _Step
+_AnyPlan = _NewContexts | _Extend | _Blocks | _Step
 
 
 class ShardedNetwork:

@@ -1,7 +1,5 @@
 """Reads a drafter's checkpoint directory: its config, its tensors and its vocabulary map."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

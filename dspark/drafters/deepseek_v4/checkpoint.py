@@ -7,8 +7,6 @@ the arithmetic. `ffn.gate.bias_vl`, the routing bias for image tokens in the Vis
 plain floats load too, but every expert is then computed for every position, which suits only small test models.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

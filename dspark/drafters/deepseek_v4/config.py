@@ -7,8 +7,6 @@ even in a model with three stages.
 "Streams" are the parallel residual streams of hyper-connections. "Taps" are the target's hidden states.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple

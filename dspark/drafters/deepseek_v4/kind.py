@@ -3,8 +3,6 @@
 A verifier downloads none of its weights, and a worker only the shards that hold them.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from dataclasses import dataclass, replace

@@ -18,8 +18,6 @@ DeepSeek's code rounds the inputs of its matrices to FP8, which dspark does not.
 measured.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Triton kernels for the two functions in `small_steps`, which are their reference. Both take and return fp32."""
 
-from __future__ import annotations
-
 import torch
 import triton
 import triton.language as tl

@@ -4,8 +4,6 @@ Verifier and worker compare digests, so they agree on the one that both name. Bu
 only the operator knows what it was made from, and the other release's drafter just gets fewer drafts accepted.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 On torch, each launches many kernels on few values. So a GPU gets one fused Triton kernel for each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

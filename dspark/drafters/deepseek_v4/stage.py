@@ -4,8 +4,6 @@ With hyper-connections, a token's hidden state is several residual streams [...,
 large matmuls is computed in fp32.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@
 Any tensor may come as plain floats instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import ceil
 from typing import Literal, NamedTuple

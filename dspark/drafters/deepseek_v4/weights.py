@@ -1,7 +1,5 @@
 """Turns stored tensors into the operators that a device computes with. A CPU dequantises nothing large."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Mapping
 

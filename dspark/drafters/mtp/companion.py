@@ -11,8 +11,6 @@ The companions of other methods are found in the same way, by their own prefix a
 `dspark/dspark-MODEL-Q8_0.gguf`.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -204,7 +202,7 @@ def _list_on_hub(repository: str, model: Path, method: str = _MTP) -> list[Compa
     list_files = partial(_listing, repository, commit, note.with_name("mtp-silence"))
     try:
         names = note.read_text("utf-8").splitlines()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         if (listed := list_files()) is None:
             whole = (one for one in ranked(cached, name, method) if hub_cache.is_whole(snapshot, one))
             return [Companion(snapshot / one) for one in whole]

@@ -15,8 +15,6 @@ If the worker has evicted them, one round has no drafts, and the verifier sends 
 of two images agree by chance, one entry of the wrong image is reused, which can change a draft but not the text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast

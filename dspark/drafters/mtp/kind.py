@@ -3,8 +3,6 @@
 `mtp:MODEL` names the head of a model, since the model's own name stands for all of it as a draft model.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path

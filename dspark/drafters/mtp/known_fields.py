@@ -4,8 +4,6 @@ A head has no configuration of its own. Its fields are those of its model that h
 dspark always computes it as one of the model's attention layers, on the model's final hidden state.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

@@ -4,8 +4,6 @@ Each reader returns an empty dictionary if there is no head, and raises ModelCon
 its target.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path

@@ -9,8 +9,6 @@ normed alone, as in transformers and llama.cpp, and joined with the token. A mix
 only the LM head sees its output.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 The head projects a token's embedding together with the previous hidden state ("join"), and applies one decoder layer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

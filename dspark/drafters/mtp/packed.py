@@ -3,8 +3,6 @@
 For tokens whose output is not needed, a pass computes only the keys and values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import accumulate, pairwise
 

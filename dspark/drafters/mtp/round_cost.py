@@ -4,8 +4,6 @@ Decoding is bound by memory, so a round's time follows its bytes. Head and targe
 each weight, so counting weights is enough. The estimate is therefore the same on every machine and engine.
 """
 
-from __future__ import annotations
-
 import math
 
 from dspark.drafters.small_model.shortlist import USUAL

@@ -1,7 +1,5 @@
 """Finds a model's MTP head in its checkpoint, its GGUF or a companion GGUF, without reading any weights."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ at the anchor's position, and attend only to committed tokens.
 A tap is a hidden state of the target, and the anchor is a request's last committed token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Sequence
 
 import numpy as np

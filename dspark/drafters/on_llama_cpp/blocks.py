@@ -4,8 +4,6 @@ The target's hidden states (taps) become the drafter's keys and values. One pass
 anchor) and some mask tokens then gives the logits of a whole block of drafts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Sequence
 from math import log
 from typing import cast

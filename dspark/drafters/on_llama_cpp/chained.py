@@ -4,8 +4,6 @@ Both pair the target's hidden states (taps) at position p with the token at p + 
 `MtpDrafter`. A round's first pass ends with the last committed token (the anchor).
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from typing import Any
 

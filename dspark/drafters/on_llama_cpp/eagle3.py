@@ -4,8 +4,6 @@ Only llama.cpp computes EAGLE-3, and `kind` already claims its GGUFs. So this ki
 drafter in another format, and reports that a GGUF is needed.
 """
 
-from __future__ import annotations
-
 from dspark.drafters.on_llama_cpp import kind
 
 METHOD = "eagle3"

@@ -4,8 +4,6 @@ The name is either that of a standalone GGUF, or `METHOD:MODEL` for a drafter th
 drafter is in the model's GGUF, or in a companion file next to it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial

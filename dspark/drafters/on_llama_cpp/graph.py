@@ -1,7 +1,5 @@
 """Reads the description of a drafter from its GGUF's header, without loading llama.cpp."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from enum import Enum

@@ -10,8 +10,6 @@ also runs one pass of a head that it has chosen, if the head's file fits the fre
 prompt lookup after a failed pass.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 llama.cpp skips an unknown key without a word, such as one that a fork has added. It refuses an unused tensor itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import gguf

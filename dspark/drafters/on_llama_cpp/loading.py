@@ -1,7 +1,5 @@
 """Estimates the memory of a drafter on llama.cpp, places its weights on a device, and loads it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ The drafter has the same `GraphSpec`, and so the same identity in HELLO, on both
 chooses its engine by itself.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -7,8 +7,6 @@ llama.cpp does not apply a target's Hadamard rotation to borrowed matrices, and 
 unrotated copies of those, and is then needed in the target's process too.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import time

@@ -11,8 +11,6 @@ A draft then moves 2 kB instead of 1 MB with Qwen's vocabulary. All logits are s
 vocabulary whose size is no multiple of `ROW_ALIGNMENT`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 A drafter with one such weight loads, and then fails in every round.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from gguf import GGMLQuantizationType as Format
 

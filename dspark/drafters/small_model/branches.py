@@ -13,8 +13,6 @@ overwrites it.
 A sequence for each guess would multiply the KV cache and the time to read it. The target never verifies a tree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dspark.models.segments import TokenTree

@@ -13,8 +13,6 @@ There is no RAM tier. The line with the lowest length divided by its age is evic
 read again after every side request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, cast

@@ -8,8 +8,6 @@ A prompt is prefilled in chunks between the worker's steps. A round never waits 
 gets no drafts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Sequence
 from math import log
 

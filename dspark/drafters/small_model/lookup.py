@@ -7,8 +7,6 @@ A pass takes up to three guessed tokens, at about a tenth of its time each. A gu
 model has chosen it.
 """
 
-from __future__ import annotations
-
 from array import array
 
 MAX_MATCH_TOKENS = 3

@@ -15,8 +15,6 @@ This model keeps 16 MB, and serves only draft models with SmolLM2's tokenizer. `
 measures what guesses save.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import cached_property

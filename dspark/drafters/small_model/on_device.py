@@ -3,8 +3,6 @@
 The host cannot see where a chain becomes unlikely, so all passes of the depth run, and it cuts the chain afterwards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

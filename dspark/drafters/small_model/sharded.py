@@ -1,10 +1,8 @@
 """A draft model on several ranks. Each holds some heads, some of the MLP and a range of the vocabulary."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -52,7 +50,7 @@ class _Forward(_Plan):
     logit_rows: list[int]
 
 
-_AnyPlan: TypeAlias = _NewCache | _CopyRows | _SaveState | _RestoreState | _Forward
+_AnyPlan = _NewCache | _CopyRows | _SaveState | _RestoreState | _Forward
 
 
 @dataclass(frozen=True)

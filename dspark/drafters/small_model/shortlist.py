@@ -14,8 +14,6 @@ other requests, nor on what a round draws.
 A request's recent text is its last 512 tokens.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 

@@ -5,12 +5,9 @@ chain's last draft is then sampled, after all passes. The draft model's distribu
 pass that looks ahead for one draft is also the first pass of the next.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from math import exp, log, nan
-from typing import TypeAlias
 
 import numpy as np
 
@@ -39,7 +36,7 @@ _TAIL_RESERVE = 96
 """The positions reserved for the unfinished word and the drafts. A chain that needs more than are left ends early."""
 _BROKEN = DraftOutput(None, nan)
 """A draft output with a confidence of NaN, which fails the step of that request alone."""
-_Estimate: TypeAlias = Generator[Question, None, Distribution]
+type _Estimate = Generator[Question, None, Distribution]
 
 
 @dataclass(slots=True)

@@ -5,8 +5,6 @@ tool calls. The target's frames are recognized from their tokens alone, since a 
 vocabulary. The drafter's come from its own template. A misread frame lowers the acceptance rate, and nothing else.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

@@ -8,13 +8,11 @@ The estimate need not be the true distribution of either model. The output stays
 that is made from it is both the one that is sampled and the one that is sent.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Generator, Iterator, Mapping
 from itertools import islice
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 
@@ -33,11 +31,11 @@ _LOOK_AHEAD_TOP_K = 16
 _SPACE_OR_PUNCTUATION = re.compile(rb"\s+|[!-/:-@\[-`{-~]{2,}\n?")
 """Runs whose end a tokenizer may join to what follows: a space to the next word, or punctuation to line breaks."""
 
-Tail: TypeAlias = tuple[int, ...]
+type Tail = tuple[int, ...]
 """The drafter's tokens after the finished words of a context."""
-Distribution: TypeAlias = dict[int, float]
+type Distribution = dict[int, float]
 """The likeliest tokens with their probabilities, best first."""
-Question: TypeAlias = tuple[Tail, int]
+type Question = tuple[Tail, int]
 """A request for a pass: a tail, and the number of its last tokens after which the distribution is needed."""
 
 
@@ -150,7 +148,7 @@ class NextToken:
 
     def _follow(
         self, continuation: _Continuation, min_share: float, probabilities: Distribution
-    ) -> Generator[Question, None, None]:
+    ) -> Generator[Question]:
         """Look ahead, and divide a continuation's probability among the target tokens that it may grow into."""
         probability, tail, text, token = continuation
         pieces = self._draft.pieces

@@ -5,8 +5,6 @@ word is ever translated again, whatever the length of the text. The cuts depend 
 portions in which they came.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A byte-level view of a tokenizer, which encodes any bytes from the middle of a text and finds tokens by prefix."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from functools import cached_property, lru_cache

@@ -1,7 +1,5 @@
 """What dspark's own two engines have in common: they compute the models that `DecoderConfig` describes."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from contextlib import suppress

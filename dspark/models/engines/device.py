@@ -1,7 +1,5 @@
 """The description of a device that llama.cpp can compute on."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 RPC = "RPC"

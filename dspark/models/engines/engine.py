@@ -6,8 +6,6 @@ constructor accepts or refuses a model's files, and describes the model. Only `l
 Every refusal is a ModelConfigError that says why. `register` then asks the next engine.
 """
 
-from __future__ import annotations
-
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence

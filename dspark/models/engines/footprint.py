@@ -1,7 +1,5 @@
 """The memory that a model needs. Every engine and drafter states a footprint, which is the memory planner's input."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto

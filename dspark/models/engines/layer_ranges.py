@@ -4,18 +4,14 @@ A pipeline stage is a decoder of its own, whose layers count from 0. The last on
 layers: the embedding, the final norm and the LM head.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.description import layer_of_tap
 from dspark.models.shapes import target_shapes
-
-Tensor = TypeVar("Tensor")
 
 _LAYER_PREFIX = "model.layers."
 
@@ -92,7 +88,7 @@ def holds_tensor(config: DecoderConfig, layers: range, name: str) -> bool:
     return layers.stop == config.layers if layer is None else layer in layers
 
 
-def slice_tensors(config: DecoderConfig, layers: range, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def slice_tensors[Tensor](config: DecoderConfig, layers: range, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return a pipeline stage's tensors, under the names that they have in `slice_config`."""
     sliced = {}
     for name, tensor in tensors.items():

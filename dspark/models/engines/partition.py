@@ -16,8 +16,6 @@ Each part is divided so that the last rank finishes soonest:
 A rank packs only its share, and then releases the file's pages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from fractions import Fraction
 from itertools import accumulate

@@ -3,15 +3,13 @@
 An engine's module is imported when it is asked, so it imports its library only where it needs it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cache
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from dspark.models.config import EmbeddingModelError, ModelConfigError
 from dspark.models.engines.engine import AUTO, LLAMA, ModelEngine, Options, OutOfScopeError
@@ -29,7 +27,6 @@ ENGINES = {
 }
 """The engines' classes, in the order in which they are asked."""
 
-Answer = TypeVar("Answer")
 Reasons = dict[str, ModelConfigError]
 
 
@@ -257,7 +254,7 @@ def read_tokenizer(source: TargetSource) -> ChatTokenizer:
         return next(_answers(ENGINES, lambda engine_class: engine_class.tokenizer(source), {}))[1]
 
 
-def _answers(
+def _answers[Answer](
     names: Iterable[str], ask: Callable[[type[ModelEngine]], Answer], reasons: Reasons, forcing_option: str = ""
 ) -> Iterator[tuple[str, Answer]]:
     """Yield the name and answer of each engine that does not refuse, and collect the refusals in `reasons`.

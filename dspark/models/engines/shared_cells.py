@@ -4,8 +4,6 @@ Only prefixes are shared, so the slots form a tree. Each slot adds the cells aft
 common with any slot that was counted before it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 

@@ -11,12 +11,10 @@ Every rank holds the whole residual stream. There are two ways to divide the mat
 Every expert is divided like a dense MLP, so that the ranks have equal work whichever experts a token chooses.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, runtime_checkable
 
 import numpy as np
 from gguf import GGMLQuantizationType as Kind
@@ -87,9 +85,6 @@ class DrafterSizes(Shareable, Protocol):
 
     @property
     def selector(self) -> object: ...
-
-
-Config = TypeVar("Config", bound=DecoderConfig | DrafterSizes)
 
 
 def check_ranks(config: Shareable, size: int) -> None:
@@ -254,7 +249,7 @@ class Share:
         attended = [head * config.head_dim for head in self._head_bounds()]
         return [attended, self._column_bounds(config.intermediate_size), self._column_bounds(config.hidden_size)]
 
-    def sizes(self, config: Config) -> Config:
+    def sizes[Config: DecoderConfig | DrafterSizes](self, config: Config) -> Config:
         """Return the config of the smaller decoder that this rank computes."""
         local: dict[str, Any] = {"heads": len(self.heads), "kv_heads": len(self.kv_heads)}
         local["draft_vocab_size" if isinstance(config, DrafterSizes) else "vocab_size"] = len(self.predicted)

@@ -4,8 +4,6 @@ Their logits are minus infinity as they leave the pass. So every sampler, every 
 a draft of such a token is rejected like any other, and a model without such tokens pays nothing.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

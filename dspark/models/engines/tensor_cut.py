@@ -1,7 +1,5 @@
 """Takes some rows or columns out of a weight tensor, which may be on torch or still quantised in its file."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

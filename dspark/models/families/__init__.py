@@ -1,7 +1,5 @@
 """The register of target families. To add one, write a module here that defines `FAMILY`, and name it below."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from importlib import import_module

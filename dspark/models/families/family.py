@@ -4,8 +4,6 @@ A field that would change the arithmetic and is not implemented is refused by na
 something else is worse than one that does not load.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Gemma 3 for text: five of six layers have a window and angles of their own, and a layer norms its outputs too."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig, UnsupportedError, positive

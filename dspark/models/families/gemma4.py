@@ -2,8 +2,6 @@
 values and have an input for each layer, the large ones take values from keys, and one has experts beside its MLP.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

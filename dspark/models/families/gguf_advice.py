@@ -1,7 +1,5 @@
 """Tells the user of a refused checkpoint whether a GGUF of that model would run, on the engine llama.cpp."""
 
-from __future__ import annotations
-
 import re
 
 from dspark.process import packages

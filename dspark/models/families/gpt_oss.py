@@ -1,7 +1,5 @@
 """gpt-oss: experts in MXFP4 with a clamped activation, biases throughout, sinks, and a window in every other layer."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.models import rotary

@@ -1,7 +1,5 @@
 """Granite 3 and 4 without Mamba layers: a Llama with four multipliers, dense or MoE."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig, UnsupportedError, integer, positive

@@ -1,7 +1,5 @@
 """Llama 1 to 3.x, and the models of its shape, such as SmolLM2 and TinyLlama."""
 
-from __future__ import annotations
-
 from dspark.models.config import DecoderConfig
 from dspark.models.families.family import Family, Fields, refuse_windows
 

@@ -1,7 +1,5 @@
 """Mistral: a Llama whose layers may have a sliding window. Its GGUFs call themselves llama or mistral3."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig

@@ -4,8 +4,6 @@ Like Gemma, it norms the outputs of attention and MLP, and caps its logits. Like
 It also norms its embeddings, queries and keys, all without weights.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig, ModelConfigError, UnsupportedError, check_sizes, positive

@@ -1,7 +1,5 @@
 """Phi-3, Phi-3.5 and Phi-4: q, k and v lie in one tensor, and so do gate and up."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig

@@ -4,8 +4,6 @@ This refuses a checkpoint by name before its weights are downloaded. How each ma
 tensors (`files.quantized_tensors`), so the lists of quantised and ignored modules need not be matched here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from enum import Enum
 from pathlib import Path

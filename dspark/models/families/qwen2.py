@@ -1,7 +1,5 @@
 """Qwen2 and Qwen2.5: queries, keys and values have biases."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig

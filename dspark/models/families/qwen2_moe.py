@@ -1,7 +1,5 @@
 """Qwen2-MoE: routed experts, and a shared expert whose output is gated."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig, Experts, UnsupportedError, integer

@@ -1,7 +1,5 @@
 """Dense Qwen3: each head of queries and keys is normed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig

@@ -2,8 +2,6 @@
 rotates a quarter of each head. Their rotation has sections for the axes of an image, which all agree in a text.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.models.config import (

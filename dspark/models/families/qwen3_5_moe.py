@@ -1,7 +1,5 @@
 """The MoE models of Qwen3.5 and its successors, such as 35B-A3B. They have a shared expert whose output is gated."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig, integer

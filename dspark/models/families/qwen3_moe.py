@@ -1,7 +1,5 @@
 """Qwen3-MoE, such as 30B-A3B and Qwen3-Coder. It has no shared expert."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig

@@ -2,8 +2,6 @@
 as the gate of the Gated DeltaNet. This is the dense model, which llama.cpp does not convert.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig, HyperConnections, Indexer, UnsupportedError, integer

@@ -1,7 +1,5 @@
 """The MoE models of Qwen4, such as 35B-A3B, and their forerunner Qwen3.8-Flash-Next. Most have an n-gram table."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.models.config import (

@@ -1,7 +1,5 @@
 """SmolLM3: a Llama in which every fourth layer has no rotary embedding."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig, ModelConfigError, positive

@@ -1,7 +1,5 @@
 """Converts the tensors of a Hugging Face directory to the names and shapes that `shapes` defines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

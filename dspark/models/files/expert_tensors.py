@@ -6,8 +6,6 @@ so that the check against the config reports it.
 Conversions are lazy. A `Stack` converts one expert when it is read, so no second copy of all experts is held.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

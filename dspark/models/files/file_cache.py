@@ -8,8 +8,6 @@ Entries are tiny and costly to compute, so neither an upgrade nor a limit evicts
 read-only folder costs only time.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time

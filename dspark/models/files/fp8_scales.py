@@ -3,8 +3,6 @@
 A scale for the whole tensor, one for each row and one for each block are all a grid of blocks here.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

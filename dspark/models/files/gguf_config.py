@@ -1,7 +1,5 @@
 """A GGUF's metadata as the fields of a config.json, so that one family reads both. Defaults are llama.cpp's."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 The `gguf` library reads the header; nothing is executed from the file.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import struct

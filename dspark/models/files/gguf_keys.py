@@ -7,8 +7,6 @@ wrongly. `tests/models/test_gguf_keys.py` fails if llama.cpp reads a key that is
 The tokenizer's keys are not listed, because `dspark.targets.ignored_keys` reports every one that is not applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Recognises the GGUFs that generate no text, by their metadata. Of those, dspark serves the embedding models."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

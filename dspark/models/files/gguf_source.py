@@ -4,8 +4,6 @@ A GGUF of Qwen3.5 or its successors may have the MTP head among its blocks, and 
 llama.cpp's converter.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import re
 from collections.abc import Iterator

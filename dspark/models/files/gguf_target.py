@@ -1,7 +1,5 @@
 """A GGUF as a `TargetSource`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass

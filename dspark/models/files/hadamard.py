@@ -8,8 +8,6 @@ Invalid values of the keys `prism.hadamard.*` and an unknown version are refused
 `--engine llama.cpp`, which ignores it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from typing import Any

@@ -5,8 +5,6 @@ and s has a sign for each column. Whoever uses such a matrix must either rotate 
 pass does, or restore its rows.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cache
 

@@ -9,8 +9,6 @@ these are no holes:
   and ends where a block of the file does, which is seldom where a row does.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping

@@ -18,8 +18,6 @@ Invariants:
 - Outside `keeping`, nothing is kept, and `locate` returns its argument.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os
@@ -30,7 +28,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from dspark import system
 from dspark.errors import WeightsChangedError
@@ -41,7 +38,6 @@ from dspark.models.files.weight_files import gguf_files, visible_files, weight_f
 
 logger = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
 
 _DESCRIPTIONS = ("*.json", "*.jinja", "*.xz", "tokenizer*/*.json", "tokenizer*/*.jinja")
 """The patterns of a model's files other than its weights."""
@@ -288,7 +284,7 @@ def locate_name(name: str) -> str:
     return name
 
 
-def read(path: Path, reader: Callable[[Path], Result]) -> Result:
+def read[Result](path: Path, reader: Callable[[Path], Result]) -> Result:
     """Return what `reader` makes of a located model, even if that is replaced meanwhile. Raises WeightsChangedError."""
     located = locate(path)
     result = reader(located)

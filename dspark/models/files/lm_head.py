@@ -4,8 +4,6 @@ A fine-tune may train the head of a tied model, and keep the base's config.json.
 Other checkpoints store a mere copy of the embedding, which would only take memory.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from dspark.models.files import file_cache
@@ -28,7 +26,9 @@ def differs_from_embedding(head: Located, embedding: Located) -> bool:
         return False
 
     def compare() -> str:
-        is_copy = len(head_parts) == len(embedding_parts) and all(map(_have_same_values, head_parts, embedding_parts))
+        is_copy = len(head_parts) == len(embedding_parts) and all(
+            map(_have_same_values, head_parts, embedding_parts, strict=True)
+        )
         return "copy" if is_copy else "differs"
 
     files = sorted({file for file, _ in (*head.values(), *embedding.values())})

@@ -1,7 +1,5 @@
 """Hints for weights that are read once from a mapped file: what comes next, and what this process is done with."""
 
-from __future__ import annotations
-
 import mmap
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ loaded: it is not among a source's `stored` tensors, no engine converts it, and 
 system's page cache holds what was read recently.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -26,8 +26,6 @@ A scale that is missing, misshapen, negative or NaN, or zero for weights that ar
 weight that is NaN. The error names the tensor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from dataclasses import dataclass
 from functools import cache

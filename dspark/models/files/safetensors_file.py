@@ -4,8 +4,6 @@ The `safetensors` library hands out bf16 as torch tensors only, and torch takes 
 computes nothing with it. The container is a header in JSON, after its length, and then the bytes.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterator, Mapping
@@ -170,7 +168,7 @@ def parsed(content: np.ndarray) -> dict[str, RawTensor]:
         raise ValueError("its header is cut off")
     try:
         header = json.loads(content[8 : 8 + length].tobytes())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         header = None
     if not isinstance(header, dict):
         raise ValueError("its header is no JSON object")

@@ -5,8 +5,6 @@ map a row's whole neighbourhood, up to 2 MB, and that would soon make the whole 
 Releasing those pages again costs several times as much as the reads.
 """
 
-from __future__ import annotations
-
 import mmap
 import weakref
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The encodings of FP8 and FP4 numbers in checkpoints, and their conversion to GGUF's formats without rounding."""
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

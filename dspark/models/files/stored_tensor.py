@@ -1,7 +1,5 @@
 """A tensor as its file has it: bytes, and the format that they are in."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -172,7 +170,7 @@ def check_format(name: str, kind: int) -> None:
 def _has_floats(kind: int) -> bool:
     try:
         _dequantize(np.zeros(_BLOCKS[kind][1], np.uint8), kind)
-    except (NotImplementedError, ValueError):
+    except NotImplementedError, ValueError:
         return False
     return True
 

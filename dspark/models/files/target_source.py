@@ -1,7 +1,5 @@
 """What an engine may ask of a target's files. `dspark.targets.source` opens them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Protocol

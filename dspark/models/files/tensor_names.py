@@ -1,7 +1,5 @@
 """Maps a file's tensors to those that `shapes` defines, by renaming them and splitting fused matrices."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import replace

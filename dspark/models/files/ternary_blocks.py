@@ -16,8 +16,6 @@ scales, so the memory plan counts them all, which is up to 6 % too much. Only Q2
 reads none of the other three.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 _TWO_BIT_WEIGHTS = ((np.arange(256)[:, None] >> np.arange(0, 8, 2) & 3) - 1).astype(np.float32)

@@ -8,8 +8,6 @@ Digests of every byte are cached in `file_cache`. They use XXH3, which keeps up 
 is no defence against a file that was made to collide.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Which files hold the weights of a model directory, or of a GGUF."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import suppress

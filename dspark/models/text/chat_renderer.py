@@ -1,7 +1,5 @@
 """Turns a conversation into the text of its prompt. This needs no vocabulary, so a light child process can do it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Templates are foreign code: they run in jinja's immutable sandbox and see plain JSON values.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -9,8 +9,6 @@ The tags of reasoning that an earlier answer mentions are hidden in a similar wa
 there. They are revealed right after rendering, and so are encoded like the rest of the answer.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from itertools import groupby

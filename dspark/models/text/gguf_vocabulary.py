@@ -1,7 +1,5 @@
 """A tokenizer of the `tokenizers` library from a GGUF's vocabulary, by llama.cpp's rules."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from gguf import TokenType

@@ -6,8 +6,6 @@ line, or glue it to whatever came last, and then begin their answer. So a tag is
 begin an answer, or if it closes a later `<think>`. Code blocks do not matter, since reasoning often leaves one open.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

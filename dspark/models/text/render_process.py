@@ -1,7 +1,5 @@
 """The child process in which a server renders the chats of large requests. The payloads of its calls are JSON."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """How byte-level vocabularies split a text before merging, by the name that a GGUF gives in `tokenizer.ggml.pre`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tokenizers import Regex, pre_tokenizers

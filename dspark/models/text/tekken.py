@@ -1,7 +1,5 @@
 """Mistral's `tekken.json`, for a directory without a tokenizer.json. transformers converts it."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from importlib.util import find_spec
 from pathlib import Path

@@ -5,8 +5,6 @@ Built over the `tokenizers` library from GGUF metadata or from a Hugging Face di
 tokens.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The tokenizer files of a Hugging Face directory, read with transformers' order of precedence."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The child's side of `process.calls`: it runs the functions that its parent asks for."""
 
-from __future__ import annotations
-
 import os
 import queue
 import threading

@@ -1,7 +1,5 @@
 """The messages between a parent and its child: one line of JSON, followed by a payload of bytes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import IO, Any, NamedTuple

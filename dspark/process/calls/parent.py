@@ -4,8 +4,6 @@ A `ChildProcess` is kept between calls, and is started again after it has ended.
 which a caller that needs a new process for each call opens itself.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import os

@@ -9,8 +9,6 @@ Invariants:
 `dspark run` imports this module before all others, to start its server early. So it imports little itself.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -5,8 +5,6 @@ message is a line of JSON with an `Event`. The package may have been upgraded si
 refuses a parent with another `PROTOCOL_VERSION`. A process without a parent has no link, and its messages are dropped.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

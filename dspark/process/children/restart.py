@@ -1,7 +1,5 @@
 """Decides when something that has failed is started again. It reads no clock, and starts nothing itself."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ Invariants:
 - Once `drain` has been called, no child is started until the next `start`.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Recognizes a schema that allows every JSON value, also if it spells out the types, as generators often do."""
 
-from __future__ import annotations
-
 from dspark.sampling.schemas import terminals
 from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes
 

@@ -1,7 +1,5 @@
 """What a grammar leaves of its schemas: the checks for finished answers, and the keywords that nothing checks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Writes the markup around the keys and values of XML arguments, parts of which may be special tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from dspark.sampling.schemas.pieces import Pieces, as_lark, until_token

@@ -1,7 +1,5 @@
 """Grammar rules for tool call arguments that a model does not write as JSON. Their strings have no escapes."""
 
-from __future__ import annotations
-
 import json
 import re
 from itertools import product

@@ -3,8 +3,6 @@
 It resolves references and `allOf`, and checks keywords.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Iterable

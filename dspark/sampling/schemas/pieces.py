@@ -1,7 +1,5 @@
 """The markup around tool calls and their arguments, described once for the grammar and for the parser."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Mapping

@@ -4,8 +4,6 @@ Templates mix Python's spellings with JSON's, and models follow them, so both ar
 a format or a length must be spelled as in JSON, because llguidance checks those conditions.
 """
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """Terminals for strings without quotes and escapes, as XML and Gemma's notation write them."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass

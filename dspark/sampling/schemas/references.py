@@ -1,7 +1,5 @@
 """Resolves the references of a schema document, within that document. Nothing is ever fetched."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The schemas of one request as rules of one Lark grammar, each in its notation."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Turns the parts of a schema into a graph of the values that it allows: unions, objects, arrays and scalars."""
 
-from __future__ import annotations
-
 import json
 import operator
 import re

@@ -1,7 +1,5 @@
 """A schema as a request hands it over."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, replace
 from typing import Any, Literal

@@ -4,8 +4,6 @@ Other dialects are translated, and every reference points into the document's ow
 and no address. A keyword that cannot be read is dropped, and with it whatever might then reject a valid value.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from dspark.sampling.schemas import validator_library

@@ -1,7 +1,5 @@
 """Regular expressions for JSON Schema's string formats, since llguidance knows formats only in JSON strings."""
 
-from __future__ import annotations
-
 _IPV6_GROUP_COUNT = 8
 
 # Dates, times and durations follow RFC 3339, without leap seconds.

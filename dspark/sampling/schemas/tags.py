@@ -1,7 +1,5 @@
 """The description of an XML-like notation for tool call arguments. It is plain data, so that JSON can carry it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from dspark.sampling.schemas.pieces import BREAKS, Pieces

@@ -1,7 +1,5 @@
 """Strings, keys and numbers in Lark's syntax, and whether llguidance can follow them."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The calls of jsonschema-rs. Its work on a client's schema has no bound, so only child processes make them."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 

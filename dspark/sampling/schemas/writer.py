@@ -4,8 +4,6 @@ An object remembers the properties that it has in the 64 bits of a rule's parame
 twice. One with more has a rule for each run of 64, and cannot go back to an earlier run.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from functools import reduce

@@ -1,7 +1,5 @@
 """What the text of an XML parameter means. A string has no quotes there, so only the schema tells `12` from "12"."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping
@@ -108,6 +106,6 @@ def as_json(text: str, kinds: frozenset[str]) -> str:
 def _is_json(text: str) -> bool:
     try:
         json.loads(text, parse_constant=int)  # NaN is no JSON, and no integer
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True

@@ -11,8 +11,6 @@ Inside that object everything is enforced as in a call in JSON, and the parser h
 The grammar and the parser both follow the one decision that is made here. The prompt does not depend on it.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from dspark.sampling.schemas import terminals, xml_values

@@ -5,8 +5,6 @@ transport, ``explain_frame`` and ``explain_capture`` say what is in it, ``replay
 captured ones, ``Middle`` passes frames between real peers and injects faults by rule. The core knows nothing of this.
 """
 
-from __future__ import annotations
-
 from .answers import Answer, AnswerBuilder, Difference, compare
 from .checks import Examination, examine
 from .explain import explain_capture, explain_frame

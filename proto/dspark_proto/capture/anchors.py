@@ -4,13 +4,11 @@ Invariant: every code of the registry is here, and every anchor exists in SPEC.m
 nothing.
 """
 
-from __future__ import annotations
-
-from typing import Final, TypeAlias
+from typing import Final
 
 from ..registry import ErrorCode
 
-_E: TypeAlias = ErrorCode
+_E = ErrorCode
 
 ANCHORS: Final[dict[ErrorCode, tuple[str, ...]]] = {
     _E.BAD_MAGIC: ("REQ-PFX-2",),

@@ -6,8 +6,6 @@ own; the content of rows depends on the model, and is reported apart. Invariants
 PING, DRAIN) and unusable frames are no answers; nothing is repaired.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final

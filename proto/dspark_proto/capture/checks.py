@@ -6,8 +6,6 @@ unchecked prefix only ``unchecked_fields`` speaks, for a person to look at. Spec
 frame".
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 from struct import Struct
@@ -159,4 +157,4 @@ def _verdicts(failed: Rung | None) -> tuple[Check, ...]:
         return tuple(Check(rung, Verdict.PASSED) for rung in LADDER)
     at = LADDER.index(failed)
     outcomes = [Verdict.PASSED] * at + [Verdict.FAILED] + [Verdict.NOT_REACHED] * (len(LADDER) - at - 1)
-    return tuple(map(Check, LADDER, outcomes))
+    return tuple(map(Check, LADDER, outcomes, strict=True))

@@ -5,8 +5,6 @@ what no check of a frame's form finds: a damaged or impossible row, and what a r
 only an examined, faultless frame comes here. It judges no connection state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import IntEnum
 from hashlib import sha256

@@ -5,8 +5,6 @@ after the first fault nothing is decoded, and the fault is named with its code, 
 breaks. Invariants: any bytes can be explained; output is printable ASCII whatever was received. It changes nothing.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Final

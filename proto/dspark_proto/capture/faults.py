@@ -7,8 +7,6 @@ seeded generator, so a seed repeats a run on the same frames; a fault says in wo
 apply to a frame (no such part) leaves it alone and is not counted. It sends nothing.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from random import Random

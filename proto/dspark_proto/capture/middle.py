@@ -7,8 +7,6 @@ and noted in the capture with what was changed; queues and the number of connect
 beyond what ``checks`` decodes. One thread owns it.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Sequence

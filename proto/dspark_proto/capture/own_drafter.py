@@ -5,8 +5,6 @@ so that every answer can be the same bytes again. Invariants: rows are taken onl
 have accepted in form; a STEP whose reply the capture lacks stays unanswered. Implements ``replay.Target``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ..buffers import Buffer

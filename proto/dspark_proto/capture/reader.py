@@ -5,8 +5,6 @@ anything of that size is read. Reading stops at the first record that is not who
 which is normal, anything else is damage; ``ending`` says which.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType

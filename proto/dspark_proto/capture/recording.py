@@ -5,8 +5,6 @@ the capture has the order that this process saw; nothing is changed, delayed or 
 the order of their first frame. Implements ``ClientTransport`` and ``ServerTransport`` of ``transports.base``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ..buffers import Buffer

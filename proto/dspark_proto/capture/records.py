@@ -8,8 +8,6 @@ All integers are little-endian. Invariants: a length is checked against its limi
 that are left, before anything is read; content is data and is never executed or unpickled. It opens no file.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import IntEnum
 from struct import Struct

@@ -7,8 +7,6 @@ bytes must get the bytes of the first reply again (REQ-STP-7), whatever the capt
 ``answers`` says. It draws no random number.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence

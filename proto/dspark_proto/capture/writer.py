@@ -5,8 +5,6 @@ people typed; every record is one unbuffered write at the end, so that a kill te
 ``max_bytes`` nothing more is recorded and ``dropped`` counts. One thread owns a writer.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@
 ``messages``; it is the first thing to get green when a peer is written (docs/guides/implement-a-peer.md).
 """
 
-from __future__ import annotations
-
 from .answers import Answer, answer
 from .golden import vectors_directory
 from .messages import PipeError, read_message, write_message

@@ -15,8 +15,6 @@
 ``unsupported``, one with a wrong argument ``BAD_REQUEST``; no request ends the testee.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from enum import Enum

@@ -5,8 +5,6 @@ Suites: frames, without_taps and final_norm (decode and encode), refusals (decod
 a code's scope is the registry's; a suite that is not known is an error, so that no file is skipped in silence.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

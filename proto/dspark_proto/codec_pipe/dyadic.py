@@ -7,8 +7,6 @@ never as floats with a tolerance; nothing is repaired. For tools and small repli
 vectorised check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Where the golden vectors are: beside this package in a source checkout, inside it once it is installed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -7,8 +7,6 @@ Invariants: a length is held against its limit before anything is read; a nested
 It knows no operation.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, BinaryIO, Final
 

@@ -4,8 +4,6 @@ Invariants: a testee that hangs, floods, dies or talks nonsense costs one reques
 most one message, and a bounded tail of stderr, is held of what it sends. It judges nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import selectors

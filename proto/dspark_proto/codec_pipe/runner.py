@@ -5,8 +5,6 @@ own business); an operation that the testee does not support is no failure, and 
 127; after a few requests in a row without an answer the rest is not asked, so that a dead testee ends the run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -118,7 +116,7 @@ def _same(expected: Any, found: Any) -> bool:
     if isinstance(expected, dict):
         return expected.keys() <= found.keys() and all(_same(one, found[name]) for name, one in expected.items())
     if isinstance(expected, list):
-        return len(expected) == len(found) and all(map(_same, expected, found))
+        return len(expected) == len(found) and all(map(_same, expected, found, strict=True))
     return bool(expected == found)
 
 

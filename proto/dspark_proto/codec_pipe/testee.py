@@ -5,8 +5,6 @@ the rest, and it exits with 127 when it supports nothing that was asked for at t
 Ends with 0 at the end of its input, with 2 after bytes that are no message.
 """
 
-from __future__ import annotations
-
 import sys
 
 from .answers import answer

@@ -5,8 +5,6 @@ against a gallery of faulty peers. docs/reference/conformance.md shows how to ru
 command line is ``dspark conformance``. Nothing here needs torch.
 """
 
-from __future__ import annotations
-
 from ..facts_file import Facts, facts_from_file, facts_to_json
 from .as_codec import Codec, CodecAnswer, ReferenceCodec
 from .catalogue import all_cases, select

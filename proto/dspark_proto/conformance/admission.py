@@ -1,7 +1,5 @@
 """Finds out whether harness and drafter agree on a secret. If they do not, every case would fail for that reason."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from secrets import token_bytes
 

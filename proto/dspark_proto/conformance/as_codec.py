@@ -4,8 +4,6 @@ The testee decodes a whole frame without any connection: prefix, control and bod
 to a decoder in another language is elsewhere.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Protocol
 

@@ -5,8 +5,6 @@ testee's fault. Honest answers come from it as well; a case spoils them before t
 of an answer shows in its next message for that slot: a commit, a STEP without one, or a new generation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum

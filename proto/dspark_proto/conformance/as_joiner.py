@@ -3,8 +3,6 @@
 It makes its frames and proofs from the words of SPEC.md 19, and shares no code with the testee but the libraries.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable
 from dataclasses import dataclass

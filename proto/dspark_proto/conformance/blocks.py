@@ -4,8 +4,6 @@ Offsets of records are SPEC.md 7.5 written out once more; the rest follows `rows
 judge.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from struct import Struct
 

@@ -5,8 +5,6 @@ dspark_proto.conformance.case_list` adds new cases to it, and refuses when a lis
 means that edits the line by hand. It judges no testee.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final

@@ -3,8 +3,6 @@
 Invariant: ids are unique.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from functools import lru_cache

@@ -3,8 +3,6 @@
 Time reaches the sans-IO peers as nanoseconds only.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Protocol
 

@@ -4,8 +4,6 @@ A row is dyadic when its float32 values are count / 2^24 with integer counts abo
 ids, and total exactly 2^24. Spec: SPEC.md, REQ-ROW-1. It keeps to the standard library.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from struct import Struct

@@ -3,8 +3,6 @@
 Values are small and arbitrary.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from hashlib import sha256
 

@@ -1,7 +1,5 @@
 """The `Facts` of the reference peers, and what they bring to HELLO. Other testees have a facts file."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 from ..facts_file import Facts

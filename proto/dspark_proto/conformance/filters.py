@@ -4,8 +4,6 @@ A filter sees each frame on its way in or out, and returns the frames that go on
 frame that does not decode pass unchanged, and plant no bug by themselves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -4,8 +4,6 @@ Layout constants are SPEC.md 4.1, written out here once more, so that a slip in 
 It is never used to judge.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from struct import Struct

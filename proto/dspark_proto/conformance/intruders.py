@@ -3,8 +3,6 @@
 The cases cannot show that, since each of them runs on a link that the drafter has admitted.
 """
 
-from __future__ import annotations
-
 import socket
 from contextlib import closing, suppress
 from secrets import token_bytes

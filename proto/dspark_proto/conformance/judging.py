@@ -3,8 +3,6 @@
 It sends nothing. Spec: SPEC.md 7.5, 7.6.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -4,8 +4,6 @@
 harness waits, on virtual time; else it is a peer on the other side of a real transport. It knows no message.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Protocol

@@ -4,8 +4,6 @@
 case takes the same course on a busy machine as on an idle one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ Failures come first, then what a testee does not offer, then what passed with a 
 came from the testee is escaped.
 """
 
-from __future__ import annotations
-
 from html import escape
 from itertools import zip_longest
 

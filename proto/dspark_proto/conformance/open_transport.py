@@ -1,7 +1,5 @@
 """Opening transports by name. Unavailable ones are named with the reason, never silently replaced."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from typing import Final

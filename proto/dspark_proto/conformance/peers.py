@@ -4,8 +4,6 @@ A machine serves one connection. Hosts own a transport end, keep one machine per
 (`turn`). The reference machines are in `reference_drafter` and `reference_verifier`; mutants wrap them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Protocol
 

@@ -4,8 +4,6 @@ A case is written once and runs on every transport, for it only sees a handle on
 It holds no protocol logic.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field

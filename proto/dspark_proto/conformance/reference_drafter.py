@@ -6,8 +6,6 @@ proposals and a retry would show a second draw. As a real worker it takes every 
 wrap it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from struct import Struct
 

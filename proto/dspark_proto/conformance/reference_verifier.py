@@ -8,8 +8,6 @@ are dyadic before it uses one, and ends a session now and then. From 2.1 on each
 mutants wrap it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ A mutant is an honest peer behind a repair: exactly as if it did not check for t
 change only what their fault is. For mutants only, never for a case.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

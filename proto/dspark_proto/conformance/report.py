@@ -3,8 +3,6 @@
 It judges nothing but the exit code. The HTML page is in `matrix`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass

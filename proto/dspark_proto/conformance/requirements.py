@@ -4,8 +4,6 @@ An installation has no SPEC.md, so they ship as data. `python -m tests.lab.stand
 `requirements.json`, and a test holds that file to SPEC.md.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Final

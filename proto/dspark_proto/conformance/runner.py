@@ -4,8 +4,6 @@ Nothing that a testee sends ends the run: an unforeseen exception of the harness
 clock a failure that a busy machine can cause counts only when it repeats (`run_case`).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace

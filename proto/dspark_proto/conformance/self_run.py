@@ -3,8 +3,6 @@
 Time is virtual on every transport (`lockstep`). One that is not available here is named with its reason.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 

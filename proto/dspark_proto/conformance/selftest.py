@@ -5,8 +5,6 @@ simply dead would otherwise vouch for every case. Not the whole matrix is run: f
 one is found, those first that were found by its family.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 

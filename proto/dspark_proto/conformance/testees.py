@@ -4,8 +4,6 @@
 `RemoteVerifier` are somebody else's processes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Protocol

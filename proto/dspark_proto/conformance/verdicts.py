@@ -4,8 +4,6 @@ Scripts raise `Unmet`, `TimedOut` or `Unsupported`; `runner` turns them into a `
 testee.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -5,8 +5,6 @@ HELLO ends every slot; PING, STATS and repeated STEPs are answered without the o
 "Connection, drafter side".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

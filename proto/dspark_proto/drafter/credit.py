@@ -4,8 +4,6 @@ Invariant: the rows of a CONTEXT that is refused here count as consumed, because
 and its window would stay smaller for ever. Spec: SPEC.md, section "CONTEXT".
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from ..bodies import tokens_of, tokens_shape

@@ -4,8 +4,6 @@ Invariant: with a secret, the drafter compares no field of a HELLO, and reveals 
 has proven the secret. Spec: SPEC.md, sections "HELLO, ACCEPT, REJECT, CHALLENGE" and "Authentication".
 """
 
-from __future__ import annotations
-
 from ..connection_state import ConnectionState
 from ..errors import LocalProtocolError, RemoteProtocolError
 from ..events import (

@@ -3,8 +3,6 @@
 Spec: SPEC.md, section "Timers".
 """
 
-from __future__ import annotations
-
 from ..connection_state import ConnectionState
 from ..events import (
     PeerSilent,

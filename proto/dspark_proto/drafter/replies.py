@@ -4,8 +4,6 @@ Invariants: a reply is written into its slot's own memory and stays there until 
 STEP gets identical bytes; a dead round gets no frames. Spec: SPEC.md, sections "ROW" and "COMPLETION".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from ..buffers import Buffer

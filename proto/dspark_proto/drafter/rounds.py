@@ -4,9 +4,7 @@ Invariants: a key has one reply, since a repeated STEP gets the cached reply; a 
 checked wherever the tokens are known. Spec: SPEC.md, sections "Prefix digest", "STEP" and "COMMIT".
 """
 
-from __future__ import annotations
-
-from typing import Final, TypeAlias
+from typing import Final
 
 from ..bodies import BodyDescriptor, tokens_shape
 from ..buffers import Buffer, aligned
@@ -40,7 +38,7 @@ _NO_TAPS: Final = memoryview(b"")
 
 _NO_KEY: Final = (NO_KEY.slot, NO_KEY.generation, NO_KEY.round)
 
-_Body: TypeAlias = tuple[BodyDescriptor, memoryview]
+type _Body = tuple[BodyDescriptor, memoryview]
 """Unchecked, and with its padding."""
 
 

@@ -5,8 +5,6 @@ gets an ERROR and the slot is dormant until RESET or CLOSE. Spec: SPEC.md, secti
 "Generations and leases".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """What all messages of the join protocol are made of, and its one error."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field

@@ -3,8 +3,6 @@
 DATA alone has a fixed head instead of the map, because rounds travel in it.
 """
 
-from __future__ import annotations
-
 import struct
 from contextlib import suppress
 from dataclasses import dataclass
@@ -199,7 +197,7 @@ def decode(frame: Buffer) -> Part | Data | None:
             with suppress(ValidationError):
                 number = _TaskHead.model_validate(fields).number
                 raise InvalidTaskError(shown(f"a bad TASK ({fault})"), number) from None
-    except (ValueError, TypeError, msgpack.UnpackException):
+    except ValueError, TypeError, msgpack.UnpackException:
         fault = "no msgpack map"
     raise JoinError(shown(f"a bad {name_of(kind)} ({fault})"))
 

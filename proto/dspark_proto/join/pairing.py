@@ -9,13 +9,11 @@ It uses the package spake2, because dspark writes no cryptography. It lies in th
 and the fuzzer must run the real pairing.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from spake2 import SPAKE2_A, SPAKE2_B
 
@@ -28,7 +26,6 @@ KNOCKS: Final = 32
 LIFE_S: Final = 600
 
 Entropy = Callable[[int], bytes]
-Message = TypeVar("Message", bound=Part)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +51,7 @@ class RefusedError(JoinError):
         self.refusal = refusal
 
 
-def _expect(frame: bytes, kind: type[Message]) -> Message:
+def _expect[Message: Part](frame: bytes, kind: type[Message]) -> Message:
     if isinstance(message := decode(frame), Refuse):
         raise RefusedError(message)
     if not isinstance(message, kind):

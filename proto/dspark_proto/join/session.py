@@ -5,8 +5,6 @@ Invariants: a stream has no gaps; no more than `WINDOW_BYTES` of it are taken an
 `STREAMS_MAX` streams of each end are open; whatever a peer sends either has its effect or raises JoinError.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -3,8 +3,6 @@
 A task names no path, no code and no address. Its files have plain names of a few kinds, and all its sizes are stated.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator

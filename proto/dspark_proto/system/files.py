@@ -1,7 +1,5 @@
 """Creates and checks files that only their owner may read, such as keys and captures."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import stat

@@ -1,7 +1,5 @@
 """Allocates page-aligned memory directly from the operating system."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import sys
@@ -9,9 +7,9 @@ import weakref
 from collections.abc import Sequence
 from contextlib import suppress
 from ctypes import c_size_t, c_void_p
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
-Memory: TypeAlias = mmap.mmap
+Memory = mmap.mmap
 """Private zero-filled memory, which is freed with its last reference.
 
 Use it only as a buffer, because on Windows it is really a ctypes array.

@@ -1,7 +1,5 @@
 """Says which operating system this is, and gives access to its C library."""
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from typing import Final

@@ -3,8 +3,6 @@
 `poll` and `send_parts` run in every round. Outside Windows they are aliases of the standard functions, at no cost.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -4,8 +4,6 @@ ctypes passes and returns 32-bit integers by default. So callers wrap each handl
 function that returns one must be listed here.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from ctypes import c_void_p

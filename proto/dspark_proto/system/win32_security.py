@@ -3,8 +3,6 @@
 Users and groups are named by their security identifiers (SIDs), in text form.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from ctypes import byref, c_uint32, c_void_p

@@ -16,8 +16,6 @@ Every round crosses the link twice, so the link's cost adds to every step. These
 - ``message_memory`` avoids page faults, and ``busy_poll`` the tens of microseconds that waking a process takes.
 """
 
-from __future__ import annotations
-
 from .base import ClientTransport, PeerFrame, ServerTransport, TransportError
 from .opening import open_client, open_server
 from .security import CurveFiles, Security, TlsFiles

@@ -8,8 +8,6 @@ protocol state. Each object belongs to one thread, which may block in ``poll``. 
 receive the last body of a large frame where that says, see ``placement``. Spec: SPEC.md, section "Transports".
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Callable, Sequence

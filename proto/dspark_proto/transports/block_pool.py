@@ -5,8 +5,6 @@ whose rest costs no memory; the lowest gap that fits is taken, so that a steady 
 block is used again only when it has been given back.
 """
 
-from __future__ import annotations
-
 import logging
 from bisect import bisect_left
 from collections.abc import Callable

@@ -11,8 +11,6 @@ When eight waits in a row were shorter than 400 µs, the next one polls for up t
 `LinkLimits.spin_us` sets the time, and 0 turns this off.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -18,12 +18,10 @@ that is kept on one core of several does: its other end is elsewhere, or else it
 ZeroMQ does not spin, because its own threads would still sleep. For one thread; it knows no socket.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 SPIN_US: Final = 400
 """Longest spin, and longest wait that counts as short. The wait for the rows of one request, from a drafter
@@ -35,8 +33,6 @@ EARNED_WAITS: Final = 8
 
 _AT_ONCE_S: Final = 5e-6
 """A wait that takes no longer has not slept: what it found was there."""
-
-Found = TypeVar("Found")
 
 
 class BusyPoll:
@@ -59,7 +55,7 @@ class BusyPoll:
         elif waited_s > _AT_ONCE_S:
             self._row += 1
 
-    def wait(self, look: Callable[[float], Found], timeout_ms: float) -> Found:
+    def wait[Found](self, look: Callable[[float], Found], timeout_ms: float) -> Found:
         """What ``look(ms)`` finds: it is called with 0 while a spin lasts, then once with the time that is left.
 
         ``look`` sleeps until there is something, at most so many milliseconds, and gives something falsy for nothing.

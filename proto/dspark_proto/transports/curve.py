@@ -6,8 +6,6 @@ Z85, as ZeroMQ prints them. Spec: SPEC.md, section "ZeroMQ mapping" (RFC 26 Curv
 also answers the authentication requests.
 """
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from pathlib import Path
@@ -177,6 +175,6 @@ def _checked_key(entry: Entry) -> bytes:
         if len(key) == _KEY_CHARACTERS:
             z85.decode(key)
             return key.encode()
-    except (KeyError, ValueError, OverflowError):
+    except KeyError, ValueError, OverflowError:
         pass
     raise TransportError(f"{entry.where}: no CURVE key: it has {_KEY_CHARACTERS} characters of Z85")

@@ -6,8 +6,6 @@ sleeps; nothing that the other end or the resolver does raises, for a worker may
 a connection is first looked at. Sends nothing.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import socket
@@ -236,7 +234,7 @@ def is_ipv6_only(endpoint: str) -> bool:
         return ":" in _host(endpoint)
     try:
         return {family for family, *_ in socket.getaddrinfo(_host(endpoint), None)} == {socket.AF_INET6}
-    except (OSError, UnicodeError):  # no host name: a pattern, an interface, or a name that is not known yet
+    except OSError, UnicodeError:  # no host name: a pattern, an interface, or a name that is not known yet
         return False
 
 

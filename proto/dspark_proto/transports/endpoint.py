@@ -5,8 +5,6 @@
 is negotiated and nothing falls back. Spec: SPEC.md, section "Transports". It resolves no name and opens nothing.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from contextlib import suppress

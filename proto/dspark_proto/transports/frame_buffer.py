@@ -10,8 +10,6 @@ goes to its place, and nothing after its frame is whole. Frames are valid until 
 prefix still count. Spec: SPEC.md, section "Plain TCP mapping". It knows no socket.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -4,8 +4,6 @@ It keeps the contract of ``base`` (whole frames, order, copies on send) and is s
 waits.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import Final

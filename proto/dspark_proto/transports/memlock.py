@@ -1,7 +1,5 @@
 """How much memory this process may lock. An RDMA card works on locked memory alone."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

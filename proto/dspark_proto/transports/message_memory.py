@@ -6,8 +6,6 @@ memory serves the next round. Invariants: once for a process, and only with glib
 keeps what he chose. The price: the process keeps the most that it ever held in blocks below ``KEPT_BYTES``.
 """
 
-from __future__ import annotations
-
 import os
 from functools import lru_cache
 from typing import Final

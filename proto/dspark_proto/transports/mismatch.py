@@ -3,8 +3,6 @@
 The worker's setting is inferred from an unauthenticated greeting. It only chooses a message, and never a protection.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

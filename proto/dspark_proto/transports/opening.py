@@ -6,8 +6,6 @@ opened (a library that is missing, an address that is taken or wrong) is one
 SPEC.md, section "Transports".
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

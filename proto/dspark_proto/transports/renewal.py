@@ -1,20 +1,15 @@
 """Keys and certificates that are read again when their files change, so that a renewal needs no restart."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from .base import TransportError
 
 logger = logging.getLogger(__name__)
 
-Loaded = TypeVar("Loaded")
 
-
-class Renewed(Generic[Loaded]):
+class Renewed[Loaded]:
     """What ``load`` makes of ``paths``. Raises :class:`TransportError` only when the first reading fails."""
 
     def __init__(self, paths: Sequence[Path], load: Callable[[], Loaded]) -> None:

@@ -5,8 +5,6 @@ only authenticate: CURVE and TLS encrypt with ephemeral keys, so a secret that l
 Spec: SPEC.md, section "Encryption by the shared secret".
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import ssl

@@ -6,15 +6,13 @@ with a protection that this transport really has; a link between hosts is in the
 to be private. Spec: SPEC.md, section "Security considerations". The checks run before a socket exists.
 """
 
-from __future__ import annotations
-
 import secrets
 import stat
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from .. import system
 from ..errors import LocalProtocolError
@@ -29,7 +27,6 @@ from .text_file import plain_bytes
 if TYPE_CHECKING:
     from ..auth import Authentication
 
-Made = TypeVar("Made")
 
 SECRET_BYTES_MAX: Final = 4096
 _FILE_BYTES_MAX: Final = 2**16
@@ -92,7 +89,7 @@ class Security:
         """Return these settings with the secret as it is now, whatever happens to its file. Raises as :meth:`psk`."""
         return replace(self, pinned_psk=self.psk())
 
-    def from_secret(self, make: Callable[[bytes], Made]) -> Renewed[Made]:
+    def from_secret[Made](self, make: Callable[[bytes], Made]) -> Renewed[Made]:
         """Return what ``make`` makes of the secret, anew whenever its file changes. Raises as :meth:`psk`."""
         paths = [self.psk_file] if self.psk_file and not self.pinned_psk else []
         return Renewed(paths, lambda: make(self.psk() or b""))

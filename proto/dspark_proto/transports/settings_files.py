@@ -10,8 +10,6 @@ Invariants:
 - A regular file that the server watches for changes is never inherited, so that a child sees those changes too.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re
@@ -87,7 +85,7 @@ def is_transient(path: Path) -> bool:
     key = os.path.abspath(path)
     try:
         return _names_descriptor(key) or stat.S_ISFIFO(path.stat().st_mode)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return key in _files and not _files[key].is_regular  # a script may remove its FIFO once it has written to it
 
 

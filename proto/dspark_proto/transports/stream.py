@@ -7,8 +7,6 @@ fault of the peer, an end of the stream or a reset closes the stream and raises 
 "Plain TCP mapping". It knows no addresses and keeps no clock of its own.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time
@@ -241,7 +239,7 @@ class TlsStream(Stream):
         """One record at most, so that a write which has to be repeated is repeated with the same bytes."""
         try:
             return self._tls.send(parts[0][:_RECORD_BYTES])
-        except (ssl.SSLWantWriteError, ssl.SSLWantReadError):
+        except ssl.SSLWantWriteError, ssl.SSLWantReadError:
             return 0
         except OSError as error:
             self._fail(error)
@@ -250,7 +248,7 @@ class TlsStream(Stream):
     def _read(self, free: memoryview) -> int | None:
         try:
             return self._tls.recv_into(free)
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             return None
         except OSError as error:
             self._fail(error)

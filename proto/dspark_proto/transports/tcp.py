@@ -14,8 +14,6 @@ into leased staging, is all that follows; of a large reply a client whose ``plac
 itself, and nothing is copied. Spec: SPEC.md, section "Plain TCP mapping".
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time

@@ -5,8 +5,6 @@ comments. What is saved in another encoding than UTF-8 is refused with the remed
 message begins with the file, and with the line where there is one; the caller puts its option before it.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

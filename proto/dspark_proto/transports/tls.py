@@ -5,8 +5,6 @@ is trusted; a verifier also checks that the certificate names the host that it c
 closed to others. Spec: SPEC.md, section "TLS mapping". It opens no connection.
 """
 
-from __future__ import annotations
-
 import ssl
 from typing import Final
 

@@ -4,8 +4,6 @@ Paired machines exchange self-signed certificates. Ends that share a secret deri
 its own certificate with that authority. Either way, an end trusts one certificate and nothing else.
 """
 
-from __future__ import annotations
-
 import secrets
 import ssl
 import tempfile
@@ -60,7 +58,7 @@ class TlsIdentity:
             context.num_tickets = 0  # a ticket would make the client's socket readable without any data
         try:
             context.load_verify_locations(cadata=trusted_certificate)
-        except (ssl.SSLError, TypeError, ValueError):
+        except ssl.SSLError, TypeError, ValueError:
             raise TransportError("the other machine's certificate cannot be read") from None
         with tempfile.TemporaryDirectory(prefix="dspark-") as folder:
             file = Path(folder, "identity.pem")

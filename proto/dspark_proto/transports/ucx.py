@@ -8,8 +8,6 @@ heartbeats. The meeting is not encrypted and UCX does not authenticate: it belon
 Spec: SPEC.md, section "UCX mapping".
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ defaults are ``UCX_TCP_TX_SEG_SIZE=256k``, ``UCX_TCP_RX_SEG_SIZE=512k`` and ``UC
 messages cheaper.
 """
 
-from __future__ import annotations
-
 import ctypes
 import logging
 import os
@@ -89,7 +87,7 @@ def description() -> str:
     """The release and the file of the UCX in use, and whether it has verbs."""
     try:
         verbs = "has InfiniBand and RoCE" if has_verbs() else "has no InfiniBand and no RoCE"
-    except (ucx.UCXError, OSError):
+    except ucx.UCXError, OSError:
         verbs = "does not start"
     return f"UCX {'.'.join(map(str, ucx.get_ucx_version()))} ({loaded_file()}) {verbs}"
 

@@ -17,8 +17,6 @@ On an RDMA card, each end begins with four messages that the other throws away. 
 first sends in a certain way, and that must not happen in a round.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import select

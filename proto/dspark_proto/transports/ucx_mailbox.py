@@ -8,8 +8,6 @@ frozen process could hold, and no call waits beyond its timeout. The staging is 
 against ``/dev/shm``, and the kernel frees it with its last user. Linux only. It does not load UCX.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import mmap

@@ -7,8 +7,6 @@ sizes are checked before use; an address is handed to UCX only as bytes; a tag i
 of an old link matches nothing. Spec: SPEC.md, section "UCX mapping". It does not know UCX.
 """
 
-from __future__ import annotations
-
 import secrets
 import socket
 from dataclasses import dataclass

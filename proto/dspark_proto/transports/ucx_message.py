@@ -7,8 +7,6 @@ order, and none is cut; sizes are checked before they are used; frames begin whe
 them. Spec: SPEC.md, section "UCX mapping". It does not know UCX.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from struct import Struct
 from typing import Final

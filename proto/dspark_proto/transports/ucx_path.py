@@ -3,8 +3,6 @@
 UCX does not say which GID it has chosen, but the address that it gives its peers holds it. It does not know UCX.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from ipaddress import IPv6Address

@@ -19,8 +19,6 @@ The owner replaces a proxy that has ended (the cause ``exited``), is silent (``h
 verifier, and shares 32 MiB with it.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -11,8 +11,6 @@ Invariants: a frame leaves on the connection that it was meant for or not at all
 come from the thread that calls UCX, so they stop when UCX hangs.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import logging

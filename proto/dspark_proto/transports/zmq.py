@@ -7,8 +7,6 @@ or from the shared secret, both ends prove who they are and everything is encryp
 Spec: SPEC.md, section "ZeroMQ mapping".
 """
 
-from __future__ import annotations
-
 import math
 import os
 import time

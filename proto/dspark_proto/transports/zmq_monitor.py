@@ -1,7 +1,5 @@
 """Why a ZeroMQ client has no connection. The library connects in its own thread and tells only a monitor socket."""
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import Final

@@ -4,8 +4,6 @@ Invariants: local misuse raises LocalProtocolError and changes nothing; no fault
 drop is counted by cause. Spec: SPEC.md, section "Connection, verifier side".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from ..buffers import Buffer, byte_view

@@ -4,8 +4,6 @@ Invariants: both figures count rows of all slots since ACCEPT, and the limit onl
 repeated does no harm. Spec: SPEC.md, section "CONTEXT".
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ..bodies import TOKEN_BYTES, describe

@@ -4,8 +4,6 @@ Invariants: only an answer to the latest HELLO counts; with a secret, an ACCEPT 
 HELLO's nonce. Spec: SPEC.md, sections "HELLO, ACCEPT, REJECT, CHALLENGE" and "Authentication".
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

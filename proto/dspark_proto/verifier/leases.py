@@ -4,8 +4,6 @@ Invariant: the block of a dead round is not leased again while a transport can w
 "Staging and leases".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ..buffers import Buffer

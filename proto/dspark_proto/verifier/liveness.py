@@ -4,8 +4,6 @@ Invariant: silence is counted from the first PING without an answer, so a stall 
 sends no PING, never ends a connection. Any frame is an answer. Spec: SPEC.md, sections "Timers" and "PING, PONG".
 """
 
-from __future__ import annotations
-
 from ..connection_state import ConnectionState
 from ..limits import (
     NANOSECONDS_PER_MS,

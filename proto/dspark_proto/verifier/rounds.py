@@ -4,8 +4,6 @@ Invariants: a stale frame is dropped from its prefix alone; a refused reply disc
 handed out only when all of it has been checked. Spec: SPEC.md, sections "STEP", "ROW", "COMPLETION" and "COMMIT".
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -5,8 +5,6 @@ is admitted to memory that another round has leased. Spec: SPEC.md, sections "OP
 "Generations and leases".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from ..connection_state import ConnectionState

@@ -4,8 +4,6 @@ Such a call counts only if the turn ends right after it, which the grammar allow
 therefore held back until the model either ends its turn, or continues and thereby shows that it only mentioned it.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from enum import Enum, auto

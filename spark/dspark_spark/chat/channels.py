@@ -7,8 +7,6 @@ Each message has a header that says whether it is reasoning, content for the use
 `harmony` and `muse` say what the headers of their models mean.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@
 The markers are a `ContentFrame`. They are dropped from every answer, with or without tools.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """A conversation with its tools, from the request's fields to prompt token ids."""
 
-from __future__ import annotations
-
 import json
 import re
 from bisect import bisect_left

@@ -1,7 +1,5 @@
 """Gets a request's `documents` to the model: through the chat template if that shows them, and else in a message."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Detects a model's tool call and reasoning formats at start-up, by probing its chat template."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, replace
 from typing import Any

@@ -5,8 +5,6 @@
 `commentary` is the channel of tool calls, whose header names the function, and of preambles that announce a call.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Only inline data is accepted: the server reads no local path and fetches no URL.
 """
 
-from __future__ import annotations
-
 import binascii
 import re
 import uuid
@@ -59,7 +57,7 @@ class ImagePart:
         buffer = files[text]
         try:
             file = _decode_base64(msgspec.json.decode(buffer, type=str), is_base64)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             raise ImageError(_NOT_BASE64) from None
         buffer[: len(file)] = file
         files[text] = buffer[: len(file)]

@@ -4,8 +4,6 @@ Such a template decides where an image stands and what surrounds it. It writes a
 then replaced by the image's tokens. Any other template gets a `Placeholder` within the message's text.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Finds markers such as `<think>` in streamed text, where a chunk may end in the middle of one."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

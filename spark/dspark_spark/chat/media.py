@@ -4,8 +4,6 @@ Clients resend the history in every turn, and the user does not control what a t
 would end the conversation, so only a part of a new message is refused, apart from the limit on images.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any

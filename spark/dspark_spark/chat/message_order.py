@@ -7,8 +7,6 @@ No fix but the last resort moves text across an assistant message, so a growing 
 hits the prefix cache. No fix moves text from a user or a tool into a system message.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from itertools import groupby, pairwise, takewhile

@@ -4,12 +4,10 @@ Clients resend the history in every turn, so rejecting it would end the conversa
 another server may have put there is therefore accepted, and rendered as well as possible.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Sequence
 from contextlib import suppress
 from itertools import groupby
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic_core import from_json
 
@@ -26,7 +24,6 @@ from dspark_spark.requests.json_size import charge_embedded_json
 from dspark_spark.requests.surrogates import replace_lone_surrogates
 
 PlainMessage = dict[str, Any]
-Value = TypeVar("Value")
 
 REASONING_KEY = "reasoning_content"
 """The key under which templates look for the reasoning of an earlier answer."""
@@ -182,7 +179,7 @@ def custom_input(arguments: str) -> str:
     return str(arguments_of(arguments).get(CUSTOM_INPUT, ""))
 
 
-def require_field(value: Value | None, path: str, allowed: str = "a string") -> Value:
+def require_field[Value](value: Value | None, path: str, allowed: str = "a string") -> Value:
     """Return `value`, or raise ApiError 400 if it is missing. Only some kinds of message or tool need such a field."""
     if value is None:
         raise bad_request(f"{path}: missing; give {allowed}", path, "missing_parameter")

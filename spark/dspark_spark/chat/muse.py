@@ -5,8 +5,6 @@
 Any other recipient is a function. Content for the user may come before calls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dspark_spark.chat.channels import MESSAGE, START, ChannelReasoningParser, ChannelState

@@ -6,8 +6,6 @@ may also stand elsewhere. So the check renders an outline of the conversation, w
 short numbered label in place of each text. Its cost grows with the number of messages, and not with their length.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping
@@ -51,7 +49,7 @@ def adapt_to_order(
         fixed, variables = with_fixes(order_fixes).for_template(outline, functions)
         try:
             ids = tokenizer.encode_chat(fixed, **{**variables, **arguments})
-        except (ValueError, ContextOverflowError):
+        except ValueError, ContextOverflowError:
             return None
         return tokenizer.decode_bytes(ids).decode("utf-8", "replace")
 

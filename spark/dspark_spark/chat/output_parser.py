@@ -1,7 +1,5 @@
 """Splits a model's streamed output into reasoning, content and tool calls, and drops the markup between them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -6,8 +6,6 @@ the count of reasoning tokens, so they always agree. `channels` has its counterp
 `content_frames` takes over after the reasoning where the answer has markers too.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress

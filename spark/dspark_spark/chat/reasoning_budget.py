@@ -1,7 +1,5 @@
 """The reasoning budget: forces the closing marker at a limit on reasoning tokens, and then bans the opening one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

@@ -4,8 +4,6 @@ The chat template decides. The vocabulary is not enough: Granite 4 and Qwen3-Cod
 but never reason.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Finds and sets the chat template variables that turn reasoning on or off and choose the reasoning effort."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any

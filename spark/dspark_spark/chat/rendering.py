@@ -4,8 +4,6 @@ Jinja holds the GIL, and the engine needs the GIL several times in each step. A 
 leaves, and its memory can be limited. Each thread that renders at the same moment has a child of its own.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import queue
@@ -49,7 +47,7 @@ class _RenderProcess:
                 self._loaded = (connection, renderer)
             reply = call("render", fixed_time and fixed_time.isoformat(), payload=payload)
             return reply.payload.decode("unicode_escape")
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise
         except BaseException:
             connection.close()  # it may still be rendering, or hold all the memory that it may have

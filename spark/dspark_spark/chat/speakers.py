@@ -3,8 +3,6 @@
 Hardly any chat template shows a name, and the fixes of `message_order` merge messages. In the text, it survives both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ No call raises for a worker's fault: the request then has no proposal in that ro
 not thread-safe, and its owner calls `link.pump()` in every step and while it is idle.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Opens links and a drafting client, given the workers' addresses or a workers file."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -72,7 +70,7 @@ def new_tap_store(gib: float, drafter: ResolvedDrafter, slots: int, caches: bool
     positions = tap_positions(gib, drafter, slots)
     try:
         return TapStore(positions, drafter.config.tap_width, positions if caches else 0)
-    except (MemoryError, OverflowError):
+    except MemoryError, OverflowError:
         raise UserError(f"tap_memory_gib {gib:g} is more than this machine grants: give less") from None
 
 

@@ -15,8 +15,6 @@ or fails to send, raises here, and what nobody foresaw ends this link alone (`li
 Owned by the engine thread. It never decides anything about tokens.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Sequence

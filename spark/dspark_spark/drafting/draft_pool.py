@@ -30,8 +30,6 @@ The balance is less even if a worker has more `--slots` than the verifier, becau
 share of that load.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

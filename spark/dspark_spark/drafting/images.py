@@ -11,8 +11,6 @@ A drafter that reads only tokens would learn nothing from placeholders, so it ge
 then begins at a later position, so that the answer has the target's positions, which key the random numbers.
 """
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_left
 from collections.abc import Collection, Hashable, Iterable, MutableSequence, Sequence

@@ -27,8 +27,6 @@ Three limits decide where the needed positions begin:
 - The **worker limit** is the longest context that a worker takes. Only this one moves `needed_start` in mid-request.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Hashable, Sequence

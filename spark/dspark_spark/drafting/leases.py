@@ -6,8 +6,6 @@ After a lease's first lost round, its slot is reset at once. After later ones th
 slot is reopened, and one before drafts are asked for.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A worker may serve another checkpoint than the configured one (a rolling swap), 
 that checkpoint was trained on. Invariant: no member is made of a checkpoint that does not fit the running engine.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

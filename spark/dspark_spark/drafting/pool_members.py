@@ -3,8 +3,6 @@
 Values and small rules; `draft_pool` decides who moves where.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

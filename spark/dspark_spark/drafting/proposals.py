@@ -1,7 +1,5 @@
 """Validates a completed reply, copies out its draft distributions for the sampler, and audits the draws."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Turns a round's replies into proposals that may be verified. A bad reply is discarded and counted, never repaired."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A worker then shares prefixes only as the engine does, and never between two ver
 would tell one client what another has asked.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections.abc import Hashable

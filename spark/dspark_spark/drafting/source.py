@@ -1,7 +1,5 @@
 """What the engine needs of a link, or of a pool of them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Protocol

@@ -5,8 +5,6 @@ cached after they end: a hit in an engine's prefix cache computes no taps. All b
 the budget; the system supplies its pages as they are first written, or all at once in `make_resident`.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Hashable
 

@@ -3,8 +3,6 @@
 Of the intervals that `kept_contexts` draws, such a context has no opening and no missed positions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 from dspark.models.segments import Taps

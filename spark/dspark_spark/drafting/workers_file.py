@@ -12,8 +12,6 @@ or not at all: a file that cannot be used changes nothing, and is reported once.
 It never touches the pool but through `apply`.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

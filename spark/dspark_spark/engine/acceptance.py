@@ -6,8 +6,6 @@ with the token-wise rule, and to the last draft with the block rule. Logits that
 which ends only their request.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence as Tokens
 

@@ -5,8 +5,6 @@ until one carries a `finish_reason`. Both sides import this module and not each 
 replaced: tests drive the endpoint with a scripted engine, and the benchmark drives the engine without HTTP.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """The engine as the endpoint sees it: an async iterator over a thread's deltas."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping

@@ -5,8 +5,6 @@ each with its anchor and then its drafts, and the prefill chunks follow. Logits 
 samples, in the same order, and then for the prompts whose logprobs are wanted.
 """
 
-from __future__ import annotations
-
 from collections import abc
 from dataclasses import dataclass
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """Sizes and creates an engine's KV cache, prefix cache and draft contexts, from its settings and its models."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.drafters.draft_window import max_cached_taps

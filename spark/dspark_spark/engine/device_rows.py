@@ -5,8 +5,6 @@ its largest logits, and every other logit is set to the lowest of them. No edit 
 result, so if an id of the head wins in that row, it wins in the true one. Otherwise that one row is fetched.
 """
 
-from __future__ import annotations
-
 import math
 from collections import abc
 from contextlib import suppress
@@ -79,7 +77,7 @@ class DeviceRows(SplitLogits):
             states = BlockStates(sequence.edit_state(), drafts)
             while best == drafts[: len(best)]:
                 best.append(self._edited_best(rows[len(best)], states.at(len(best))))
-        except (NothingLeftError, GrammarError):
+        except NothingLeftError, GrammarError:
             pass  # a dead end after a draft: the round ends with that draft, as in `acceptance`
         except LogitsError:
             return None

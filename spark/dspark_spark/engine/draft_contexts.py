@@ -1,7 +1,5 @@
 """Keeps each request's draft context, which is the tokens and taps that its drafter reads, up to date."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 from dspark.drafters.draft_window import max_running_taps

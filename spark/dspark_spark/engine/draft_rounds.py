@@ -6,8 +6,6 @@ asks for those that the step before committed, and verifies the others, whose dr
 Invariant: sources and depths are chosen before anything is drawn, and from nothing that depends on a draw.
 """
 
-from __future__ import annotations
-
 from dspark.sampling.dyadic import CertainRows
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_proto import Lane

@@ -7,8 +7,6 @@ Invariants:
 - Only the event loop changes the queue. The thread sees nothing but the inputs of its current pass.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -19,7 +17,6 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -36,8 +33,8 @@ MAX_ACTIVE_INPUTS = 16_384
 SMALL_REQUEST_INPUTS = 16
 """The size up to which a request takes turns even then, so that indexing cannot lock a search out."""
 
-TokenIds: TypeAlias = NDArray[np.int32]
-Vectors: TypeAlias = NDArray[np.float32]
+type TokenIds = NDArray[np.int32]
+type Vectors = NDArray[np.float32]
 
 
 class EmbeddingError(RuntimeError):

@@ -25,8 +25,6 @@ Tokens that a grammar forces, and the text of a preempted request that resumes, 
 and workers therefore need no special case for them.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque

@@ -1,17 +1,15 @@
 """The input and the output of a stage of the engine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from dspark_spark.drafting.leases import DraftRound
 from dspark_spark.engine.api import Delta, GenerateRequest
 from dspark_spark.monitoring.metrics import RoundRecord
 
-Sink: TypeAlias = Callable[[Delta], None]
+type Sink = Callable[[Delta], None]
 """The receiver of a request's deltas. The engine only names it in its output, and the engine's caller calls it."""
 
 
@@ -41,7 +39,7 @@ class Cancel(NamedTuple):
     request_id: str
 
 
-Event: TypeAlias = Submit | Cancel
+Event = Submit | Cancel
 
 
 @dataclass(slots=True)

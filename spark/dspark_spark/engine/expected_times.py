@@ -3,8 +3,6 @@
 The estimates err on the slow side. The depth planner has precise ones, but only for the sizes of a round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from dspark.models.segments import Segment

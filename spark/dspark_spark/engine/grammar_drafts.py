@@ -10,8 +10,6 @@ draft. A *grammar draft* is a run of forced tokens followed by this guess.
 Invariant: a grammar draft is a function of committed tokens, as a lookup draft is. So it is exact in every mode.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

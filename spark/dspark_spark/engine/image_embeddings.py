@@ -15,13 +15,11 @@ A request encodes the images of its next chunk and one more, so that a prompt wi
 encoder. An abort cancels an encoding unless another request waits for it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, Future
 from dataclasses import dataclass, replace
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 
@@ -36,7 +34,7 @@ logger = logging.getLogger(__name__)
 EMBEDDING_BUDGET_BYTES = 128 * 2**20
 """The default limit on all embeddings. A screenshot of 2,000 tokens takes 39 MiB for a model of width 5,120."""
 
-_Key: TypeAlias = tuple[str, bytes]
+type _Key = tuple[str, bytes]
 """The cache salt and the digest of an image."""
 
 

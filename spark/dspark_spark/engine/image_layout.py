@@ -7,8 +7,6 @@ is the run of tokens of one tile, in one piece. Those are Gemma's models, except
 models with M-RoPE. For them no hit, saved state or prefill chunk ends inside a span.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Hashable, Sequence
 from itertools import chain

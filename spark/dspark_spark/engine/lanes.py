@@ -7,8 +7,6 @@ drafter. In the match mode, a request without drafts still samples with the same
 gives a seed wants the same text again, and in the ratio mode the text depends on which drafts came in time.
 """
 
-from __future__ import annotations
-
 from dspark_proto import Lane
 
 AUTO = "auto"

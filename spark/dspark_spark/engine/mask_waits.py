@@ -1,7 +1,5 @@
 """Lets a request with an expensive grammar skip the steps during which another thread computes its next mask."""
 
-from __future__ import annotations
-
 from dspark_spark.engine.sequence import Sequence
 
 

@@ -1,7 +1,5 @@
 """Parks or ends the requests that the KV pool cannot hold even alone, after the target has moved to less memory."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

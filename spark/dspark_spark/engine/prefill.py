@@ -7,8 +7,6 @@ Except on torch, a prompt of more than one chunk advances by only a quarter of a
 decode, so that it delays them less.
 """
 
-from __future__ import annotations
-
 from dspark_spark.engine.sequence import Sequence
 
 SMALL_CHUNK_DIVISOR = 4

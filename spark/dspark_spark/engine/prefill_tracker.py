@@ -4,8 +4,6 @@ A prefill begins when its first chunk is scheduled, because only then is its hit
 that is preempted begins another one when it resumes. Tokens that a grammar has forced do not count as a prefill.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace

@@ -1,7 +1,5 @@
 """Follows each request from its submission to its first slot, to time its wait and to tell its stream of it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -4,13 +4,10 @@ One queue carries both, so that a cancellation is never seen before the request 
 the endpoint admits a request once, with all its choices, against `--max-requests`.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 from contextlib import suppress
 
-from dspark.process.queues import get_within
 from dspark_spark.engine.api import EngineUnavailableError, GenerateRequest
 from dspark_spark.engine.events import Cancel, Sink, Submit
 
@@ -45,7 +42,7 @@ class RequestQueue:
         items: list[Submit | Cancel | None] = []
         if wait_s:
             with suppress(queue.Empty):
-                items.append(get_within(self._items, wait_s))
+                items.append(self._items.get(timeout=wait_s))
         while not self._items.empty():
             items.append(self._items.get_nowait())
         return [item for item in items if item is not None] if items else []

@@ -4,8 +4,6 @@ A step's deltas, and at times the metrics, go out once the next step has asked f
 endpoint's work that it starts, is done while the worker drafts.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

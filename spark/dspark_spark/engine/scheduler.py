@@ -18,18 +18,15 @@ The scheduler looks past at most 16 blocked requests. Before it preempts for mem
 slots, or else truncates them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable
 from itertools import count
-from typing import TypeAlias
 
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
 from dspark_spark.engine.events import Sink
 from dspark_spark.engine.sequence import Sequence
 
-Entry: TypeAlias = tuple[Sequence, Sink]
+type Entry = tuple[Sequence, Sink]
 
 HEADROOM_TOKENS = 16
 """The number of tokens by which every request must be able to grow when one is admitted. Without this headroom, the new

@@ -1,7 +1,5 @@
 """The logprobs of a step, for the requests that ask: of the tokens that it is about to commit, and of prompts."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from dspark.models.segments import Logits

@@ -1,7 +1,5 @@
 """One request inside the engine: its tokens, its KV progress, its sampling, its text, its speculation counters."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections.abc import Callable, Iterable

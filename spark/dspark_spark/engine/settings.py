@@ -1,7 +1,5 @@
 """The settings of the engine."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from dspark.errors import UserError

@@ -1,10 +1,7 @@
 """The interface of logits that are not in host memory, because they are on a GPU or sharded across ranks."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import abc
-from typing import TypeAlias
 
 from dspark.models.segments import Logits
 from dspark.sampling.verify import Verdict
@@ -12,7 +9,7 @@ from dspark.startup.speculative import RejectionMethod
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.sequence import Sequence
 
-Round: TypeAlias = tuple[Sequence, Proposal | None, int]
+type Round = tuple[Sequence, Proposal | None, int]
 """A request, its drafts, and the first of its rows."""
 
 

@@ -3,8 +3,6 @@
 Nothing here changes the text of a request. The engine's COMMIT stage applies the outcomes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from collections.abc import Sequence as Tokens

@@ -3,8 +3,6 @@
 The engine thread runs it; `take` may come from another thread (the benchmark's).
 """
 
-from __future__ import annotations
-
 import threading
 
 

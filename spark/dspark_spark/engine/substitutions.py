@@ -8,8 +8,6 @@ move it. From there on, the opening marker is banned in the logits, because a mo
 token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence as Tokens
 
 from dspark.sampling.grammar import GrammarError, SubstitutedToken

@@ -1,13 +1,11 @@
 """Replaces the target of a running engine, and runs other threads' work on it, between two steps."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, Protocol, TypeAlias, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from dspark.errors import GroupBrokenError, describe_error
 from dspark.models.segments import Target
@@ -18,8 +16,7 @@ from dspark_spark.engine.engine import Engine
 
 logger = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
-TargetLoader: TypeAlias = Callable[[], Target]
+type TargetLoader = Callable[[], Target]
 """A function that loads a target. It runs in the engine's thread, after the previous target's memory was freed."""
 
 
@@ -63,7 +60,7 @@ class TargetTasks:
     def __len__(self) -> int:
         return len(self._queue)
 
-    def submit(self, task: Callable[[], Result]) -> Future[Result]:
+    def submit[Result](self, task: Callable[[], Result]) -> Future[Result]:
         """Queue a task. Its future fails with GroupBrokenError if the engine stops first."""
         future: Future[Result] = Future()
         with self._lock:

@@ -6,8 +6,6 @@ Invariants: the text released, the ids kept and the finish reason do not depend 
 grouped into pushes; no release ends inside a UTF-8 sequence; no part of a stop string is released unasked.
 """
 
-from __future__ import annotations
-
 import codecs
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol

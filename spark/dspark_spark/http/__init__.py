@@ -3,8 +3,6 @@
 Purpose: HTTP in, `dspark_spark.engine.api` out.
 """
 
-from __future__ import annotations
-
 from dspark_spark.http.app import build_app
 from dspark_spark.http.server import EndpointServer, make_server, serve
 from dspark_spark.http.settings import EndpointSettings, fingerprint

@@ -3,8 +3,6 @@
 Purpose: the checks that every generating route makes before it spends time on the prompt.
 """
 
-from __future__ import annotations
-
 from dspark_spark.engine.api import EngineStatus
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests.errors import ApiError, clip, unavailable

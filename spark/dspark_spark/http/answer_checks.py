@@ -4,8 +4,6 @@ The check sits between the engine and every API's reply. A text is validated bef
 passed on, because a client may run a tool as soon as the stream says that the call is complete.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dspark.sampling.schema_validator import SchemaValidator

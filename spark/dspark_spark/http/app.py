@@ -4,8 +4,6 @@ Purpose: the table of routes, the middlewares and the error handlers.
 Invariants: every error of every route has the shape of that route's API; only allowed origins get cross-origin headers.
 """
 
-from __future__ import annotations
-
 from typing import cast
 
 from starlette.applications import Starlette

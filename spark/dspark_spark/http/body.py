@@ -7,12 +7,10 @@ no more than `max_body_bytes` are parsed, and `Media` bounds the files that are 
 is held counts against the budget of `body_budget`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum
 from itertools import islice
-from typing import TypeVar, get_args
+from typing import get_args
 
 from pydantic import BaseModel, ValidationError
 from starlette.requests import Request
@@ -30,8 +28,6 @@ IGNORED_HEADER = "x-dspark-ignored-params"
 
 _MAX_IGNORED_NAMES = 20
 _MAX_HEAP_BODY_BYTES = 2**20
-
-Model = TypeVar("Model", bound=StrictModel)
 
 
 class Media(Enum):
@@ -73,7 +69,7 @@ class _BodyBuffer:
         return memoryview(self._memory)[: self.size_bytes]
 
 
-async def read_model(
+async def read_model[Model: StrictModel](
     request: Request,
     model: type[Model],
     max_bytes: int,
@@ -107,7 +103,7 @@ async def read_json(request: Request, max_bytes: int, media: Media) -> tuple[mem
     return body, fields
 
 
-def validate_fields(model: type[Model], fields: Mapping[str, object]) -> Model:
+def validate_fields[Model: StrictModel](model: type[Model], fields: Mapping[str, object]) -> Model:
     """Validate `fields` as `model`. Raises ApiError 400."""
     preparation.reset_part_count()
     try:

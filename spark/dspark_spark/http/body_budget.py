@@ -8,8 +8,6 @@ Invariants:
 - Bodies with large files cannot use the whole budget, so text still fits beside them. A small body is never refused.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from starlette.datastructures import Headers

@@ -3,8 +3,6 @@
 Nothing here reads a socket or generates a token, so `dspark train` prepares logged requests with the same code.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field, replace

@@ -5,10 +5,6 @@ Purpose: the exact field names and order of OpenAI's objects, with vLLM's `stop_
 Invariants: a field that is UNSET is left out; `finish_reason` is null until the end and never "".
 """
 
-from __future__ import annotations
-
-from typing import Generic, TypeVar
-
 import msgspec
 from msgspec import UNSET, UnsetType
 
@@ -201,10 +197,7 @@ class ChatMessage(msgspec.Struct, kw_only=True):
     tool_calls: list[ToolCall] | UnsetType = UNSET
 
 
-Logprobs = TypeVar("Logprobs")
-
-
-class BaseChoice(msgspec.Struct, Generic[Logprobs], kw_only=True):
+class BaseChoice[Logprobs](msgspec.Struct, kw_only=True):
     """What every kind of choice has."""
 
     index: int
@@ -236,10 +229,9 @@ class TextChoice(BaseChoice[TextLogprobs], kw_only=True):
 
 
 Choice = ChatChunkChoice | ChatChoice | TextChoice
-ChoiceKind = TypeVar("ChoiceKind")
 
 
-class Answer(msgspec.Struct, Generic[ChoiceKind], kw_only=True):
+class Answer[ChoiceKind](msgspec.Struct, kw_only=True):
     """A chunk or a whole answer of either route. If a usage chunk was requested, `usage` is null before it."""
 
     id: str

@@ -4,8 +4,6 @@ Everything is validated before the engine sees it; a client that leaves cancels 
 streamed or not.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

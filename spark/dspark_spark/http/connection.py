@@ -4,8 +4,6 @@ It limits large heads, slow clients and the number of connections, and declines 
 answers a router's probes of load, whose answers are not HTTP.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ Starlette's middleware refuses in plain text, and would have to be either outsid
 error. Credentials are never allowed: a key travels in a header that the page sets itself.
 """
 
-from __future__ import annotations
-
 import re
 
 from starlette.datastructures import Headers, MutableHeaders

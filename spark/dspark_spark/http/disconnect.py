@@ -1,7 +1,5 @@
 """Ends all work for a request when its client leaves, on whichever route and at whichever step."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

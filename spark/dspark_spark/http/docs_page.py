@@ -1,7 +1,5 @@
 """An OpenAPI document as one HTML page that loads nothing, so that it works without the internet."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

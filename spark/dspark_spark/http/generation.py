@@ -5,8 +5,6 @@ Invariants: closing cancels every engine request that has not ended; each engine
 metrics once, however it ends; an engine's failure comes out as an `ApiError` and never as an end of text.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

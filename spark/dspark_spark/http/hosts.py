@@ -4,8 +4,6 @@ In that attack a site points its own name at 127.0.0.1. The browser then treats 
 CORS does not apply. Only the Host header, which still has the site's name, gives it away.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import socket

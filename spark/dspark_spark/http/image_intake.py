@@ -7,8 +7,6 @@ Invariants:
   read, since its client wants to know how many to drop. `MAX_IMAGES` bounds that work.
 """
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace

@@ -4,8 +4,6 @@ Each file stays where it is in the body, and the parsed JSON has a short referen
 image follows a reference, so nothing else in a request can exceed the limit.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

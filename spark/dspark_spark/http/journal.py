@@ -16,8 +16,6 @@ deltas through its own reply code and discards those frames, which rebuilds the 
 engine takes the tokens as already generated, as it does after a preemption.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The form of a stream that the router's relay gets, in which every frame ends with an entry of the journal."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Sequence

@@ -10,8 +10,6 @@ open requests when it leaves that queue. It counts against the rate where it run
 requests. Without any bound, a caller could exceed its rate for ever, if a small replica checks what a large one runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import math

@@ -1,7 +1,5 @@
 """The engine's log probabilities in the shapes of the routes, and which of them belong to a message."""
 
-from __future__ import annotations
-
 import codecs
 import math
 from collections import deque

@@ -5,8 +5,6 @@ Invariants: a request that the engine took in is counted once in `request_succes
 refused never; tokens are counted when they arrive.
 """
 
-from __future__ import annotations
-
 import time
 
 from dspark_spark.engine.api import Delta, EngineUnavailableError

@@ -6,8 +6,6 @@ Invariants: every HTTP answer has an `x-request-id`; a client's own id is echoed
 plain ASCII; keys are compared in constant time, as digests.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import logging

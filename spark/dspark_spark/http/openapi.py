@@ -1,7 +1,5 @@
 """GET /openapi.json and GET /docs, made from the models that validate requests and the structs of the answers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ On a server of several models, any further request may find the model unloaded, 
 makes the choices that depend on the model, and its answer says what the chat must know about the model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Answers 503 on the endpoint's port while ranks or lenders are down, so that clients learn why and when to retry."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """OpenAI's Predicted Outputs: the text that a client expects, as tokens for the engine's prompt lookup."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark_spark.chat.messages import only_text

@@ -4,8 +4,6 @@ They are refused by name, so that no client believes in a sampler or a system pr
 so do a field's neutral values, which ask for nothing. A field that no table here knows is taken to be harmless.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

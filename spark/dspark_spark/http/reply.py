@@ -5,8 +5,6 @@ a server can gain or lose a rank during an answer. A whole choice is built like 
 a stream adds up to the whole answer.
 """
 
-from __future__ import annotations
-
 import hashlib
 from abc import ABC, abstractmethod
 from collections import defaultdict

@@ -21,8 +21,6 @@ A waiting request is handed back at once when its router withdraws this replica 
 engine's queue if its router has only fallen silent, or this replica's port has closed, since all may be stopping.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

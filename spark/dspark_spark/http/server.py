@@ -7,8 +7,6 @@ their API's error: they end in the usual way, and no log fills with cancelled ta
 when what it serves has died: a supervisor sees a process that has ended, and none that answers 503 for ever.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ Purpose: what operators, load balancers and client libraries ask before and besi
 Invariants: /health says whether the process can ever answer, /ready whether it can answer now.
 """
 
-from __future__ import annotations
-
 import time
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field

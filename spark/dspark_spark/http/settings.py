@@ -4,8 +4,6 @@ Purpose: one frozen value that `build_app` and its routes read.
 Invariants: every limit is positive.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Mapping, Sequence

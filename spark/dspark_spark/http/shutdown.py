@@ -3,8 +3,6 @@
 Otherwise their connections would just close, and many clients take a stream that breaks off for a complete answer.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 from weakref import WeakSet
 

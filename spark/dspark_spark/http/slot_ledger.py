@@ -10,8 +10,6 @@ the replica's weight instead, so that the router prefers a slot that is really e
 It changes only on the server's event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

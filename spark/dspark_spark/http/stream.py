@@ -4,8 +4,6 @@ Purpose: frames of a generation, and the ASGI response that sends them.
 Invariants: a stream ends with the reply's closing or with its failure; the generation is closed whatever happens.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Protocol

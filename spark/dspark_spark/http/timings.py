@@ -1,7 +1,5 @@
 """The speed of an answer, in the form of llama.cpp's server, which front ends read to show tokens per second."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dspark_spark.http.chunks import Timings

@@ -1,7 +1,5 @@
 """Warns once when tool definitions fill most of a prompt, as those do that some front ends add without being asked."""
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

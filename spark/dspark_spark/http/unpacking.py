@@ -5,8 +5,6 @@ Invariants: a body is unpacked in small steps, so that its reader can stop at a 
 Never: knows a parameter.
 """
 
-from __future__ import annotations
-
 import codecs
 import gc
 import json
@@ -101,7 +99,7 @@ def _endless_number(body: bytes) -> str | None:
     """The path of a number that is infinite or NaN, where that is all that is wrong with the body."""
     try:
         location = _locate_endless_number(json.loads(body))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return None if location is None else path_of(location)
 

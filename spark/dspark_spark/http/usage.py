@@ -5,8 +5,6 @@ Invariants: total = prompt + completion; completion = token ids delivered, howev
 deltas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec import UNSET, UnsetType

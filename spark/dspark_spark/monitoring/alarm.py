@@ -8,8 +8,6 @@ windows with that of the first 5 since the start. Such a window has at least 5 m
 `drafts_resting` at least a minute and 500 steps.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter, deque
 from collections.abc import Mapping, Sequence

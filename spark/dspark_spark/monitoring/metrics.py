@@ -6,8 +6,6 @@ Invariants: drafted = verified + discarded + cut by early stop, accepted <= veri
 that does nothing is visible as zeros; an alarm is raised while no draft is accepted at all.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter as Tally

@@ -3,8 +3,6 @@
 It reads the workers as /ready lists them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any

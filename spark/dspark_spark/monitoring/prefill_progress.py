@@ -5,8 +5,6 @@ and at its end. /ready lists a prefill once it has run for 1 s. Both include the
 `total` also counts the tokens that were already generated.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

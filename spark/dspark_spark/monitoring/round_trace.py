@@ -6,8 +6,6 @@ The hosts share no clock, so half of the link's time is drawn before the drafter
 groups, the trace shows only the part of those times that the verifier spent waiting.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import deque

@@ -3,8 +3,6 @@
 Invariant: drafts asked for = proposals verified + proposals discarded by cause.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Repeats metrics under vLLM's names and labels, for the routers, autoscalers and dashboards that look for those."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Rank 0's side of a KV cache that is spread over several processes: it turns a `Target`'s calls into plans."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from itertools import count as count_from

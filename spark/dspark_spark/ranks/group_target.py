@@ -1,7 +1,5 @@
 """A Spark group as one `segments.Target`: rank 0's engine calls it, and the other ranks follow."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Sequence

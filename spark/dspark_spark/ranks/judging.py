@@ -1,7 +1,5 @@
 """The logits of a group's last pass as rank 0's engine sees them: it verifies rounds on them, or fetches rows."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The KV caches and offloaded prefixes that one process holds for rank 0, under the names that rank 0 gave them."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 from dspark.models.segments import RecurrentTarget, SavingTarget, Target

@@ -3,8 +3,6 @@
 A plan that passes addresses only slots, positions and tokens that exist, and keeps the rank within its memory budget.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

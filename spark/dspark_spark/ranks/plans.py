@@ -4,9 +4,7 @@ Plans travel as msgpack, and are decoded only into these types. `plan_checks` ch
 Rank 0 gives a number as a name to each KV cache, and to whatever the ranks save from one.
 """
 
-from __future__ import annotations
-
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 from msgspec import Meta, Struct
 
@@ -17,8 +15,8 @@ MAX_SLOTS = 1 << 16
 MAX_SAVED_ARRAYS = 8
 """The most arrays in one rank's part of a `Saved`."""
 
-Count: TypeAlias = Annotated[int, Meta(ge=0)]
-Length: TypeAlias = Annotated[int, Meta(ge=1, lt=1 << 31)]
+Count = Annotated[int, Meta(ge=0)]
+Length = Annotated[int, Meta(ge=1, lt=1 << 31)]
 
 
 class _Plan(Struct, tag=True, array_like=True):
@@ -126,5 +124,5 @@ class GatherExchangeTimes(_Plan):
     """Each rank tells how long it has spent in exchanges."""
 
 
-CachePlan: TypeAlias = NewCache | CopyRows | FreeSlot | SaveRows | RestoreRows | SaveState | RestoreState
-Plan: TypeAlias = CachePlan | Collect | Distribute | Forward | Answer | Fetch | GatherExchangeTimes
+CachePlan = NewCache | CopyRows | FreeSlot | SaveRows | RestoreRows | SaveState | RestoreState
+Plan = CachePlan | Collect | Distribute | Forward | Answer | Fetch | GatherExchangeTimes

@@ -4,8 +4,6 @@ A rank holds weights, KV entries and the logits of the last pass, and nothing of
 agree on: the next plan says at which position a slot goes on, and later entries are rewritten.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager

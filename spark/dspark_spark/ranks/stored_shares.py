@@ -4,8 +4,6 @@ The group's `Saved` is a header with each rank's number of arrays, and then thos
 holds all shares of a piece, and no user's text stays on another machine's disk.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from itertools import accumulate, chain, pairwise

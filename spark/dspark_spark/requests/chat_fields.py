@@ -1,7 +1,5 @@
 """The request fields that only a conversation has: its messages, its tools and the options for reasoning."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field

@@ -1,7 +1,5 @@
 """What a request gets for the sampling parameters that it leaves out."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 

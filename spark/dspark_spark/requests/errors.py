@@ -7,8 +7,6 @@ Invariants: all four keys are always there; what a client sent is echoed at most
 a message never carries a path, an address or a traceback.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

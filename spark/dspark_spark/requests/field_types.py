@@ -4,8 +4,6 @@ Invariants: strict types (no "0.5" for 0.5, no true for 1); null means "not give
 work is done; the description of each field says what it takes, and is what a client is told.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Annotated, Any, Literal
 

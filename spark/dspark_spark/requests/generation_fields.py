@@ -1,7 +1,5 @@
 """The request fields that control generation: sampling, stopping, the format of the answer, and its choices."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal, NamedTuple
 

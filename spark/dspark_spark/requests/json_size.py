@@ -3,8 +3,6 @@
 Parsing cannot be interrupted and holds the GIL, and `[]` takes 20 times its size in memory. So the count comes first.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from dspark_spark.requests import preparation

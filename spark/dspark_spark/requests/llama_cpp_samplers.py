@@ -1,7 +1,5 @@
 """Translates the sampling fields of llama.cpp's server into the engine's parameters."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterator

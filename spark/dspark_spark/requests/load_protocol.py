@@ -28,8 +28,6 @@ reaches a replica directly can only make its own request wait or fail with the o
 requests.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, fields
 from enum import StrEnum

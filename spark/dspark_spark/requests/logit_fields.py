@@ -4,8 +4,6 @@ Purpose: `logit_bias`, whose keys are ids in quotes, and `bad_words`, which are 
 Invariants: every id that comes out is in the vocabulary; an error names the field and the entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from dspark_spark.requests.errors import bad_request, clip

@@ -1,7 +1,5 @@
 """The base of dspark's HTTP connections, which serves requests with any number of `Host` headers."""
 
-from __future__ import annotations
-
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 

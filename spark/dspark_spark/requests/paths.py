@@ -1,7 +1,5 @@
 """The path of a request as the routes see it."""
 
-from __future__ import annotations
-
 import re
 
 

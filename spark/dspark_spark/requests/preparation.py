@@ -11,8 +11,6 @@ The request is known through a context variable, which `run` passes on to its th
 as in `dspark train`, has no budget.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import queue
@@ -22,12 +20,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from functools import partial
-from typing import ParamSpec, TypeVar
 
 from dspark_spark.requests.errors import bad_request
-
-Arguments = ParamSpec("Arguments")
-Result = TypeVar("Result")
 
 MAX_SMALL_BODY_BYTES = 32 * 1024
 MAX_SMALL_CONTAINERS = 256
@@ -53,14 +47,14 @@ class _OldestFirstPool:
         self._waiting: queue.PriorityQueue[tuple[int, int, Callable[[], None]]] = queue.PriorityQueue()
         self._tie_breakers = itertools.count()
 
-    def submit(self, arrival_number: int, function: Callable[[], Result]) -> Future[Result]:
+    def submit[Result](self, arrival_number: int, function: Callable[[], Result]) -> Future[Result]:
         future: Future[Result] = Future()
         self._waiting.put((arrival_number, next(self._tie_breakers), partial(_complete, future, function)))
         self._threads.submit(lambda: self._waiting.get()[-1]())
         return future
 
 
-def _complete(future: Future[Result], function: Callable[[], Result]) -> None:
+def _complete[Result](future: Future[Result], function: Callable[[], Result]) -> None:
     if future.set_running_or_notify_cancel():
         try:
             future.set_result(function())
@@ -121,7 +115,9 @@ def reset_part_count() -> None:
         preparation.part_count = 0
 
 
-async def run(function: Callable[Arguments, Result], *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+async def run[**Arguments, Result](
+    function: Callable[Arguments, Result], *args: Arguments.args, **kwargs: Arguments.kwargs
+) -> Result:
     """Call `function` in a thread of the current request's pool."""
     preparation = _current.get() or _Preparation(next(_arrival_numbers))
     pool = _large_pool if preparation.is_large else _small_pool
@@ -135,7 +131,7 @@ async def run(function: Callable[Arguments, Result], *args: Arguments.args, **kw
         raise
 
 
-async def run_if_large(
+async def run_if_large[**Arguments, Result](
     function: Callable[Arguments, Result], *args: Arguments.args, **kwargs: Arguments.kwargs
 ) -> Result:
     """Call a function whose time grows with the body. For a small request, that is less than a thread's hand-over."""

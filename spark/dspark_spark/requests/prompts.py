@@ -4,8 +4,6 @@ Purpose: the four shapes of `prompt` (text, texts, ids, lists of ids).
 Invariants: every prompt that comes out has at least one token and only ids below the vocabulary size.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -15,8 +15,6 @@ a moved stream to its engine only after it has sent the answer's headers. So an 
 The relay needs to understand only the entries below. `dspark_spark.http.journal` owns the content of the others.
 """
 
-from __future__ import annotations
-
 SECRET_VARIABLE = "DSPARK_RELAY_SECRET"
 """The environment variable that gives the relay and the replicas their secret."""
 HEADER_PREFIX = b"x-dspark-relay"

@@ -5,12 +5,9 @@ says so where more was asked for.
 Invariants: prompt tokens + max_tokens <= context; min_tokens <= max_tokens.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.lanes import AUTO, choose_lane
@@ -26,7 +23,6 @@ from dspark_spark.requests.tokenizer import ChatTokenizer
 CAPPED_HEADER = "x-dspark-max-tokens"
 MAX_LOGPROBS = 2**20
 
-Number = TypeVar("Number", int, float)
 
 _UNSIGNED = 2**64
 
@@ -179,7 +175,7 @@ def capped_headers(fields: GenerationFields, requests: Sequence[GenerateRequest]
     return {CAPPED_HEADER: str(given)} if asked is not None and given < asked else {}
 
 
-def _given(value: Number | None, default: Number) -> Number:
+def _given[Number: (int, float)](value: Number | None, default: Number) -> Number:
     return default if value is None else value
 
 

@@ -4,8 +4,6 @@ They have the types and ranges of every parameter that is honoured or accepted w
 the other APIs is in `field_types`, `generation_fields` and `chat_fields`.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from pydantic import Field, SkipValidation

@@ -1,7 +1,5 @@
 """The one constraint on a request's text, under whichever of its names it was asked for."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass

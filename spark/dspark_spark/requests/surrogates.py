@@ -3,8 +3,6 @@
 No tokenizer accepts them, and `control_text` relies on there being none. Each becomes U+FFFD.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ A long text is first counted in pieces. The count only decides whether to go on:
 whole, because the ids of its pieces would differ at their borders.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence, Sized
 from dataclasses import dataclass
 

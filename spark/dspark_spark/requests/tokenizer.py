@@ -3,8 +3,6 @@
 Purpose: the Protocol between the endpoint and whatever tokenizer the composition root brings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 

@@ -4,8 +4,6 @@ It holds weights and KV entries, and nothing of a request. The host may be someb
 is checked before it runs.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

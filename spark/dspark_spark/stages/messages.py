@@ -3,9 +3,7 @@
 Messages travel as msgpack, and are decoded only into these types. A pipeline stage replies to its requests in order.
 """
 
-from __future__ import annotations
-
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 from msgspec import Meta, Struct
 
@@ -16,10 +14,10 @@ from dspark_spark.ranks.plans import MAX_SAVED_ARRAYS, Count, Length
 MAX_TAPS = 64
 """More taps than any drafter reads. Each makes a reply larger, so a host must not ask for any number."""
 
-Arrays: TypeAlias = Annotated[list[bytes], Meta(min_length=1, max_length=MAX_SAVED_ARRAYS)]
+Arrays = Annotated[list[bytes], Meta(min_length=1, max_length=MAX_SAVED_ARRAYS)]
 """One pipeline stage's part of a `Saved`."""
-TapLayer: TypeAlias = Annotated[int, Meta(ge=EMBEDDING_TAP, le=FINAL_NORM)]
-Seconds: TypeAlias = Annotated[float, Meta(ge=0, le=1e9)]
+TapLayer = Annotated[int, Meta(ge=EMBEDDING_TAP, le=FINAL_NORM)]
+Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 
 
 class _Message(Struct, tag=True, array_like=True):
@@ -87,5 +85,5 @@ class Restored(_Message):
     is_valid: bool
 
 
-Request: TypeAlias = Measure | LoadLayers | Start | MicroBatch | RestoreStored | plans.Collect | plans.CachePlan
-Reply: TypeAlias = Capacity | Loaded | Rows | Collected | Restored
+Request = Measure | LoadLayers | Start | MicroBatch | RestoreStored | plans.Collect | plans.CachePlan
+Reply = Capacity | Loaded | Rows | Collected | Restored

@@ -7,8 +7,6 @@ One rule cuts prompts and rounds alike. The rounds of many streams thus pass the
 one chat in a single one. Each request still has one round at a time.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

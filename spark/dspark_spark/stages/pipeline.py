@@ -1,7 +1,5 @@
 """The host's side of a group of pipeline stages: it divides the layers among them, and has each load its own."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Sequence

@@ -9,8 +9,6 @@ tenth or less. Such a long pass feeds its micro-batches in one by one, and ends 
 waits.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -11,12 +11,10 @@ Invariants:
   group is never used again, so no late reply can reach a later pass.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from msgspec.msgpack import Decoder
 
@@ -25,8 +23,6 @@ from dspark.parallel.group import RankGroup
 from dspark.parallel.message_link import MessageLink
 from dspark.process.progress import Stall
 from dspark_spark.stages import messages
-
-Reply = TypeVar("Reply", bound=messages.Reply)
 
 MAX_IN_FLIGHT = 3
 """The most unanswered requests that a pipeline stage has been sent. One is computed, and the others hide the link's
@@ -39,7 +35,7 @@ _POLL_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
-class Call(Generic[Reply]):
+class Call[Reply: messages.Reply]:
     """A request to one pipeline stage, and what the host expects in return."""
 
     request: messages.Request
@@ -98,7 +94,7 @@ class Relay:
             if len(stage.calls) <= MAX_IN_FLIGHT:
                 stage.link.send(call.request)
 
-    def ask_all(
+    def ask_all[Reply: messages.Reply](
         self, requests: Sequence[messages.Request], reply_type: type[Reply], limit_s: float, max_array_bytes: int = 0
     ) -> Callable[[], list[Reply]]:
         """Send each pipeline stage its request, and return a function that waits for all replies."""

@@ -4,8 +4,6 @@ The page's files are static and need no API key; all that it shows comes from ro
 policy lets it load nothing from another origin, and make no HTML of a string.
 """
 
-from __future__ import annotations
-
 from functools import cache, partial
 
 import msgspec

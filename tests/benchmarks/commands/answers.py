@@ -1,7 +1,5 @@
 """`dspark bench answers`: options, defaults and output; the work is done in `answers`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """`dspark bench compute`: options and output; the work is done in `tests.benchmarks.compute`."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

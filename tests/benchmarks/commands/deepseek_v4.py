@@ -1,7 +1,5 @@
 """`dspark bench deepseek-v4`: options and output."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

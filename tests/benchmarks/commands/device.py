@@ -1,7 +1,5 @@
 """`dspark bench device`: options and output; the work is done in `tests.benchmarks.device`."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 

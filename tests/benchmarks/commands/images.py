@@ -1,7 +1,5 @@
 """Implements `dspark bench images`."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`dspark bench long-context`: its options and output. The work is done in `tests.benchmarks.long_context`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """`dspark bench peers` and `dspark bench plot`: options and output; the work is done in `tests.benchmarks`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """`dspark bench perplexity`: options, defaults and output; the work is done in `perplexity`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """`dspark bench vllm` and `vllm-memory`: options and output; the work is done in `tests.benchmarks`."""
 
-from __future__ import annotations
-
 import json
 from typing import Annotated
 

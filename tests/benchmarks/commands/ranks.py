@@ -1,7 +1,5 @@
 """`dspark bench ranks`: options and output; the work is done in `tests.benchmarks.ranks`."""
 
-from __future__ import annotations
-
 import json
 from typing import Annotated
 

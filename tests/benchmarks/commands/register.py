@@ -1,7 +1,5 @@
 """Registers the developers' benchmarks. Each imports its implementation only when it runs."""
 
-from __future__ import annotations
-
 import typer
 
 from tests.benchmarks.commands import (

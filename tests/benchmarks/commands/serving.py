@@ -1,7 +1,5 @@
 """`dspark bench features`, `prefixes` and `load`: what requests cost, by their parameters, prompts and number."""
 
-from __future__ import annotations
-
 import json
 from typing import Annotated
 

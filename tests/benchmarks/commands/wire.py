@@ -1,7 +1,5 @@
 """`dspark bench wire`: options and output."""
 
-from __future__ import annotations
-
 import json
 from typing import Annotated
 

@@ -17,7 +17,7 @@ def rounds(drafter, ids):
         contexts.extend(1, first, TAPS[first:end].view(torch.uint16).numpy())
         [(base, hidden)], chain.logits = contexts.blocks([(1, end, 5)], [7]), []
         previous = [5, *chain.sample(base, 5, end, DraftPolicy(0, 1, Lane.RATIO), None, hidden=hidden).tokens[:-1]]
-        yield end, previous, np.array(chain.logits), list(map(drafter.confidence_logit, hidden, previous))
+        yield end, previous, np.array(chain.logits), list(map(drafter.confidence_logit, hidden, previous, strict=True))
 
 
 def difference(ours, plain):

@@ -1,7 +1,5 @@
 """Phrases with chosen weights."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from dspark.drafters.blocks.phrases import FEATURES, HIDDEN, OUTPUTS, Phrases

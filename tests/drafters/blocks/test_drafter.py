@@ -1,7 +1,5 @@
 """The drafter checkpoint and the network's heads. (Blocks against the training path: tests/workers/test_slots.py.)"""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

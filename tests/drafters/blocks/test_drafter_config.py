@@ -1,7 +1,5 @@
 """The drafter's config.json: what is read, and every refusal with the field's name."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

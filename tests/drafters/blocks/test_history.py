@@ -1,7 +1,5 @@
 """What a text has said before: runs, their latest continuation, gaps; and what the chain makes of it."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """The drafter in native passes against torch's network on the same weights, and the independence of its blocks."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -149,7 +147,7 @@ def test_the_rows_of_a_round_are_taken_in_together_with_the_same_bits(drafter: P
     for slot, end, _ in places:
         by_rounds.extend(slot, 20, taps := ROWS[slot + 20 : slot + end].copy())
         taps[:] = 0  # a frame's memory is used again
-    assert all(map(np.array_equal, (base for base, _ in by_rounds.blocks(places, [4, 4])), wanted))
+    assert all(map(np.array_equal, (base for base, _ in by_rounds.blocks(places, [4, 4])), wanted, strict=True))
     assert [call.args[1] for call in drafter.extend.call_args_list] == [[(0, 20, 2)], [(0, 20, 3), (1, 20, 2)]]
 
 

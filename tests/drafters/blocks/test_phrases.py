@@ -1,7 +1,5 @@
 """A drafter's phrases: what is found in corpus and text, what becomes of the logits, and the file."""
 
-from __future__ import annotations
-
 import lzma
 from array import array
 from collections import Counter

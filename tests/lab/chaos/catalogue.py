@@ -7,8 +7,6 @@ instead. It samples four tokens after `DISTRIBUTION_PROMPT` at temperature 1, of
 This module draws no random numbers.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 

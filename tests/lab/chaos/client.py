@@ -4,8 +4,6 @@ Invariants: every answer ends as exactly one of complete, cancelled (this side l
 (with the error's text); nothing is retried, neither here nor in the client library.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field

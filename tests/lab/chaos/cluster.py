@@ -7,8 +7,6 @@ for it, which is its proxy's, never changes; every process is ended by its own i
 file is replaced whole, never half written.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -14,8 +14,6 @@ Faults kill one paired machine's rank, or kill, end or freeze its `dspark join`.
 request may fail.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import tempfile

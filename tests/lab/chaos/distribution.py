@@ -4,8 +4,6 @@ The distribution comes from the target alone (`proof.target_distribution`: no en
 compared with a chi-square test at `ALPHA`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -30,8 +30,6 @@ A run that has not ended shows its figures so far, and exits with 1. In the plot
 after each `swap_one`, because its proxy keeps the old connection until the next `reset` or `half_close`.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import pairwise, takewhile

@@ -1,7 +1,5 @@
 """Plots an endurance run over time: what each process holds, the disk tier's size, acceptance, and the faults."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Callable, Sequence

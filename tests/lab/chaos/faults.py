@@ -28,8 +28,6 @@ happened before it; nothing is signalled but this run's children.
 - `disconnect`: Three clients leave in the middle of their streams.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

@@ -1,7 +1,5 @@
 """A run's report folder: the names of its files, and what can be made anew from them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

@@ -3,8 +3,6 @@
 Times are seconds since the history began. Thread-safe; every line is whole, also when the run is interrupted.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

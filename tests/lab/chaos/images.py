@@ -4,8 +4,6 @@ A *stamp* changes a file and none of its pixels. The server must then decode and
 right answer stays known.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 from functools import cache

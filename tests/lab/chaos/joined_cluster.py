@@ -35,8 +35,6 @@ The bound of 4 MiB catches a leak of 1 KiB for each request after about 4,000 re
 command above makes about 9,000.
 """
 
-from __future__ import annotations
-
 import tempfile
 import threading
 from collections import Counter

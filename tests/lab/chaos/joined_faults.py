@@ -4,8 +4,6 @@ Before a fault the joined machine drafts, and the local drafter has no process. 
 local drafter must have drafts accepted. Once it is healed, the joined machine must again, and that process must end.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -4,8 +4,6 @@ Pure: takes what was recorded, decides, changes nothing. Every count that must b
 that a failed run says why.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ A window reaches from a fault's injection to the proof that it is healed; a gap 
 between two chunks of a stream that bring tokens, whatever their number, as the client saw them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import pairwise

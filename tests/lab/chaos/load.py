@@ -5,8 +5,6 @@ Invariants: every request that was started is in `answers`; a request that is st
 a hung one, and its thread is left behind.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence

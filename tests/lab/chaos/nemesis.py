@@ -4,8 +4,6 @@ Invariants: a fault waits for the links that it needs, and starts only while the
 before `finish` returns, whatever failed; a step that raises makes the fault unverified and never ends the nemesis.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

@@ -18,8 +18,6 @@ torch is imported when a pair is written.
 `--pair llama.cpp` computes in fp32, so that its texts do not depend on the batch.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Watches the folder of the endpoint's disk tier from outside: its size, and the files that come and go."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

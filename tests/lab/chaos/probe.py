@@ -4,8 +4,6 @@ Passes every frame on, remembers the epoch of the HELLO that went up, and keeps 
 itself: the verifier has not asked and never sees it. Spec: SPEC.md, section "STATS".
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dspark_proto import Buffer, MessageType

@@ -8,8 +8,6 @@ affected requests go without drafts; ``swap`` replaces every worker by another c
 ``compute`` makes a server lose and regain its second rank, and ``stages`` a pipeline stage (`compute_cluster`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 

@@ -12,8 +12,6 @@ it was done. After a cut the man in the middle is replaced, so that dead connect
 Started by `proxy_handle` as ``python -m tests.lab.chaos.proxy``.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import queue

@@ -4,8 +4,6 @@ Invariants: one command is under way at a time; a proxy that does not answer (it
 `ANSWER_S`, and its late answer is not taken for the next one's.
 """
 
-from __future__ import annotations
-
 import json
 import queue
 import sys
@@ -15,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 from dspark.bench.processes import RestartableProcess
-from dspark.process.queues import get_within
 from tests.lab.chaos.proxy import READY_PREFIX
 
 ANSWER_S = 10.0
@@ -73,5 +70,5 @@ class ProxyHandle:
             return answer
 
     def _next_answer(self) -> dict[str, Any]:
-        answer: dict[str, Any] = json.loads(get_within(self._answers, ANSWER_S))
+        answer: dict[str, Any] = json.loads(self._answers.get(timeout=ANSWER_S))
         return answer

@@ -4,8 +4,6 @@ The endpoint's gauges and its view of each worker must come to zero within `QUIE
 link (STATS) how many slots it holds open for the endpoint.
 """
 
-from __future__ import annotations
-
 import time
 
 from tests.lab.chaos.cluster import Cluster, Link

@@ -35,8 +35,6 @@ The folder `--report`, by default `runs/chaos-DATE-TIME`, gets `result.json`, th
 Its `history.ndjson` has a line for each reference text, request, fault and sample. Ctrl-C still prints the summary.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict

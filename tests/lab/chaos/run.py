@@ -20,8 +20,6 @@ bias the sample.
 A run also fails if an exception has ended one of its own threads, since requests, faults or samples are then missing.
 """
 
-from __future__ import annotations
-
 import signal
 import tempfile
 import threading

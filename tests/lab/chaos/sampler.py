@@ -3,8 +3,6 @@
 A reading that fails (an endpoint that is busy) is left out. Runs in a thread of its own.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter
@@ -76,7 +74,7 @@ class Sampler:
                     self.guesses[pid] = Counter({key: int(counts.total(name)) for key, name in GUESSES.items()})
         try:
             metrics = self._cluster.view.metrics()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return
         alarm = metrics.total("alarm", name="zero_acceptance")  # faults raise the others, and rightly so
         if metrics.has("alarm"):

@@ -4,8 +4,6 @@ Invariants: one fault every `every_s` seconds from `first_s` on, now and then wi
 same moment; every kind comes once before any comes twice; nothing depends on what happens in the run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random

@@ -1,7 +1,5 @@
 """How a run ends: nothing held, nothing running, interrupts, exit codes, and start-ups that fail."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -184,7 +184,7 @@ def test_each_survivor_of_a_program_is_checked_by_its_own_bound(tmp_path, surviv
     folder = write_run_with_survivors(tmp_path, survivors, worker_files=lambda minute: 5 if minute > 60 else 0)
     found = judge_again(folder)["problems"]
     assert len(found) == len(problems)
-    assert all(map(str.startswith, found, problems))
+    assert all(map(str.startswith, found, problems, strict=True))
 
 
 def test_the_joined_machine_lives_long_enough_to_be_checked_and_is_then_ended():

@@ -1,7 +1,5 @@
 """The judge of a chaos run: a run that is right is all right, and each planted fault fails it under its own name."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import replace

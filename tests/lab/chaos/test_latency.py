@@ -1,7 +1,5 @@
 """Gaps inside and outside of fault windows, and the time until requests speculate again."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab.chaos.catalogue import Case, Lane

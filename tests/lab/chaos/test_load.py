@@ -1,7 +1,5 @@
 """The load with the official client against an endpoint of straw: what each answer is recorded and judged as."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

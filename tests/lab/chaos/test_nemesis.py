@@ -1,7 +1,5 @@
 """The nemesis on faults of straw: order of steps, what counts as verified, healing whatever happens, locks."""
 
-from __future__ import annotations
-
 import threading
 import time
 from random import Random

@@ -1,7 +1,5 @@
 """The proxy process between a verifier and a drafter that echoes: frames pass, are hurt on command, connections end."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import threading

@@ -1,7 +1,5 @@
 """One short run on real processes: a tiny pair, two workers behind proxies, faults of different kinds."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

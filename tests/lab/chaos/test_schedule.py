@@ -1,7 +1,5 @@
 """The plan of faults: a function of its seed that leaves no kind out."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

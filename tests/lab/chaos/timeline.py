@@ -1,7 +1,5 @@
 """The samples of a run, read back from its history. The run may still be writing it."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from pathlib import Path

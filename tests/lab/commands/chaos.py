@@ -1,7 +1,5 @@
 """`dspark chaos`: options, defaults, output, exit code."""
 
-from __future__ import annotations
-
 import sys
 import time
 from enum import StrEnum

@@ -29,8 +29,6 @@ When you fix a finding, cut its frames down to those that matter, and add them t
 `tests/proto/test_wire_fuzz_regressions.py`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Registers the commands that test dspark. Each imports its implementation only when it runs."""
 
-from __future__ import annotations
-
 import typer
 
 from tests.lab.commands import chaos, fuzz, prove, sim

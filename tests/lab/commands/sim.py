@@ -5,8 +5,6 @@ that fails is shrunk to the faults that matter, and printed with the command tha
 run after the current world, with a summary.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import secrets

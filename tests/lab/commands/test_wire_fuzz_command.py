@@ -1,7 +1,5 @@
 """`dspark fuzz`: what it prints, saves, repeats, shares among jobs, and keeps when it is interrupted."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -7,8 +7,6 @@ of the golden vectors; mutation (``mutator``) draws from a seeded generator and 
 ``dspark fuzz``, the tests and ``tests/proto/atheris_frames.py``; the join protocol has `join_trials`.
 """
 
-from __future__ import annotations
-
 from tests.lab.fuzzing.campaign import Campaign, Finding, Tally, replay
 from tests.lab.fuzzing.conversation import STAGES, conversation, recorded, staged
 from tests.lab.fuzzing.limits import FRAME_CPU_NS_MAX, TRACED_BYTES_MAX

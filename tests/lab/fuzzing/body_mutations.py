@@ -4,8 +4,6 @@ Each takes (rng, specimen, pool) and returns a new frame, prefix and control che
 "Bodies".
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from struct import pack_into

@@ -3,8 +3,6 @@
 Each takes (rng, specimen, pool) and returns a new frame with stale checksums.
 """
 
-from __future__ import annotations
-
 from random import Random
 from struct import calcsize, pack_into
 from typing import Final

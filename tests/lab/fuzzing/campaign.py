@@ -6,8 +6,6 @@ enough frames have changed something; the others hold a whole conversation over 
 reorders and bends frames. Every trial ends with a liveness probe. One batch in `JOIN_EVERY` goes to the join protocol.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Each takes (rng, specimen, pool) and returns a new frame whose lengths are right
 checksums are stale.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Final

@@ -6,8 +6,6 @@ BYSTANDER stays in the round that it enters at Stage IN_FLIGHT; with perfect del
 same. A session may be under a shared secret, of version 1, or without taps; the script is one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import Enum
 from functools import cache

@@ -4,8 +4,6 @@ The counterpart of ``canonical`` and ``frame``, which can only write what is rig
 specification (formats), SPEC.md sections "Framing" and "Checksums".
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from struct import pack, pack_into, unpack_from
 from typing import Final, NamedTuple

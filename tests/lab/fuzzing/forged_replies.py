@@ -4,8 +4,6 @@ Damage is found by checksums, so only these reach the checks after them. SPEC.md
 crc) and "COMPLETION" (reply checksum).
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 from struct import Struct

@@ -1,7 +1,5 @@
 """A hostile network between a host and a guest, which mutates, replays, reflects and floods by a seeded generator."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from random import Random

@@ -4,8 +4,6 @@ Escapes: ``exception`` (anything but JoinError), ``limit`` (a guess, stream, byt
 out of sequence is taken) and ``pairing`` (one without the code, or with another key). The host is `Side.VERIFIER`.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter, deque
 from collections.abc import Callable

@@ -5,8 +5,6 @@ The memory ceiling is what decoding a control block can need at worst before it 
 Everything else is views of the frame.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dspark_proto.limits import STEP_ITEMS_MAX

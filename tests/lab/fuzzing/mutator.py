@@ -4,8 +4,6 @@ Invariant: the same generator state and pool give the same mutant; no clock, no 
 unchanged at times, so that sequences of good frames are repeated and reordered too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Reads the connections' slots directly, for an observation through their calls wo
 It changes nothing.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from dspark_proto.drafter import DrafterConnection

@@ -4,8 +4,6 @@ Invariants: ids, epochs and clocks are constants, so the same calls give the sam
 ledger refuses because the link has diverged (LocalProtocolError) sends nothing. It judges nothing.
 """
 
-from __future__ import annotations
-
 import hashlib
 from array import array
 from collections.abc import Callable, Sequence

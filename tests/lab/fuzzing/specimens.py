@@ -3,8 +3,6 @@
 A frame whose control cannot be taken apart (the golden refusals) has no elements and is only bent bytewise.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -99,7 +97,7 @@ def specimen_of(to: Side, frame: bytes) -> Specimen:
         message = decode_frame(frame).message
         (length,) = unpack_from("<I", frame, CONTROL_LENGTH_AT)
         elements = scan(frame[PREFIX_BYTES : PREFIX_BYTES + length])
-    except (RemoteProtocolError, ValueError):
+    except RemoteProtocolError, ValueError:
         return Specimen(to, frame, (), ())
     return Specimen(to, frame, elements, descriptors_of(message))
 

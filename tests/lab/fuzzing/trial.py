@@ -7,8 +7,6 @@ REQ-ERR-5), ``answers`` (too many, or ERROR for ERROR, REQ-ERR-3), ``limit`` (a 
 REQ-LIM-1), ``memory``, ``time``, and ``liveness`` (afterwards no clean round).
 """
 
-from __future__ import annotations
-
 import gc
 import time
 import tracemalloc

@@ -1,7 +1,5 @@
 """``python -m tests.lab.model_check``: check every model, one line each; status 1 when one does not hold."""
 
-from __future__ import annotations
-
 import sys
 from time import process_time
 

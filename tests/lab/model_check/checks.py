@@ -3,8 +3,6 @@
 Every entry makes one model; its goals say what must be reachable in it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

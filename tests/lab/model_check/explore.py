@@ -6,8 +6,6 @@ does nothing. Deterministic: same model, same numbers, same trace; a counterexam
 hashable values in canonical form.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol

@@ -5,8 +5,6 @@ transport writes into itself. Only what a frame or a call can change is part of 
 handshake are not. Reads and writes private state.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from dataclasses import fields

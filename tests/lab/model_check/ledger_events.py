@@ -5,8 +5,6 @@ instance, and another name for the worker's side). Order is the order of the log
 plays no part. Written by the simulator, by the slot model and by ``ledger_watch``; checked by ``trace_check``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from enum import IntEnum
 from typing import NamedTuple

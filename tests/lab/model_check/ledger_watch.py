@@ -4,8 +4,6 @@ The connections know nothing of it. Invariant: one call of the connection, or on
 of ``events``: more than that and steps in between are missed. Reads private state and changes nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator
 from typing import Final
 

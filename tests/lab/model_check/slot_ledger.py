@@ -11,8 +11,6 @@ The model has a depth of 1 and two staging blocks. A check also fails on a deadl
 goals, such as an accepted reply, so that code which does nothing cannot pass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import Final, NamedTuple, cast
 

@@ -7,12 +7,10 @@ only by its key. Slots and blocks move by the production tables, so the two cann
 by open slots, blocks and sessions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 
 from dspark_proto.staging import LEASE, LeaseState
 from dspark_proto.states import SLOT, SlotState
@@ -24,7 +22,7 @@ _READY = SlotState.READY
 _AWAITING = SlotState.AWAITING
 _NEVER: Final = (-1, -1, -1)
 
-Frozen: TypeAlias = tuple[tuple[Any, ...], tuple[Any, ...]]
+type Frozen = tuple[tuple[Any, ...], tuple[Any, ...]]
 """Places and used random number keys."""
 
 

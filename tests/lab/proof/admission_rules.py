@@ -11,8 +11,6 @@ It never serves.
 Source: DSpark paper 2607.05147, algorithm 1 and appendix A, for the rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction

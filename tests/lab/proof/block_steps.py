@@ -6,8 +6,6 @@ coarser grids of their own. The clean step below is the rule taken apart, in fra
 It never serves.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ It draws nothing.
 Sources: Numerical Recipes, 6.2, for the incomplete gamma function; Holm, Scand. J. Statist. 6 (1979).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass

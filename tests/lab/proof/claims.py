@@ -5,8 +5,6 @@ distribution keeps both distributions at hand, so that a finding can say how far
 token alone shows it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from fractions import Fraction

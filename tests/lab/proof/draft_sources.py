@@ -11,15 +11,13 @@ number decides a draw and all draws can be enumerated. A setting that never met 
 It never serves.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from functools import cache, partial
 from math import inf
-from typing import TypeVar, cast
+from typing import cast
 
 import numpy as np
 
@@ -43,7 +41,6 @@ from tests.lab.oracle import Prefix, SequenceDistribution
 from tests.lab.proof.admission_rules import CURVE, Depth
 from tests.lab.proof.toys import Case, Step, Toy, proposals, verdict_distribution
 
-Found = TypeVar("Found")
 Script = dict[tuple[int, int], int]
 """Random numbers by round and position."""
 Reply = Callable[[ChainSampler, Draft], Proposal]
@@ -117,7 +114,7 @@ class _ScriptedKeys:
         return self.script.setdefault((self.round, position), 0)
 
 
-def _explored(run: Callable[[Script], Found], given: Script) -> Iterator[tuple[Script, Found, Fraction]]:
+def _explored[Found](run: Callable[[Script], Found], given: Script) -> Iterator[tuple[Script, Found, Fraction]]:
     """Every way in which the numbers that ``run`` asks for, beyond the given ones, can fall; and its probability."""
     scripts = [dict(given)]
     while scripts:
@@ -210,7 +207,7 @@ def _unless_late(toy: Toy, prefix: Prefix, in_time: Fraction, verified: Sequence
     return distribution
 
 
-def _require_coverage(seen: set[Found], min_count: int, what: str) -> None:
+def _require_coverage[Found](seen: set[Found], min_count: int, what: str) -> None:
     if len(seen) < min_count:
         raise ValueError(f"the toy shows too little: {what} {sorted(map(str, seen))}")
 

@@ -9,8 +9,6 @@ by the others.
 It never serves.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

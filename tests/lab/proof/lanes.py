@@ -5,8 +5,6 @@ Purpose: both acceptance modes in the shape in which Tier 0 explores steps: a ca
 It never serves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dspark.sampling.dyadic import Int64s

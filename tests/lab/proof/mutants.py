@@ -8,8 +8,6 @@ Sources: design notes of shipped systems and papers, see each mistake.
 Several mutants get the first token's distribution right, and show only in the joint distribution.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 

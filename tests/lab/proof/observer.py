@@ -13,8 +13,6 @@ Invariants:
   sample.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

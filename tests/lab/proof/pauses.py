@@ -4,8 +4,6 @@ By the machine's clock a tiny target is faster alone, and no draft would be veri
 worker stalls, which it does often. So the planner pauses and resumes speculation, however busy the machine is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace

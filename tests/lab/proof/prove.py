@@ -10,8 +10,6 @@ Invariants:
 Tiers 2 and 3 start processes of this machine (see ``served_pair``).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Invariants: both show the same figures, all from ``Proof``; plots are in the pag
 extra ``train``) and left out where it is not.
 """
 
-from __future__ import annotations
-
 import html
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ A group verifies on summaries of its logits, while the observer needs whole rows
 the group, whose verdict is served, and on the gathered rows under the observer. The proof requires that they all agree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace

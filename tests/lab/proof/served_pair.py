@@ -11,8 +11,6 @@ in fp32 if the compiled pass is missing. Each series without faults must both ac
 stop must cut some, and prompts must hit the prefix cache.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

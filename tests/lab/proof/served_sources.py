@@ -7,8 +7,6 @@ The series with prompt lookup allow only three tokens, which the drafter does no
 `zero_acceptance`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace

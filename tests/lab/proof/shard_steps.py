@@ -7,8 +7,6 @@ Invariants: ranks are threads of this process; a mutant replaces how the shard, 
 It never serves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache

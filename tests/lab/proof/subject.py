@@ -3,8 +3,6 @@
 Every claim takes a `Subject`. A mutation test replaces one of its fields by a faulty one, and expects a claim to fail.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from dspark.sampling.dense import validate_dense_reply

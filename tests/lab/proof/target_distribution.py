@@ -4,8 +4,6 @@ Purpose: what Tiers 2 and 3 compare counts with. The target is run one prefix at
 or cache reuse; rows are those of ``processors.target_row``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

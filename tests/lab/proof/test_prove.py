@@ -1,7 +1,5 @@
 """`dspark prove`: it is green on production, red on every mutant, and its figures and exit codes say so."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import math

@@ -5,8 +5,6 @@ uniforms and that nothing is lost between the worker's arrays and the verifier's
 figure is a constant; the bars are quantiles at alpha = 1e-6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import cache
 from itertools import pairwise, product

@@ -10,8 +10,6 @@ This tier covers every acceptance mode, depth, support, logit processor, split b
 computes for a reply, the likelier that reply is to be late.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from fractions import Fraction
@@ -174,7 +172,7 @@ def _acceptance(subject: Subject) -> str | None:
     for toy in (PLAIN, TOP_K):
         p = toy.p(())
         q = toy.q(())
-        wanted = sum(map(min, p, q)), sum((a * b for a, b in zip(p, q, strict=True)), Fraction(0))
+        wanted = sum(map(min, p, q, strict=True)), sum((a * b for a, b in zip(p, q, strict=True)), Fraction(0))
         for lane, rate in zip(("ratio", "match"), wanted, strict=True):
             pairs.append((f"{lane}, {toy.name}", _accepted(toy, getattr(subject, lane)), rate))
     return first_difference(pairs)

@@ -4,8 +4,6 @@ Invariants: serving constants; integers on both sides, so no tolerance; adversar
 a native and a numpy path is run on both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass, replace

@@ -6,8 +6,6 @@ come from ``target_distribution`` and from the target rows themselves, not from 
 composition root, as ``served_pair``.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ faults fails. The texts of two runs differ, because a fault costs a round; their
 composition root, as ``served_pair``.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

@@ -10,8 +10,6 @@ coin.
 It gives no verdict.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

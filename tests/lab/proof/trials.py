@@ -4,15 +4,10 @@ Purpose: the list of tests is fixed before anything runs (``DECLARED`` of each t
 p-value has failed, and no test can be added by looking at data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from tests.lab.proof.chi_square import ImpossibleError, Outcome
-
-Key = TypeVar("Key")
 
 
 @dataclass(frozen=True)

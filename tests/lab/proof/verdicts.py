@@ -1,7 +1,5 @@
 """What a run of the proof found: the figures from which its exit code, JSON object and report are made."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 

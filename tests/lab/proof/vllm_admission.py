@@ -6,8 +6,6 @@ and ties by request, then position. That rule is written anew here, and a slow t
 Invariant: the verification step is dspark's own, so this says nothing about vLLM's rejection sampler.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from fractions import Fraction
@@ -57,7 +55,7 @@ def adaptive_distribution(handed: Handed, head: Confidence, *, seeded: bool) -> 
         budget = best_budget([survivals(earlier[one]) for one in running], Load(len(running), len(running)), _CURVE)
         found: SequenceDistribution = {}
         for drafts, share in _drafts(toys, texts, shared=seeded and len(texts[0]) == len(texts[1])):
-            chains = tuple(map(shown, toys, texts, drafts))
+            chains = tuple(map(shown, toys, texts, drafts, strict=True))
             depths = dict(zip(running, divided(budget, [chains[one] for one in running]), strict=True))
             ends = [_after(toys[one], texts[one], drafts[one], depths.get(one)) for one in range(2)]
             for (first, p), (second, r) in product(*ends):

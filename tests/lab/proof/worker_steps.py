@@ -6,8 +6,6 @@ of a reply.
 It never serves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from fractions import Fraction

@@ -6,8 +6,6 @@ warns of. The clean step below is the production rule taken apart, so that a mut
 Nothing here is on a serving path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import lru_cache

@@ -46,8 +46,6 @@ accepted and rejected drafts. From 100,000 rounds on, every source must also hav
 is given.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable

@@ -6,8 +6,6 @@ written; a receive is posted once for each lease, so that a repeated row is writ
 that is known to be gone is refused, as a closed socket refuses it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

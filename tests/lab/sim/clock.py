@@ -4,8 +4,6 @@ Invariants: time moves only from one thing to the next; things of one instant ha
 asked for. A process's clock never runs backwards: it may jump ahead, or stand still for a while and lag from then on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 

@@ -33,8 +33,6 @@ A broken rank group fails its requests and restarts, or is replaced by the whole
 leaves and returns. No request may fail in the second case. `tests/lab/sim/ranks.py` says what else is checked.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The process of a rank other than 0, with its connections to rank 0 and a record of the faults that have hit it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

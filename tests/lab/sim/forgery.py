@@ -1,7 +1,5 @@
 """Damage to frames: bits flipped, ends cut off, and forgeries whose checksums are right."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import fields, replace
 from random import Random
@@ -54,7 +52,7 @@ def forged(frame: bytes, rng: Random) -> tuple[bytes, bool]:
         else:
             message = _with_other_field(message, rng)
         return bytes(encode_frame(message, key, bodies)), certain
-    except (LocalProtocolError, StructError):
+    except LocalProtocolError, StructError:
         return frame, False  # no valid frame says that
 
 

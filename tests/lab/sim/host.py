@@ -11,8 +11,6 @@ tokens. It only observes the engine, and reports to the `Ledger`, which collects
 It also records which proposal each round has verified, so that the `Oracle` can recompute the output independently.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What the simulator knows and no process does: what was drafted under which key, who lied, what must never happen."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ Invariants: a fault acts when the world has completed its number of rounds; one 
 before its effect has been seen; after `heal` nothing acts any more.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random

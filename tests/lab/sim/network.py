@@ -4,8 +4,6 @@ Invariants: without a fault a channel loses nothing and keeps order, as the tran
 sent; every frame that is sent ends as delivered, lost or held, and copies are counted (see `Channel.unaccounted`).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from random import Random

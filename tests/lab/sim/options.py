@@ -6,8 +6,6 @@ A world's features include the source of drafts, adaptive depth, the prefix cach
 ranks and pipeline stages.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from random import Random

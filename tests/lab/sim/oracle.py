@@ -15,8 +15,6 @@ Besides the committed tokens, it checks this for each source of drafts:
 - `prediction`: A lookup draft occurs in the request's own prediction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from zlib import crc32

@@ -4,8 +4,6 @@ Each plant takes one rule away for as long as its context lasts. Where several r
 first one: the simulator must see that something passed which was to be refused, not wait for the damage.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ Invariants: a paused process does nothing, and what reached it meanwhile happens
 dead incarnation never fires.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.lab.sim.clock import Act, ProcessClock, VirtualClock

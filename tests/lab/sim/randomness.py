@@ -1,7 +1,5 @@
 """One tree of random numbers: a generator per component, so that adding a component shifts no other."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from random import Random
 

@@ -5,8 +5,6 @@ token comes out before that, that all ranks end, and that a group never ends wit
 `tensor_parallel` and `stages` say how the ranks divide the target.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from contextlib import suppress
 from functools import partial

@@ -3,8 +3,6 @@
 Invariant: what is returned fails in the same way (the same kind of violation) when it is run again.
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from dataclasses import dataclass
 

@@ -9,8 +9,6 @@ has three, and one with 16 has four. So `dspark sim --seed 1 --world 16 --rounds
 `--kinds`, runs four stages under frequent faults.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from random import Random
 from typing import Any, cast

@@ -4,8 +4,6 @@ A thread is a greenlet. It runs only when the world's clock hands it control, an
 a world stays one sequence of events. Invariant: without a fault a socket loses nothing and keeps order.
 """
 
-from __future__ import annotations
-
 import selectors
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Two tensor-parallel ranks: the production plans, collectives and sharded sampler, around the toy target."""
 
-from __future__ import annotations
-
 from dspark.models.engines.shares import Share
 from dspark.models.segments import Target
 from dspark.parallel.group import RankGroup

@@ -1,7 +1,5 @@
 """`dspark sim`: figures, exit codes, traces, and what it says of a failure."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Forged frames: every field can be forged, and two forgeries that cancel are no stale reply."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """A simulated channel on its own: what a fault may hold back, and what it must never bring back."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

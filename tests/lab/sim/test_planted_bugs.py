@@ -1,7 +1,5 @@
 """Every planted bug is caught, and shrinking brings a failing world down to what matters."""
 
-from __future__ import annotations
-
 from functools import cache
 
 import pytest

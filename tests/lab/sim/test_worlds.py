@@ -1,7 +1,5 @@
 """The simulator's worlds: what holds in a clean one, in a swarm, twice, and in another process."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

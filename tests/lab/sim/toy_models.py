@@ -7,8 +7,6 @@ The target's row is chosen by a hash of the previous token and the position. The
 the request's whole draft context, so a worker that holds a wrong context gives visibly different drafts.
 """
 
-from __future__ import annotations
-
 from array import array
 from dataclasses import dataclass
 from random import Random

@@ -5,8 +5,6 @@ names its group, its next layer, its slot, its position and its token. So a pipe
 exactly the rows that are due.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 It computes nothing from that state. It compares it with the slot's rows, and so finds every breach of the contract.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """What an `Engine` is built from in a world: a target of table rows, a tokenizer and a drafter's description."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from copy import copy
 from itertools import chain

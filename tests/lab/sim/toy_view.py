@@ -1,7 +1,5 @@
 """A worker with another tokenizer: it knows a text only by what the production `View` makes of it."""
 
-from __future__ import annotations
-
 from array import array
 from functools import cache
 from zlib import crc32

@@ -3,8 +3,6 @@
 Invariant: an event is made of numbers and fixed names only, so that equal runs give equal hashes in every process.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from hashlib import blake2b

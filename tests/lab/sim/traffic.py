@@ -1,7 +1,5 @@
 """The users of one engine: they submit requests, leave at any time, and show every delta to the oracle."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

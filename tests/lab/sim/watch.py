@@ -4,8 +4,6 @@ The connections of a watched world get their public calls wrapped: after each, t
 Every event must be one that the model of slots and blocks allows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -5,8 +5,6 @@ them with the production keys and the production draw. Invariants: a reply is a 
 incarnation knows nothing and has a new epoch. A *lie* is what a broken or dishonest worker sends under right checksums.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from random import Random
@@ -247,7 +245,7 @@ class ToyWorker(Process):
             if frames:
                 self._ledger.drafted(item.session, drawn)
             return frames
-        except (LocalProtocolError, ValueError):
+        except LocalProtocolError, ValueError:
             return connection.fail(item, ErrorCode.DRAFT_FAILED)
 
     def _draft(self, item: StepItem, slot: ToySlot, context: int, keys: Keys) -> Draft:

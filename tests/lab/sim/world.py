@@ -10,8 +10,6 @@ Speculation pauses for only 2 to 8 steps, because a pause of the usual length wo
 overwrites a staging block when it is released, so code that reads a block too late gets wrong data.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections import Counter
 from collections.abc import Callable, Collection

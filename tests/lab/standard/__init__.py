@@ -6,8 +6,6 @@ never touched, only what stands between two markers. A tool of the source tree, 
 files that it reads are beside the package.
 """
 
-from __future__ import annotations
-
 from tests.lab.standard.document import SPECIFICATION, Requirement, generated, requirements, written
 
 __all__ = ("SPECIFICATION", "Requirement", "generated", "requirements", "written")

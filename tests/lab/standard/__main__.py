@@ -3,8 +3,6 @@
 `--requirements` prints `conformance/requirements.json` instead. It writes no other file.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ The diagrams are Mermaid; actions that lead from one state to the same other one
 entry of a table is in its diagram. It decides nothing about states.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum
 from typing import Any

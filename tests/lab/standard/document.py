@@ -4,8 +4,6 @@ A generated part stands between `<!-- generated: NAME -->` and `<!-- end -->`. A
 with its anchor, `- {#REQ-ABC-1} ...`, and goes on as long as lines are indented. It writes no file.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass

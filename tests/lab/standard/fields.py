@@ -3,8 +3,6 @@
 It holds no layout itself.
 """
 
-from __future__ import annotations
-
 from dspark_proto.fields import Bin, Choice, Field, Records, Text, UInt, UInts
 
 _POWERS = {2**bits - 1: f"2^{bits} - 1" for bits in (16, 31, 32, 63, 64)} | {2**24: "2^24", 2**20: "2^20"}

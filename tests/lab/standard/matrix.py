@@ -4,8 +4,6 @@ Cases come from `conformance/cases.txt`, requirements from the standard itself. 
 reason here, and the reason is shown only as long as there is no case. It runs nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import groupby
 from pathlib import Path

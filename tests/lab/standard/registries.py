@@ -4,8 +4,6 @@ It reads the file once for each document. The values of the code are compared wi
 three agree.
 """
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 from typing import Any, Final

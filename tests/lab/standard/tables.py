@@ -1,7 +1,5 @@
 """Markdown tables. It knows nothing of the protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 

@@ -4,8 +4,6 @@ The pair is the smallest that shows every part: a vocabulary of 100 tokens, one 
 Invariant: epochs, seed and taps are constants, so that the bytes never change on their own.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Sequence
 from hashlib import sha256

@@ -35,7 +35,7 @@ class Address(pydantic.BaseModel):
 
 class Parcel(pydantic.BaseModel):
     grams: int = pydantic.Field(le=31500, description="Without the box.")
-    parts: list["Parcel"]
+    parts: list[Parcel]
 
 
 class Shipment(pydantic.BaseModel):

@@ -1,7 +1,5 @@
 """A request that is in the middle of its rounds."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.support.rig import Reader, Rig

@@ -1,7 +1,5 @@
 """`"draft_support": "dense"`: from the flag to committed tokens, and what happens where a worker does not offer it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The draft audit in the engine: honest workers pass whatever happens on the way, a wrong draw ends the service."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The link's promise: whatever the worker does, the text is the same, it comes soon, and every loss is counted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """A small model drafts over the real wire: without taps, with a cache of prefixes, and ahead of the verifier."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -2,8 +2,6 @@
 drafted for by another one soon, under keys that no draw has used.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """What nobody foresaw, in one link of a pool: it costs that link alone, is said once, and is over with its cause."""
 
-from __future__ import annotations
-
 import logging
 import threading
 

@@ -1,7 +1,5 @@
 """The engine's link and the benchmark's verifier receive dense rows in place."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

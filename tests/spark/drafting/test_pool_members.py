@@ -1,7 +1,5 @@
 """A pool whose members change while requests run, the keys that its workers draw under, and frames out of season."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from typing import Any

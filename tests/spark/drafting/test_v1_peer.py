@@ -3,8 +3,6 @@
 Greedy requests are drafted for and say what the target alone says; sampled ones never reach a version 1 worker.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 import time

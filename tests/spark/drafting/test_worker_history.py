@@ -1,7 +1,5 @@
 """What the worker believes the text to be is what the verifier has committed, round for round."""
 
-from __future__ import annotations
-
 from itertools import cycle
 
 import pytest

@@ -1,7 +1,5 @@
 """The workers file: what a line means, what is wrong with one, and that an edit holds as a whole or not at all."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """A target that writes given answers, on a clock by which a pass takes as long as its experts take to read."""
 
-from __future__ import annotations
-
 import random
 import re
 from functools import cache

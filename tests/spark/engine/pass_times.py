@@ -1,7 +1,5 @@
 """Times of a pass by its rows, for the planner of the depth."""
 
-from __future__ import annotations
-
 DEPTH = 4
 
 

@@ -1,7 +1,5 @@
 """Each alarm is raised by its condition and cleared after it, and by nothing less."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Adaptive depth: planned from earlier rounds and measured times alone, and it follows both."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 from unittest.mock import Mock

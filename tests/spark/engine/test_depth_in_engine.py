@@ -1,7 +1,5 @@
 """Adaptive depth in the engine: who is asked for drafts, and what is left undone while speculation is paused."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Early stop: rounds are cut by confidences alone, in the order of their draws, and no text changes its law by it."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The engine's promises to its requests: whole answers, clean ends, and nobody pays for somebody else's fault."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The planner before a target with experts, whose first rows are expensive and whose later ones are cheap."""
 
-from __future__ import annotations
-
 import random
 from itertools import accumulate
 

@@ -1,7 +1,5 @@
 """One group or two: measured, with a clock that the test moves."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 

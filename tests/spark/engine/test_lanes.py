@@ -1,7 +1,5 @@
 """The lane of a request: what a client may ask for, and the match lane's promise that speculation changes no token."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

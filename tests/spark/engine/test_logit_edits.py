@@ -1,7 +1,5 @@
 """Tier 1 of edited rows: what `acceptance` commits for one sequence equals the oracle, round after round."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence as Tokens
 from fractions import Fraction
 from typing import Any

@@ -1,7 +1,5 @@
 """The metrics registry: names, zeros from the start, and what a round adds."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Two groups of requests take turns on the link: texts, books and leases are those of one group, whatever happens."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from types import SimpleNamespace

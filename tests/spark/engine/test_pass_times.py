@@ -1,7 +1,5 @@
 """The time of a pass by its rows: profiled once, and corrected by what steps really take."""
 
-from __future__ import annotations
-
 import pytest
 
 from dspark.models.segments import Segment

@@ -1,7 +1,5 @@
 """Drafts that the verifier copies from a request's own text and from its prediction."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Memory of the round path: what a round sends lies where the round before had it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Detokenized text must not depend on how tokens are grouped, and no stop is ever shown."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -5,8 +5,6 @@ the production `TextStream`), `tuple` a round of ids, a `float` a pause in secon
 exception is raised, a `Delta` is passed on as it is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import threading

@@ -1,7 +1,5 @@
 """Check what the official `openai` client reads from this server, sync and async, streamed and whole."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

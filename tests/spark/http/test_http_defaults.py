@@ -1,7 +1,5 @@
 """Sampling parameters that a request leaves out come from the model's generation config and the operator's."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

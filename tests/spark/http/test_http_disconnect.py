@@ -1,7 +1,5 @@
 """A client that leaves: its generation is cancelled, in both modes, and nothing else is touched."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

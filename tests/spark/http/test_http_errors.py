@@ -1,7 +1,5 @@
 """Bad requests: each gets the right status, OpenAI's error shape, and the name of the parameter."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

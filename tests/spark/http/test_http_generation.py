@@ -1,7 +1,5 @@
 """One engine request under the endpoint, without HTTP: it is closed and counted whatever happens."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Texts that no context can hold are refused before any work goes into them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The routes around generation, the API key, request ids, and the end of the server."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The stream as bytes: framing, order, headers, heartbeats, failures."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """What usual clients and proxies send without being asked: every one of these requests must be answered."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import zlib

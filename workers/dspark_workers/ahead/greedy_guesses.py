@@ -6,8 +6,6 @@ Nothing here reads a random number of the next round. Each prepared draft is sen
 that token. So a reply is exact in every acceptance mode, however far the work has got when the STEP arrives.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from math import prod

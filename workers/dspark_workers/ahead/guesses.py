@@ -1,13 +1,10 @@
 """What both ways of working ahead share: the outcomes of a round, and the value of preparing a draft for each."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate
 from operator import mul
-from typing import TypeAlias
 
 from dspark.drafters.kind import Chain
 from dspark_workers.ahead.verifier_stats import CutRates
@@ -20,7 +17,7 @@ FIRST_PASS_VALUE = 0.25
 WORTHLESS_SURVIVAL_SHARE = 0.25
 """The share of `stop_below` at which a further draft is no longer worth the verifier's time, even if it is free."""
 
-Tokens: TypeAlias = tuple[int, ...]
+type Tokens = tuple[int, ...]
 """Tokens after a request's committed context. They begin with the anchor of the round that is being verified."""
 
 

@@ -4,8 +4,6 @@ Greedy drafts would be accepted less often than drawn ones. So only logits are k
 as from new ones. It still waits for the passes after its first draw. Nothing here reads a random number.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 from dspark.drafters.kind import DraftOutput

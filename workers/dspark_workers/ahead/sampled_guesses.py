@@ -13,8 +13,6 @@ Invariants:
   so they leave nothing in the KV cache that would shorten its passes either.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import replace
 from heapq import nlargest

@@ -1,7 +1,5 @@
 """Learns from STEPs how long a verification takes and how many drafts it covers, which the wire does not say."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from statistics import fmean

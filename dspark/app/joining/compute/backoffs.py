@@ -3,8 +3,6 @@
 An attempt can pause the server, so the waits grow with each failure.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -20,14 +20,12 @@ Either end may send `Stop` at any time. Both must run the same release, so only 
 format.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 import struct
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -206,7 +204,6 @@ class Stop(Message, frozen=True):
     reason: str
 
 
-Expected = TypeVar("Expected", bound=Message)
 _DECODER = msgspec.msgpack.Decoder(
     Release | Invite | Offer | Assign | Progress | Fetched | Refused | Start | Leaving | Stop
 )
@@ -247,7 +244,7 @@ class Channel:
         with suppress(OSError):
             self._stream.sendall(_frame(message))
 
-    def receive(self, *kinds: type[Expected]) -> Expected:
+    def receive[Expected: Message](self, *kinds: type[Expected]) -> Expected:
         """Return the next message, which must be of one of the `kinds`."""
         (length,) = _LENGTH.unpack(self._read(_LENGTH.size))
         if length > _MAX_MESSAGE_BYTES:

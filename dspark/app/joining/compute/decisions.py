@@ -18,8 +18,6 @@ If a layout does not pay, it is tried without its newest machine. A declined gue
 After a near miss, that also happens ten minutes later, and then at growing intervals.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence

@@ -1,11 +1,8 @@
 """Lets the supervisor's thread time the target of a running engine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
-from typing import TypeVar
 
 from dspark.app.joining.compute import probes
 from dspark.app.joining.compute.layouts import Layout, StageLayout
@@ -19,8 +16,6 @@ from dspark_spark.ranks.group_target import GroupTarget
 from dspark_spark.stages.pipeline_target import PipelineTarget
 
 _POLL_INTERVAL_S = 0.2
-
-Result = TypeVar("Result")
 
 
 class EngineAccess:
@@ -52,7 +47,7 @@ class EngineAccess:
         request_ids = [sequence.request.request_id for sequence in scheduler.list_requests()]
         return [request_id for request_id in request_ids if request_id not in scheduler.parked]
 
-    def call(self, function: Callable[[Target], Result]) -> Result:
+    def call[Result](self, function: Callable[[Target], Result]) -> Result:
         """Run `function` between two steps, so that it has the cores to itself."""
 
         def run(target: Target) -> Result:
@@ -103,7 +98,7 @@ class EngineAccess:
         with suppress(GroupBrokenError):
             self.call(lambda target: target.check() if isinstance(target, DistributedTarget) else None)
 
-    def _await(self, future: Future[Result]) -> Result:
+    def _await[Result](self, future: Future[Result]) -> Result:
         while not wait([future], _POLL_INTERVAL_S).done:
             if self._is_closed:
                 raise UserError(STOPPED)

@@ -1,7 +1,5 @@
 """The sentences that say why a guest does not compute, and why a target is down."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import replace

@@ -13,8 +13,6 @@ Other work on the server before the split can distort the gain, and so can a lat
 only requests that ran alone, and leaves out what a further machine gains by drafting.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import defaultdict

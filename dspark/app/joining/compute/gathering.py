@@ -1,7 +1,5 @@
 """Waits at start-up for the guests without which the target does not fit, because the memory plan depends on them."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection

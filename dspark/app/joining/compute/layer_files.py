@@ -4,8 +4,6 @@ The pieces are cut wherever a file passes from one layer to another, whatever la
 hashes the target once, and a guest whose range moves finds the pieces of its earlier layers on its own disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import groupby
 from pathlib import Path

@@ -13,14 +13,11 @@ The planner tries every subset of the guests that has the memory and the disk sp
    that a machine had last gets a bonus of a tenth.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import combinations
-from typing import TypeAlias
 
 from dspark.app.joining.compute import shares
 from dspark.app.joining.compute.control import MAX_GUESTS, SHARE_PARTS
@@ -110,7 +107,7 @@ class StageLayout:
         return f"{len(self.layers)} pipeline stages with {list_names(self.guests)}"
 
 
-Layout: TypeAlias = RankLayout | StageLayout
+Layout = RankLayout | StageLayout
 
 
 def list_names(machines: Iterable[Machine]) -> str:

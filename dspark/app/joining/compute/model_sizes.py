@@ -1,7 +1,5 @@
 """The sizes of a target from which its layouts are predicted, and the reasons for which it cannot have one of them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Reads what a guest's offer says about its memory and its disk."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 from dspark.app.joining.compute import control

@@ -3,8 +3,6 @@
 Such a target is split over any link, since there is nothing to fall back to.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace

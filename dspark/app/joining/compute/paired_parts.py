@@ -3,8 +3,6 @@
 That is the main thread until there is an engine, and then the engine's. Neither negotiates or decides anything.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The host's side of the negotiation with one guest, from the first measurement until that guest no longer computes."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -1,7 +1,5 @@
 """The guests with which a server is negotiating: it measures them, has them download, and makes a group of some."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 import time
@@ -9,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import cached_property
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -33,7 +31,7 @@ logger = logging.getLogger(__name__)
 
 STOPPED = "the server has stopped"
 
-HostProbe: TypeAlias = Callable[[Partner], tuple[LinkSpeed, MachineSpeed]]
+type HostProbe = Callable[[Partner], tuple[LinkSpeed, MachineSpeed]]
 """A function that measures the link to a guest that has connected, and returns its speed with this machine's."""
 
 

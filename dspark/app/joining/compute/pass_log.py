@@ -1,7 +1,5 @@
 """Records how long a target's passes take, so that those of a split target can be compared with those of the whole."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Gives the layout planner its inputs: the served model with its memory plan."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Measures the link, a machine's speed, and the passes of a loaded target. The first two need no weights."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import socket

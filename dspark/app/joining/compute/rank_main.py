@@ -4,8 +4,6 @@ It reads its `Job` from standard input, and exits when that pipe closes. Its las
 Once it is in the group, it exits as soon as that ends, with the status of a GroupBrokenError.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -4,8 +4,6 @@ A rank is a child process, so that its memory is returned when its group ends, a
 with the link. Like a drafter's worker, it cannot reach the hub, and never runs the target's chat template.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import subprocess

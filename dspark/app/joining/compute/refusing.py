@@ -1,7 +1,5 @@
 """Answers the offers to compute on a server that will take no guest, so that both machines can say why."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

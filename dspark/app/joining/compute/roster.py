@@ -1,7 +1,5 @@
 """Keeps and publishes the status of each guest that offers to compute."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from dataclasses import asdict, replace

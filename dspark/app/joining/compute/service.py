@@ -1,7 +1,5 @@
 """The guest's `compute` service: it lets the host measure this machine, downloads its part, and has that computed."""
 
-from __future__ import annotations
-
 import math
 import socket
 import threading

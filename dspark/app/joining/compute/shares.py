@@ -7,8 +7,6 @@ The server remembers the share for each machine and model, in `shares/` beside i
 it fits and the machines' speeds stay about the same.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import os
@@ -68,7 +66,7 @@ class RememberedPart:
     def read_share(self) -> int | None:
         try:
             return int(self._share_file.read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def was_stage(self) -> bool:

@@ -1,7 +1,5 @@
 """What a server reports about the paired machines that offer to compute, under `compute` in /ready and /version."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -1,9 +1,7 @@
 """The steps that `Decisions` asks for. Each one's docstring names the methods by which its outcome is reported."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from dspark.app.joining.compute.layouts import Layout
 
@@ -75,4 +73,4 @@ class Announce:
     layout: Layout
 
 
-Step: TypeAlias = Wait | Measure | Dismiss | Fetch | Load | MeasureRealSpeeds | TimePasses | Announce
+Step = Wait | Measure | Dismiss | Fetch | Load | MeasureRealSpeeds | TimePasses | Announce

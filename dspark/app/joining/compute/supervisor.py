@@ -13,8 +13,6 @@ Invariants:
 - A server that drains changes nothing more, so its group lasts even if the guests were told to stop too.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -7,8 +7,6 @@ it does for the link, and the host's port is open only while it expects a connec
 The port is that of `--join-listen` plus two, or any free one if that is taken. Guests never talk to each other.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 import ssl
@@ -73,7 +71,7 @@ class Listener:
         interface = "" if link_address.host in (ALL_INTERFACES, "::") else link_address.host
         try:
             self._socket = socket.create_server((interface, port or link_address.port + PORT_OFFSET), family=family)
-        except (OSError, OverflowError):  # any port will do where no firewall is in the way
+        except OSError, OverflowError:  # any port will do where no firewall is in the way
             self._socket = socket.create_server((interface, port or 0), family=family)
         self._socket.settimeout(_POLL_INTERVAL_S)
         self.port: int = self._socket.getsockname()[1]

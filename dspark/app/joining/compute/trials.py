@@ -1,7 +1,5 @@
 """Times the passes of a target that fits its host, whole and split, and reports what a split gains."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -1,7 +1,5 @@
 """Finds out why Kubernetes refuses to create a workload's pods. No pod exists then that could say so."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Reads and writes Kubernetes objects through kubectl. Objects are named KIND/NAME, and failures raise UserError."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from dataclasses import dataclass

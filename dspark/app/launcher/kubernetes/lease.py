@@ -6,8 +6,6 @@ a whole duration without one that it has died. No two clocks are compared, so th
 A command that has lost its Lease changes nothing more.
 """
 
-from __future__ import annotations
-
 import getpass
 import os
 import secrets
@@ -150,7 +148,7 @@ def _holder_of(lease: Object) -> str:
 def _user_name() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # a container's user may have no name
+    except KeyError, OSError:  # a container's user may have no name
         return f"user {os.getuid()}"
 
 

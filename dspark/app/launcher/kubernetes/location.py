@@ -1,7 +1,5 @@
 """Reads from a cluster file only where its cluster runs, so that `status` and `stop` also work while it is invalid."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

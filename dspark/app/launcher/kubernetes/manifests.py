@@ -5,8 +5,6 @@ A pod of vLLM has a verifier's delay before its stop, and then finishes its requ
 vLLM before 0.18, or if the group's `args` give that option.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import posixpath

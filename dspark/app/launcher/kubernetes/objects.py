@@ -3,8 +3,6 @@
 The objects themselves say what belongs to a cluster, through the labels and names that every release has given them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress

@@ -3,8 +3,6 @@
 The comparison uses a server-side dry run. So defaults do not count as differences, while edits by hand do.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field

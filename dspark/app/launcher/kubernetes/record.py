@@ -1,7 +1,5 @@
 """What a user's home remembers of a cluster in Kubernetes: where it runs, so that commands need not get its file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -12,8 +12,6 @@ A rollout stops in these cases, and its return begins with the failed replica:
 - No replica has become ready for `load_s` plus the grace period.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Turns the objects and pods of a cluster in Kubernetes into the fields of `dspark status`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dspark.app.launcher.cluster import ROUTER

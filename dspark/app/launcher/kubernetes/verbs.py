@@ -3,8 +3,6 @@
 Kubernetes also knows what a cluster consists of, so the commands work from any home.
 """
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Iterator

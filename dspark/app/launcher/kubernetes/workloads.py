@@ -4,8 +4,6 @@ Each rollout writes a timestamp, the *stamp*, into the pod template, as `kubectl
 another stamp than its template is outdated. That holds for every kind of workload, and needs no state outside them.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import defaultdict
 from collections.abc import Iterable

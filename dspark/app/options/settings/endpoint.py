@@ -1,7 +1,5 @@
 """The options of the verifier's HTTP endpoint."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal

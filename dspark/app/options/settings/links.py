@@ -1,7 +1,5 @@
 """The options of the links to other machines: to paired ones, and between verifier and worker."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path

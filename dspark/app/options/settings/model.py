@@ -1,7 +1,5 @@
 """The options that choose the model, and the hardware and memory that it may use."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal

@@ -1,7 +1,5 @@
 """The options of the log, and of a worker's port for health and metrics."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, ClassVar

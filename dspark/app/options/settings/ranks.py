@@ -1,7 +1,5 @@
 """The options of tensor and pipeline parallelism."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, ClassVar

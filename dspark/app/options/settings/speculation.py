@@ -1,7 +1,5 @@
 """The options of speculative decoding, on the verifier's side and on the worker's."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from enum import StrEnum

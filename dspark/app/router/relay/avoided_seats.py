@@ -4,8 +4,6 @@ The router's own choice would often be the same replica again: it has the reques
 everything has the fewest open requests.
 """
 
-from __future__ import annotations
-
 import uuid
 
 from dspark.app.forwarding.exchange import Exchange

@@ -6,8 +6,6 @@ Invariants:
 - All streams together hold no more than their `Budget`. A stream that does not fit goes on, but cannot move.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

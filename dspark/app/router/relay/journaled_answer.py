@@ -5,8 +5,6 @@ which may only be slow, and while it waits in the queue of a replica that drains
 and stays if its own replica goes on first, or if no other takes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

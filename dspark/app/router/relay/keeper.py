@@ -10,8 +10,6 @@ Invariants:
 - A relay that cannot start costs no request: HAProxy bypasses it.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import select

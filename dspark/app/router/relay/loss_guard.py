@@ -7,8 +7,6 @@ The relay can be wrong about the other losses. A replica may crash before its no
 one of 0.8.0 may crash before its headers have. So these have a limit too, which starts anew with every token.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from enum import Enum, auto
 

@@ -1,7 +1,5 @@
 """A client's request as the relay sends it back to the router, for the first time or again."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

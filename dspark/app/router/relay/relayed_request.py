@@ -12,8 +12,6 @@ then sent again. If a replica refuses or fails a request during its upload, the 
 the body, and then sends it to another.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import closing, suppress

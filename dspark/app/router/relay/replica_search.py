@@ -5,8 +5,6 @@ is withdrawn after a while and repeated, which makes the router avoid any replic
 twice as long, so that a replica which needs a long time to prepare the request gets that time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

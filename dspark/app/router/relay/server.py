@@ -3,8 +3,6 @@
 It imports little, because the router waits for it before it opens its port.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

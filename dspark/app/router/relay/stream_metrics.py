@@ -1,7 +1,5 @@
 """The relay's series for Prometheus. HAProxy cannot count these, because a lost stream has status 200."""
 
-from __future__ import annotations
-
 from enum import StrEnum, auto
 
 from prometheus_client import CollectorRegistry, Counter, Histogram, disable_created_metrics, generate_latest

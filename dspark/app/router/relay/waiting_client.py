@@ -5,8 +5,6 @@ describes. Clients and proxies give up on a silent connection, so the relay send
 comments. From then on, a refusal can reach the client only as its API's error event.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

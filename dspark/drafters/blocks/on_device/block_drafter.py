@@ -10,8 +10,6 @@ Between rounds, the worker calls `add_taps`. In a round it calls `stage`, `uploa
 further draft. A round therefore needs only one copy to the GPU.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

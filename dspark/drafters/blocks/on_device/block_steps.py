@@ -8,8 +8,6 @@ Both work on the whole batch in fixed `RoundBuffers`, so they can be captured as
 those buffers with one *record* per request, and one *context row* per newly committed token.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import numpy as np

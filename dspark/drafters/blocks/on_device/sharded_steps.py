@@ -4,8 +4,6 @@ The leader broadcasts each call of `BlockSteps` as a `_Plan`, and all ranks exec
 rank's top logits travel from GPU to GPU.
 """
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import numpy as np

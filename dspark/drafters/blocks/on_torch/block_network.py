@@ -6,11 +6,9 @@ The abstract methods work on a whole batch. None reads a tensor on the host or h
 be captured in a CUDA graph. The remaining methods adapt them to `BlockNetwork`, for the sampler on a CPU.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -18,10 +16,8 @@ from torch import Tensor
 
 from dspark.drafters.blocks.block_sizes import BlockSizes
 
-Memory = TypeVar("Memory")
 
-
-class TorchBlockNetwork(ABC, Generic[Memory]):
+class TorchBlockNetwork[Memory](ABC):
     """A stateless block network, whose KV cache belongs to the caller. Slots, positions and tokens are int64.
 
     A batch may be padded with requests and context rows of a slot that nobody uses, so that slot may come many times.

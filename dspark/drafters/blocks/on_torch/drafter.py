@@ -21,8 +21,6 @@ parameters, plain products) and serves (weights in the machine's fastest layout)
 factory and the attention. Draft ids index lm_head and W2; `d2t` turns them into target ids.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path

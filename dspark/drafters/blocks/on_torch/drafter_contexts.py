@@ -8,8 +8,6 @@ A layer with a sliding window stores its context in a ring buffer, and the block
 applied to the keys, so their order does not matter.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Protocol
 

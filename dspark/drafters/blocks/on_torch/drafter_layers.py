@@ -1,7 +1,5 @@
 """The layers of a dense block drafter: Qwen3's, with DFlash 2's convolutions or without, and Gemma 4's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from torch import Tensor

@@ -4,8 +4,6 @@ llama.cpp trusts the bytes that it restores, and may abort on a damaged number, 
 holds the first position, the end position, a check value of those two, and a checksum of each array that follows.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

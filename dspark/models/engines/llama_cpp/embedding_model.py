@@ -1,7 +1,5 @@
 """Sizes an embedding model from its GGUF's header, and loads it into llama.cpp."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dspark.models.config import ModelConfigError

@@ -7,8 +7,6 @@ Before anything is loaded, the host's part of the KV cache, and of a local draft
 memory beside the weights. The weights count for at most half of the free memory, since larger ones can be paged out.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from pathlib import Path

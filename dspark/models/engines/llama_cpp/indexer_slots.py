@@ -4,8 +4,6 @@ llama.cpp copies only whole sequences of these caches, and aborts if it is asked
 no state, such as DeepSeek-V3.2, have no such limit, and use plain `Slots`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Nothing here loads the library.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import platform

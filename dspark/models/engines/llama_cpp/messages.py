@@ -1,7 +1,5 @@
 """Routes llama.cpp's log into dspark's, and handles aborts and signals during calls into the library."""
 
-from __future__ import annotations
-
 import logging
 import signal
 import threading

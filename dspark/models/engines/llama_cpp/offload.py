@@ -1,7 +1,5 @@
 """Layer offload: when a GPU makes llama.cpp the preferred engine, and where it puts each of a GGUF's tensors."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -5,8 +5,6 @@ the passes have run. Replayed tokens, which only rebuild a recurrent state, have
 Each image span gets passes of its own.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -10,8 +10,6 @@ What llama.cpp has said about each file's headers is remembered in `$XDG_CACHE_H
 deleted at any time.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -28,8 +28,6 @@ Other targets, such as Mamba, and all draft models hold two states, and replay t
 recurrent model may also replay the tokens of one round beyond what `cached_tokens` reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Validates the options for llama.cpp, and translates them into its terms."""
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass

@@ -15,8 +15,6 @@ An MTP head counts each image token as one position, which can lower its accepta
 the text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 

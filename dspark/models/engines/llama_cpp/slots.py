@@ -8,8 +8,6 @@ Positions are dspark's, in which each image token counts as one. `SlotImages` tr
 context.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dspark.models import saved

@@ -1,7 +1,5 @@
 """A model in llama.cpp as a `Target`, a `SavingTarget` and, where it has a state, a `RecurrentTarget`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -6,8 +6,6 @@ between them. Left to itself, llama.cpp would also recognise user-defined marker
 A run of more than 2,048 characters without a word boundary is tokenised in parts.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import pairwise
 

@@ -9,8 +9,6 @@ Invariant: nothing but its twin shares a slot's cells in those layers, or they w
 another slot's KV entries therefore drops the window that comes with them, and restores a copy of it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

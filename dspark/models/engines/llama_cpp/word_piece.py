@@ -4,8 +4,6 @@ llama.cpp has one too, but it normalises differently from the tokenizer with whi
 only the first letter of a Korean syllable, for example.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gguf import TokenType

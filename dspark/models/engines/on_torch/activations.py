@@ -5,8 +5,6 @@ with the C library, and that rest moves with the number of rows and of threads. 
 arithmetic treat it like the other numbers. Other devices and dtypes promise no bits, and keep torch's single kernels.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -4,8 +4,6 @@ In each layer, one call serves all decoding requests and reads the KV cache in p
 tokens attend in a separate call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 

@@ -7,8 +7,6 @@ these must be finite: zero times NaN is NaN.
 Requests are padded to the longest of their call, and one that is much longer than the others gets a call of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -16,8 +16,6 @@ Layer indices of taps are zero-based indices of the layer whose *output* is tapp
 input that follows it, or with `STREAM_MEAN` their mean, and `FINAL_NORM` is all streams before the last mixer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 

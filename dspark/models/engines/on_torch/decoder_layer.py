@@ -1,7 +1,5 @@
 """One block of torch's decoder: attention or the delta rule, then an MLP or experts, and what some families add."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

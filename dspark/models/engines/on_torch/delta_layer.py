@@ -1,7 +1,5 @@
 """What a layer of a `DeltaNet` has in place of attention. Between its two products it computes in fp32."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -4,8 +4,6 @@ For each token, the state S [key_dim, value_dim] of a head becomes S' = exp(deca
 correction u = rate (v - S'^T k), and the output is what that gives for q.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

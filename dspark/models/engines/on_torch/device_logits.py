@@ -5,8 +5,6 @@ largest logits, and with logprobs also the sum of the softmax. Where those do no
 allows none of them, that one position is fetched in full. So the token is the same. Taps always come to the host.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -3,8 +3,6 @@
 torch is imported only where it computes: it takes seconds and 200 MB of every process.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 

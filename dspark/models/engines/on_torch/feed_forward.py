@@ -1,7 +1,5 @@
 """The second half of a decoder's block, from the residual stream to what is added to it: an MLP, or experts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

@@ -4,8 +4,6 @@ It reads every weight once, and sums each output in one order whatever the numbe
 bits alone, beside others, and as part of a verify block.
 """
 
-from __future__ import annotations
-
 import ctypes
 import threading
 

@@ -1,7 +1,5 @@
 """Which of a target's matrices torch keeps in their codes. This module does not import torch."""
 
-from __future__ import annotations
-
 import numpy as np
 from gguf import GGMLQuantizationType as Kind
 

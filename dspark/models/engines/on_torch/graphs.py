@@ -1,7 +1,5 @@
 """Steps that run as CUDA graphs: one launch in place of hundreds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from typing import Literal

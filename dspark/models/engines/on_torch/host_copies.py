@@ -1,7 +1,5 @@
 """Converts between tensors on any device and the bytes of `saved.Saved`."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Sequence
 

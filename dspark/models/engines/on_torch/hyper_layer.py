@@ -3,8 +3,6 @@
 The streams of a pass are one tensor [tokens, streams * hidden].
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import reduce

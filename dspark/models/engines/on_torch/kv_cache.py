@@ -1,7 +1,5 @@
 """The keys and values of torch's decoder."""
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from typing import NamedTuple

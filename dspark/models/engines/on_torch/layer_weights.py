@@ -1,7 +1,5 @@
 """The placed weights of one layer, handed out as the operations that they are for."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ On CPUs in fp32 that is the native product of `fp32_products`: six verify rows c
 speculation lives on. Everything else (no compiled library, bf16, CUDA) takes the plain product.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

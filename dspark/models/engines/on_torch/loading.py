@@ -1,7 +1,5 @@
 """Reads weights from model files into torch tensors, and builds a target's network from them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 import numpy as np
@@ -72,7 +70,8 @@ def load_tensors(
 
 def _same(one: StoredTensor, other: StoredTensor) -> bool:
     alike = (one.kind, one.data.shape) == (other.kind, other.data.shape) and one.factors is other.factors
-    return alike and all(map(np.array_equal, one.data, other.data))  # by rows: different matrices differ in the first
+    # By rows: different matrices differ in the first.
+    return alike and all(map(np.array_equal, one.data, other.data, strict=True))
 
 
 def load_target(

@@ -1,7 +1,5 @@
 """torch's attention under a mask, with the sinks that it does not know."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 from torch.nn import functional as F

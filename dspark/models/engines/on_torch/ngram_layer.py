@@ -1,7 +1,5 @@
 """Turns n-gram embeddings into an update of the residual streams, on torch. `config.Ngrams` has the formulas."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

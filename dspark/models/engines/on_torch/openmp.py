@@ -4,8 +4,6 @@ On one machine, verifier and worker both use every core, because they alternate.
 50 us, and only the engine's thread starts them. The packed pass has threads of its own.
 """
 
-from __future__ import annotations
-
 import ctypes
 from functools import cache
 
@@ -23,5 +21,5 @@ def _openmp() -> int | None:
     """The address of the function that starts torch's threads; GNU's, LLVM's and Intel's OpenMP all have it."""
     try:
         return ctypes.cast(ctypes.CDLL(torch._C.__file__).GOMP_parallel, ctypes.c_void_p).value
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None

@@ -1,7 +1,5 @@
 """Moves weights to a device one at a time, each straight into its final tensor."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import torch

@@ -1,7 +1,5 @@
 """Attention request by request, on torch's own kernels: what a CPU does."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -4,8 +4,6 @@ A CPU takes one segment at a time, and tokens that could be drafts one by one, s
 was drafted. A GPU takes all short segments as one chunk, and its host waits for nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 

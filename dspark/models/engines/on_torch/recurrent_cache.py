@@ -3,8 +3,6 @@
 `rollback` says where each state stands. The inputs are results of the layer's matrices, so a replay reads no weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Rotary position embedding, half-split ("neox") form, on torch."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

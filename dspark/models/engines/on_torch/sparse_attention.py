@@ -4,8 +4,6 @@ A token that attends by itself reads only the blocks that it has selected. A pre
 differently, reads the whole slot under a mask. The host waits for a GPU in neither case.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import reduce
 

@@ -5,8 +5,6 @@ where they lie. The second merges a query's parts by their softmax sums. Positio
 whose part lies after its request's end does nothing, and no mask is made.
 """
 
-from __future__ import annotations
-
 import torch
 import triton
 import triton.language as tl

@@ -7,8 +7,6 @@ They split a request's keys into as many as 64 parts. They serve every pass of t
 training's corpus, and the blocks of a DSpark or DFlash drafter, except in layers whose window slides with each token.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

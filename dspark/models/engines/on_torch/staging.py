@@ -4,8 +4,6 @@ A copy from or to ordinary memory makes the host wait for the device. Here all a
 that nobody waits for, and a download waits once, whatever the number of tensors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """torch's network as a `segments.RecurrentTarget`, on any device. On a GPU a pass takes one upload and one wait."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import cast
 

@@ -1,7 +1,5 @@
 """A card gets our Triton kernels only once they have been compiled for it and have agreed with plain torch on it."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import cache

@@ -4,8 +4,6 @@ i8mm's SMMLA does twice the work of an SDOT. Some cores run both at the same rat
 and then lose by its reordering. That differs even between one vendor's generations, so it is measured, not looked up.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

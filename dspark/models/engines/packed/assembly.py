@@ -1,7 +1,5 @@
 """Builds the `network` of step.h from a config and its tensors. Matrices are packed, and vectors are kept in fp32."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The KV cache of the packed engine."""
 
-from __future__ import annotations
-
 import ctypes
 
 from dspark.models import saved

@@ -1,7 +1,5 @@
 """The engine `packed`: dspark's compiled pass on CPUs, from weights as their file has them or in fp32."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

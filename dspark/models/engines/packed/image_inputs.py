@@ -1,7 +1,5 @@
 """The inputs that a compiled pass needs besides token ids if one of its sequences has images."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

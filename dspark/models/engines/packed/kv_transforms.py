@@ -13,8 +13,6 @@ centres for a large bias, and the Walsh-Hadamard transform for outliers that dep
 NumPy's complex arithmetic and BLAS are avoided here, because their last bits depend on the processor.
 """
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 

@@ -7,8 +7,6 @@ No matrix changes a value.
 - `inject` has only one output for each stream, and is kept as vectors in fp32, because a panel would be mostly padding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ The list names what it implements, not what it lacks: a new field of `DecoderCon
 pass knows it.
 """
 
-from __future__ import annotations
-
 from dataclasses import fields
 
 from dspark.models.config import DecoderConfig

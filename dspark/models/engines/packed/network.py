@@ -4,8 +4,6 @@ The weights keep the codes and scales of their file (see `dspark/native/step/mat
 integers within blocks of 32, and keys and values are floats or integers. A token's results depend on its request alone.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Counts what a packed pass reads and multiplies, for the thread tuner and the benchmarks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from dspark.models.config import DecoderConfig

@@ -3,8 +3,6 @@
 The formats are GGUF's own, so that the compiled pass reads them like those of a file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The ring buffers of sliding-window layers, which act as the state of a slot."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dspark.models import saved

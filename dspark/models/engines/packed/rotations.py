@@ -1,7 +1,5 @@
 """The rotary tables of the compiled pass. Those of a long context take gigabytes, so they are filled as texts grow."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from dspark.models import rotary

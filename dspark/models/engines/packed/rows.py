@@ -4,8 +4,6 @@ That layout depends on the instruction set. Saved KV entries always have AVX2's,
 panels of 16 columns, and 8-bit keys with an offset of 128.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from itertools import groupby

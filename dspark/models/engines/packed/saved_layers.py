@@ -11,8 +11,6 @@ in turn:
 Saved prefixes thus have one format whatever the cut, and a pipeline stage needs to know nothing about it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

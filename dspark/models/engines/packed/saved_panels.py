@@ -4,8 +4,6 @@ KV entries and recurrent states are arrays [panels, inputs, columns]. A *run* is
 two panels has. It is contiguous in both, so the views here have whole runs as their elements, which copy quickly.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 SAVED_COLUMNS = 16

@@ -1,7 +1,5 @@
 """Measures how fast this machine multiplies packed weights. It needs no model, so it can precede a download."""
 
-from __future__ import annotations
-
 import math
 import time
 

@@ -7,8 +7,6 @@ of that layer's mixer. Qwen4's n-gram table is read by the one that has its laye
 tokens, which are part of that recurrent state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any

@@ -4,8 +4,6 @@
 on the instruction set, but is saved in those of `saved_panels`, so that it passes between processors.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from dspark.models import saved

@@ -4,8 +4,6 @@ It takes the place of `TorchTarget` on CPUs, and needs no torch. Text with and w
 speculation, alone and in a batch, is the same: see `network.py`.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -9,8 +9,6 @@ The first large batch runs on all physical cores, and the first trial is the sec
 first result and every change.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import deque

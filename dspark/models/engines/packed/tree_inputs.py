@@ -1,7 +1,5 @@
 """The attention mask and the rotary positions of a pass over a token tree."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

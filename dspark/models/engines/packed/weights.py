@@ -8,8 +8,6 @@ A file is packed in pieces, each of which is a whole expert if that is larger an
 disk reads ahead meanwhile, and each piece's pages of the mapped file then leave the process.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from functools import cache

@@ -1,7 +1,5 @@
 """The harness's side of the handshake with a drafter under test, with and without a secret."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from secrets import token_bytes

@@ -1,7 +1,5 @@
 """Builds the messages that a verifier may send next, from the recorded state of its slots."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ...bodies import BodyDescriptor, describe

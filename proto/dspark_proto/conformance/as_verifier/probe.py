@@ -4,8 +4,6 @@
 code a frame was dropped.
 """
 
-from __future__ import annotations
-
 from ...frame import Frame, encode_frame
 from ...hello import Reject
 from ...messages import (

@@ -1,7 +1,5 @@
 """Frames to and from a drafter under test, with the housekeeping that no case should have to do."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 Helpers do the legal thing and judge the answer by the standard; a case deviates where it wants to.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

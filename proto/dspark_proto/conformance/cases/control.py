@@ -4,8 +4,6 @@ range.
 Spec: SPEC.md 5.
 """
 
-from __future__ import annotations
-
 import struct
 from functools import partial
 

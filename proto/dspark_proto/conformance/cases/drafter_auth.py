@@ -3,8 +3,6 @@
 Every case needs `Facts.secret`; without it a testee is UNSUPPORTED. Spec: SPEC.md 6.1.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """BAR for drafters that offer BARE_TOKENS; any other is UNSUPPORTED, but for the last case. Spec: SPEC.md 7.12."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

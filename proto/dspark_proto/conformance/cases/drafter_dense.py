@@ -3,8 +3,6 @@
 A drafter without DENSE_ROWS is UNSUPPORTED, but for the last two. Spec: SPEC.md 6, 7.1, 7.5.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ...frame import encode_frame

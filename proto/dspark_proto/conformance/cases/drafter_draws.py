@@ -4,8 +4,6 @@ The harness knows seed, choice, generation, round and position, and the counts h
 Rows of one entry tell nothing, so a case needs some with more. Spec: SPEC.md 10.
 """
 
-from __future__ import annotations
-
 from ...codec_pipe.dyadic import read_rows
 from ...philox import DrawKey, drawn
 from ...registry import Lane, SupportPolicy

@@ -3,8 +3,6 @@
 Spec: SPEC.md 6 to 8, 11, 12, 16.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

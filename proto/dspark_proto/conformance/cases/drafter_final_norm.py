@@ -7,8 +7,6 @@ from `drafter_tokens`.
 A case has a number, a title, the requirement that it tests, and the `bug` that it would catch.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ...prefix import Key

@@ -4,8 +4,6 @@ A frame without a usable key is only counted; one of a live slot is answered by 
 either way everything else goes on. Spec: SPEC.md 4, 5, 12, 13.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 Spec: SPEC.md 3, 6, 16.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256

@@ -3,8 +3,6 @@
 Spec: SPEC.md 8, 12, 14.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from ...frame import encode_frame

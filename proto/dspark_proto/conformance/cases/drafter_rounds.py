@@ -3,8 +3,6 @@
 Spec: SPEC.md 7.4 to 7.7, 10.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -3,8 +3,6 @@
 The intervals are short, and stretched when a case is repeated on the real clock. Spec: SPEC.md 3.3, 8.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

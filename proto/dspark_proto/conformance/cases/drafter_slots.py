@@ -3,8 +3,6 @@
 Spec: SPEC.md 7.1 to 7.3, 7.8, 11.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

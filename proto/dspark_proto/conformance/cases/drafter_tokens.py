@@ -3,8 +3,6 @@
 The facts say whether a drafter reads taps, its answer to a HELLO whether it speaks 2.1. Spec: SPEC.md 7.10.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -3,8 +3,6 @@
 The facts say whether a drafter does; one that does not is UNSUPPORTED here. Spec: SPEC.md 6, 7.9, 16.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """LNK: the link of a host and a guest. Each case exists for both, the guest's 100 higher. Spec: SPEC.md 19."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ..as_joiner import ASKED, OFFERED, JoinerUnderTest, data, expect, message, read, same

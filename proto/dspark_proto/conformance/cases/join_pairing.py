@@ -1,7 +1,5 @@
 """PAI: from a code to a pairing, for a host and for a guest. Spec: SPEC.md 19."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial

@@ -1,7 +1,5 @@
 """TSK: the tasks that a guest must refuse, each beside one that it must take. Spec: SPEC.md 19."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -3,8 +3,6 @@
 All but the last two need `Facts.secret`; without it a testee is UNSUPPORTED. Spec: SPEC.md 6.1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial

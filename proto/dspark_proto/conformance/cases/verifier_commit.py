@@ -3,8 +3,6 @@
 Spec: SPEC.md 7.6, 7.7, 12.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

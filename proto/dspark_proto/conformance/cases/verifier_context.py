@@ -4,8 +4,6 @@ The harness grants little and counts rows: its books refuse a verifier that send
 SPEC.md 7.2, 12.
 """
 
-from __future__ import annotations
-
 from ...frame import encode_frame
 from ...messages import Context, ErrorMessage, Pong, Step
 from ...prefix import Key

@@ -3,8 +3,6 @@
 A verifier that opens no session of support 0 where both sides have DENSE_ROWS is UNSUPPORTED. Spec: SPEC.md 7.5, 7.6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial

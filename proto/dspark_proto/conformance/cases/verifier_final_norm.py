@@ -3,8 +3,6 @@
 The books refuse a STEP or CONTEXT that lacks its tokens or has wrong ones, so most scripts of TOK serve here too.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from ...registry import WireVersion

@@ -4,8 +4,6 @@ The books (`as_drafter`) check every frame of the verifier; these cases bring ab
 6 to 8, 11, 12.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial

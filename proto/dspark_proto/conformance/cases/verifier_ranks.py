@@ -5,8 +5,6 @@ group that speaks with two voices: a second HELLO, a round that is asked for, co
 itself. Spec: SPEC.md 2.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ...limits import NO_COMMIT

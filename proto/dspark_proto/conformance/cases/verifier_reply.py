@@ -3,8 +3,6 @@
 A refused proposal shows as a round that is not committed; then the verifier must go on. Spec: SPEC.md 7.5, 7.6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial

@@ -4,8 +4,6 @@ Errors by code, scope and key; slots that fail beside others; replies that come 
 3.3, 7.4, 12.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -4,8 +4,6 @@ The books refuse a body, an id or a digest that is wrong, so most cases only hav
 whose HELLO names taps is UNSUPPORTED here. Spec: SPEC.md 7.10.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -3,8 +3,6 @@
 Spec: SPEC.md 3, 8, 11, 14.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ...buffers import Buffer

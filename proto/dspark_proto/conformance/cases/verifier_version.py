@@ -3,8 +3,6 @@
 A verifier without version 1 is UNSUPPORTED by all but two. Spec: SPEC.md 6, 7.9, 16.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial

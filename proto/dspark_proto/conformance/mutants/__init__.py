@@ -12,8 +12,6 @@ Each module lists its mutants in tables of (name, description of the bug, filter
 they must not change. Words in capitals are the messages of proto/SPEC.md.
 """
 
-from __future__ import annotations
-
 from .bare import bare_mutants
 from .codec import codec_mutants
 from .drafter import drafter_mutants

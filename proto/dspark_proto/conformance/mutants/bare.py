@@ -4,8 +4,6 @@ That capability lets a verifier send a CONTEXT message with token ids but withou
 no flow-control credit. Each mutant tampers with a correct drafter's state just before it handles one.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Any

@@ -7,8 +7,6 @@ Each mutant wraps the correct decoder. Most simulate a missing check: they recog
 replace it with a valid one before decoding. The others report a wrong error code, or refuse a valid frame.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from zlib import crc32

@@ -9,8 +9,6 @@ A verifier asks for drafts with STEP. The drafter replies with ROW frames, which
 distributions q, and then with COMPLETION. A frame's key is its slot, the slot's generation and the round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

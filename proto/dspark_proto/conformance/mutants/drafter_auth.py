@@ -4,8 +4,6 @@ Both peers share a secret. The drafter answers the verifier's HELLO with a CHALL
 repeats its HELLO with an HMAC (its proof), and the drafter's ACCEPT carries a proof in return (its seal).
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable
 from dataclasses import replace

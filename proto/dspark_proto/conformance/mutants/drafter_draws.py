@@ -5,8 +5,6 @@ the key, or take other bits of the output. Their replies are well-formed and rep
 the sampling can find them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

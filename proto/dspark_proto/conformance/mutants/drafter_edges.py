@@ -7,8 +7,6 @@ A slot holds one request, and its generation rises whenever its state is discard
 context positions ("rows"). A dormant slot has lost its context, and waits for a RESET.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -8,8 +8,6 @@ is discarded) and the round. Bytes 4 to 7 of a frame's header (its prefix) are t
 message type and the flags.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from hashlib import sha256

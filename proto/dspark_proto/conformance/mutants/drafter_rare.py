@@ -7,8 +7,6 @@ In a reply, a row is one draft's distribution, and its support is its top-k, whe
 In CONTEXT, rows are token positions, and credit is their flow control.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ A drafter frees a verifier's slots after a number of heartbeat intervals of sile
 (prefix) restarts that connection's timer, even if it is stale or cannot be decoded. Garbage does not.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -7,8 +7,6 @@ ACCEPT names the version that the drafter chose.
 Each mutant filters the frames of a correct drafter. A filter that repairs an invalid frame simulates a missing check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -7,8 +7,6 @@ Most mutants filter the frames of a correct peer, where repairing an invalid fra
 the bugs of version 2.1, whose terms `tokens` explains.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Any

@@ -9,8 +9,6 @@ With `dspark join`, another machine (the guest) works for a server (the host). T
 Each mutant is dspark's real implementation with one method wrapped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The description of one mutant, with which the conformance suite tests itself."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any

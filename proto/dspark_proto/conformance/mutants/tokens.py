@@ -10,8 +10,6 @@ Version 2.1 serves draft models, and adds four things:
 Most mutants filter the frames of a correct peer, where repairing an invalid frame simulates a missing check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

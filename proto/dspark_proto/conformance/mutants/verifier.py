@@ -9,8 +9,6 @@ is its slot, the slot's generation and the round. Bytes 4 to 7 of its header (th
 minor version, the message type and the flags.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -8,8 +8,6 @@ A verifier asks for drafts with STEP, and the drafter replies with ROW and COMPL
 slot's generation and the round. An ERROR's scope says how much it ends, from one frame to the whole connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -8,8 +8,6 @@
 Most mutants filter the frames of a correct verifier, where repairing an invalid frame simulates a missing check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Finds the markup around tool calls, by taking the known names and arguments out of sample answers."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

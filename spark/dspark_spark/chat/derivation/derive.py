@@ -1,7 +1,5 @@
 """Runs the derivation within a time limit, and keeps its result in the derived cache."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The result of a derivation. It is plain data, from which the parser, the grammar and the budget are built."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Finds the markers of reasoning and content, by comparing answers with and without a thought."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Finds the notation of a call's arguments: JSON, a Python call, or keys and values between tags."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

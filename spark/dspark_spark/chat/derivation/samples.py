@@ -1,7 +1,5 @@
 """Renders sample answers with a chat template, and cuts out the text that the model itself would have written."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

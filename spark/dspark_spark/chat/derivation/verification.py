@@ -1,7 +1,5 @@
 """Tries a derived format on answers that the derivation has not seen, with the server's own parser and grammar."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import replace
@@ -98,7 +96,7 @@ def _parses(
     try:
         deltas = [*(reader.push(character, False) for character in turn), reader.push("", True, True)]
         parsed_calls = [(call.name, json.loads(call.arguments)) for call in reader.calls.calls]
-    except (KeyError, ValueError):  # a name or arguments that were cut in the wrong place
+    except KeyError, ValueError:  # a name or arguments that were cut in the wrong place
         return False
     return (
         "".join(delta.reasoning for delta in deltas).strip() == (thought if has_thought else "")

@@ -1,7 +1,5 @@
 """Reads the arguments of one call, in the model's notation, as the JSON text that clients get."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """Writes the Lark grammar of an answer with tools, from the description of their format."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from functools import partial

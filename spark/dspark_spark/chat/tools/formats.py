@@ -5,8 +5,6 @@ write more than their templates show, or because their calls are part of a messa
 `derivation.description` has five more that are known in advance.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import astuple, dataclass, replace
 from functools import cached_property

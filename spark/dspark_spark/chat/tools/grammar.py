@@ -1,7 +1,5 @@
 """The grammar of an answer with tools: every call names an offered function, and its arguments fit the schema."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import numpy as np

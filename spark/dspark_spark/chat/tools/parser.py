@@ -4,8 +4,6 @@ The result does not depend on how the text is chunked. One speculative round may
 begin the next. A grammar has already constrained the calls, so nothing is repaired here.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

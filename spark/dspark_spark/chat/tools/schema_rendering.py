@@ -4,8 +4,6 @@ References are inlined and optional values simplified. Whatever the template wou
 function's description as JSON. The grammar keeps using the client's original schema.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress

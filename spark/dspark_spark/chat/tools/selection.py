@@ -1,7 +1,5 @@
 """The tools of one request, and what `tool_choice` lets the model do with them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ The template is probed with sample conversations. A model's name or architecture
 models bring their own templates.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Applies the choice of `rules` to a pool's workers, and explains it in their status reports."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

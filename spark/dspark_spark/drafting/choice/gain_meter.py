@@ -4,8 +4,6 @@ The gain covers the machine's last 1,024 steps, including those without its draf
 of concurrent requests, within a power of two, that both drafters have served.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ This is measured during the other machine's first 1,024 steps, so other work on 
 too low or too uncertain.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from math import exp, hypot, sqrt
 from statistics import median

@@ -3,8 +3,6 @@
 These operations may block, so they run in a separate thread and no request waits for them.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Sequence

@@ -25,8 +25,6 @@ that offers to compute, the limits are 1 %. After 5 s without a machine, the loc
 least 30 s, which doubles up to an hour.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

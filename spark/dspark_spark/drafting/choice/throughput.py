@@ -12,8 +12,6 @@ their speeds is therefore off by about 0.15. Both sources of that noise are remo
 A slowdown of the target's passes by the drafter itself looks like drift here, and `interference` estimates it.
 """
 
-from __future__ import annotations
-
 from math import exp, hypot
 from typing import NamedTuple
 

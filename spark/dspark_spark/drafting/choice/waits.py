@@ -8,8 +8,6 @@ one's. So it can rule a machine out, but is never shown: `throughput` measures t
 A wait is measured relative to the target's time in the same step, which cancels drift in this machine's speed.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from math import fsum, sqrt

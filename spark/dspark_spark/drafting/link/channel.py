@@ -4,8 +4,6 @@ Invariant: a frame that the connection has booked is sent, or the link goes down
 differ unnoticed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 

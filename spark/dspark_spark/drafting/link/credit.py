@@ -6,8 +6,6 @@ The credit of a CONTEXT frame that was lost never comes back, so a link that is 
 over. The worker may only be slow, so the same process gets twice the time after each new start.
 """
 
-from __future__ import annotations
-
 from dspark_proto import (
     Cause,
     LocalProtocolError,

@@ -1,7 +1,5 @@
 """Gives arriving frames and the time to a link's connection, and each of its events to the parts that it concerns."""
 
-from __future__ import annotations
-
 from dspark_proto import (
     Accepted,
     CreditGranted,

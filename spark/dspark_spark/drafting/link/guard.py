@@ -5,13 +5,11 @@ another one (`Reopening`) with backoff. A lost UCX proxy is replaced in this way
 where they occur.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Callable, Sequence
 from functools import update_wrapper
-from typing import Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Concatenate, Protocol
 
 from dspark_proto import Buffer
 from dspark_proto.placement import Place
@@ -27,13 +25,12 @@ class Guarded(Protocol):
         """End the link because of `error`."""
 
 
-Link = TypeVar("Link", bound=Guarded)
-Given = ParamSpec("Given")
-Result = TypeVar("Result")
-Call = Callable[Concatenate[Link, Given], Result]
+type Call[Link, **Given, Result] = Callable[Concatenate[Link, Given], Result]
 
 
-def contained(otherwise: Result) -> Callable[[Call[Link, Given, Result]], Call[Link, Given, Result]]:
+def contained[Link: Guarded, **Given, Result](
+    otherwise: Result,
+) -> Callable[[Call[Link, Given, Result]], Call[Link, Given, Result]]:
     """A call of a link that never raises: once the link has failed, its result is `otherwise`."""
 
     def guard(act: Call[Link, Given, Result]) -> Call[Link, Given, Result]:

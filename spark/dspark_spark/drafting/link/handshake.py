@@ -5,8 +5,6 @@ version before. The pause before a HELLO grows with each one that got no answer,
 and each worker process that was quarantined.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dspark.process.refusals import NO_ANSWER, NO_CONNECTION, ModelNames, explain, introduction, is_about_keys

@@ -3,8 +3,6 @@
 A round that goes well logs nothing.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

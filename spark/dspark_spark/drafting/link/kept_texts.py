@@ -4,8 +4,6 @@ It is a guess: a worker keeps one text for each of its slots, and other verifier
 the worker fails one round, and then gets all taps.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -3,8 +3,6 @@
 A worker that was killed is noticed when such a PING cannot be sent, long before the round's deadline.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import NamedTuple

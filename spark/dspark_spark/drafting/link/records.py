@@ -1,7 +1,5 @@
 """What the parts of a link write down for others to read: counts for the metrics, and the health of its worker."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 Heartbeats cannot do that, because their PONG stays unread until the engine has finished a sleep or a forward pass.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -7,8 +7,6 @@ After a late proposal, the slot's generation is raised before the reply's buffer
 that round can be dropped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dspark_proto import (

@@ -10,8 +10,6 @@ growing pause when it keeps happening, so that a slow worker does not cost a dea
 Other verifiers may share the worker. While it reports being full, no lease is opened, and so no taps are sent to it.
 """
 
-from __future__ import annotations
-
 from dspark.drafters.answers import on_wire
 from dspark_proto import (
     Cause,

@@ -20,8 +20,6 @@ prefill chunk, but do not grow with a larger one.
 While memory is free, the last state before an edit is about as far from it as the edit is from the chat's end.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import insort
 from dataclasses import dataclass

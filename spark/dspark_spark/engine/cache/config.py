@@ -1,7 +1,5 @@
 """The sizes of the KV cache and of the prefix cache, as the engine derives them from its settings."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from dspark.models.saved import TRANSFER_BLOCK

@@ -9,8 +9,6 @@ evicts files.
 If a read takes more than 15 s, as from a lost network share, the rest of that prompt is computed.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

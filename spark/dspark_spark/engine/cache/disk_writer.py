@@ -11,14 +11,12 @@ superseded file gets a modification time in 2001, so that every server on the fo
 still gives hits.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from itertools import takewhile
-from typing import NamedTuple, TypeAlias, cast
+from typing import NamedTuple, cast
 
 import numpy as np
 
@@ -41,7 +39,7 @@ STATE_INTERVAL_TOKENS = 2048
 """
 MAX_FILES_IN_FLIGHT = 4
 """The limit on pending writes, and on the pending reads of a request. Each such file occupies memory."""
-_Source: TypeAlias = Location | list[int]
+_Source = Location | list[int]
 """The place of a file's content in memory: the location of KV entries or a state, or blocks of the tap store."""
 
 

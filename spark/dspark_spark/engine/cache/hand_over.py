@@ -14,8 +14,6 @@ Invariants:
 Of a text's recurrent states or sliding windows, the last one passes, and those at which a hit is expected.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -16,8 +16,6 @@ block. Prompts often diverge a few tokens after an image, and a hit that ended i
 again.
 """
 
-from __future__ import annotations
-
 import math
 from array import array
 from bisect import bisect_left

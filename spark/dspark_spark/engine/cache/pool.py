@@ -8,8 +8,6 @@ another request overwrites it. The counts are upper bounds on what the target re
 The KV cache is allocated with 256 extra positions, plus one round's drafts for each slot.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Any
@@ -41,7 +39,7 @@ class KVPool:
 
     def shortfall(self, needed_tokens: list[int]) -> int:
         """Return how many KV entries must be freed before every slot can hold its `needed_tokens`."""
-        total = self._count_distinct(map(max, self.allocated, needed_tokens))
+        total = self._count_distinct(map(max, self.allocated, needed_tokens, strict=True))
         return int(max(0, total - self.capacity_tokens))
 
     def grow(self, slot: int, length: int) -> None:

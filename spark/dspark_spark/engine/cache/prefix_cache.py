@@ -14,8 +14,6 @@ For a drafter with a window, only the windows' taps are cached, and a hit ends w
 those of the first 32 tokens are gone, the drafter does without them.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

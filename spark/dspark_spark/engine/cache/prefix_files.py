@@ -19,8 +19,6 @@ At most 16,384 files are kept. After superseded states, the least recently used 
 that does not suffice, the server warns and stores nothing. A deleted folder is created again.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

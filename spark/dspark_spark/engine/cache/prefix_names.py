@@ -11,8 +11,6 @@ tokens up to the image's end.
 Keys and names are a stored format. Any change to them turns existing files into misses.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import NamedTuple
 

@@ -15,8 +15,6 @@ Of a text that is larger than the whole tier, only the beginning is offloaded. O
 not offloaded at all.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from typing import Any, cast

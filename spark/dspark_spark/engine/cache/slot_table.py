@@ -6,10 +6,7 @@ Invariants:
 - A request is matched only against texts with the same cache salt.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TypeAlias
 
 from dspark.models.engines.shared_cells import SharedCells
 from dspark_spark.drafting.tap_store import BLOCK
@@ -22,7 +19,7 @@ from dspark_spark.engine.sequence import Sequence
 COPIED_PER_COMPUTED = 16
 """The number of tokens whose KV entries can be copied in about the time that computing one takes."""
 
-Matches: TypeAlias = dict[CachedText, int]
+type Matches = dict[CachedText, int]
 """The number of leading tokens that each cached text has in common with a request (see `CachedText.match`)."""
 
 

@@ -13,8 +13,6 @@ hit. A RAM tier that is smaller than a state lets one state at a time pass betwe
 memory beyond it.
 """
 
-from __future__ import annotations
-
 from dspark.models.segments import Target
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.checkpoints import REASONING_END, CheckpointPolicy

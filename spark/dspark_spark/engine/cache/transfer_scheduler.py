@@ -7,8 +7,6 @@ the delay for requests that decode. While no request is ready to run, there is n
 A piece is at least 256 tokens or one recurrent state, and the share is half a step's time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dspark_spark.engine.cache.disk_tier import DiskTier

@@ -17,12 +17,10 @@ Pieces are also cut inside an image's span. A request never continues from such 
 again without its hit.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 from dspark.models.segments import RecurrentTarget, SavingTarget, Target
 from dspark.process.device_health import if_memory_allows
@@ -51,7 +49,7 @@ class HostBuffer:
     """Whether an earlier target has saved the pieces. If this one refuses them, they are lost like any others."""
 
 
-Location: TypeAlias = int | HostBuffer
+Location = int | HostBuffer
 """A slot's number, or a buffer in RAM."""
 
 

@@ -9,8 +9,6 @@ context is kept whole. Beside saved states, a hit can end wherever a slot's ring
 saved text that fits into one window.
 """
 
-from __future__ import annotations
-
 from typing import cast
 
 from dspark.models.segments import WindowTarget

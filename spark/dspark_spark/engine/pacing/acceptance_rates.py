@@ -5,8 +5,6 @@ level is the prior of the next. Histories decay towards the optimistic prior, so
 again. Requests with a grammar have histories of their own for each mode, because the drafter does not know the grammar.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ credit. So a drafter that gains nothing costs only a few steps for each pause, w
 Where the planner expects no gain in the first place, there is no trial, and a much shorter pause.
 """
 
-from __future__ import annotations
-
 TRIAL_CREDIT_STEPS = 8.0
 """The time that a first trial may lose. With it, a drafter that gains a fifth survives bad luck nine times in ten. It
 is divided by the number of requests, since the luck of several evens out."""

@@ -8,8 +8,6 @@ on the number of requests, and on nothing of the current round. A step's load in
 prompts it completes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum, auto
 

@@ -15,8 +15,6 @@ Around the trend, the curve may bend or jump at any size. So precise or repeated
 Those deviations are relative to a token's cost, so a large constant, like the round trip to an RPC server, adds none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import combinations
 from math import log

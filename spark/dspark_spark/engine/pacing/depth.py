@@ -22,8 +22,6 @@ between runs, although its distribution is the same. Texts of the match and gree
 Source: DSpark paper 2607.05147, section 5: throughput, with past rounds in place of confidences.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence

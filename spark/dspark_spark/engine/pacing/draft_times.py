@@ -4,8 +4,6 @@ A block drafter takes about the same time for any depth, and a draft model takes
 line describes both. It is fitted with medians (Theil-Sen), since any round may have been held up by something else.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import combinations
 from statistics import median

@@ -22,8 +22,6 @@ This module never draws, and keeps no state.
 Source: DSpark paper 2607.05147, algorithm 1 and appendix A.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from dspark.sampling.grammar import GrammarError

@@ -21,8 +21,6 @@ No formula knows all of this, so both arrangements are tried:
 Nothing here changes a text (see `request_groups`).
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable

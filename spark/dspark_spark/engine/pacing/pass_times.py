@@ -10,8 +10,6 @@ On a GPU, llama.cpp builds a new graph when the size changes, captures it in the
 it from the third on. For such a target the curve has the times of replays, and a change of size has a cost of its own.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -17,8 +17,6 @@ Invariants, which make a round the same as it would be with one group:
   no unverified draft, because no reply is read before its own step, and a reply's size does not depend on its content.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence as List
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Keeps the planner's profile of the forward pass between starts, which then need no trial passes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 

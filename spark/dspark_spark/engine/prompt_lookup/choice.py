@@ -5,8 +5,6 @@ A draft's *survival* is the probability that it and all drafts before it are acc
 Invariant: every input was fixed before the round's first draw. They are committed text, past rounds and measured times.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from itertools import accumulate, takewhile

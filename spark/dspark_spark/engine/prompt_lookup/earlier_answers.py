@@ -4,8 +4,6 @@ Requests share remembered answers only within a *scope*, which is a keyed hash o
 the scope for its workers, and may also remember answers itself, for prompt lookup.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from pathlib import Path

@@ -5,8 +5,6 @@ three transitions a token, whatever it repeats (Blumer et al., "The smallest aut
 text", 1985).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 RESYNC_TOKENS_BEFORE = 8

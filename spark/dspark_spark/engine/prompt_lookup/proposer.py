@@ -12,8 +12,6 @@ Invariants:
 - The text of one request drafts for another only through `recall_from`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, islice

@@ -1,7 +1,5 @@
 """Builds a message from the engine's deltas. A stream's events are the changes of that one object."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The bodies of POST /v1/messages and /v1/messages/count_tokens, and the conversation that they mean."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import groupby
 from typing import Annotated, Any, Literal

@@ -1,7 +1,5 @@
 """Turns pooled vectors into the answer of /v1/embeddings."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

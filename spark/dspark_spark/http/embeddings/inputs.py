@@ -4,8 +4,6 @@ Invariants: an input is cut only on request, token ids that may be another token
 names the input that caused it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The HTTP application of an embedding model. It has the same guards and status routes as any other server."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass, field

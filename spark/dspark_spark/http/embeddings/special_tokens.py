@@ -1,7 +1,5 @@
 """The special tokens that an embedding model's tokenizer puts around every text, such as [CLS] and [SEP]."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A model's fill-in-the-middle (FIM) tokens, and the prompts that are built from them."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

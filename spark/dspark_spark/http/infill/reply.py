@@ -1,7 +1,5 @@
 """The answer of POST /infill, in llama.cpp's shape."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The body of POST /infill, in llama.cpp's words."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from typing import Annotated, Self

@@ -1,7 +1,5 @@
 """The prompts of a /v1/completions request that has a `suffix`."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from dspark_spark.engine.api import SamplingParams

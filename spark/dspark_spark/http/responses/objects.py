@@ -1,7 +1,5 @@
 """The JSON objects of a response, as msgspec structs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import UNSET, Struct, UnsetType, field

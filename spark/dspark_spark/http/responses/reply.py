@@ -1,7 +1,5 @@
 """Builds a response from the engine's deltas. A stream's events are the changes of that one object."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import time

@@ -3,8 +3,6 @@
 Open Responses requires many keys in a response that a request may leave out, so those get their defaults here.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from dspark_spark.engine.api import SamplingParams

@@ -1,7 +1,5 @@
 """Draws a household: a model, a server, some guests, and what happens to those during an hour."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from enum import Enum, auto

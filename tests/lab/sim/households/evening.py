@@ -1,7 +1,5 @@
 """Runs one household: it takes each step that `Decisions` asks for on toy machines, and reports the outcome."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """What must hold in every household. A rule that does not raises `BrokenRuleError`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import combinations, pairwise
 
@@ -96,7 +94,7 @@ def _can_have_stages(
             if costs.ends.weight_bytes + _count_layers_bytes(planner, host_layers, limits) > planner.host_bytes:
                 continue
             groups = combinations(sorted(guests, key=lambda guest: guest.name), count)
-            if any(all(map(holds, group, guest_layers)) for group in groups):
+            if any(all(map(holds, group, guest_layers, strict=True)) for group in groups):
                 return True
     return False
 

@@ -1,7 +1,5 @@
 """Products in panels: right, the same bits for a row whatever its company, and no memory of the caller's."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Every layout of a weight multiplies like the plain one, and its absence changes nothing but speed."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch.nn import functional as F

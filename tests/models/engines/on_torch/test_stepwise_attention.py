@@ -1,7 +1,5 @@
 """Attention on torch in fp32: the same bits for a row whatever its company, and nothing beyond its rows."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

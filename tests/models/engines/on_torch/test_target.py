@@ -1,7 +1,5 @@
 """The target network against transformers on the same weights, and against itself however the tokens are fed."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

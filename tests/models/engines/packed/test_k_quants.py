@@ -1,7 +1,5 @@
 """Whole passes in Q4_K_M, with matrices of unlike widths and more rows than a thread keeps close at a time."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

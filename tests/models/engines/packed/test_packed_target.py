@@ -1,7 +1,5 @@
 """The compiled pass against torch's network on the same weights, and the independence of its rows."""
 
-from __future__ import annotations
-
 import ctypes
 import multiprocessing
 import weakref

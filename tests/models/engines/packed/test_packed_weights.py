@@ -1,7 +1,5 @@
 """Products of packed weights: every format and every set of instructions against the library's own dequantisation."""
 
-from __future__ import annotations
-
 import re
 import sys
 from contextlib import suppress

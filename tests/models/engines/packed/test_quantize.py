@@ -1,7 +1,5 @@
 """A target in floats that is quantised while it is loaded, and the targets for which that is refused."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import gguf

@@ -1,7 +1,5 @@
 """ggml's back ends: the local devices, the devices of RPC servers, and the CPU's thread pool."""
 
-from __future__ import annotations
-
 import ctypes
 import weakref
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Exactly one release is accepted. llama.cpp's structures are passed by value and 
 release would fail silently.
 """
 
-from __future__ import annotations
-
 import ctypes
 import faulthandler
 import importlib.util

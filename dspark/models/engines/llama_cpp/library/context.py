@@ -6,8 +6,6 @@ Several sequences can share a cell.
 Logits and taps are views of the library's memory, and are valid until the next forward pass.
 """
 
-from __future__ import annotations
-
 import ctypes
 import re
 import weakref

@@ -4,8 +4,6 @@ The wheels link to those libraries without including them. `dspark install` puts
 beside the binding. The system's loader does not search there, but it reuses a library that is already loaded.
 """
 
-from __future__ import annotations
-
 import ctypes
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The `llama_context` of a drafter, whose input is a hidden state for each token."""
 
-from __future__ import annotations
-
 import ctypes
 import weakref
 from collections.abc import Sequence

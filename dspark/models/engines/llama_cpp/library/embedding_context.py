@@ -1,7 +1,5 @@
 """A `llama_context` that pools the hidden states of each sequence into one vector."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

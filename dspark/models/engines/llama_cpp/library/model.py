@@ -4,8 +4,6 @@ On Linux, a model that runs wholly on the CPU is read into huge pages if its fil
 which saves page walks. A larger model is mapped, as in llama.cpp, so that it can be paged out when memory is short.
 """
 
-from __future__ import annotations
-
 import copy
 import ctypes
 import weakref

@@ -4,8 +4,6 @@ The library aborts on many bad inputs, so only the image encoder's child process
 here, because the binding's own module ignores `FOLDER_VARIABLE`, and fails if a build lacks any one of its functions.
 """
 
-from __future__ import annotations
-
 import ctypes
 import weakref
 from ctypes import POINTER, c_bool, c_char_p, c_float, c_int, c_int32, c_size_t, c_uint32, c_void_p

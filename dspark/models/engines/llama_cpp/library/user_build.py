@@ -10,8 +10,6 @@ Neither notices a change among neighbouring fields with equal defaults, or in a 
 also compares the library's results with those of dspark's own engine.
 """
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 import os

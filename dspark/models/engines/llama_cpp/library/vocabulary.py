@@ -1,7 +1,5 @@
 """llama.cpp's tokenizer, and what it knows about each token."""
 
-from __future__ import annotations
-
 import ctypes
 import weakref
 from ctypes import c_int32, c_void_p

@@ -1,7 +1,5 @@
 """Measures how fast results arrive from an RPC server."""
 
-from __future__ import annotations
-
 import time
 
 import numpy as np

@@ -10,8 +10,6 @@ Child and parent exchange three lines:
 - The child prints `ADMITTED` if that address is its only client.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import sys

@@ -8,8 +8,6 @@ The client may still ask to recompute a graph that has lost its slot. The proxy 
 copy.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import defaultdict
 from dataclasses import dataclass

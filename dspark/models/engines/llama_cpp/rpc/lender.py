@@ -9,8 +9,6 @@ pass through a relay, which:
 - caches weights on disk, so that they are sent only once.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

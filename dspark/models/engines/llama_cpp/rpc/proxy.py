@@ -8,8 +8,6 @@ Invariant: `loss_reason` is set before the client gets a placeholder for a lost 
 `check` passes after they have been read.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import socket
@@ -18,7 +16,6 @@ from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property
-from typing import TypeVar
 
 import psutil
 
@@ -29,8 +26,6 @@ from dspark.models.engines.llama_cpp.rpc.graph_cache import GraphCache
 from dspark.models.engines.llama_cpp.rpc.wire import Channel, Command
 from dspark.models.engines.llama_cpp.setup import MAX_DEVICES
 from dspark_proto.buffers import Buffer
-
-Result = TypeVar("Result")
 
 HELLO_TIMEOUT_S = 60.0
 """The time that a lender has to answer HELLO. It first starts its server, which may have to initialise a GPU."""
@@ -224,7 +219,7 @@ class RpcProxy:
                 self._prefetched[buffer, address, size] = self._server.read_reply(size)
         return self._prefetched.pop(wanted)
 
-    def _unless_lost(self, call: Callable[..., Result], *arguments: object) -> Result | None:
+    def _unless_lost[Result](self, call: Callable[..., Result], *arguments: object) -> Result | None:
         """Call a function that talks to the server. Return None if the server is lost, before or during the call."""
         try:
             return None if self.loss_reason else call(*arguments)

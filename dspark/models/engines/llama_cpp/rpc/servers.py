@@ -3,8 +3,6 @@
 A server has the name that the option `rpc` gives it: either HOST:PORT, or the name of a paired lender.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import socket

@@ -7,8 +7,6 @@ proxy's hashes do.
 It replaces llama.cpp's cache, which has no size limit and mistakes a truncated file for a complete one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

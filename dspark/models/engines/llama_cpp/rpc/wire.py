@@ -7,8 +7,6 @@ Commands, structures and flags keep the names that they have in ggml/src/ggml-rp
 `RPC_CMD_`. Compare them with that file when the pinned release changes.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 import struct

@@ -1,7 +1,5 @@
 """The routed experts of one layer, which stay in FP4 on every device."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

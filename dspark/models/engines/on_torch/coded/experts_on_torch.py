@@ -5,8 +5,6 @@ FP4 weights are dequantised anew in every pass, so this is many times slower tha
 On a GPU, every token is also multiplied with as many experts as the whole batch could have chosen.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A scale byte b multiplies by 2^(b - 127). FP8 (E4M3) has one for each square til
 inputs of a row; byte i of an FP4 row has input 2i in its low half.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -3,8 +3,6 @@
 On a CPU the matrix stays where it is, in its stored size. A GPU gets it in the dtype of the activations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

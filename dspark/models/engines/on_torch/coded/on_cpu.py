@@ -4,8 +4,6 @@ experts from panels, by the stages of the packed pass (`layers/moe.h`).
 They run on torch's threads, and a row has the same bits in any batch.
 """
 
-from __future__ import annotations
-
 import mmap
 from collections.abc import Sequence
 from functools import lru_cache

@@ -8,8 +8,6 @@ MoE draft model runs in CUDA graphs. A token's results are added in a fixed orde
 same bits.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch
