@@ -26,7 +26,6 @@ from dspark_spark.engine.expected_times import ExpectedTimes, estimate_work
 from dspark_spark.engine.request_queue import RequestQueue
 from dspark_spark.engine.target_tasks import (
     DistributedTarget,
-    Result,
     TargetLoader,
     TargetTasks,
     excuse_waits,
@@ -165,7 +164,7 @@ class EngineRunner:
 
         return self._tasks.submit(swap)
 
-    def call_with_target(self, function: Callable[[Target], Result], expected_s: float = 0.0) -> Future[Result]:
+    def call_with_target[Result](self, function: Callable[[Target], Result], expected_s: float = 0.0) -> Future[Result]:
         """Call `function` with the target between two steps, in the engine's thread. It must not keep the target.
 
         `expected_s` tells the watchdog how long it should take besides a few trial passes.
