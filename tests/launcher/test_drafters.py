@@ -28,8 +28,8 @@ def test_preflight_looks_at_the_drafter_that_the_roles_will_choose(user, sibling
         monkeypatch.setattr(user, "write", lambda: file)
         return found(user, service)
 
-    assert "smollm2-135m-instruct" in chosen("embedded")["drafter"]["directory"]
-    assert "too small to gain from a draft model" in chosen(user.pair.target)["drafter"]["error"]
+    assert "smollm2-135m-instruct" in chosen("embedded")["usual drafter"]["directory"]
+    assert "too small to gain from a draft model" in chosen(user.pair.target)["usual drafter"]["error"]
     small = str(sibling_pair.drafter)
     monkeypatch.setattr(drafter_choice, "small_models", lambda target: [Sibling(small, 1, ())])
     assert chosen(user.pair.target)[small]["digest"] == open_target(small).identity()

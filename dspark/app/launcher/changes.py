@@ -40,6 +40,15 @@ class Changes:
         return [match for match in self.matches if match.differences]
 
     @property
+    def getting_first_drafter(self) -> list[Match]:
+        """The groups that go from the usual drafter to a named one. Preflight decides whether they keep running."""
+        return [
+            one
+            for one in self.matches
+            if not one.differences and _gets_first_drafter(self.cluster, one.replica, one.runner)
+        ]
+
+    @property
     def starting(self) -> list[Replica]:
         return [*self.added, *(match.replica for match in self.replaced)]
 
@@ -55,6 +64,10 @@ class Changes:
         for match in self.matches:
             if not match.differences and (updates := self._updates_in_place(match)):
                 lines.append(f"update {match.runner.name} while it runs ({', '.join(updates)})")
+        lines += [
+            f"keep {match.runner.name} running, unless preflight finds that its new drafter has other taps"
+            for match in self.getting_first_drafter
+        ]
         return lines
 
     def find_port_holders(self, replica: Replica) -> list[ReplicaRunner]:
@@ -226,9 +239,28 @@ def _differences(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> l
     differences += [key for key in runner.replica.ports if key == "metrics_port" and key not in replica.ports]
     if replica.service.kind == SPARK and cluster.uses_relay(replica.service) and not runner.layout.cluster.allows_relay:
         differences.append("move_streams")  # it was started without the relay's secret
+    if _needs_restart_for_drafter(cluster, replica, runner):
+        differences.append("drafter")
     if runner.state in ("failed", "stopped"):
         differences.append(f"it has {runner.state}")
     return differences
+
+
+def _gets_first_drafter(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> bool:
+    """Return whether a group has left the choice of its drafter to dspark so far, and `cluster` names it."""
+    service = replica.service
+    had_usual_drafter = None in runner.layout.drafters(runner.replica.service)
+    return service.is_group and had_usual_drafter and not cluster.chooses_drafter(service) and bool(service.pools)
+
+
+def _needs_restart_for_drafter(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> bool:
+    """Return whether a group's workers file cannot take it to or from the usual drafter."""
+    service = replica.service
+    if _gets_first_drafter(cluster, replica, runner):
+        return not runner.engine.get("tap_layers")  # it has a draft model, or is vLLM, which does not report its taps
+    started_for = runner.started_for_drafters or runner.layout.drafters(runner.replica.service)
+    # A workers file has no name for the usual drafter.
+    return service.is_group and cluster.chooses_drafter(service) and any(started_for[:1])
 
 
 def _settings(cluster: Cluster, replica: Replica) -> dict[str, object]:
@@ -249,7 +281,7 @@ def _settings(cluster: Cluster, replica: Replica) -> dict[str, object]:
         "lenders": service.lenders,
     }
     if service.is_group:  # otherwise it follows its pools and their drafters through its workers file
-        settings["workers"] = (bool(service.pools), cluster.chooses_drafter(service))
+        settings["workers"] = bool(service.pools)
     if service.kind == SPARK:
         settings["stop_s"] = cluster.deadlines.stop_s
     if len(replica.ranks) > 1:

@@ -337,6 +337,15 @@ class Cluster:
         return [path for path in dict.fromkeys(named) if path]
 
     def chooses_drafter(self, service: Service) -> bool:
-        """Whether it needs a drafter and none is named, so that it takes the target's usual one."""
-        asks = bool(service.pools) and service.speculative.get("num_speculative_tokens") != 0
-        return (service.kind == WORKER or asks) and not self.drafters(service)
+        """Whether it takes the target's usual drafter, as a group does if one of its pools names none."""
+        if service.kind == WORKER:
+            return not self.drafters(service)
+        if service.speculative.get("num_speculative_tokens") == 0:
+            return False
+        if service.speculative.get("model") or service.option("--drafter"):
+            return False
+        return any(not self.drafters(self.services[pool]) for pool in service.pools)
+
+    def expected_drafters(self, group: Service) -> list[str | None]:
+        """The drafters of a group's workers, with None for the usual one. The group is configured with the first."""
+        return [None, *self.drafters(group)] if self.chooses_drafter(group) else [*self.drafters(group)]

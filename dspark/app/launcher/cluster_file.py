@@ -382,7 +382,7 @@ class _Reader:
         if method in ("draft_model", "dflash", "eagle3"):
             if not group.pools:
                 raise section.value.error(f"{method} runs in a worker: add `workers: {{pool: {{drafter: MODEL}}}}`")
-            if not cluster.drafters(group):
+            if cluster.chooses_drafter(group):
                 raise section.value.error("give its pool a `drafter`, or leave `method` out to let dspark choose")
 
     def _check_pools(self, cluster: Cluster, group: Service, section: Section) -> None:
@@ -392,6 +392,6 @@ class _Reader:
         for pool in (cluster.services[pool] for pool in group.pools):
             for flag in (LINK_PROTECTIONS | {"--private-network"}) & (group.options.keys() ^ pool.options.keys()):
                 raise section.value.error(f"give {flag[2:]} to both this group and {pool.name}, or to neither")
-            if cluster.drafters(group) and not cluster.drafters(pool):
+            if cluster.drafters(group) and not cluster.chooses_drafter(group) and not cluster.drafters(pool):
                 problem = f"{group.name} does not leave the choice to dspark: name it"
                 raise self._pools[pool.name].error("drafter", problem)

@@ -62,6 +62,8 @@ Facts = dict[str, Any]
 _Inspector = Callable[[str, Facts], tuple[DrafterSpec, Facts]]
 
 UCX_TIMEOUT_S = 120
+_USUAL_DRAFTER = "usual drafter"
+"""The key of the drafter that dspark chooses, beside those of named drafters, which are often called `drafter`."""
 _UCX_LOOPBACK = "ucx://127.0.0.1:0"
 
 
@@ -180,7 +182,7 @@ def _options(wanted: Facts, drafters: dict[str, Facts]) -> Facts:
 
 def _drafter_name(key: str, wanted: Facts) -> str:
     """Return the name by which the role opens the drafter that `_drafters` reports under `key`."""
-    if wanted.get("chooses"):
+    if key not in wanted["drafters"]:
         return _default_drafter(wanted)
     return mtp.name_of(wanted["target"]) if key == mtp.METHOD else key
 
@@ -286,15 +288,16 @@ def _bytes_on_gpu(directory: Path) -> int:
 
 def _drafters(wanted: Facts) -> dict[str, Facts]:
     """Return the facts of each drafter by its name."""
+    named = {name: _facts_or_error(_drafter, name, wanted) for name in wanted["drafters"]}
     if not wanted.get("chooses"):
-        return {name: _facts_or_error(_drafter, name, wanted) for name in wanted["drafters"]}
+        return named
     try:
         name = _default_drafter(wanted)
     except Exception as error:  # as in `_facts_or_error`
-        return {"drafter": {"error": str(error)}}
+        return named | {_USUAL_DRAFTER: {"error": str(error)}}
     # Where a shipped one lies differs from host to host, and so may the target's place.
     is_host_specific = name.removeprefix(mtp.PREFIX) == wanted["target"] or Path(name) in SHIPPED.values()
-    return {"drafter" if is_host_specific else name: _facts_or_error(_drafter, name, wanted)}
+    return named | {_USUAL_DRAFTER if is_host_specific else name: _facts_or_error(_drafter, name, wanted)}
 
 
 def _drafter(name: str, wanted: Facts) -> Facts:
@@ -304,6 +307,7 @@ def _drafter(name: str, wanted: Facts) -> Facts:
     inspectors: dict[Kind, _Inspector] = {mtp: _mtp_head, deepseek_v4: _inside_a_model, draft_model: _draft_model}
     inspectors[on_llama_cpp] = _on_llama_cpp
     spec, facts = inspectors.get(kind, _checkpoint)(name, wanted)
+    facts["tap_layers"] = list(spec.target_layer_ids)
     if wanted["kind"] == WORKER:
         facts |= _weight_bytes(spec.footprint, wanted.get("demands"))
     if method in METHODS and kind.METHOD not in (method, None):

@@ -65,6 +65,13 @@ class Preflight:
         name = self._target_facts(replica.service, replica.ranks[0]).get("name")
         return replace(offer, names=(name,)) if name else None
 
+    def can_swap_drafters(self, group: Replica, tap_layers: list[int]) -> bool:
+        """Return whether a running verifier that keeps these taps can take all of the file's drafters for it."""
+        found = self._facts.get(group.ranks[0], {}).get("services", {}).get(group.service.name, {}).get("drafters", {})
+        drafters = [found.get(name, {}) for name in self._cluster.drafters(group.service)]
+        # A workers file names a drafter by its directory.
+        return all("directory" in facts and facts.get("tap_layers") == tap_layers for facts in drafters)
+
     def _target_facts(self, service: Service, host: str) -> dict[str, Any]:
         return dict(self._facts.get(host, {}).get("services", {}).get(service.name, {}).get("target", {}))
 

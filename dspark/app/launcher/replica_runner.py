@@ -109,7 +109,8 @@ class ReplicaRunner:
         self._model_names: tuple[str, ...] | None = None
         self._keys_fingerprint: str | None = None
         self._first_advice: Advice | None = None
-        self._started_for_drafters: list[str] = []
+        self.started_for_drafters: list[str | None] = []
+        """What `Layout.drafters` returned when the present process of this group was started."""
         self._is_loading = False
 
     @property
@@ -224,9 +225,9 @@ class ReplicaRunner:
         listed = [one for one in self._shared.runners if one.listed and one.replica.service.name in self.pools]
         workers = {worker.address: worker.replica.service for worker in listed}
         if self._is_loading:
-            expected = [None, *self._started_for_drafters]
+            expected = [None, *self.started_for_drafters]
             workers = {address: pool for address, pool in workers.items() if pool.option("--drafter") in expected}
-        text = self.layout.workers_text(group, workers, self._started_for_drafters)
+        text = self.layout.workers_text(group, workers, self.started_for_drafters)
         await self._leader.call("write", path=self.layout.workers_file(group), text=text)
 
     async def _attempt(self) -> None:
@@ -236,7 +237,7 @@ class ReplicaRunner:
         self.withdrawn_s = None
         began = time.monotonic()
         if replica.service.is_group:
-            self._started_for_drafters = self.layout.drafters(replica.service)
+            self.started_for_drafters = self.layout.drafters(replica.service)
             self._is_loading = True
             await self.write_workers()
         self._processes = [Process(role, shared.links[host], shared.log) for role, host in self.roles.items()]

@@ -83,11 +83,15 @@ class Layout:
     gpu_indices: dict[tuple[str, int], int] = field(default_factory=dict)
     uses_spare_files: bool = False
     inherited_port: int | None = None
-    later_drafters: tuple[str, ...] = ()
+    later_drafters: tuple[str | None, ...] = ()
 
-    def drafters(self, group: Service) -> list[str]:
-        """Return the named drafters that a group starts for. It is configured with the first."""
-        return list(self.later_drafters) or self.cluster.drafters(group)
+    def drafters(self, group: Service) -> list[str | None]:
+        """Return the drafters that a group starts for, in the form of `Cluster.expected_drafters`."""
+        return list(self.later_drafters) or self.cluster.expected_drafters(group)
+
+    def configured_drafter(self, group: Service) -> str | None:
+        """Return the drafter that a group is configured with when it starts, or None if dspark chooses that."""
+        return next(iter(self.drafters(group)), None)
 
     def gpu_index(self, replica: Replica, rank: int) -> int:
         return self.gpu_indices.get((replica.name, rank), self.cluster.gpu_index(replica, rank))
@@ -120,7 +124,9 @@ class Layout:
         suffix = "spare.workers" if self.uses_spare_files else "workers"
         return f"{self.sites[group.ranks[0]].state}/{group.name}.{suffix}"
 
-    def workers_text(self, group: Replica, workers: Mapping[str, Service], started_for: Sequence[str] = ()) -> str:
+    def workers_text(
+        self, group: Replica, workers: Mapping[str, Service], started_for: Sequence[str | None] = ()
+    ) -> str:
         """Return the text of a group's workers file. `workers` has the pool of each worker, by its address.
 
         `started_for` is what `drafters` returned when the group's present process was started.
@@ -255,8 +261,8 @@ class Layout:
             return group.speculative
         if not group.pools:
             return {"method": "dspark", "num_speculative_tokens": 0}
-        drafters = self.drafters(group)
-        return group.speculative | ({"model": drafters[0]} if drafters else {})
+        drafter = self.configured_drafter(group)
+        return group.speculative | ({"model": drafter} if drafter else {})
 
     def _worker_slots(self, group: Service) -> int:
         """A replica's share of the slots of its pools."""
@@ -274,8 +280,8 @@ class Layout:
         options.pop("--device", None)
         link = [flag for flag in ("--workers-file", *KEY_FILES) if flag != "--api-key-file"]
         plugin: dict[str, object] = {one[2:].replace("-", "_"): options.pop(one)[0] for one in link if one in options}
-        if drafters := self.drafters(replica.service):
-            plugin["drafter"] = site.expanded(drafters[0])
+        if drafter := self.configured_drafter(replica.service):
+            plugin["drafter"] = site.expanded(drafter)
         elif replica.service.method == "mtp":  # vLLM's `method` must name the plugin
             plugin["drafter"] = "mtp"
         contexts = [self.cluster.services[pool].option("--max-context") for pool in replica.service.pools]
@@ -310,7 +316,7 @@ def router_settings(router: Service, locate: Callable[[str], str] = str) -> Rout
     )
 
 
-def worker_line(address: str, pool: Service, reader: Site, configured: Collection[str]) -> str:
+def worker_line(address: str, pool: Service, reader: Site, configured: Collection[str | None]) -> str:
     """A line of a workers file, where a relative directory would be relative to that file."""
     drafter = pool.option("--drafter")
     if drafter is None or drafter in configured:

@@ -94,8 +94,9 @@ class Rollout:
         """Add, replace and remove replicas until the cluster matches its file."""
         changes = self._changes
         self._describe_plan()
-        self._outdated = [*changes.removed, *(match.runner for match in changes.replaced)]
         async with self._prepared_hosts(changes.starting, "nothing was changed"):
+            self._plan_for_first_drafters()
+            self._outdated = [*changes.removed, *(match.runner for match in changes.replaced)]
             await self._warn_of_outage(changes.replaced)
             self._rename_runners()
             for stage in _Stage:
@@ -145,6 +146,14 @@ class Rollout:
                     _renew_drafters(self._cluster, match)
             if has_routed:
                 await self._align()
+
+    def _plan_for_first_drafters(self) -> None:
+        """Add the groups to those to replace whose first named drafter needs other taps than they keep."""
+        for match in self._changes.getting_first_drafter:
+            if not self._preflight.can_swap_drafters(match.replica, match.runner.engine.get("tap_layers", [])):
+                match.differences.append("drafter")
+                self._shared.say(f"plan: replace {match.runner.name} (its new drafter has other taps)")
+                self._warn(*outages.describe_restarts(self._cluster, [match]))
 
     def _describe_for_clients(self) -> list[str]:
         running_offers = [runner.profile.offer for runner in self._shared.runners if runner.seat is not None]
@@ -425,7 +434,7 @@ class Rollout:
 def _renew_drafters(cluster: Cluster, match: Match) -> None:
     """Let a group that kept running start for its pools' new drafters next time. The old files may be gone then."""
     if match.runner.pools and not match.differences:
-        drafters = tuple(cluster.drafters(match.replica.service))
+        drafters = tuple(cluster.expected_drafters(match.replica.service))
         match.runner.layout = replace(match.runner.layout, later_drafters=drafters)
 
 

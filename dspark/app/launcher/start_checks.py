@@ -195,7 +195,7 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
         models = [] if is_at_hand else small_models(outline)
         if not models:
             demands.check_drafters(target, [default_drafter(target, "a pool's `drafter`")])
-        names = [cached_name(model) or model.name for model in models[:1]]
+        names += [cached_name(model) or model.name for model in models[:1]]
     found = {name: _local_name(cluster, host, name) for name in names}
     demands.check_drafters(target, [where for where in found.values() if where])
     return [*(name for name, where in found.items() if where is None), *files]

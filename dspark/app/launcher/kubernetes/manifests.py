@@ -326,7 +326,7 @@ class _Service(_Component):
         if self._is_routed:
             found.append(self._http_service(f"{self._name}-ready", self._labels | leaders, clusterIP="None"))
         workers = self._cluster.workers_of(self._service)
-        configured = self._cluster.drafters(self._service)[:1]
+        configured = self._cluster.expected_drafters(self._service)[:1]
         lines = [_Service(self._cluster, one.service).line(one, configured) for one in workers]
         return [
             self._object("v1", "ConfigMap", self._name, data={"workers": "".join(lines)}),
@@ -338,7 +338,7 @@ class _Service(_Component):
         """Return the SERVICE.NAMESPACE:PORT under which DNS lists the ready replicas of a routed group."""
         return f"{self._name}-ready.{self._settings.namespace}:{self._ports['port']}"
 
-    def line(self, worker: Replica, configured: list[str]) -> str:
+    def line(self, worker: Replica, configured: list[str | None]) -> str:
         pod = f"{self._name}-{worker.index}"
         if self._in_sets:
             pod += "-0"
