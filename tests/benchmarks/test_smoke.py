@@ -213,6 +213,13 @@ def test_simulated_servers(run_here):
     assert spread >= 1
 
 
+def test_speedup_estimate(run_here, packed_pair):
+    options = ["--target", packed_pair.target, "--drafter", packed_pair.drafter, "--seconds=0", "--", "--threads=1"]
+    output = run_here("speedup_estimate", *options, WORKLOADS={"1 chat": (1, 0)}, ANSWER_TOKENS=16, CONTEXT_TOKENS=256)
+    for drafter in ("good", "useless"):
+        assert min(read_figures(output, f"^1 chat, {drafter} drafter: shown #, measured #")) > 0
+
+
 def test_start(run_here, packed_pair):
     seconds, ratio = read_figures(run_here("start", packed_pair.target, "--rounds=1"), "^dspark +# s .* over it: #")
     assert seconds > 0

@@ -12,6 +12,11 @@ from dspark.reports.tables import as_columns
 from dspark_spark.monitoring import pool_view
 from dspark_spark.monitoring.prefill_progress import PrefillProgress
 
+_LEGENDS = {
+    "speedup": "SPEEDUP is the estimated speed over no drafts in the rounds that a worker has drafted.",
+    "gain": "GAIN is the speed with that worker over the speed with the server's local drafter.",
+}
+
 
 def fetch(url: str, timeout_s: float = 2.0) -> dict[str, Any]:
     """The engine's facts from /ready, which needs no API key, and whether it is `ready`. Raises UserError."""
@@ -46,8 +51,9 @@ def render(facts: Mapping[str, Any]) -> str:
         if (outage := facts.get("outage")) and outage != facts.get("worker_error"):
             lines.append(outage)
         lines.append("the server takes no requests now")
-    if any(worker.figures["gain"] for worker in workers):
-        lines.append("GAIN is the speed with that worker over the speed with the server's local drafter.")
+    lines += [legend for title, legend in _LEGENDS.items() if any(worker.figures[title] for worker in workers)]
+    if speedup := pool_view.describe_speedup(facts):
+        lines.append(speedup)
     lines = [escape_line(line) for line in lines]
     if workers:
         lines.insert(0, _table(workers))

@@ -29,6 +29,7 @@ from dspark_proto import (
 )
 from dspark_proto.limits import NANOSECONDS_PER_MS
 from dspark_proto.transports.base import ClientTransport, ProxyLostError
+from dspark_spark.drafting.drafter_label import label_drafter
 from dspark_spark.drafting.leases import NS, DraftLease, DraftRequest, DraftRound, WorkerState, WorkerStatus
 from dspark_spark.drafting.link.channel import Channel
 from dspark_spark.drafting.link.credit import ContextCredit
@@ -88,6 +89,7 @@ class DraftLink:
             now_ns,
             lambda cause: self._events.down(cause),
             counts,
+            label_drafter(names.drafter, parameters.compatibility.draft_identity) if names and names.drafter else "",
         )
         self._handshake = Handshake(channel, set() if quarantine is None else quarantine, names)
         self.journal = channel.journal
@@ -144,7 +146,8 @@ class DraftLink:
     @property
     def workers(self) -> tuple[WorkerStatus, ...]:
         """Its one worker; may be read from any thread."""
-        return (self.health.status(self.state, len(self._slots.by_wire), self.last_error),)
+        status = self.health.status(self.state, len(self._slots.by_wire), self.last_error)
+        return (self.health.totals.fill_in(status),)
 
     @property
     def held(self) -> int:

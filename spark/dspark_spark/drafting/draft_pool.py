@@ -7,6 +7,8 @@ this lease's rounds twice in a row or not taken its context for long; it is then
 that the engine keeps, as far as credit goes. Between two workers the request is target-only, and so it is while no
 worker has room.
 
+Among equally loaded workers, different drafters take turns. So a canary gets requests even if they come one at a time.
+
 With a `choice`, leases go to the workers that it prefers, and move between two rounds when it changes its mind.
 
 Members change while the pool runs (`set_members`): a new one joins, a missing one finishes its rounds, hands its leases
@@ -30,12 +32,12 @@ The balance is less even if a worker has more `--slots` than the verifier, becau
 share of that load.
 """
 
+import itertools
 import queue
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 
 from dspark.sampling.philox import Keys
 from dspark_proto import ProposalReady
@@ -78,6 +80,9 @@ class DraftPool:
         self._workers: list[PoolWorker] = []
         self._seats: dict[int, Seat] = {}
         self._asked: dict[int, DraftLink] = {}
+        self._placements = itertools.count(1)
+        self._last_placement: dict[str, int] = {}
+        """The number of the last lease that went to each drafter."""
         self._gone_drops: Counter[str] = Counter()
         self._wanted: list[PoolWorker] = []
         self._changing = threading.Lock()
@@ -124,10 +129,9 @@ class DraftPool:
     @property
     def workers(self) -> tuple[WorkerStatus, ...]:
         """The status of all workers, with current totals, so that a finished request is already counted."""
+        by_worker = self._counts.by_worker
         return tuple(
-            replace(status, drafted=totals.drafted, verified=totals.verified, accepted=totals.accepted)
-            if (totals := self._counts.by_worker.get(status.address))
-            else status
+            totals.fill_in(status) if (totals := by_worker.get((status.address, status.drafter))) else status
             for status in (self.shown if self.choice is None else self.choice.statuses(self.shown))
         )
 
@@ -309,6 +313,7 @@ class DraftPool:
             self.failovers[seat.cause] += 1
         seat.worker = seat.last = worker
         worker.link.lease(seat.lease)
+        self._last_placement[worker.member.drafter] = next(self._placements)
         if seat.cause == "chosen":  # it goes on without drafts, and does not wait for the drafter's prefill
             seat.lease.ready_ns = now + seat.lease.prefill_grace_ns()
         seat.cause = ""
@@ -317,9 +322,14 @@ class DraftPool:
         return True
 
     def _least_loaded(self, lease: DraftLease, now: int, excluded: PoolWorker | None) -> PoolWorker | None:
-        """Return the least loaded worker that can take the lease, and among equals the fastest."""
+        """Return the least loaded worker that can take the lease, and among equals with one drafter the fastest."""
+
+        def rank(worker: PoolWorker) -> tuple[float, ...]:
+            last_placement = self._last_placement.get(worker.member.drafter, 0)
+            return not worker.is_used, worker.load, last_placement, worker.expected_wait
+
         able = [worker for worker in self._workers if worker is not excluded and worker.can_take(lease, now)]
-        return min(able, key=lambda worker: (not worker.is_used, worker.load, worker.expected_wait), default=None)
+        return min(able, key=rank, default=None)
 
     # -- rounds ------------------------------------------------------------------------------------------------
 

@@ -8,11 +8,12 @@ slot is reopened, and one before drafts are asked for.
 
 from array import array
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal, Protocol
 
 from dspark.models.segments import Taps
 from dspark_proto import EMPTY_DIGEST, Lane, ProposalReady
+from dspark_spark.monitoring.decode_time import NO_DECODE_TIME, DecodeTime
 
 LOSS_PAUSE_S = 0.2
 LOSS_PAUSE_MAX_S = 2.0
@@ -35,13 +36,28 @@ WorkerPlace = Literal["own", "remote"]
 
 @dataclass(slots=True)
 class WorkerTotals:
-    """A worker's tokens since start, which the engine counts. They outlast its links."""
+    """What a worker has done with one drafter, which the engine counts. The totals outlast the worker's links."""
 
     address: str
     place: WorkerPlace = "remote"
+    drafter: str = ""
+    """The result of `label_drafter`."""
     drafted: int = 0
     verified: int = 0
     accepted: int = 0
+    decode_time: DecodeTime = NO_DECODE_TIME
+    """Its requests' shares of the steps for which it was asked."""
+
+    def fill_in(self, status: WorkerStatus) -> WorkerStatus:
+        """Return `status` with the present totals."""
+        return replace(
+            status,
+            drafted=self.drafted,
+            verified=self.verified,
+            accepted=self.accepted,
+            decode_s=self.decode_time.spent_s,
+            decode_without_drafts_s=self.decode_time.without_drafts_s,
+        )
 
 
 class TapRows(Protocol):
@@ -194,8 +210,9 @@ class WorkerStatus:
     chosen to draft now; an unused one raises no alarm. `note` says why it is unused, or how far a paired machine is
     with loading its drafter.
 
-    `drafted`, `verified` and `accepted` count tokens since the start. `gain` is its speedup over the local drafter,
-    once that is known precisely. `freed_bytes` is the memory of the local drafter that was stopped in its favour.
+    `drafted`, `verified` and `accepted` count the tokens of its present `drafter`, and the two decode times are that
+    drafter's `DecodeTime`. `gain` is its speedup over the local drafter, once that is known precisely. `freed_bytes`
+    is the memory of the local drafter that was stopped in its favour.
     """
 
     address: str
@@ -214,3 +231,6 @@ class WorkerStatus:
     accepted: int = 0
     gain: float | None = None
     freed_bytes: int | None = None
+    drafter: str = ""
+    decode_s: float = 0.0
+    decode_without_drafts_s: float = 0.0

@@ -119,6 +119,9 @@ class EngineBridge:
                 state["worker_error"] = link.last_error
             state["workers"] = [asdict(worker) for worker in link.workers]
             state["alarms"] = self._engine.metrics.alarms.raised
+        if (drafter := self._engine.core.drafter) is not None:
+            state["tap_layers"] = list(drafter.config.target_layer_ids)
+        state["speed_over_no_drafts"] = self._engine.metrics.decode_time_of_drafters.speedup
         if (outage := self._engine.outage) is not None:
             state["outage"] = outage
         if prefills := self._engine.slow_prefills:

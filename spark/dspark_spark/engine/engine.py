@@ -72,6 +72,7 @@ from dspark_spark.engine.scheduler import Scheduler
 from dspark_spark.engine.scoring import score
 from dspark_spark.engine.sequence import Sequence, new_sequence
 from dspark_spark.engine.settings import EngineSettings
+from dspark_spark.engine.speedup import record_decode_time
 from dspark_spark.engine.step import Outcome, Step
 from dspark_spark.engine.stopwatch import Stopwatch
 from dspark_spark.engine.text import EngineTokenizer
@@ -482,9 +483,12 @@ class Engine:
             waited_s = max(0.0, waited_s - self.planner.split_overhead_s(len(batch.decoding), batch.decode_rows()))
         expected_tokens = sum(round_.tokens for round_ in step.due)
         self.groups.record_step(len(batch.decoding), expected_tokens, waited_s, is_typical=is_typical)
-        if self.planner is not None and step.outcomes and batch.decoding and self.rounds.backoff.is_timed:
-            refused = self.link is not None and "draft_failed" in self.link.discards
-            self.planner.record_timing(step.make_timing(laps, refused=refused))
+        if self.planner is not None and step.outcomes and batch.decoding:
+            load = len(batch.decoding) + sum([len(round_.batch.decoding) for round_ in self.rounds.in_flight])
+            self._tally.decode_time = record_decode_time(step, laps, self.planner.profile(), load)
+            if self.rounds.backoff.is_timed:
+                refused = self.link is not None and "draft_failed" in self.link.discards
+                self.planner.record_timing(step.make_timing(laps, refused=refused))
         if self.rounds.choice is not None and batch.decoding and not batch.prefilling:
             step.report_to(self.rounds.choice, laps, self._tally.target_only, is_paused=self.rounds.backoff.is_paused)
         self._report(laps)
@@ -576,6 +580,7 @@ class Engine:
         delta = sequence.commit(drafts, accepted, outcome.token, outcome.logprobs, max_grammar_drafts)
         if proposal is not None:
             delivered = min(accepted, len(sequence.tokens) - length_before)  # not those after the end of the text
+            outcome.plain_steps = max(1, min(1 + outcome.saved_steps, len(sequence.tokens) - length_before))
             sequence.counters.count_verified(len(proposal.tokens), delivered, from_lookup=proposal.from_lookup)
             self._tally.count_verified(len(proposal.tokens), delivered, from_lookup=proposal.from_lookup)
             if not proposal.from_lookup and sequence.lease and sequence.lease.worker:

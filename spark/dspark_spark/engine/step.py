@@ -20,7 +20,7 @@ from dspark.sampling.verify import Verdict, verify_greedy
 from dspark.startup.speculative import RejectionMethod
 from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
 from dspark_spark.drafting.choice.throughput import StepSample
-from dspark_spark.drafting.leases import DraftRound
+from dspark_spark.drafting.leases import DraftRound, WorkerTotals
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.acceptance import sample, verify_proposal
 from dspark_spark.engine.batch import Batch, width
@@ -52,6 +52,10 @@ class Outcome:
     """The logprobs of the committed tokens, if the request asks for them."""
     saved_steps: int = 0
     """The steps that the accepted drafts have saved: one each, unless a grammar forces the token after it."""
+    plain_steps: int = 1
+    """The steps that the committed tokens would have taken without drafts. Drafts beyond the text's end save none."""
+    worker: WorkerTotals | None = None
+    """The worker that was asked for this round, whether or not a proposal came of it."""
 
 
 @dataclass(slots=True)
@@ -151,10 +155,12 @@ class Step:
         if self.result.best is None:
             self._verify_in_place(self.result, method)
         taps = self.result.taps
+        workers = {slot: request.lease.worker for round_ in self.due for slot, request in round_.asked.items()}
         row = 0
         for sequence, proposal in self.batch.decoding:
             rows = slice(row, row + width(proposal))
-            self._decide_request(Outcome(sequence, proposal, taps[rows]), rows, method)
+            outcome = Outcome(sequence, proposal, taps[rows], worker=workers.get(sequence.slot))
+            self._decide_request(outcome, rows, method)
             row = rows.stop
         for sequence in self.batch.completing() if self.batch.prefilling else ():
             self._decide_request(Outcome(sequence, None, None), slice(row, row + 1), method)

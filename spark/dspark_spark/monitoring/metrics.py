@@ -30,6 +30,7 @@ from dspark.process.process_metrics import ProcessCollector
 from dspark_proto.transports.base import ProxyLostError
 from dspark_spark.drafting.leases import WorkerState, WorkerStatus
 from dspark_spark.monitoring.alarm import AlarmRules
+from dspark_spark.monitoring.decode_time import NO_DECODE_TIME, DecodeTime
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR, FINISH_LENGTH, FINISH_STOP
 
 # A `_created` series beside every counter would double the page and tell when the process started.
@@ -95,6 +96,7 @@ class RoundRecord:
     prefix_hits: int = 0
     preemptions: int = 0
     lookups: LookupCounts = NO_LOOKUPS
+    decode_time: DecodeTime = NO_DECODE_TIME
 
 
 class WorkerSeries:
@@ -112,6 +114,12 @@ class WorkerSeries:
     )
     _SUMMED = ("leases", "drafted", "verified", "accepted")
     """The figures that are summed over a leaving worker and its successor at one address. Otherwise the later wins."""
+    _DRAFTER_COUNTERS = (
+        ("verified_tokens", "Draft tokens of a drafter that were verified", "verified"),
+        ("accepted_tokens", "Draft tokens of a drafter that were accepted", "accepted"),
+        ("decode_seconds", "Time of the rounds for which a drafter was asked", "decode_s"),
+        ("decode_without_drafts_seconds", "Estimated time of their tokens without drafts", "decode_without_drafts_s"),
+    )
 
     def __init__(self) -> None:
         self.workers: Sequence[WorkerStatus] = ()
@@ -128,6 +136,12 @@ class WorkerSeries:
             for address, value in values.items():
                 family.add_metric([address], value)
             yield family
+        by_labels = {(worker.drafter, worker.address): worker for worker in workers if worker.drafter}
+        for name, text, figure in self._DRAFTER_COUNTERS:
+            counter = CounterMetricFamily(f"{PREFIX}drafter_{name}", text, labels=["drafter", "worker"])
+            for labels, worker in by_labels.items():
+                counter.add_metric(labels, getattr(worker, figure))
+            yield counter
 
 
 def _value(series: Counter | Gauge) -> float:
@@ -146,6 +160,9 @@ class Metrics:
         self.alarms = Alarms(self._registry, AlarmRules.NAMES)
         self.rules = AlarmRules(self.alarms)
         self._prefixes = PrefixCounts()
+        self._drafters: set[str] = set()
+        self.decode_time_of_drafters = NO_DECODE_TIME
+        """The decode time since the pool's drafters last changed, so that a new drafter is judged on its own."""
         self._make_request_series()
         self._make_speculation_series(num_speculative_tokens)
         self._make_link_series()
@@ -167,9 +184,12 @@ class Metrics:
             (self._residual_identity_failures, record.residual_identity_failures),
             (self._audits_passed, record.audits_passed),
             (self._audits_failed, record.audits_failed),
+            (self._decode_s, record.decode_time.spent_s),
+            (self._decode_without_drafts_s, record.decode_time.without_drafts_s),
         ):
             if count:  # adding nothing takes as long as adding something
                 counter.inc(count)
+        self.decode_time_of_drafters = self.decode_time_of_drafters.plus(record.decode_time)
         for position, count in enumerate(record.accepted_per_position):
             self._accepted_per_position.labels(str(position)).inc(count)
         for reason, count in record.discards.items():
@@ -220,6 +240,10 @@ class Metrics:
         for state in get_args(WorkerState):
             self._pool_workers.labels(state).set(states[state])
         self._by_worker.workers = tuple(workers)
+        drafters = {worker.drafter for worker in workers if worker.drafter}
+        if drafters and drafters != self._drafters:
+            self._drafters = drafters
+            self.decode_time_of_drafters = NO_DECODE_TIME
 
     def record_failover(self, cause: str, count: int = 1) -> None:
         """Count failovers of leases from one worker to another."""
@@ -330,6 +354,10 @@ class Metrics:
         )
         for position in range(num_speculative_tokens):
             self._accepted_per_position.labels(str(position))
+        self._decode_s = self._counter("decode_seconds", "Time spent decoding, with the waits for drafts")
+        self._decode_without_drafts_s = self._counter(
+            "decode_without_drafts_seconds", "Estimated time that the same tokens would have taken without drafts"
+        )
         self._discards = self._counter("proposal_discards", "Proposals discarded, by cause", "reason")
         self._target_only_steps = self._counter("target_only_steps", "Steps without a proposal, by cause", "reason")
         self._residual_identity_failures = self._counter(

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from dspark.process.streams import escape_line
+from dspark_spark.monitoring.decode_time import DecodeTime
 
 _DOWN = {
     "connecting": "is down",
@@ -43,6 +44,12 @@ class StageView:
     host: str
     layers: str
     busy: str
+
+
+def describe_speedup(facts: Mapping[str, Any]) -> str:
+    """Return the line on the server's speed over no drafts, or an empty text while that is not known."""
+    speedup = facts.get("speed_over_no_drafts")
+    return "" if speedup is None else f"speed over no drafts: {speedup:.2f}x (an estimate, for decoding)"
 
 
 def stage_views(facts: Mapping[str, Any]) -> list[StageView]:
@@ -117,10 +124,12 @@ def _figures(worker: Mapping[str, Any]) -> dict[str, str]:
     accepted = worker.get("accepted", 0)
     acceptance = f"{accepted:,} of {verified:,} ({accepted / verified:.0%})" if verified else ""
     share, decode_gain, prefill_gain, turn_gain = map(worker.get, ("share", "decode_gain", "prefill_gain", "turn_gain"))
+    speedup = DecodeTime(worker.get("decode_s", 0.0), worker.get("decode_without_drafts_s", 0.0)).speedup
     return {
         "requests": f"{worker['leases']} of {slots}" if slots else "",
         "round trip": "" if trip is None else f"{trip:.{0 if trip >= 10 else 1 if trip >= 1 else 2}f} ms",
         "accepted": acceptance,
+        "speedup": "" if speedup is None else f"{speedup:.2f}x",
         "gain": "" if gain is None else f"{gain:.2f}x",
         "share": "" if share is None else f"{share:.0%}",
         "decode": "" if decode_gain is None else f"{decode_gain:.2f}x",
@@ -128,4 +137,6 @@ def _figures(worker: Mapping[str, Any]) -> dict[str, str]:
         "turn": "" if turn_gain is None else f"{turn_gain:.2f}x",
         "freed": "" if not freed else f"{freed / 2**20:,.0f} MiB",
         "wire": escape_line(worker.get("wire_version") or ""),
+        "pool": escape_line(worker.get("pool", "")),
+        "drafter": escape_line(worker.get("drafter", "")),
     }

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from dspark_spark.drafting.leases import WorkerStatus
 from dspark_spark.drafting.source import DraftSource
+from dspark_spark.monitoring.decode_time import NO_DECODE_TIME, DecodeTime
 from dspark_spark.monitoring.metrics import NO_LOOKUPS, LookupCounts, Metrics, RoundRecord
 
 
@@ -31,6 +32,7 @@ class Tally:
     prefix_hits: int = 0
     preemptions: int = 0
     lookups: LookupCounts = NO_LOOKUPS
+    decode_time: DecodeTime = NO_DECODE_TIME
 
     def asked(self, depth: int, times: int = 1) -> None:
         """A proposal was asked for."""
@@ -71,6 +73,7 @@ class Tally:
             prefix_hits=self.prefix_hits,
             preemptions=self.preemptions,
             lookups=self.lookups,
+            decode_time=self.decode_time,
         )
 
 

@@ -41,7 +41,8 @@ def routes(
         rounds = trace.latest(ROUNDS_SHOWN)
         served_model = {"model": engine.model_name, "takes_images": takes_images}
         machines = {"workers": pool_view.views(facts), "stages": pool_view.stage_views(facts)}
-        return _json({**served_model, "engine": facts, **machines, "rounds": rounds})
+        speedup = pool_view.describe_speedup(facts)
+        return _json({**served_model, "engine": facts, **machines, "speedup": speedup, "rounds": rounds})
 
     @cache
     def lengths() -> list[int]:

@@ -4,7 +4,9 @@ import { call, forModel } from "./api.mjs";
 import { $, download, element, fill } from "./dom.mjs";
 
 const MEANINGS = {
-  accepted: "Its accepted draft tokens, of those that the model has verified since the server started",
+  accepted: "Its accepted draft tokens, of those that the model has verified of this drafter",
+  speedup: "The estimated speed over no drafts, in the rounds that it has drafted",
+  drafter: "Its drafter's folder, and the end of that drafter's name in the handshake",
   gain: "Its speedup over the local drafter",
   share: "The part of the model that it computes",
   decode: "The estimated speed of an answer on all machines, over that on the server alone",
@@ -48,13 +50,14 @@ function roundRow(round, longest) {
 
 // `state` is the answer of `ui/state`, or null if the model is not loaded.
 export function showDashboard(state) {
-  const { engine = {}, stages = [], workers = [], rounds = [] } = state ?? {};
+  const { engine = {}, stages = [], workers = [], speedup = "", rounds = [] } = state ?? {};
   const longest = Math.max(...rounds.map(lengthOf));
   const alarms = Object.entries(engine.alarms ?? {});
   fill("alarms", alarms.map(([name, reason]) => element("p", "", element("b", "bad", name), ` ${reason}`)));
   $("raised").hidden = !alarms.length;
   fill("stages", stages.map(stageRow));
   $("pipeline").hidden = !stages.length;
+  Object.assign($("speedup"), { textContent: speedup, hidden: !speedup });
   fill("workers", state ? workers.map(workerRow) : ["The model is not loaded."]);
   fill("rounds", rounds.map((round) => roundRow(round, longest)));
   $("trace").disabled = !state;

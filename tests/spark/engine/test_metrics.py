@@ -162,7 +162,7 @@ def test_takeovers_and_recoveries_are_published_once() -> None:
 
 
 def test_version_names_every_worker() -> None:
-    engine = SimpleNamespace(link=DraftPool([]), core=SimpleNamespace(max_context=8), on_delivered=[])
+    engine = SimpleNamespace(link=DraftPool([]), core=SimpleNamespace(max_context=8, drafter=None), on_delivered=[])
     engine.on_hang = []
     engine.outage = None
     engine.slow_prefills = []
@@ -171,6 +171,7 @@ def test_version_names_every_worker() -> None:
     engine.metrics.alarms.set("pool_degraded", "why")
     unknown = {"wire_version": None, "slots": None, "epoch": None, "place": "remote", "is_used": True, "note": None}
     unknown |= {"round_trip_ms": None, "drafted": 0, "verified": 0, "accepted": 0, "gain": None, "freed_bytes": None}
+    unknown |= {"drafter": "", "decode_s": 0, "decode_without_drafts_s": 0}
     engine.link.trouble = "--workers-file x: line 2"
     facts = EngineBridge(engine, "target", {"dtype": "fp32"}).describe()  # type: ignore[arg-type]
     idle = {"running": 0, "waiting": 0, "kv_cache_usage": 0.0, "prefix_cache_hit_rate": 0.0}
@@ -178,6 +179,7 @@ def test_version_names_every_worker() -> None:
         "dtype": "fp32",
         "max_context": 8,
         "load": idle,
+        "speed_over_no_drafts": None,
         "worker": "down",
         "worker_reconnects": 0,
         "worker_error": "--workers-file x: line 2",
@@ -189,7 +191,7 @@ def test_version_names_every_worker() -> None:
     }
     engine.link = None
     facts = EngineBridge(engine, "target", {}).describe()  # type: ignore[arg-type]
-    assert facts == {"max_context": 8, "worker": "none", "load": idle}
+    assert facts == {"max_context": 8, "worker": "none", "load": idle, "speed_over_no_drafts": None}
 
 
 async def test_a_request_counts_its_wait_once_it_has_a_slot() -> None:

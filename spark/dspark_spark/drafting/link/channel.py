@@ -37,6 +37,7 @@ class Channel:
         now_ns: Callable[[], int],
         down: Callable[[str], None],
         counts: LinkCounts,
+        drafter_label: str = "",
     ) -> None:
         self.address = address
         self.connection = connection
@@ -45,7 +46,8 @@ class Channel:
         self.up = False
         self.last_error: str | None = None
         self.counts = counts
-        self.health = LinkHealth(counts.by_worker.setdefault(address, WorkerTotals(address)))
+        totals = counts.by_worker.setdefault((address, drafter_label), WorkerTotals(address, drafter=drafter_label))
+        self.health = LinkHealth(totals)
         self.journal = Journal(address, now_ns)
         self._connect = connect
         self._flows = True

@@ -20,7 +20,8 @@ class LinkCounts:
     reconnects: int = 0
     generation_bumps: int = 0
     sent_bytes: int = 0
-    by_worker: dict[str, WorkerTotals] = field(default_factory=dict)
+    by_worker: dict[tuple[str, str], WorkerTotals] = field(default_factory=dict)
+    """The totals by a worker's address and the label of its drafter."""
 
 
 @dataclass(slots=True)
@@ -36,6 +37,7 @@ class LinkHealth:
     round_trip_ms: float | None = None
 
     def status(self, state: WorkerState, leases: int, last_error: str | None) -> WorkerStatus:
+        """Return the worker's status without its totals, which `WorkerTotals.fill_in` adds when they are read."""
         totals = self.totals
         return WorkerStatus(
             totals.address,
@@ -45,7 +47,5 @@ class LinkHealth:
             *self.far_end,
             place=totals.place,
             round_trip_ms=self.round_trip_ms if self.far_end[0] else None,
-            drafted=totals.drafted,
-            verified=totals.verified,
-            accepted=totals.accepted,
+            drafter=totals.drafter,
         )

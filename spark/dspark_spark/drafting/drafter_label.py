@@ -1,0 +1,23 @@
+"""The name under which a drafter's tokens are counted, and which `dspark status` and the metrics show."""
+
+from pathlib import PurePosixPath
+
+IDENTITY_CHARACTERS = 6
+_HUB_FOLDER_PREFIX = "models--"
+_TRAINING_FOLDER = "checkpoint"
+
+
+def label_drafter(location: str, draft_identity: str) -> str:
+    """Return a label such as `my-drafter@3fa9c1`, which is the same on every host.
+
+    The end of the identity in HELLO tells apart two checkpoints that have had one path. The label has no whole path,
+    because /ready shows it without an API key.
+    """
+    path = PurePosixPath(location)
+    if hub_folder := next((part for part in path.parts if part.startswith(_HUB_FOLDER_PREFIX)), None):
+        name = hub_folder.rpartition("--")[2]
+    elif path.name == _TRAINING_FOLDER:  # every run of `dspark train` has one
+        name = path.parent.name or path.name
+    else:
+        name = path.name
+    return f"{name}@{draft_identity[-IDENTITY_CHARACTERS:]}"

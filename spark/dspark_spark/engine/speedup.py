@@ -1,0 +1,51 @@
+"""Estimates how long the tokens of each step would have taken without drafts, which gives the speedup on real traffic.
+
+Without drafts, one step gives each decoding request one token. The time of that *plain step* cannot be measured while
+drafts are in use, so it comes from the planner's curve of the forward pass (`pacing.pass_times`). Only the curve's
+shape is used: the step's own pass sets its level. So a busy machine slows both times alike.
+
+The estimate covers decoding only. It leaves out prefill, and it assumes that as many requests would run at once.
+"""
+
+from collections.abc import Mapping
+
+from dspark_spark.engine.pacing.pass_times import PassTimes
+from dspark_spark.engine.step import Step
+from dspark_spark.monitoring.decode_time import DecodeTime
+
+
+def record_decode_time(step: Step, laps: Mapping[str, float], pass_times: PassTimes, load: int) -> DecodeTime:
+    """Return the decode time of a finished step, and add each request's share to the worker that was asked for it.
+
+    `load` is the number of all decoding requests. With two request groups, the step has only half of them.
+    """
+    batch = step.batch
+    requests = len(batch.decoding)
+    batch_tokens = batch.decode_rows()
+    spent_s = sum(laps.values())
+    is_plain = not step.asked and batch_tokens == requests == load
+    if is_plain and not batch.prefilling:
+        return DecodeTime(spent_s, spent_s)
+
+    expected_pass_s = float(pass_times.curve(requests).seconds(batch_tokens))
+    pass_s = laps["verify"]
+    sample_s = laps["sample"]
+    if batch.prefilling:  # the measured times include the prompts
+        spent_s += expected_pass_s - pass_s - sample_s
+        pass_s = expected_pass_s
+        sample_s = 0.0
+    if is_plain:
+        return DecodeTime(spent_s, spent_s)
+
+    # Plain steps keep their size, so they would not pay for the new graph that may have slowed this pass.
+    slowdown = 1.0 if pass_times.size_change_s else pass_s / expected_pass_s
+    plain_step_s = slowdown * float(pass_times.curve(load).seconds(load)) + load * sample_s / batch_tokens
+    token_s = plain_step_s / load
+
+    plain_steps = 0
+    for outcome in step.outcomes[:requests]:  # any further outcomes end a prefill
+        plain_steps += outcome.plain_steps
+        if outcome.worker is not None:
+            share = DecodeTime(spent_s / requests, outcome.plain_steps * token_s)
+            outcome.worker.decode_time = outcome.worker.decode_time.plus(share)
+    return DecodeTime(spent_s, plain_steps * token_s)
