@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from dspark.app.commands.cluster import logs
 from dspark.app.launcher import membership
 from dspark.errors import UserError
 from tests.launcher.conftest import PATIENT
@@ -14,7 +15,7 @@ from tests.launcher.simulation import simulated
 
 pytestmark = pytest.mark.system
 
-TAPS = {"/old": [0, 2], "/new": [0, 2], "/other-taps": [1, 3]}
+TAPS = {None: [0, 2], "/old": [0, 2], "/new": [0, 2], "/other-taps": [1, 3]}
 
 
 class Verifier:
@@ -29,10 +30,11 @@ class Verifier:
         host._write = self._write
         host._start = partial(self._start, host._start)
         host._look = partial(self._look, host._look)
+        host._inspect = partial(self._inspect, host._inspect)
 
     @property
     def drafter(self):
-        return json.loads(self.host.group.values("--speculative-config")[0])["model"]
+        return json.loads(self.host.group.values("--speculative-config")[0]).get("model")
 
     @property
     def lines(self):
@@ -55,12 +57,19 @@ class Verifier:
             self.host.group.end()
         return pid
 
+    async def _inspect(self, inspect, **arguments):
+        facts = await inspect(**arguments)
+        for name, asked in arguments["questions"].get("services", {}).items():
+            found = {path: {"digest": path, "directory": path, "tap_layers": TAPS[path]} for path in asked["drafters"]}
+            facts["services"][name] = facts["services"][name] | {"drafters": found}
+        return facts
+
     async def _look(self, look, **arguments):
         status, body = await look(**arguments)
         if status:
             self._read()
-            workers = [{"address": address, "state": "up"} for address in self.addresses]
-            body["engine"] |= {"workers": workers, "worker_error": self.error}
+            workers = [{"address": address, "state": "up", "last_error": None} for address in self.addresses]
+            body["engine"] |= {"workers": workers, "worker_error": self.error, "tap_layers": TAPS[self.drafter]}
         return status, body
 
 
@@ -70,13 +79,13 @@ def fields(drafter, pool="pool", join_s=600, **group):
         "secrets": {"secret_file": "secret"},
         "deadlines": PATIENT | {"join_s": join_s},
         "groups": {"main": {"ranks": ["a"], **group}},
-        "workers": {pool: {"hosts": ["b"], "drafter": drafter}},
+        "workers": {pool: {"hosts": ["b"], **({"drafter": drafter} if drafter else {})}},
     }
 
 
-async def launch(cluster, **changes):
+async def launch(cluster, drafter="/old", **changes):
     verifier = Verifier(cluster.a)
-    await cluster.launch(**fields("/old", **changes))
+    await cluster.launch(**fields(drafter, **changes))
     return verifier
 
 
@@ -107,6 +116,62 @@ async def test_a_group_restarts_after_the_drafter_of_its_launch_was_swapped_and_
     assert (await crash_group(cluster)).is_alive
     assert verifier.drafter == "/new"
     assert [line[1:] for line in verifier.lines] == [[]]
+
+
+@simulated
+async def test_the_first_named_drafter_and_the_way_back_restart_no_group(cluster):
+    verifier = await launch(cluster, None)
+    first = cluster.a.group
+    assert await cluster.apply(**fields("/new")) == ""
+    assert await cluster.begin("restart", "pool") == ""
+    assert [line[1:] for line in verifier.lines] == [["/new"]], "the running process has the usual drafter"
+    assert await cluster.apply(**fields(None)) == ""
+    assert [line[1:] for line in verifier.lines] == [[]]
+    assert first.is_alive
+
+
+@simulated
+async def test_a_group_that_has_started_for_a_named_drafter_restarts_for_the_usual_one(cluster):
+    verifier = await launch(cluster, None)
+    assert await cluster.apply(**fields("/new")) == ""
+    await crash_group(cluster)
+    assert verifier.drafter == "/new"
+    assert await cluster.apply(**fields(None)) == ""
+    assert verifier.drafter is None
+
+
+@simulated
+async def test_a_first_named_drafter_with_other_taps_replaces_the_group(cluster):
+    verifier = await launch(cluster, None)
+    assert await cluster.apply(**fields("/other-taps")) == ""
+    assert "plan: replace main (its new drafter has other taps)" in cluster.log
+    assert verifier.drafter == "/other-taps"
+
+
+@simulated
+async def test_a_canary_runs_beside_the_usual_drafter_and_is_promoted(cluster):
+    verifier = await launch(cluster, None)
+    with_canary = fields(None)
+    with_canary["workers"]["canary"] = {"hosts": ["b"], "drafter": "/new"}
+    assert await cluster.apply(**with_canary) == ""
+    second = await crash_group(cluster)
+    assert verifier.drafter is None
+    await cluster.until(lambda: len(cluster.control.status()["replicas"]["main"]["engine"].get("workers", ())) == 2)
+    assert [line[1:] for line in verifier.lines] == [[], ["/new"]]
+    workers = cluster.control.status()["replicas"]["main"]["engine"]["workers"]
+    assert [worker["pool"] for worker in workers] == ["pool", "canary"]
+    assert await cluster.apply(**fields("/new")) == ""
+    assert [line[1:] for line in verifier.lines] == [["/new"]]
+    assert second.is_alive
+
+
+@simulated
+async def test_logs_takes_the_name_of_the_cluster(cluster, capsys):
+    await launch(cluster)
+    logs(cluster.control.folder.name)
+    assert "[launcher] " in capsys.readouterr().out
+    with pytest.raises(UserError, match="no role is named other"):
+        logs("other")
 
 
 @simulated

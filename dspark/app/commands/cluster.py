@@ -331,7 +331,7 @@ def _watched(fetch_status: Callable[[], Status], as_json: bool) -> str:
 def logs(
     role: Annotated[
         str | None,
-        Argument(help="A server's port. For a cluster: a group, a pool, one role, or 'launcher'; by default all."),
+        Argument(help="A server's port, a cluster's name or file, or its group, pool, role or 'launcher'."),
     ] = None,
     follow: Annotated[bool, Option("--follow", "-f", help="Keep printing; Ctrl-C ends only the view.")] = False,
     tail: Annotated[
@@ -342,13 +342,26 @@ def logs(
 ) -> None:
     """Print the output of a background server, or of a cluster's roles."""
     server = None
+    is_port = role is not None and role.isdigit() and bool(servers.matching(role))
+    if role and cluster is None and not is_port and _names_cluster(role):
+        cluster, role = role, None
     if cluster is None:
-        is_port = role is not None and role.isdigit() and bool(servers.matching(role))
         server = _find_server(role, None if is_port else _find_cluster(None), "logs")
     if server:
         servers.show_log(server, follow=follow, last_lines=tail, previous=previous)
     else:
         _control(cluster).logs(role, follow, tail, previous)
+
+
+def _names_cluster(word: str) -> bool:
+    """Return whether the argument of `dspark logs` is a cluster. A role of the only running cluster comes first."""
+    if _find_cluster(word) is None:
+        return False
+    try:
+        default = _control(None)
+    except UserError:  # several run, or the only one is a file for Kubernetes
+        return True
+    return not (default.is_alive() and default.has_role(word))
 
 
 def stop(

@@ -15,6 +15,7 @@ from dspark.app.launcher import protocol, slurm, state, tools
 from dspark.app.launcher.cluster import Cluster
 from dspark.errors import UserError
 from dspark.reports.tables import as_columns
+from dspark_spark.monitoring import pool_view
 
 ENDED = ("stopped", "failed")
 SQUEUE_S = 2.0
@@ -83,6 +84,7 @@ class Control:
         elif alive and (why := self._find_doubt(record)):
             record |= {"state": "unknown", "why": why, "replicas": {}}
         replicas = record.setdefault("replicas", {}).values()
+        _name_pools(record["replicas"])
         well = all(one["state"] == "running" and pool_table.is_healthy(one["engine"]) for one in replicas)
         are_routed = all(seat["is_up"] for replica in replicas for seat in replica.get("seats", ()))
         are_alike = not record.get("differences") and not any(replica.get("objection") for replica in replicas)
@@ -120,6 +122,11 @@ class Control:
                 lock_file = self.folder.lock_file.resolve()
                 return process if any(Path(file.path) == lock_file for file in process.open_files()) else None
         return None
+
+    def has_role(self, name: str) -> bool:
+        """Return whether `logs` takes this name."""
+        roles: dict[str, list[str]] = self.folder.record().get("roles", {})
+        return name == state.LAUNCHER or any(name in (role, *also) for role, also in roles.items())
 
     def logs(self, role: str | None, follow: bool, last: int | None, previous: bool) -> None:
         roles: dict[str, list[str]] = self.folder.record()["roles"] | {state.LAUNCHER: []}
@@ -206,6 +213,14 @@ class Control:
         return LogView({self.folder.log(state.LAUNCHER): ""}, last)
 
 
+def _name_pools(replicas: dict[str, dict[str, Any]]) -> None:
+    """Add its `pool` to each worker that a group lists. A group knows its workers only by their addresses."""
+    pools = {replica["address"]: replica["service"] for replica in replicas.values()}
+    for replica in replicas.values():
+        for worker in replica["engine"].get("workers", ()):
+            worker["pool"] = pools.get(worker["address"], "")
+
+
 @contextmanager
 def _explain_interrupt(consequence: str) -> Iterator[None]:
     """Say what the launcher does if Ctrl-C ends this command during the block."""
@@ -242,7 +257,8 @@ def status_text(status: dict[str, Any]) -> str:
         if replica["engine"].get("workers"):
             notes.append(f"as {name} sees its pool:\n{pool_table.render(replica['engine'])}")
         else:
-            notes += [f"{name}: {line}" for line in pool_table.describe_prefills(replica["engine"])]
+            lines = [pool_view.describe_speedup(replica["engine"]), *pool_table.describe_prefills(replica["engine"])]
+            notes += [f"{name}: {line}" for line in lines if line]
     roles = [as_columns([("ROLE", "HOST", "PID", "STATE", "RESTARTS", "ADDRESS"), *rows], str.ljust)] if rows else []
     return "\n\n".join(filter(None, [head, *roles, _load_table(status["replicas"]), *notes]))
 

@@ -129,6 +129,9 @@ class KubernetesControl(Control):
         replicas = {pod["metadata"]["name"]: kubernetes_status.describe_pod(pod) for pod in pods}
         return facts | {"replicas": replicas, "healthy": facts["state"] == "running"}
 
+    def has_role(self, name: str) -> bool:
+        return any(service_of(workload.body) == name for workload in workloads.among(self._objects.find().values()))
+
     def logs(self, role: str | None, follow: bool, last: int | None, previous: bool) -> None:
         which = selector(self.folder.name)
         if role and any(pod["metadata"]["name"] == role for pod in self._objects.pods()):
