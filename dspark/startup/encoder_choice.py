@@ -15,7 +15,7 @@ from dspark.images.mmproj import Mmproj
 from dspark.images.settings import TowerSettings
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.device import RPC
-from dspark.models.engines.engine import LLAMA, ModelEngine
+from dspark.models.engines.engine import LLAMA, ModelEngine, Options, refuse_holes
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.llama_cpp import llama_install
 from dspark.startup import image_limits
@@ -160,14 +160,24 @@ def _keeps_essentials(plan: Plan, text_plan: Plan) -> bool:
     )
 
 
-def download(choice: EncoderChoice, say: Callable[[str], None]) -> EncoderChoice:
-    """Download the encoder's file. If that fails, the server takes no images."""
-    if isinstance(choice, ChosenEncoder):
-        try:
-            choice.file.download()
-        except ModelConfigError as error:
-            say(f"warning: images are refused, because the image encoder is missing: {error}")
-            return NoImageEncoder("the download of its image encoder has failed: start the server again")
+def download(choice: EncoderChoice, options: Options, say: Callable[[str], None]) -> EncoderChoice:
+    """Download the encoder's file and search it for holes. If either fails, the server takes no images.
+
+    Raises ModelConfigError for a named encoder with a hole.
+    """
+    if isinstance(choice, NoImageEncoder):
+        return choice
+    try:
+        choice.file.download()
+    except ModelConfigError as error:
+        say(f"warning: images are refused, because the image encoder is missing: {error}")
+        return NoImageEncoder("the download of its image encoder has failed: start the server again")
+    try:
+        refuse_holes(GgufSource(f"the image encoder {choice.file.path.name}", choice.file.path), options)
+    except ModelConfigError as error:
+        if choice.is_named:
+            raise
+        return _refuse(str(error), say)
     return choice
 
 

@@ -372,7 +372,7 @@ def download_files(pair: Pair, say: Say) -> Pair:
 
     If that file fails, the result has the next choice, which is neither planned nor downloaded: see `has_new_drafter`.
     """
-    pair = replace(pair, encoder=encoder_choice.download(pair.encoder, say))
+    pair = replace(pair, encoder=encoder_choice.download(pair.encoder, pair.engine.options, say))
     chosen = pair
     spec = pair.drafter.config if pair.drafter else None
     is_pending_companion = isinstance(spec, GraphSpec) and spec.is_pending_companion

@@ -138,7 +138,7 @@ def command(options: TrainOptions) -> str:
     It lists every option that affects the result, because a later release may have other defaults.
     """
     names = ["target", "device", "quantization", "initial", "initial_target", "renew_vocab", "prompts", "max_prompt"]
-    names += ["max_answer", "default_chat_template_kwargs"]
+    names += ["max_answer", "default_chat_template_kwargs", "allow_zero_weights"]
     names += ["tokens", "rows", "greedy_share", "blocks", "rounds", "learning_rate", "seed", "compact", "phrases"]
     if options.initial is None and options.initial_target is None:
         names += ["layers", "block", "rank", "draft_vocab"]

@@ -27,6 +27,7 @@ class TrainOptions:
     initial: Path | None = None
     """The checkpoint to continue from. Its shape, taps and draft vocabulary override the other options."""
     quantization: str = quantize.NONE
+    allow_zero_weights: bool = False
     initial_target: str | None = None
     """The target of that checkpoint, if it is another one (see `transfer`)."""
     compact: bool = False

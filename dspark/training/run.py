@@ -28,6 +28,7 @@ from dspark.drafters.blocks.stored_drafter import StoredDrafter, target_head
 from dspark.errors import UserError
 from dspark.hub import hub
 from dspark.models.config import ModelConfigError
+from dspark.models.engines.engine import Options, refuse_holes
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.loading import as_tensor, load_target
 from dspark.models.engines.packed import quantize
@@ -121,6 +122,7 @@ class _Run:
                 f"--target {options.target} has a Hadamard rotation, which training does not support: use its MTP "
                 "head, or train for the model that it was made from"
             )
+        refuse_holes(source, Options(allows_zero_weights=options.allow_zero_weights))
         if options.quantization != quantize.NONE and (reason := _packed_obstacle(source, options)):
             self.say(f"warning: --quantization {options.quantization} has no effect, because {reason}")
         self._initial = _initial_checkpoint(options, source)

@@ -20,6 +20,7 @@ from dspark.targets.source import locate
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.hub.other_programs import home, pulled  # noqa: F401 (a fixture)
 from tests.models.gguf_files import vocabulary_with, write_converted
+from tests.support.changed_weights import fill_with_zeros
 
 NO_DRAFTS = '{"num_speculative_tokens": 0}'
 
@@ -176,3 +177,13 @@ def test_what_takes_no_images_says_so_by_name_and_refuses_a_named_encoder(tmp_pa
             start(options.target, mmproj=wrong)
     with pytest.raises(UserError, match="leave one of them out"):
         start(options.target, mmproj=encoder, no_mmproj=True)
+
+
+@pytest.mark.usefixtures("with_libmtmd")
+def test_an_encoder_with_a_hole_encodes_no_image(tmp_path):
+    model = write_model(tmp_path / "tiny.gguf")
+    fill_with_zeros(encoder := write_mmproj(tmp_path / "mmproj.gguf"), "v.blk.0.ffn_up.weight")
+    assert "mmproj.gguf is damaged, its v.blk.0.ffn_up.weight is all zeros" in start(model).reason
+    with pytest.raises(UserError, match="is damaged"):
+        start(model, mmproj=encoder)
+    assert isinstance(start(model, allow_zero_weights=True), MtmdEncoder)

@@ -1,6 +1,7 @@
 """A target with a hole of zeros is refused on every engine, and the zeros that authors write are not."""
 
 import shutil
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -14,11 +15,13 @@ from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.engines.llama_cpp.embedding_model import EmbeddingModel
 from dspark.models.files import holes
-from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.safetensors_file import RawTensor
 from dspark.random_models import tiny_gguf
 from dspark.targets.source import open_target
+from dspark.training import run
 from tests.embeddings.models import write_bert
+from tests.support.changed_weights import fill_with_zeros
+from tests.training.tiny_run import options_for
 
 WEIGHTS = "model.safetensors"
 ROW_BYTES = 3000
@@ -61,13 +64,6 @@ def load(path, **options):
     return model_setup.open_engine(ModelOptions(str(path), threads=1, **options)).load(32)
 
 
-def punch(path, tensor_name):
-    tensor = GgufContainer(path).tensors[tensor_name]
-    with path.open("r+b") as file:
-        file.seek(tensor.data_offset)
-        file.write(bytes(tensor.n_bytes))
-
-
 @pytest.mark.parametrize("engine", ["packed", "torch"])
 @pytest.mark.parametrize("name", ["model.layers.1.mlp.up_proj.weight", "model.norm.weight"])
 def test_a_checkpoint_with_a_hole_needs_the_option(packed_pair, tmp_path, engine, name):
@@ -94,14 +90,14 @@ def test_a_layer_that_is_switched_off_and_a_tensor_that_is_never_read_pass(packe
 def test_llama_cpp_refuses_a_gguf_that_got_its_hole_after_a_first_start(tmp_path):
     tiny_gguf.write_gguf(path := tmp_path / "model.gguf", "gemma2")
     assert load(path, engine="llama.cpp")
-    punch(path, "blk.0.ffn_up.weight")
+    fill_with_zeros(path, "blk.0.ffn_up.weight")
     with pytest.raises(ModelConfigError, match=r"blk\.0\.ffn_up\.weight is all zeros"):
         load(path, engine="llama.cpp")
 
 
 @pytest.mark.usefixtures("with_llama_cpp")
 def test_an_embedding_model_with_a_hole_is_refused(tmp_path):
-    punch(path := write_bert(tmp_path / "bert.gguf"), "blk.0.ffn_up.weight")
+    fill_with_zeros(path := write_bert(tmp_path / "bert.gguf"), "blk.0.ffn_up.weight")
     with pytest.raises(ModelConfigError, match="is damaged"):
         EmbeddingModel(open_target(str(path)), Options(threads=1), 64).load()
 
@@ -111,3 +107,12 @@ def test_only_the_first_start_searches(packed_pair, tmp_path, monkeypatch):
     assert open_target(str(folder)).find_hole() == ""
     monkeypatch.delattr(holes, "find_in_checkpoint")
     assert open_target(str(folder)).find_hole() == ""
+
+
+def test_no_drafter_is_trained_for_a_target_with_a_hole(packed_pair, tmp_path):
+    folder = with_zeros(packed_pair.target, tmp_path / "mine", "model.layers.1.mlp.up_proj.weight")
+    options = options_for(folder, tmp_path / "run")
+    with pytest.raises(ModelConfigError, match="is damaged"):
+        run.train(options)
+    assert not options.output.exists()
+    assert run._Run(replace(options, allow_zero_weights=True))

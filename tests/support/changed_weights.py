@@ -2,6 +2,7 @@
 
 import os
 
+from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.weight_digests import END_BYTES
 from dspark.random_models.tiny_pair import write_target
 
@@ -21,3 +22,10 @@ def change_one_weight(model):
         opened.seek(-1, os.SEEK_CUR)
         opened.write(bytes([lowest_byte ^ 1]))
     os.utime(file, ns=(stat.st_atime_ns, stat.st_mtime_ns))
+
+
+def fill_with_zeros(path, tensor_name):
+    tensor = GgufContainer(path).tensors[tensor_name]
+    with path.open("r+b") as file:
+        file.seek(tensor.data_offset)
+        file.write(bytes(tensor.n_bytes))

@@ -8,7 +8,7 @@ import typer
 
 from dspark.app import console
 from dspark.app.options import binding
-from dspark.app.options.common import Device, Quantization, Target, Threads, json_text
+from dspark.app.options.common import AllowZeroWeights, Device, Quantization, Target, Threads, json_text
 from dspark.app.serving import standalone
 from dspark.process import device_health
 
@@ -129,6 +129,7 @@ class Training:
         typer.Option(help="Export the checkpoint too: to a new NAME.gguf for llama.cpp, or a new directory for vLLM."),
     ] = None
     quantization: Quantization = "none"
+    allow_zero_weights: AllowZeroWeights = False
     seed: Annotated[int, typer.Option(help="The seed of the corpus and of the training.")] = 1
     threads: Threads = None
 
@@ -175,6 +176,7 @@ def train(
         compact=training.compact,
         export=training.export,
         quantization=training.quantization,
+        allow_zero_weights=training.allow_zero_weights,
         seed=training.seed,
     )
     run.train(options)

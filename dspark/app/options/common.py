@@ -182,6 +182,13 @@ Dtype = Annotated[
         "'bf16' convert the weights. 'auto' takes the fastest.",
     ),
 ]
+AllowZeroWeights = Annotated[
+    bool,
+    typer.Option(
+        "--allow-zero-weights",
+        help="Accept a target whose weights are partly zeros, which otherwise counts as an interrupted copy.",
+    ),
+]
 Quantization = Annotated[
     str,
     typer.Option(

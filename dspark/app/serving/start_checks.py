@@ -26,7 +26,7 @@ def check(pair: Pair, place: RankPlacement, model: ModelOptions, options: Verifi
 
     check_device(model.device)
     pair.engine.check_tensors()
-    encoder_choice.download(pair.encoder, lambda line: None)
+    encoder_choice.download(pair.encoder, pair.engine.options, lambda line: None)
     if pair.drafter and pair.is_named:  # any other drafter is replaced by prompt lookup
         pair.drafter.config.download()
         if not (pair.in_process or options.names_workers):

@@ -78,13 +78,7 @@ class ModelOptions:
             "ends. Give it to both.",
         ),
     ] = False
-    allow_zero_weights: Annotated[
-        bool,
-        Option(
-            "--allow-zero-weights",
-            help="Serve a target whose weights are partly zeros, which otherwise counts as an interrupted copy.",
-        ),
-    ] = False
+    allow_zero_weights: common.AllowZeroWeights = False
     enable_prefix_caching: Annotated[
         bool, Option(help="Reuse the longest prefix of a prompt that an earlier request has computed.")
     ] = True
