@@ -1,5 +1,7 @@
 """Finds the drafter for a target, and checks that the target's engine can work with it."""
 
+import hashlib
+import json
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -12,15 +14,16 @@ from dspark.drafters.on_llama_cpp.graph import Form
 from dspark.drafters.on_llama_cpp.kind import GraphSpec
 from dspark.drafters.register import kind_of
 from dspark.images.interface import NoImageEncoder
-from dspark.models.config import ModelConfigError
+from dspark.models.config import ModelConfigError, read_json
 from dspark.models.engines.engine import LLAMA, PACKED, ModelEngine
+from dspark.models.files import kept_files
 from dspark.models.segments import FINAL_NORM
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup import drafter_choice
 from dspark.startup.described_target import DescribedTarget
 from dspark.startup.drafter_choice import ANY_COMPANION, CompanionTerms
 from dspark.startup.drafter_inputs import choose_tap_streams
-from dspark.startup.encoder_choice import EncoderChoice
+from dspark.startup.encoder_choice import ChosenEncoder, EncoderChoice
 from dspark.startup.speculative import (
     SUFFIX,
     NoDrafterError,
@@ -32,6 +35,7 @@ from dspark.startup.speculative import (
 )
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark.targets.outline import SourceOutline
+from dspark.targets.source import DirectorySource
 from dspark_proto.limits import DEPTH_MAX
 
 _COMPANION_METHODS = {Form.DSPARK: "dspark", Form.DFLASH: "dflash", Form.EAGLE: "eagle3"}
@@ -90,6 +94,16 @@ class Pair:
     def tokenizer(self) -> ChatTokenizer:
         tokenizer = self.outline.tokenizer().ending_at(self.engine.description.eos_ids)
         return tokenizer.with_system_prompt(self.target.located.modelfile.system_prompt)
+
+    def digest_other_files(self) -> dict[str, str]:
+        """Return a digest of each file beside the weights that decides the logits, by the name of its engine fact."""
+        digests = {}
+        if isinstance(source := self.engine.source, DirectorySource):
+            config = read_json(kept_files.locate(source.path) / "config.json")
+            digests["config_digest"] = hashlib.sha256(json.dumps(config, sort_keys=True).encode()).hexdigest()[:12]
+        if isinstance(self.encoder, ChosenEncoder):
+            digests["encoder_digest"] = kept_files.read_digest(self.encoder.file.path, lambda path: [path])[:12]
+        return digests
 
     def lookup_settings(self, beside_drafter: bool) -> PromptLookupSettings | None:
         """Return the settings of prompt lookup, limited to the depth that the engine can roll back."""

@@ -234,6 +234,7 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
     facts |= {
         "target_identity": target.source.identity(),
         "weights_digest": weights_digest,
+        **pair.digest_other_files(),
         "engine": target.name,
         "kernels": target.kernels,
         "torch": packages.torch_version(),
@@ -246,7 +247,7 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
         "rejection_sample_method": drafter.rejection_sample_method if drafter else None,
         "max_context": core.max_context,
     }
-    optional = {"chat_template": settings.chat_template, "suppress_tokens": model.description.suppressed_ids}
+    optional = {"chat_template": tokenizer.template_source, "suppress_tokens": model.description.suppressed_ids}
     optional["system_prompt"] = tokenizer.default_system_prompt
     facts |= {name: hashlib.sha256(repr(value).encode()).hexdigest()[:12] for name, value in optional.items() if value}
     return Spark(

@@ -1,5 +1,6 @@
 """Servers tell weights apart that differ only in the middle of a file, under the same size and time of modification."""
 
+import json
 import shutil
 import signal
 import sys
@@ -70,6 +71,14 @@ def test_other_weights_get_another_fingerprint_and_none_of_the_stored_prefixes(m
     other_fingerprint, has_hit = serve_once()
     assert other_fingerprint != fingerprint
     assert not has_hit
+
+
+def test_another_config_or_chat_template_gets_another_fingerprint(model, start):
+    other_config, other_template = (shutil.copytree(model, model.with_name(name)) for name in ("config", "template"))
+    config = json.loads((model / "config.json").read_text())
+    (other_config / "config.json").write_text(json.dumps(config | {"rms_norm_eps": 0.1}))
+    (other_template / "chat_template.jinja").write_text("{{ messages[-1].content }}")
+    assert len({complete(start(folder))["system_fingerprint"] for folder in (model, other_config, other_template)}) == 3
 
 
 def test_a_rank_does_not_start_again_on_overwritten_weights(model, start):

@@ -13,6 +13,7 @@ from dspark.app.serving import endpoints, model_setup
 from dspark.hub import model_names, ollama
 from dspark_spark.chat.conversation import Conversation
 from dspark_spark.chat.tools.template_adapter import probe_template
+from dspark_spark.http import EndpointSettings
 from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.sampling_parameters import sampling_params
 from dspark_spark.requests.tokenizer import spelled
@@ -91,3 +92,12 @@ def test_a_gateway_notices_a_new_modelfile(home):
     assert discovery.find("bot") == [before]
     shutil.copyfile(ollama.find_manifest_file("other"), ollama.find_manifest_file("bot"))
     assert discovery.find("bot") != [before]
+
+
+def test_replicas_with_different_system_prompts_differ(home):
+    create(home, "bot", system=SYSTEM)
+    create(home, "other", system="Another.")
+    bot, other = (
+        endpoints._digest_request_defaults(EndpointSettings(), resolve(name).tokenizer()) for name in ("bot", "other")
+    )
+    assert bot["template_digest"] != other["template_digest"]

@@ -187,3 +187,15 @@ def test_an_encoder_with_a_hole_encodes_no_image(tmp_path):
     with pytest.raises(UserError, match="is damaged"):
         start(model, mmproj=encoder)
     assert isinstance(start(model, allow_zero_weights=True), MtmdEncoder)
+
+
+@pytest.mark.usefixtures("with_libmtmd")
+def test_replicas_can_tell_two_encoders_apart(tmp_path):
+    options = ModelOptions(str(write_model(tmp_path / "tiny.gguf")), slots=1, max_context=256)
+
+    def digest(seed):
+        write_mmproj(tmp_path / "mmproj.gguf", seed=seed)
+        pair = model_setup.resolve(options, model_setup.describe(options), NO_DRAFTS).pair
+        return pair.digest_other_files()["encoder_digest"]
+
+    assert digest(0) == digest(0) != digest(1)

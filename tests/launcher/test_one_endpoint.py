@@ -26,6 +26,7 @@ class Machine:
     def __init__(self, host):
         self.affordable = KvSettings(65536, is_int8=False)
         self.template = "first"
+        self.file_digests = {"config_digest": "first", "encoder_digest": "first"}
         self.free_bytes = 0
         self.ucx_checks = []
         self._host = host
@@ -55,6 +56,7 @@ class Machine:
             "max_context": int(next(iter(role.values("--max-context")), settings.context_tokens)),
             "kv_cache_dtype": "int8" if settings.is_int8 else "auto",
             "template_digest": self.template,
+            **self.file_digests,
             "defaults_digest": str(role.values("--temperature")),
         }
         return pid
@@ -187,6 +189,15 @@ async def test_another_template_stops_no_launch_but_holds_back_a_replica_that_ha
     b.template = "third"
     cluster.b.group.end()
     await cluster.until(lambda: "two gets no requests, because its chat templates differ" in cluster.status_text)
+
+
+@pytest.mark.parametrize(("fact", "title"), [("config_digest", "model configs"), ("encoder_digest", "image encoders")])
+@simulated
+async def test_a_replica_that_restarts_with_another_file_of_the_model_is_held_back(cluster, machines, fact, title):
+    await cluster.launch()
+    machines[1].file_digests[fact] = "second"
+    cluster.b.group.end()
+    await cluster.until(lambda: f"two gets no requests, because its {title} differ" in cluster.status_text)
 
 
 @simulated

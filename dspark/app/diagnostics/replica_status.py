@@ -14,7 +14,13 @@ from dspark.errors import UserError
 from dspark.process import shared_files
 
 REPLICAS_FILE = "replicas.json"
-FROM_FILES = {"weights_digest": "weights", "template_digest": "chat templates", "defaults_digest": "sampling defaults"}
+FROM_FILES = {
+    "weights_digest": "weights",
+    "config_digest": "model configs",
+    "encoder_digest": "image encoders",
+    "template_digest": "chat templates",
+    "defaults_digest": "sampling defaults",
+}
 """The titles of the facts that a replica takes from the model's files."""
 _FROM_MEMORY = {"max_context": "contexts", "kv_cache_dtype": "KV cache types"}
 

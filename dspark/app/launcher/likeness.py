@@ -24,7 +24,7 @@ from typing import Any
 from dspark.app.launcher.cluster import SPARK, Cluster
 from dspark.app.launcher.offers import Offer
 from dspark.app.launcher.probes import UNREADABLE_KEYS
-from dspark.app.serving.common_kv import DEFAULTS_FACT, TEMPLATE_FACT, WEIGHTS_FACT
+from dspark.app.serving.common_kv import CONFIG_FACT, DEFAULTS_FACT, ENCODER_FACT, TEMPLATE_FACT, WEIGHTS_FACT
 from dspark.process.streams import escape_line
 
 Options = Mapping[str, tuple[str, ...]]
@@ -113,6 +113,18 @@ _ASPECTS = (
         setting=lambda profile: profile.offer.target,
         value=lambda profile: profile.weights_digest and profile.weights_digest[-12:],
         remedy="give all hosts the same files, and then `dspark restart` each group",
+    ),
+    _Aspect(
+        "model configs",
+        setting=lambda profile: profile.offer.target,
+        value=lambda profile: profile.facts.get(CONFIG_FACT),
+        remedy="give all hosts the same config.json, and then `dspark restart` each group",
+    ),
+    _Aspect(
+        "image encoders",
+        setting=lambda profile: (profile.offer.target, profile.options.get("--mmproj")),
+        value=lambda profile: profile.facts.get(ENCODER_FACT),
+        remedy="give all hosts the same mmproj file, and then `dspark restart` each group",
     ),
     _Aspect(
         "API keys",

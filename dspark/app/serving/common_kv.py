@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 VARIABLE = "DSPARK_COMMON_KV_CACHE"
 WEIGHTS_FACT = "weights_digest"
 """The field of a verifier's /ready with the digest of every byte of its weights."""
+CONFIG_FACT = "config_digest"
+ENCODER_FACT = "encoder_digest"
 TEMPLATE_FACT = "template_digest"
 DEFAULTS_FACT = "defaults_digest"
 PEER_TIMEOUT_S = 2.0

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from dspark.models.files.gguf_container import GgufContainer
+    from dspark.models.text.tokenizer import ChatTokenizer
     from dspark.targets.outline import SourceOutline
     from dspark_proto.transports import TlsFiles
     from dspark_spark.build import Spark
@@ -291,10 +292,13 @@ def with_model_names(settings: EndpointSettings, endpoint: Endpoint, served_name
     return replace(settings, model_spellings=list_spellings(served_name))
 
 
-def _digest_request_defaults(settings: EndpointSettings, template: str) -> dict[str, object]:
+def _digest_request_defaults(settings: EndpointSettings, tokenizer: ChatTokenizer) -> dict[str, object]:
     """Return the facts by which the replicas of an endpoint are compared. /ready needs no key, so they are digests."""
+    template = [tokenizer.template_source, json.loads(settings.default_chat_template_kwargs)]
+    if tokenizer.default_system_prompt:
+        template.append(tokenizer.default_system_prompt)
     values = {
-        common_kv.TEMPLATE_FACT: [template, json.loads(settings.default_chat_template_kwargs)],
+        common_kv.TEMPLATE_FACT: template,
         common_kv.DEFAULTS_FACT: [
             {name: one if isinstance(one, tuple) else float(one) for name, one in settings.defaults.changed().items()},
             settings.reasoning_budget,
@@ -328,7 +332,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
     )
     settings = with_model_names(replace(settings, chat_advice=advice), endpoint, name)
     settings = replace(settings, slots=spark.engine.settings.slots)
-    digests = _digest_request_defaults(settings, spark.tokenizer.template_source)
+    digests = _digest_request_defaults(settings, spark.tokenizer)
     facts = ChainMap(spark.group_facts, spark.facts, digests)  # the first two follow the target
     bridge = EngineBridge(spark.engine, name, facts)
     endpoint = replace(endpoint, on_drain=bridge.begin_drain)
