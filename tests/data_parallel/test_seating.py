@@ -17,13 +17,15 @@ def test_a_restarted_replica_with_other_weights_waits_until_the_old_ones_are_gon
     assert router.seats == {0: "new"}
 
 
-def test_a_replica_that_never_reports_its_weights_is_seated_in_the_end(monkeypatch):
+def test_a_replica_that_is_slow_to_report_its_weights_is_seated_only_after_that(monkeypatch):
     def refuse(url):
         raise UserError("timed out")
 
     monkeypatch.setattr(seating.pool_table, "fetch", refuse)
     router = seating.Seating()
-    for _ in range(seating.MAX_FETCH_ATTEMPTS):
-        assert not router.seats
+    for _ in range(10):
         router.update({(0, 100): "silent"})
+    assert not router.seats
+    monkeypatch.setattr(seating.pool_table, "fetch", lambda url: {"weights_digest": url})
+    router.update({(0, 100): "silent"})
     assert router.seats == {0: "silent"}

@@ -1,12 +1,12 @@
 """Decides which ready replicas get requests.
 
-A replica that restarts loads whatever the model's files hold by then. If its weights, chat template or sampling
-defaults then differ from those of the serving replicas, one request would get two different answers. So it waits until
-none of those serves any more.
+A replica that restarts loads whatever the model's files hold by then. If they differ from those of the serving
+replicas, one request would get two different answers. So it waits until none of those serves any more.
 """
 
 import logging
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,9 +15,6 @@ from dspark.errors import UserError
 
 logger = logging.getLogger(__name__)
 
-MAX_FETCH_ATTEMPTS = 3
-"""A replica that fails to report its weights this often is seated without a comparison."""
-
 
 @dataclass(slots=True)
 class _Candidate:
@@ -25,7 +22,6 @@ class _Candidate:
 
     url: str
     facts: Mapping[str, Any] | None = None
-    failed_fetches: int = 0
     is_seated: bool = False
     is_reported: bool = False
 
@@ -51,7 +47,8 @@ class Seating:
         self._candidates = {key: self._candidates.get(key) or _Candidate(url) for key, url in ready_urls.items()}
         for (number, _), candidate in self._candidates.items():
             if candidate.facts is None:
-                _fetch_facts(candidate)
+                with suppress(UserError):  # the next update asks again, and a replica that hangs is restarted
+                    candidate.facts = pool_table.fetch(candidate.url)
             if candidate.facts is None or candidate.is_seated:
                 continue
             serving = [one.facts or {} for one in self._candidates.values() if one.is_seated]
@@ -67,12 +64,3 @@ class Seating:
                     number,
                     changed,
                 )
-
-
-def _fetch_facts(candidate: _Candidate) -> None:
-    try:
-        candidate.facts = pool_table.fetch(candidate.url)
-    except UserError:
-        candidate.failed_fetches += 1
-        if candidate.failed_fetches >= MAX_FETCH_ATTEMPTS:
-            candidate.facts = {}
