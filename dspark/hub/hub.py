@@ -199,9 +199,12 @@ def locate_drafter(where: str | Path, check: Check | None = None) -> Located:
 
 
 def on_disk(where: str) -> Path | None:
-    """Return a path that exists, or the GGUF that Ollama or LM Studio has under this name. Raises ModelConfigError."""
+    """Return the path that a name is, or the GGUF that Ollama or LM Studio has under it. Raises ModelConfigError.
+
+    A broken link is such a path too, so that no namesake on the hub takes its place.
+    """
     if stores.names_path(where):
-        return local_paths.find(where)
+        return local_paths.find(where) or Path(os.path.expanduser(where))
     resolved = model_names.find_outside_hub(where)
     if resolved is None:
         return None

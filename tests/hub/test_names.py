@@ -2,6 +2,7 @@
 
 import re
 import shutil
+from functools import partial
 
 import pytest
 from huggingface_hub.constants import HUGGINGFACE_CO_URL_HOME as HOME
@@ -83,6 +84,17 @@ def test_each_wrong_name_gets_its_own_cause(hub, home, monkeypatch, opened):
     for name, cause in WRONG_NAMES.items():
         with pytest.raises(ModelConfigError, match=re.escape(cause)):
             opened(name)
+
+
+@pytest.mark.parametrize("name", ["org/Tiny", "org/Tiny:Q8_0"])
+@pytest.mark.parametrize("opened", [open_target, open_outline, partial(open_outline, in_parts=True)])
+def test_a_broken_link_hides_its_namesake_on_the_hub(hub, home, monkeypatch, opened, name):
+    monkeypatch.chdir(home)
+    (home / "org").mkdir()
+    (home / name).symlink_to("unplugged")
+    with pytest.raises(ModelConfigError, match="symbolic link to unplugged"):
+        opened(name)
+    assert not hub.asked
 
 
 def test_a_folder_with_one_gguf_stands_for_it(home):
