@@ -7,6 +7,7 @@ from gguf import GGUFValueType
 
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import endpoints, model_setup
+from dspark.errors import UserError
 from dspark.targets.source import open_target
 from tests.models.gguf_files import write_gguf
 
@@ -66,9 +67,10 @@ def gguf_with(path, keys):
 def test_a_gguf(tmp_path, capsys):
     quiet = {"general.sampling.temp": 0.5, "general.sampling.mirostat": 0, "general.sampling.mirostat_tau": 5.0}
     quiet |= {"tokenizer.ggml.clean_spaces": True, "tokenizer.ggml.add_sep_token": False}
+    quiet |= {"tokenizer.ggml.normalizer.lowercase": False}
     quiet |= {"general.sampling.penalty_last_n": 64}
     loud = {"general.sampling.xtc_probability": 0.5}
-    loud |= {"tokenizer.ggml.add_space_prefix": True, "tokenizer.ggml.normalizer.lowercase": True}
+    loud |= {"tokenizer.ggml.add_space_prefix": True}
     loud |= {"tokenizer.chat_template.tool_use": "x", "tokenizer.ggml.fim_pre_token_id": 0}
     path = gguf_with(tmp_path / "m.gguf", quiet | loud)
     outline = model_setup.describe(ModelOptions(path, dtype="fp32")).outline
@@ -79,3 +81,14 @@ def test_a_gguf(tmp_path, capsys):
 def test_a_gguf_may_list_its_ends(tmp_path):
     source = open_target(gguf_with(tmp_path / "m.gguf", {"tokenizer.ggml.eos_token_ids": [257, 270]}))
     assert 270 in source.tokenizer().eos_ids
+
+
+def test_a_gguf_whose_text_would_be_split_wrongly_is_refused(tmp_path):
+    lowercase = gguf_with(tmp_path / "lowercase.gguf", {"tokenizer.ggml.normalizer.lowercase": True})
+    write_gguf(tmp_path / "old.gguf", lambda file: file.kv_data[0].pop("tokenizer.ggml.pre"))
+    for path, flaw in (
+        (lowercase, "sets tokenizer.ggml.normalizer"),
+        (tmp_path / "old.gguf", "lacks tokenizer.ggml.pre"),
+    ):
+        with pytest.raises(UserError, match=flaw):
+            model_setup.describe(ModelOptions(str(path)))

@@ -38,10 +38,10 @@ def choose(source: TargetSource, options: Options) -> ModelEngine:
         raise _refuse_embedding_model(source, options)
     if options.pooling and source.path.is_dir():
         raise ModelConfigError(f"--pooling needs an embedding model in GGUF, and {source.path} is none: name its GGUF")
-    if options.role == "verifier" and options.engine != LLAMA and _lacks_pre_tokenizer(source):
+    if options.role == "verifier" and options.engine != LLAMA and (flaw := _describe_unknown_splitting(source)):
         raise ModelConfigError(
-            f"{source.path} lacks tokenizer.ggml.pre, so its text may be split otherwise than in its training: "
-            f"take a newer GGUF of the model, or take that risk with --engine {LLAMA}"
+            f"{source.path} {flaw}, so its text may be split otherwise than in its training: "
+            f"take another GGUF of the model, or take that risk with --engine {LLAMA}"
         )
     if options.role == "draft model" and source.path.is_dir():  # such as the sibling that dspark has chosen
         options = _without_llama(options, source.name)
@@ -175,15 +175,20 @@ def _explain_other_purpose(source: TargetSource, pooling: str | None = None) -> 
     return None
 
 
-def _lacks_pre_tokenizer(source: TargetSource) -> bool:
-    """Return whether a GGUF's byte-level BPE names no rules for splitting words, which llama.cpp would guess."""
+def _describe_unknown_splitting(source: TargetSource) -> str | None:
+    """Return why a GGUF's byte-level BPE would split text by guessed or incomplete rules, or None."""
     from dspark.models.files.gguf_target import GgufSource
 
     with suppress(ModelConfigError):  # the engines explain an unreadable file
-        if isinstance(source, GgufSource):
-            read_value = source.file.container.optional
-            return read_value("tokenizer.ggml.model", "") == "gpt2" and not read_value("tokenizer.ggml.pre", "")
-    return False
+        if (
+            isinstance(source, GgufSource)
+            and (file := source.file.container).optional("tokenizer.ggml.model", "") == "gpt2"
+        ):
+            if not file.optional("tokenizer.ggml.pre", ""):
+                return "lacks tokenizer.ggml.pre"
+            if key := next(filter(file.required, file.keys_under("tokenizer.ggml.normalizer.")), None):
+                return f"sets {key}, which dspark does not apply"
+    return None
 
 
 def is_servable_embedding_model(source: TargetSource, pooling: str | None = None) -> bool:
