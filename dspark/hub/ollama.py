@@ -153,7 +153,8 @@ def _read_desktop_setting() -> list[str]:
         return []
     import sqlite3
 
-    with suppress(sqlite3.Error), closing(sqlite3.connect(f"{database.as_uri()}?mode=ro", 0.2, uri=True)) as settings:
+    read_only = f"{database.as_uri()}?mode=ro"
+    with suppress(sqlite3.Error), closing(sqlite3.connect(read_only, timeout=0.2, uri=True)) as settings:
         return [str(folder) for (folder,) in settings.execute("SELECT models FROM settings") if folder]
     return []
 

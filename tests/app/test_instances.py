@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from dspark import system
 from dspark.app.cli import app
 from dspark.app.commands import chatting, cluster
-from dspark.app.instances import control, lifetime, loaded_model, registry, served_models, unloading
+from dspark.app.instances import control, lifetime, loaded_model, recorded_keys, registry, served_models
 from dspark.app.instances.log_view import LogView
 from dspark.app.options.settings import Http
 from dspark.app.serving import endpoints
@@ -110,7 +110,7 @@ def test_run_and_stop_send_the_variable_only_to_a_server_that_took_its_key_from_
     other = server(81)
     guarded = replace(other, record=replace(other.record, has_key_from_variable=True))
     assert [chatting._read_access(one, None, None).api_key for one in (guarded, other)] == [sent, None]
-    assert [unloading._read_recorded_key(one) for one in (guarded, other)] == [sent, None]
+    assert [recorded_keys.read_for_server(one) for one in (guarded, other)] == [sent, None]
     assert chatting._read_access(guarded, "typed", None).api_key == "typed"
 
 

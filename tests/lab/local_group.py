@@ -11,7 +11,7 @@ from typing import NoReturn
 
 import numpy as np
 
-from dspark.sampling.collectives import Group, Numbers
+from dspark.sampling.collectives import Group
 from dspark.sampling.dyadic import Float64s, Int64s
 
 
@@ -93,7 +93,7 @@ class _Meeting:
         self._round = 0
         self._stopped = False
 
-    def exchange(self, rank: int, call: str, values: Numbers) -> list[Numbers]:
+    def exchange[Numbers: (Int64s, Float64s)](self, rank: int, call: str, values: Numbers) -> list[Numbers]:
         """The arrays of all ranks in rank order; they are shared, so nobody may write to them."""
         with self._condition:
             mine = self._round
@@ -138,13 +138,13 @@ class _LocalRank:
     def size(self) -> int:
         return self._meeting.size
 
-    def all_gather(self, values: Numbers) -> Numbers:
+    def all_gather[Numbers: (Int64s, Float64s)](self, values: Numbers) -> Numbers:
         return np.stack(self._exchange("all_gather", values))
 
-    def broadcast(self, values: Numbers, source: int) -> Numbers:
+    def broadcast[Numbers: (Int64s, Float64s)](self, values: Numbers, source: int) -> Numbers:
         return self._exchange(f"broadcast from {source}", values)[source].copy()
 
-    def _exchange(self, call: str, values: Numbers) -> list[Numbers]:
+    def _exchange[Numbers: (Int64s, Float64s)](self, call: str, values: Numbers) -> list[Numbers]:
         if values.dtype not in (np.int64, np.float64):
             raise TypeError(f"{call} of {values.dtype}; ranks exchange int64 and float64 only")
         call = f"{call} {values.dtype}{list(values.shape)}"

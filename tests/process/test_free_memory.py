@@ -87,6 +87,7 @@ def test_the_hosts_ram_adds_nothing_to_dedicated_vram(monkeypatch, is_integrated
 def test_freed_pages_get_the_advice_that_discards_them(monkeypatch, platform, advice):
     """`tests/differential` checks that nothing relies on the content of such pages."""
     monkeypatch.setattr(system.memory, "sys", SimpleNamespace(platform=platform))
+    monkeypatch.setattr(mmap, "MADV_FREE", 5, raising=False)  # a Python built for an old Linux lacks it
     mapping = Mock()
     system.decommit(mapping, 1, 3 * mmap.PAGESIZE)
     mapping.madvise.assert_called_once_with(getattr(mmap, advice), mmap.PAGESIZE, 2 * mmap.PAGESIZE)

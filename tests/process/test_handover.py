@@ -1,5 +1,6 @@
 """A piped settings file is read once, and child processes get what their parent has read."""
 
+import inspect
 import os
 import subprocess
 import sys
@@ -137,7 +138,8 @@ def test_each_llm_gets_the_pipes_of_its_keywords_and_of_its_config(piped):
 def test_every_file_option_of_serve_is_handed_over_or_known_to_need_a_path():
     serve = typer.main.get_command(cli.app).get_command(None, "serve")
     options = serve.params
-    path_flags = {option.opts[0] for option in options if "Path" in str(serve.callback.__annotations__[option.name])}
+    declared = inspect.signature(serve.callback).parameters
+    path_flags = {option.opts[0] for option in options if "Path" in str(declared[option.name].annotation)}
     json_flags = {option.opts[0] for option in options if getattr(option.callback, "__name__", "") == "json_text"}
     folders = {"--prefix-cache-dir", "--answers-folder", "--background-folder", "--models-dir"}
     opened_by_libraries = {"--mmproj", "--tls-ca", "--tls-certificate", "--tls-key"}

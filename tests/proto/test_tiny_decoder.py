@@ -57,7 +57,7 @@ def test_it_imports_nothing_of_the_package() -> None:
     imported |= {
         name.name for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Import) for name in node.names
     }
-    assert imported == {"__future__", "itertools", "plain_codec", "struct", "typing", "xxhash"}
+    assert imported == {"itertools", "plain_codec", "struct", "typing", "xxhash"}
 
 
 @pytest.mark.parametrize("vector", FRAMES, ids=lambda vector: vector["id"])

@@ -295,6 +295,6 @@ def test_a_ucx_that_is_too_old_is_named_and_the_package_is_not_blamed(library, m
     assert "pip install" in library._why_not(ImportError("no module"))
     monkeypatch.setattr(library, "_loaded_version", lambda file: (1, 13, 1))
     said = library._why_not(ImportError("undefined symbol"))
-    assert f"{library.loaded_file()} is UCX 1.13.1, and ucxx needs 1.19 or newer" in said
+    assert f"{library.loaded_file()} is UCX 1.13.1, and ucxx needs 1.20 or newer" in said
     assert "pip install" not in said
     assert sys.modules["ucxx"].__ucx_min_version__ == "{}.{}.0".format(*library.OLDEST)

@@ -11,7 +11,7 @@ _asked = []
 
 def need_ucxx():
     if importlib.util.find_spec("ucxx") is None:
-        pytest.skip("ucxx is not installed: pip install 'ucxx-cu13>=0.52,<1'")
+        pytest.skip("ucxx is not installed: pip install 'ucxx-cu13>=0.53,<1'")
     if "UCX_TLS" not in os.environ:
         os.environ.update(UCX_TLS="tcp,self", UCX_NET_DEVICES="lo")
     _asked.append(True)

@@ -22,7 +22,7 @@ from .base import TransportError
 
 logger = logging.getLogger(__name__)
 
-OLDEST: Final = (1, 19)
+OLDEST: Final = (1, 20)
 """The oldest release of UCX that ``ucxx`` runs on."""
 
 
@@ -45,7 +45,7 @@ def _why_not(error: Exception) -> str:
             f"ucx: {file} is UCX {'.'.join(map(str, version))}, and ucxx needs {OLDEST[0]}.{OLDEST[1]} or newer: "
             "put such a one first in LD_LIBRARY_PATH"
         )
-    return f"ucxx is not usable ({error}): pip install 'ucxx-cu13>=0.52,<1'"
+    return f"ucxx is not usable ({error}): pip install 'ucxx-cu13>=0.53,<1'"
 
 
 @contextmanager
