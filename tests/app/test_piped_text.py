@@ -41,8 +41,9 @@ def test_unicode_is_read_silently_whole_and_by_lines(encoding, line_end, monkeyp
         ("Yarın sabah İstanbul'a gideceğim, görüşürüz.", "cp1254"),
         ("Ačiū už atsakymą, atvyksiu ketvirtadienį.", "cp1257"),
         ("Paldies par atbildi, es ieradīšos ceturtdienā.", "cp1257"),
-        ("Price: £100", "cp1252"),
-        ("Total: 25 €", "cp1252"),
+        ("Hasło zostało zapisane w tym pliku. Proszę, nie mów go nikomu, są z tym śmieszne kłopoty.", "iso8859_2"),
+        ("Der Datenträger ist schreibgeschützt. Die Größe der Einträge kann nicht geändert werden.", "cp850"),
+        (RUSSIAN, "cp866"),
         (f"{SOURCE_CODE}# Проверка значения\n", "cp1251"),
         (f"{SOURCE_CODE}# Děkuji za odpověď, přijedu ve čtvrtek.\n", "cp1250"),
         (f"{SOURCE_CODE}# 检查数值\n", "gb18030"),
@@ -57,10 +58,25 @@ def test_a_code_page_is_guessed_and_named(text, encoding, capsys):
     assert "; --encoding names another" in capsys.readouterr().err
 
 
-def test_an_unrecognised_encoding_needs_the_option():
-    with pytest.raises(UserError, match="--encoding"):
-        piped_text.decode(b"x = 1\n" * 100_000 + RUSSIAN.encode("cp866"))  # its start would pass for ASCII
-    assert piped_text.decode("Köln".encode("cp850"), "cp850") == "Köln"
+@pytest.mark.parametrize("line_end", ["\n", "\r"])
+def test_a_late_line_shows_the_code_page(line_end):
+    raw = f"x = 1{line_end}".encode() * 100_000 + RUSSIAN.encode("cp866")
+    assert piped_text.decode(raw).endswith(RUSSIAN)
+
+
+@pytest.mark.parametrize(
+    ("text", "encoding"),
+    [
+        ("Price: £100", "cp1252"),
+        ("½ cup", "cp1252"),
+        ("Größe", "cp850"),
+        ("Le fichier a été créé après la vérification.", "mac_roman"),
+    ],
+)
+def test_an_ambiguous_encoding_needs_the_option(text, encoding):
+    with pytest.raises(UserError, match=r"may be in .* --encoding"):
+        piped_text.decode(text.encode(encoding))
+    assert piped_text.decode(text.encode(encoding), encoding) == text
 
 
 def test_a_cut_character_costs_only_itself(capsys):

@@ -12,6 +12,7 @@ import stat
 import sys
 import threading
 from collections.abc import Iterator
+from functools import partial
 
 from dspark.app.console import note
 from dspark.errors import UserError
@@ -20,8 +21,8 @@ MAX_INPUT_BYTES = 16 << 20
 """A bound far above any model's context, so that an endless pipe cannot fill the memory."""
 _WAIT_NOTE_AFTER_S = 3.0
 _END_OF_PIPE_TIMEOUT_S = 1.0
-_MIN_CONFIDENCE = 0.01
-"""chardet's confidence is low for short texts even when it is right. Below this, it has recognised no language."""
+_SURE_CONFIDENCE = 0.15
+"""From this confidence on, chardet has recognised a language. A few sentences reach it, but names and prices do not."""
 _UTF_16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _NOT_TEXT = "is not text: attach an image with --image or /image, and convert a PDF or Word file to text first"
 
@@ -112,19 +113,23 @@ def _is_utf8(raw: bytes) -> bool:
 
 
 def _detect_encoding(raw: bytes, source: str) -> str:
-    """Return the encoding that chardet finds. Raises UserError for a binary file, or if it is unsure."""
+    """Return the encoding that chardet finds. Raises UserError for a binary file, or an ambiguous encoding."""
     import chardet  # UTF-8 need not wait for this import
 
     # ASCII lines, as in source code, would outweigh the few lines that show the code page. UTF-16 must stay whole.
-    sample = raw if b"\0" in raw else b"\n".join(line for line in raw.split(b"\n") if not line.isascii())
-    # In the code pages of DOS and of old Macs, a lone £ or € would pass for a Greek or Hebrew letter.
-    era = chardet.EncodingEra.MODERN_WEB
-    detected = chardet.detect(sample, encoding_era=era, prefer_superset=True, max_bytes=len(sample))
+    sample = raw if b"\0" in raw else b"\n".join(line for line in raw.splitlines() if not line.isascii())
+    detect = partial(chardet.detect, sample, prefer_superset=True, max_bytes=len(sample))
+    detected = detect(encoding_era=chardet.EncodingEra.ALL)
     encoding = detected["encoding"]
     if encoding is None:
         raise UserError(f"{source} {_NOT_TEXT}")
-    if detected["confidence"] < _MIN_CONFIDENCE:
-        raise UserError(f"{source} is in an unknown encoding: name that with --encoding, or save the text as UTF-8")
+    if detected["confidence"] < _SURE_CONFIDENCE:
+        # Among all code pages, a lone £ passes for a Greek letter of DOS. Among the web's, no DOS text is read rightly.
+        web_encoding = detect(encoding_era=chardet.EncodingEra.MODERN_WEB)["encoding"] or encoding
+        if sample.decode(web_encoding, "replace") != sample.decode(encoding, "replace"):
+            raise UserError(
+                f"{source} may be in {web_encoding} or {encoding}: name which with --encoding, or save it as UTF-8"
+            )
     if not encoding.lower().startswith("utf") and b"\0" not in raw:  # with a NUL, `decode` refuses it
         note(f"{source} is not UTF-8, so it is read as {encoding}; --encoding names another encoding")
     return encoding
