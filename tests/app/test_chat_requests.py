@@ -124,7 +124,7 @@ def sources():
         ("--file=src/a.py src/lib", "src/lib is a folder"),
         ("--file src/a.py model src/z.py", "would not be attached"),
         ("--file src/a.py typo.py src/z.py", "would not be attached|no file typo.py"),
-        ("--file src/a.py --temperature 0 name src/z.py", "src/z.py would not be attached"),
+        ("--file src/a.py --temperature 0 name src/z.py", "src/z.py would not be attached|no file name"),
         ("--image src/a.py src/z.py", "is not a PNG"),
     ],
 )
@@ -158,6 +158,8 @@ def test_pipes_network_paths_and_any_names_are_attached(server, sources):
         (["Compare these.", "--file", "src/a.py", "typo.py"], "there is no file typo.py"),
         (["Compare these.", "--file", "src/a.py", "docs/*.md"], "there is no file docs/*.md"),
         (["Compare these.", "--file", "src/a.py", "Makefil"], "there is no file Makefil"),
+        (["--file", "src/a.py", "Makefil", "Compare these."], "there is no file Makefil"),
+        (["--file", "src/a.py", "my notes.txt", "Compare these."], "there is no file my notes.txt"),
         (["--file", "src/a.py", "typo.py"], "there is no file typo.py"),
         (["--file", "src/a.py", "../typo", "Why?"], "there is no file ../typo"),
         (["请看图片.png里的字"], "the image 图片.png would not be sent"),

@@ -62,6 +62,9 @@ def _guess_intended_paths(question_words: Sequence[str], later_words: Set[str]) 
     # If the question stands before the option, what follows is hardly more of it, whatever it looks like.
     if len(following_words) < len(question_words):
         return following_words
+    # The same goes for what stands between the files and a question in quotes.
+    if following_words and re.search(r"\s", following_words[-1]):
+        return following_words[:-1]
     return list(takewhile(_FILE_NAME.fullmatch, following_words))
 
 
