@@ -44,6 +44,7 @@ def is_valid(schema, value, **options):
         ({"type": "object", "dependencies": {"a": ["b"], "c": {"required": ["a"]}}}, {"b": 1}, {"c": 1}),
         ({"$ref": "#/a", "a": {"patternProperties": {"x": {}}}, "unevaluatedProperties": False}, {"x": 1}, {"y": 1}),
         ({"properties": {"a": {}}, "additionalProperties": {}, "propertyNames": {"maxLength": 1}}, {"b": 1}, {"bb": 1}),
+        ({"items": [TEXT], "unevaluatedItems": False}, ["a"], ["a", "b"]),
         ({"type": "object", "minProperties": 2}, {"a": 1, "b": 1}, {"a": 1}),
         (WHOLE | {"multipleOf": 2, "minimum": 2**63}, 2**64 + 2, 2**64 + 1),
     ],

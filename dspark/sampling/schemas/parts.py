@@ -166,7 +166,9 @@ def _modernize(schema: dict[str, Any]) -> dict[str, Any]:
     if isinstance(schema.get("type"), str):
         modern["type"] = [schema["type"]]
     if isinstance(schema.get("items"), list):
-        modern |= {"prefixItems": schema["items"], "items": schema.get("additionalItems", True)}
+        modern["prefixItems"] = modern.pop("items")
+        if "additionalItems" in schema:  # even `items: true` would leave nothing for `unevaluatedItems`
+            modern["items"] = schema["additionalItems"]
     for bound, exclusive in (("minimum", "exclusiveMinimum"), ("maximum", "exclusiveMaximum")):
         if isinstance(schema.get(exclusive), bool) and modern.pop(exclusive) and bound in schema:
             modern[exclusive] = modern.pop(bound)
