@@ -21,10 +21,13 @@ Neutral = tuple[object, ...]
 _EMPTY: Neutral = ([], {}, "")
 _MEDIA_FIELDS = ("images", "image_data", "audio_data", "video_data", "multi_modal_data")
 """Where Ollama, SGLang and vLLM take media beside a prompt."""
+_PARAMETER_OBJECTS = ("options", "sampling_params", "parameters", "generationConfig", "generation_config", "extra_body")
+"""Where Ollama, SGLang, TGI and Gemini take sampling parameters. `extra_body` is a keyword of Python clients."""
 
 _UNSUPPORTED_EVERYWHERE: dict[str, Neutral] = {
     # vLLM: sampling
     "length_penalty": (1,),
+    "repetition_detection": (),
     "logits_processors": ([],),
     "use_beam_search": (False,),
     # Grammars of other backends, and under the names of SGLang and llama.cpp
@@ -72,6 +75,7 @@ _UNSUPPORTED_SAMPLERS: dict[str, Neutral] = {
     **dict.fromkeys(("epsilon_cutoff", "eta_cutoff", "penalty_alpha", "no_repeat_ngram_size"), (0,)),
     **dict.fromkeys(("num_beams", "guidance_scale", "encoder_repetition_penalty"), (1,)),
     **dict.fromkeys(("banned_strings", "banned_tokens", "custom_token_bans", "custom_logit_processor"), _EMPTY),
+    "stop_regex": _EMPTY,
     "dynamic_temperature": (False,),
     "adaptive_target": (-1, -0.01),
     "min_keep": (0, 1),
@@ -82,6 +86,8 @@ _OTHER_NAMES = {
     **dict.fromkeys(("max_output_tokens", "max_new_tokens", "max_tokens_to_sample", "num_predict"), "max_tokens"),
     **dict.fromkeys(("stop_sequences", "stopping_strings"), "stop"),
     **dict.fromkeys(("random_seed", "sampling_seed"), "seed"),
+    **dict.fromkeys(("ban_eos_token", "ignore_eos_token"), "ignore_eos"),
+    "no_stop_trim": "include_stop_str_in_output",
     "min_new_tokens": "min_tokens",
     "rep_pen": "repetition_penalty",
 }
@@ -92,8 +98,8 @@ _OF_ANY_API: dict[str, Neutral] = {
     **dict.fromkeys(("messages", "prompt", "input", "system", "instructions", "documents"), _EMPTY),
     **dict.fromkeys(("suffix", "input_prefix", "input_suffix", "input_extra"), _EMPTY),
     **dict.fromkeys(("previous_response_id", "conversation", "thread"), ()),
-    # Tools, the format, and Ollama's object of sampling parameters
-    **dict.fromkeys(("tools", "functions", "text", "output_config", "output_format", "format", "options"), _EMPTY),
+    # Tools and the format
+    **dict.fromkeys(("tools", "functions", "text", "output_config", "output_format", "format"), _EMPTY),
     "tool_choice": ("none", "auto"),
     # Choices and their logprobs
     **dict.fromkeys(("n", "n_cmpl", "best_of"), (1,)),
@@ -101,6 +107,7 @@ _OF_ANY_API: dict[str, Neutral] = {
     **dict.fromkeys(("logprobs", "echo"), (False,)),
     "prompt_logprobs": (),
     # Others
+    **dict.fromkeys(_PARAMETER_OBJECTS, _EMPTY),
     "truncation": ("disabled",),
     "lora": ([],),
     "moderation": (),
@@ -108,6 +115,7 @@ _OF_ANY_API: dict[str, Neutral] = {
     **dict.fromkeys(_OTHER_NAMES, ()),
     **dict.fromkeys(("num_predict", "random_seed", "sampling_seed"), (-1,)),
     **dict.fromkeys(("stop_sequences", "stopping_strings"), ([],)),
+    **dict.fromkeys(("ban_eos_token", "ignore_eos_token", "no_stop_trim"), (False,)),
     "min_new_tokens": (0,),
     "rep_pen": (1,),
 }
@@ -160,7 +168,7 @@ _REMEDIES = {
     **dict.fromkeys(("text", "output_config", "output_format", "format"), "ask for a format with response_format"),
     **dict.fromkeys(("lora", "lora_path"), "merge the adapter into the model, and serve that"),
     **dict.fromkeys(_EMBEDDING_PREFIXES, "begin each text with the prefix that the model's card names"),
-    "options": "give each of them as a field of its own, such as temperature",
+    **dict.fromkeys(_PARAMETER_OBJECTS, "give each of them as a field of its own, such as temperature"),
     "mcp_servers": "call the MCP servers from the client, and list their functions in tools",
     "compaction": "ask the model for a summary in a message",
     "output_dimension": "this route calls it dimensions",

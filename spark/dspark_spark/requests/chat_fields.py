@@ -67,6 +67,7 @@ class Tool(StrictModel):
     type: ToolType = "function"
     function: Function | None = optional("an object with name, description and parameters")
     custom: CustomTool | None = optional("an object with name, description and format")
+    parameters: Absent = optional("null, and send the schema within function")
 
 
 class ToolMode(StrictModel):

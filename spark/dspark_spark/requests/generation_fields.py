@@ -123,6 +123,7 @@ class Structure(StrictModel):
     choice: _Choices = None
     grammar: _Grammar = None
     whitespace_pattern: _Regex = None
+    disable_additional_properties: Literal[False] | None = optional("false, and set additionalProperties in the schema")
     structural_tag: Absent = optional("null, since structural tags are not supported")
 
 
@@ -245,13 +246,15 @@ class GenerationFields(LlamaCppFields):
         """The same for the prompt's tokens."""
         return None
 
-    def answer_format(self) -> AnswerFormat:
-        given = self.response_format or ResponseFormat(type="text")
-        if given.bare_schema and given.json_schema is None and given.type != "text":
-            return AnswerFormat("response_format.schema", "json_schema", given.bare_schema)
-        path = "response_format.json_schema.schema" if given.type == "json_schema" else "response_format"
+    def answer_formats(self) -> list[AnswerFormat]:
+        """Return each format that the request names. An API may have a field of its own beside `response_format`."""
+        if (given := self.response_format) is None:
+            return []
         named = given.json_schema or NamedSchema()
-        return AnswerFormat(path, given.type, named.json_schema, bool(named.strict))
+        if given.bare_schema and named.json_schema is None:
+            return [AnswerFormat("response_format.schema", given.type, given.bare_schema, bool(named.strict))]
+        path = "response_format.json_schema.schema" if given.type == "json_schema" else "response_format"
+        return [AnswerFormat(path, given.type, named.json_schema, bool(named.strict))]
 
 
 class ChoiceFields(GenerationFields):

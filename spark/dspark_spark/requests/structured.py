@@ -44,11 +44,17 @@ def constraint_of(fields: GenerationFields) -> Constraint | None:
 def _constraints(fields: GenerationFields) -> Iterator[Constraint]:
     structure = fields.structured_outputs or Structure()
     whitespace = structure.whitespace_pattern or fields.guided_whitespace_pattern
-    param, kind, schema, strict = fields.answer_format()
-    if kind == "json_schema" and schema is None:
-        raise bad_request(f"{param}: missing; give a JSON schema", param, "missing_parameter")
+
+    def of_schema(path: str, schema: dict[str, Any], strict: bool = False) -> Constraint:
+        named = Schema(path, schema_text(schema), strict, whitespace=whitespace)
+        return Constraint(path, GrammarSpec("lark", "start: schema_0", schemas=(named,)), schema)
+
+    for path, kind, schema, strict in fields.answer_formats():
+        if kind == "json_schema" and schema is None:
+            raise bad_request(f"{path}: missing; give a JSON schema", path, "missing_parameter")
+        if kind != "text":  # some servers take a schema under the type json_object
+            yield of_schema(path, ANY_OBJECT if schema is None else schema, strict)
     given: list[tuple[str, Any, object]] = [
-        (param, "json_schema", {"json_schema": schema, "json_object": ANY_OBJECT}.get(kind)),
         ("structured_outputs.json", "json_schema", structure.json_schema),
         ("structured_outputs.json_object", "json_schema", ANY_OBJECT if structure.json_object else None),
         ("guided_json", "json_schema", fields.guided_json),
@@ -58,7 +64,6 @@ def _constraints(fields: GenerationFields) -> Iterator[Constraint]:
         given.append((f"guided_{name}", name, getattr(fields, f"guided_{name}")))
     for path, language, value in given:
         if isinstance(value, dict):
-            named = Schema(path, schema_text(value), strict, whitespace=whitespace)
-            yield Constraint(path, GrammarSpec("lark", "start: schema_0", schemas=(named,)), value)
+            yield of_schema(path, value)
         elif value is not None:
             yield Constraint(path, GrammarSpec(language, value if isinstance(value, str) else json.dumps(value)))

@@ -28,11 +28,18 @@ SWITCHED_ON = {
     "lora": [{"id": 0, "scale": 1}],
     "max_new_tokens": 2,
     "options": {"temperature": 0},
+    "sampling_params": {"max_new_tokens": 1},
+    "extra_body": {"guided_choice": ["a"]},
+    "repetition_detection": {"max_pattern_size": 2},
+    "stop_regex": "a",
+    "ban_eos_token": True,
+    "no_stop_trim": True,
 }
 FRONT_END_DEFAULTS = {
     **{"typical_p": 1.0, "typ_p": 1, "mirostat": 0, "mirostat_tau": 5.0, "dynatemp_range": 0, "dynatemp_exponent": 1},
     **{"adaptive_target": -0.01, "min_keep": 0, "banned_strings": [], "grammar": "", "lora": [], "n_probs": 0},
     **{"max_tokens": 9, "max_new_tokens": 9, "stop": ["x"], "stopping_strings": ["x"], "cache_prompt": True},
+    **{"ban_eos_token": False, "extra_body": {}},
 }
 
 
@@ -141,6 +148,7 @@ def test_a_count_refuses_what_the_answer_would(endpoint):
 
 
 CALL = {"id": "1", "function": {"name": "f", "arguments": "{}"}}
+SEVEN = {"type": "json_schema", "schema": {"const": 7}}
 
 
 @pytest.mark.parametrize(
@@ -148,6 +156,14 @@ CALL = {"id": "1", "function": {"name": "f", "arguments": "{}"}}
     [
         (CHAT, {"messages": [*USER, {"role": "assistant", "content": "a", "prefix": True}]}, "messages[1].prefix"),
         (CHAT, {"tools": [{"function": {"name": "f", "input_schema": {}}}]}, "tools[0].function.input_schema"),
+        (CHAT, {"tools": [{"function": {"name": "f"}, "parameters": {}}]}, "tools[0].parameters"),
+        (
+            CHAT,
+            {"structured_outputs": {"json": {}, "disable_additional_properties": True}},
+            "structured_outputs.disable_additional_properties",
+        ),
+        (RESPONSES, {"text": {"format": SEVEN}, "response_format": SEVEN}, "text.format.schema"),
+        (MESSAGES, {"output_format": SEVEN, "response_format": SEVEN}, "output_format.schema"),
         (CHAT, {"tools": [{"type": "web_search"}]}, "tools[0].type"),
         (RESPONSES, {"input": [{"role": "assistant", "content": "", "tool_calls": [CALL]}]}, "input[0].tool_calls"),
         (RESPONSES, {"reasoning": {"enabled": False}}, "reasoning.enabled"),
@@ -162,9 +178,18 @@ def test_a_nested_field_that_would_be_lost_is_refused(endpoint, path, fields, pa
     assert refused_param(ask(endpoint, path, **fields)) == param
 
 
-def test_llama_cpps_place_for_a_schema_is_obeyed(endpoint):
+@pytest.mark.parametrize(
+    ("path", "fields"),
+    [
+        (CHAT, {"response_format": SEVEN | {"type": "json_object"}}),
+        (CHAT, {"response_format": {"type": "json_object", "json_schema": {"schema": {"const": 7}}}}),
+        (RESPONSES, {"text": {"format": SEVEN | {"type": "json_object"}}}),
+        (RESPONSES, {"text": {"format": {"type": "text"}}, "response_format": SEVEN}),
+    ],
+)
+def test_a_schema_is_obeyed_wherever_it_stands(endpoint, path, fields):
     endpoint.engine.script = [b"7", (EOS,)]
-    assert ask(endpoint, CHAT, response_format={"type": "json_object", "schema": {"const": 7}}).status_code == 200
+    assert ask(endpoint, path, **fields).status_code == 200
     allowed = endpoint.engine.requests[-1].params.grammar.allowed()
     assert (allowed[ord("7")], allowed[ord("{")]) == (True, False)
 
@@ -193,3 +218,26 @@ def test_the_model_reads_who_speaks(endpoint, path, history_field, turns, prompt
     messages = [{"role": role, "name": name, "content": text} for role, name, text in turns]
     assert ask(endpoint, path, **{history_field: messages}).status_code == 200
     assert last_prompt(endpoint) == f"{prompt}<assistant>"
+
+
+def test_a_system_message_may_last_until_the_users_next(endpoint):
+    reminder = {"role": "system", "content": "PELICAN", "clear_at": "next_user_message"}
+    ask(endpoint, MESSAGES, messages=[*USER, reminder])
+    assert "PELICAN" in last_prompt(endpoint)
+    ask(endpoint, MESSAGES, messages=[*USER, reminder, {"role": "assistant", "content": "a"}, *USER])
+    assert last_prompt(endpoint) == "<user>hi<assistant>a<user>hi<assistant>"
+
+
+def test_the_effort_of_the_last_system_message_counts():
+    changes = [{"role": "system", "output_config": {"effort": effort}} for effort in ("medium", "low")]
+    request = MessageRequest.model_validate(
+        {"messages": [*USER, *changes], "max_tokens": 9, "output_config": {"effort": "high"}}
+    )
+    assert request.as_conversation(parses_reasoning=True).effort == ("messages[2].output_config.effort", "low")
+
+
+def test_a_tools_examples_reach_the_model():
+    tool = {"name": "f", "description": "Finds.", "input_examples": [{"bird": "pelican"}]}
+    request = MessageRequest.model_validate({"messages": USER, "max_tokens": 9, "tools": [tool]})
+    [listed] = request.as_conversation(parses_reasoning=False).selection.listed
+    assert listed.description == 'Finds.\nExample input: {"bird":"pelican"}'

@@ -13,6 +13,7 @@ from dspark_spark.chat.messages import (
     REASONING_KEY,
     PlainMessage,
     arguments_of,
+    lines,
     merge_adjacent,
     plain_call,
     plain_result,
@@ -37,6 +38,7 @@ class MessageTool(StrictModel):
     name: field_types.Name | None = optional(field_types.NAMING)
     description: field_types.Text = None
     input_schema: dict[str, Any] | None = optional("the JSON schema of an object")
+    input_examples: Annotated[list[dict[str, Any]], field_types.FEW_ENOUGH] | None = optional("a list of objects")
     strict: field_types.Switch = None
     parameters: field_types.Absent = optional("null, and send the schema as input_schema")
     cache_control: object = None
@@ -81,11 +83,19 @@ _Blocks = Annotated[_BlockList, BeforeValidator(_as_blocks, json_schema_input_ty
 _BLOCKS = f"a string or a list of at most {field_types.MAX_MESSAGE_PARTS} blocks"
 
 
+class TurnConfig(StrictModel):
+    """The settings that a system message changes."""
+
+    effort: field_types.Text = None
+
+
 class Turn(chat_fields.MessageFields):
     """One message. That of the system may have settings alone, and no content."""
 
     role: Annotated[Literal["user", "assistant", "system"], Field(description='"user", "assistant" or "system"')]
     content: _Blocks | None = optional(_BLOCKS)
+    clear_at: Literal["never", "next_user_message"] | None = optional('"never" or "next_user_message"')
+    output_config: TurnConfig | None = optional("an object with an effort")
     name: field_types.Absent = optional("null, and write the name into the text")
     tool_calls: field_types.Absent = optional("null, and send each call as a block of the type tool_use")
 
@@ -157,7 +167,7 @@ class CountRequest(StrictModel):
         messages = _normalize_blocks("system", self.system, "system", later, media) if self.system else []
         new_indices = self._find_new_turns()
         # Messages of one role that follow each other are one turn in this API.
-        for _, run in groupby(enumerate(self.messages), lambda numbered: numbered[1].role):
+        for _, run in groupby(enumerate(self._clear_expired_text()), lambda numbered: numbered[1].role):
             parts = []
             for index, turn in run:
                 parts += _normalize_turn(turn, index, later, media.for_message(is_new=index in new_indices))
@@ -173,8 +183,8 @@ class CountRequest(StrictModel):
         enable_reasoning = None if self.thinking is None else self.thinking.type != "disabled"
         continues = messages[-1]["role"] == "assistant" and "tool_calls" not in messages[-1]
         answer = self.requested_format()[1]
-        effort = self.output_config.effort if self.output_config else None
-        requested = {"thinking": enable_reasoning and not parses_reasoning, "output_config.effort": effort}
+        effort_path, effort = self._find_effort()
+        requested = {"thinking": enable_reasoning and not parses_reasoning, effort_path: effort}
         return Conversation(
             messages,
             toolbox.select(_MODES[choice.type], [choice.name] if choice.type == "tool" else None, parallel),
@@ -184,9 +194,26 @@ class CountRequest(StrictModel):
             enable_reasoning=enable_reasoning,
             answer_schema=answer.json_schema if answer else None,
             ignored_fields=[*toolbox.ignored_fields, *(path for path, value in requested.items() if value)],
-            effort=("output_config.effort", effort),
+            effort=(effort_path, effort),
             image_parts=media.images,
         )
+
+    def _clear_expired_text(self) -> list[Turn]:
+        """Return the turns, without the text of those that are shown only until the user's next message."""
+        turns = list(self.messages)
+        newest_user_index = max((index for index, turn in enumerate(turns) if turn.role == "user"), default=0)
+        for index, turn in enumerate(turns[:newest_user_index]):
+            if turn.role == "system" and turn.clear_at == "next_user_message":
+                blocks = [block for block in turn.content or () if block.type != "text"]
+                turns[index] = turn.model_copy(update={"content": blocks})
+        return turns
+
+    def _find_effort(self) -> tuple[str, str | None]:
+        """Return the path and the value of the reasoning effort. The last one in a message overrides the request's."""
+        for index, turn in reversed(list(enumerate(self.messages))):
+            if turn.output_config and turn.output_config.effort:
+                return f"messages[{index}].output_config.effort", turn.output_config.effort
+        return "output_config.effort", self.output_config.effort if self.output_config else None
 
     def _find_withdrawn_tools(self) -> set[str | None]:
         """Return the names of the tools whose last change in the conversation is a `tool_removal`."""
@@ -226,19 +253,19 @@ class MessageRequest(CountRequest, generation_fields.GenerationFields):
         given = super().reasoning_token_limit()
         return self.thinking.budget_tokens if given is None and self.thinking else given
 
-    def answer_format(self) -> generation_fields.AnswerFormat:
+    def answer_formats(self) -> list[generation_fields.AnswerFormat]:
+        formats = super().answer_formats()
         path, given = self.requested_format()
-        return (
-            super().answer_format()
-            if given is None
-            else generation_fields.AnswerFormat(path, given.type, given.json_schema)
-        )
+        if given:
+            formats.append(generation_fields.AnswerFormat(path, given.type, given.json_schema))
+        return formats
 
 
 def _add_tool(toolbox: Toolbox, tool: MessageTool, path: str) -> None:
     if tool.type in (None, "custom"):
         name = require_field(tool.name, f"{path}.name")
-        text = tool.description or ""
+        examples = [f"Example input: {field_types.as_text(example)}" for example in tool.input_examples or ()]
+        text = lines([tool.description, *examples])
         toolbox.tools.append(ToolDefinition(name, text, tool.input_schema, bool(tool.strict), path, "input_schema"))
     elif tool.type == "function":
         raise bad_request(f"{path}.type: remove it, and give the tool as name and input_schema", f"{path}.type")

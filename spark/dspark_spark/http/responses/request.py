@@ -172,11 +172,12 @@ class ResponseRequest(generation_fields.GenerationFields):
     def top_count(self) -> int | None:
         return (self.top_logprobs or 0) if self.top_logprobs or _LOGPROBS in (self.include or ()) else None
 
-    def answer_format(self) -> generation_fields.AnswerFormat:
-        if self.text is None or self.text.format is None:
-            return super().answer_format()
-        given = self.text.format
-        return generation_fields.AnswerFormat("text.format.schema", given.type, given.json_schema, bool(given.strict))
+    def answer_formats(self) -> list[generation_fields.AnswerFormat]:
+        formats = super().answer_formats()
+        if self.text and (given := self.text.format):
+            path = "text.format.schema"
+            formats.append(generation_fields.AnswerFormat(path, given.type, given.json_schema, bool(given.strict)))
+        return formats
 
     def as_conversation(self, image_refusal: str | None = ONLY_TEXT_MODEL) -> Conversation:
         """Convert the request's items and tools to a conversation. Raises ApiError 400.
