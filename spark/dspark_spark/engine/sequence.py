@@ -225,6 +225,8 @@ class Sequence:
         if pushed is not None:
             del run[pushed.kept_count :]
         self._append(run)
+        if self.prediction is not None:
+            self.prediction.catch_up()  # also without drafts, since `stats` needs its index
         self.catching_up = len(run) > accepted + 1
         if self.catching_up:
             self.counters.forced += len(run) - accepted - 1

@@ -118,6 +118,22 @@ def test_a_prediction_counts_its_tokens_that_appeared(answer, counts):
     assert offered([5], answer, FILE)[1].counts() == counts
 
 
+def test_the_end_of_an_answer_does_not_index_the_rest_of_a_long_prediction():
+    predicted = FILE * 500
+    prediction = Prediction(predicted, [5, *FILE[:4]], 1)
+    assert prediction.counts() == (4, len(predicted) - 4)
+    assert prediction._index.length == copiers.MAX_INDEXED_TOKENS
+
+
+def test_a_long_prediction_is_counted_without_drafts_too(packed, monkeypatch):
+    monkeypatch.setattr(copiers, "MAX_INDEXED_TOKENS", 8)
+    rig = copying(packed)
+    ids = rig.answer(PROMPT, speculate=False, max_tokens=20).ids
+    unused_id = min(set(range(256)) - set(ids))
+    reader = rig.answer(PROMPT, speculate=False, max_tokens=20, prediction=(unused_id,) * 40 + tuple(ids))
+    assert reader.last.stats.predicted == (20, 40)
+
+
 def test_a_loop_goes_on_with_itself():
     assert offered([9, 1, 2, 3, 1, 2], [3], depth=7)[0] == [[3, 1, 2, 3, 1, 2, 3]]
 

@@ -96,12 +96,19 @@ class Prediction:
 
     def catch_up(self) -> bool:
         """Index more of the prediction, and follow the answer. Return False if this needs another call to finish."""
+        index = self._index
+        for token in self._predicted[index.length : index.length + MAX_INDEXED_TOKENS]:
+            index.append(token)
+        if index.length < len(self._predicted):
+            return False
+        self._follow_answer()
+        return True
+
+    def _follow_answer(self) -> None:
         predicted = self._predicted
         cursor = self.source.cursor
         index = self._index
-        for token in predicted[index.length : index.length + MAX_INDEXED_TOKENS]:
-            index.append(token)
-        while index.length == len(predicted) and self._followed_tokens < len(self._text):
+        while self._followed_tokens < len(self._text):
             token = self._text[self._followed_tokens]
             self._followed_tokens += 1
             self.source.learn(token, len(predicted))
@@ -110,12 +117,14 @@ class Prediction:
             run = min(cursor.matched, self._followed_tokens - self._prompt_length)
             if run >= MIN_PREDICTED_RUN or run == cursor.position:
                 self._appeared.update(range(cursor.position - min(run, MIN_PREDICTED_RUN), cursor.position))
-        return self._followed_tokens == len(self._text) and index.length == len(predicted)
 
     def counts(self) -> tuple[int, int]:
-        """Return how many predicted tokens have appeared in the answer, and how many not, whatever was drafted."""
-        while not self.catch_up():
-            pass
+        """Return how many predicted tokens have appeared in the answer, and how many not, whatever was drafted.
+
+        A short answer may end before a long prediction is indexed. Indexing the rest now would stall all requests.
+        """
+        self.catch_up()
+        self._follow_answer()
         appeared = min(len(self._appeared), len(self._text) - self._prompt_length)
         return appeared, len(self._predicted) - appeared
 
