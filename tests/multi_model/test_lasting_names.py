@@ -1,7 +1,9 @@
 """A name keeps its model whatever happens to the files around it, and in whichever folder a command runs."""
 
+import asyncio
 import json
 import shutil
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -287,3 +289,19 @@ def test_rm_takes_latest_for_no_whole_repository(machine):
     cache_files(machine.cache, "acme/tiny-GGUF", {"tiny-Q4_K_M.gguf": GGUF, "tiny-Q8_0.gguf": GGUF + b" "})
     with pytest.raises(UserError, match="several files"):
         removal.plan(["hf.co/acme/tiny-GGUF:latest"], inventory.list_items())
+
+
+async def test_a_disk_that_hangs_holds_up_neither_a_loaded_model_nor_other_threads(machine, monkeypatch):
+    path = put_gguf(machine.folder / "a.gguf")
+    gateway = machine.start()
+    await pretend_to_load(gateway, "a")
+    is_back = threading.Event()
+    monkeypatch.setattr(gateway.catalog.discovery, "find", lambda _: is_back.wait() and [])
+    lookups = asyncio.gather(*(ask(gateway, f"unknown{number}") for number in range(40)))
+    try:
+        await asyncio.sleep(0)
+        assert (await gateway.catalog.look_up_for_request("a")).path == path
+        assert await asyncio.wait_for(asyncio.to_thread(lambda: "metrics"), 60) == "metrics"
+    finally:
+        is_back.set()
+    assert set(await lookups) == {"model_not_found"}

@@ -8,6 +8,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from dspark.app.instances.served_models import UNAVAILABLE_CODE
@@ -25,6 +26,8 @@ LIST_MAX_AGE_S = 5.0
 DISK_TIMEOUT_S = 120.0
 """The longest wait for the disk, which may be a network share that has stopped answering."""
 _MAX_PAST_MEANINGS = 1024
+_DISK_THREADS = ThreadPoolExecutor(thread_name_prefix="dspark-catalog")
+"""The threads that read the disk. A disk that hangs, or a flood of unknown names, must not take those of /metrics."""
 
 
 class Catalog:
@@ -146,7 +149,7 @@ class Catalog:
 async def _read_disk[Result](read: Callable[[], Result]) -> Result:
     try:
         async with asyncio.timeout(DISK_TIMEOUT_S):  # `wait_for` can lose the cancellation of a client that has left
-            return await asyncio.to_thread(read)
+            return await asyncio.get_running_loop().run_in_executor(_DISK_THREADS, read)
     except TimeoutError:
         message = f"the server's disk has not answered within {DISK_TIMEOUT_S:g} s; check the folders of its models"
         raise unavailable(message, "server_busy", 1) from None
