@@ -2,7 +2,7 @@
 
 llguidance recurses over references without a limit, so a chain of some thousand rules or `$ref`s overflows its stack,
 and other sources take minutes. Neither can be caught inside a process. The child has a smaller stack than any thread of
-the server, and a limit of processor time: the server compiles only what the child has survived.
+the server, and limits of processor time and memory: the server compiles only what the child has survived.
 
 The child runs this file, which therefore imports nothing that needs numpy.
 """
@@ -26,6 +26,8 @@ from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.writer import MAX_PROPERTIES
 
 CPU_SECONDS = 2.0
+_BASE_MEMORY_BYTES = 192 * 2**20
+_MEMORY_BYTES_PER_FACTOR = 32 * 2**20
 _SCHEMAS_PER_FACTOR = 200
 _MAX_LIMIT_FACTOR = 32
 """The factor for 6,400 tools, at which llguidance runs out of 16-bit symbol ids."""
@@ -75,6 +77,11 @@ def allowed_cpu_seconds(schemas: Sequence[Schema]) -> float:
     return CPU_SECONDS * factor
 
 
+def allowed_memory_bytes(schemas: Sequence[Schema]) -> int:
+    """Return the memory in which a grammar with these schemas must compile."""
+    return _BASE_MEMORY_BYTES + _MEMORY_BYTES_PER_FACTOR * limit_factor(schemas)
+
+
 def new_matcher(tokenizer: LLTokenizer, definition: str, has_schemas: bool) -> LLMatcher:
     return LLMatcher(tokenizer, definition, log_level=0, limits=_WIDE_LIMITS if has_schemas else _LIMITS)
 
@@ -94,10 +101,16 @@ class GrammarTrial:
         self._connection: Connection | None = None
         """The connection to the child that has the vocabulary."""
 
-    def translated(self, kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> tuple[str, SchemaGaps]:
+    def translated(
+        self,
+        kind: GrammarFormat,
+        source: str,
+        schemas: Sequence[Schema],
+        while_waiting: Callable[[], None] = lambda: None,
+    ) -> tuple[str, SchemaGaps]:
         """Run the function `translated` in the child. Raises ValueError, also if the source cannot be compiled.
 
-        Raises ChildError if the child fails for another reason.
+        Raises ChildError if the child fails for another reason. An error of `while_waiting` ends the child's work.
         """
         cpu_s = allowed_cpu_seconds(schemas)
         # A frozen child never reaches its limit of processor time.
@@ -107,13 +120,23 @@ class GrammarTrial:
             pieces = [piece.hex() for piece in self._vocabulary.pieces]
             connection.call("set_vocabulary", pieces, self._vocabulary.eos_token_id, timeout_s=timeout_s)
             self._connection = connection
+        memory_bytes = allowed_memory_bytes(schemas)
+        arguments = (kind, source, list(map(astuple, schemas)), cpu_s, memory_bytes)
         try:
-            reply = connection.call("translate", kind, source, list(map(astuple, schemas)), cpu_s, timeout_s=timeout_s)
+            reply = connection.call("translate", *arguments, timeout_s=timeout_s, while_waiting=while_waiting)
         except ChildEndedError as error:
             if error.exit_status == system.OUT_OF_TIME:
                 raise ValueError(f"it takes more than {cpu_s:g} s to compile: make it smaller") from None
-            if error.exit_status in system.OUT_OF_STACK:
-                raise ValueError("its references are nested too deeply: flatten it") from None
+            if error.exit_status in system.OUT_OF_STACK:  # llguidance aborts in the same way if an allocation fails
+                raise ValueError(
+                    f"its references are nested too deeply, or it takes more than {memory_bytes >> 20} MiB to compile: "
+                    "flatten it, or make it smaller"
+                ) from None
+            raise
+        except ValueError:
+            raise
+        except BaseException:
+            connection.close()  # it may still be compiling
             raise
         definition, gaps = reply.value
         return definition, SchemaGaps.from_fields(gaps)
@@ -149,13 +172,18 @@ class _Compiler:
         self._tokenizer = LLTokenizer(TokenizerWrapper(Vocabulary(list(map(bytes.fromhex, hex_pieces)), eos)))
         return Reply()
 
-    def translate(self, _: bytes, kind: GrammarFormat, source: str, schemas: list[Any], cpu_s: float) -> Reply:
+    def translate(
+        self, _: bytes, kind: GrammarFormat, source: str, schemas: list[Any], cpu_s: float, memory_bytes: int
+    ) -> Reply:
+        system.limit_memory_growth(memory_bytes)
         system.limit_cpu_time(cpu_s)
         try:
             definition, gaps = translated(kind, source, [Schema.from_fields(fields) for fields in schemas])
             _walk(partial(new_matcher, self._tokenizer, definition, bool(schemas)))
         except OverflowError as error:
             raise ValueError(str(error)) from None
+        except MemoryError:
+            raise ValueError(f"it takes more than {memory_bytes >> 20} MiB to compile: make it smaller") from None
         except RecursionError:
             raise ValueError("it is nested too deeply: flatten it") from None
         finally:

@@ -10,7 +10,7 @@ copies of a matcher share one lexer, with its lock, its limits and its first err
 import json
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
@@ -45,7 +45,7 @@ class TextTokenizer(Protocol):
 
 
 class GrammarCompiler:
-    """Compiles grammars for one target, whose rows have `vocab` logits. One thread at a time may `compile`."""
+    """Compiles grammars for one target, whose rows have `vocab` logits. Any thread may use it."""
 
     def __init__(self, tokenizer: TextTokenizer, vocab: int) -> None:
         if not tokenizer.eos_ids:
@@ -53,9 +53,10 @@ class GrammarCompiler:
         self._end_mask = np.zeros(vocab, np.bool_)
         self._end_mask[list(tokenizer.eos_ids)] = True
         self._end_mask.flags.writeable = False
-        vocabulary = _TargetVocabulary(tokenizer, vocab)
-        self._tokenizer = LLTokenizer(TokenizerWrapper(vocabulary))
-        self._trial = GrammarTrial(vocabulary)
+        self._vocabulary = _TargetVocabulary(tokenizer, vocab)
+        self._tokenizer = LLTokenizer(TokenizerWrapper(self._vocabulary))
+        self._idle_trials: list[GrammarTrial] = []
+        """Each thread that compiles at the same moment takes one, with its child process."""
         self._results: dict[GrammarSpec, GrammarDefinition | str] = {}
         """Each grammar's definition, or why it was refused. The least recently used one comes first."""
         self._lock = threading.Lock()
@@ -69,15 +70,18 @@ class GrammarCompiler:
             raise GrammarError(result)
         return result
 
-    def compile(self, spec: GrammarSpec) -> CompiledGrammar:
-        """The state before the first token, for one request. Raises GrammarError with what is wrong in the source."""
+    def compile(self, spec: GrammarSpec, while_waiting: Callable[[], None] = lambda: None) -> CompiledGrammar:
+        """The state before the first token, for one request. Raises GrammarError with what is wrong in the source.
+
+        `while_waiting` is called during a long compilation, and can end it by raising an error.
+        """
         max_size = LONGEST_SOURCE * limit_factor(spec.schemas)
         if (size := len(spec.source) + sum(len(schema.source) for schema in spec.schemas)) > max_size:
             raise GrammarError(f"it has {size} characters: at most {max_size} are compiled")
         if (definition := self.cached(spec)) is not None:
             return definition.start_request()
         try:
-            first = self._compile(spec)
+            first = self._compile(spec, while_waiting)
         except GrammarError as error:
             self._keep(spec, str(error))
             raise
@@ -90,14 +94,19 @@ class GrammarCompiler:
             while len(self._results) > 1 and sum(limit_factor(one.schemas) for one in self._results) > _CACHED_GRAMMARS:
                 del self._results[next(iter(self._results))]
 
-    def _compile(self, spec: GrammarSpec) -> _InitialState:
+    def _compile(self, spec: GrammarSpec, while_waiting: Callable[[], None]) -> _InitialState:
+        with self._lock:
+            trial = self._idle_trials.pop() if self._idle_trials else GrammarTrial(self._vocabulary)
         try:
             kind, source, schemas = source_of(spec)
-            text, gaps = self._trial.translated(kind, source, schemas)
+            text, gaps = trial.translated(kind, source, schemas, while_waiting)
         except RecursionError:
             raise GrammarError("it is nested too deeply") from None
         except ValueError as error:
             raise GrammarError(_short(str(error))) from None
+        finally:
+            with self._lock:
+                self._idle_trials.append(trial)
         started_s = time.thread_time()
         matcher = new_matcher(self._tokenizer, text, bool(schemas))
         build_s = time.thread_time() - started_s

@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 
+from dspark import system
 from dspark.sampling.dyadic import Mask
 
 ALLOWANCE_PER_MASK_S = 0.003
@@ -12,8 +13,11 @@ BURST_ALLOWANCE_S = 0.04
 """The further time that a request may take in all, since the first masks of a pattern build its automaton."""
 _MAX_OWED_S = 0.4
 
-_BACKGROUND = ThreadPoolExecutor(1, "dspark-masks")
-"""A single thread, so that expensive requests take at most one core together. llguidance releases the GIL."""
+_BACKGROUND = ThreadPoolExecutor(1, "dspark-masks", system.lower_thread_priority)
+"""A single thread, so that expensive requests take at most one core together. llguidance releases the GIL.
+
+Its priority is low, because a forward pass on all cores is only as fast as the thread that has to share its core.
+"""
 
 
 class MaskTime:

@@ -132,7 +132,7 @@ def find_interpreter(pid: int) -> int:
 
 
 def lower_priority(pid: int) -> None:
-    """Give a newly started `Subprocess` only about a tenth of a contended core, if the system allows that."""
+    """Give a `Subprocess` only about a tenth of a contended core, if the system allows that."""
     with suppress(OSError):
         if sys.platform == "win32":
             for lowered_pid in {pid, find_interpreter(pid)}:  # an interpreter that starts later inherits the priority
@@ -144,6 +144,13 @@ def lower_priority(pid: int) -> None:
             os.setpriority(os.PRIO_PROCESS, pid, niceness)
             # Linux divides a core among sessions first, and a `Subprocess` has a session of its own.
             Path(f"/proc/{pid}/autogroup").write_text(str(_LOW_PRIORITY_NICENESS))
+
+
+def lower_thread_priority() -> None:
+    """Give the calling thread only about a tenth of a contended core. Only Linux has a niceness for each thread."""
+    if sys.platform == "linux":
+        with suppress(OSError):  # it is lower already
+            os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), _LOW_PRIORITY_NICENESS)
 
 
 def is_parent_alive(pid: int) -> bool:
@@ -292,6 +299,16 @@ def limit_memory(size_bytes: int) -> None:
     elif sys.platform == "linux":
         with suppress(ValueError):  # a lower limit is in force already
             resource.setrlimit(resource.RLIMIT_DATA, (size_bytes, size_bytes))
+
+
+def limit_memory_growth(size_bytes: int) -> None:
+    """Make this process's allocations fail once it holds `size_bytes` more than now. Only Linux has such a limit."""
+    if sys.platform == "linux":
+        import psutil
+
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
+        with suppress(ValueError):  # a lower limit is in force already
+            resource.setrlimit(resource.RLIMIT_DATA, (psutil.Process().memory_info().data + size_bytes, hard_limit))
 
 
 def describe_crash(status: int) -> str | None:

@@ -21,6 +21,7 @@ def test_no_number_of_tools_holds_the_compiler_for_much_more_than_a_minute(notat
 @pytest.mark.system
 def test_too_many_rules_are_refused_with_the_remedy(monkeypatch):
     monkeypatch.setattr(grammar_trial, "CPU_SECONDS", 60)
+    monkeypatch.setattr(grammar_trial, "_BASE_MEMORY_BYTES", 2**31)
     names = [f"r{number}" for number in range(34_000)]
     source = "\n".join([f"start: {' | '.join(names)}", *(f'{name}: "{name}" | "a" {name}' for name in names)])
     trial = grammar_trial.GrammarTrial(grammar_trial.Vocabulary([*(bytes([n]) for n in range(256)), b"\xffe"], 256))

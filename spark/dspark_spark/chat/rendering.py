@@ -7,10 +7,12 @@ leaves, and its memory can be limited. Each thread that renders at the same mome
 import json
 import logging
 import queue
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
+from dspark import system
 from dspark.models.text import chat_template
 from dspark.models.text.chat_renderer import Chat, ChatRenderer, render_hook
 from dspark.process.calls.parent import ChildError, ChildProcess, ChildTimeoutError, Connection
@@ -22,6 +24,8 @@ logger = logging.getLogger(__name__)
 
 RENDER_TIMEOUT_S = 300.0
 """The longest rendering. Some templates, such as Gemma 4's, take time that is quadratic in the history."""
+FULL_PRIORITY_S = 1.0
+"""The time after which a rendering yields its core to the engine. An ordinary chat takes a small part of it."""
 
 
 class _RenderProcess:
@@ -41,17 +45,30 @@ class _RenderProcess:
         payload = json.dumps(chat).encode()
         connection = self._child.connect()
         call = partial(connection.call, timeout_s=RENDER_TIMEOUT_S, while_waiting=preparation.raise_if_cancelled)
+        has_low_priority = False
+
+        def watch(started_s: float) -> None:
+            nonlocal has_low_priority
+            preparation.raise_if_cancelled()
+            if not has_low_priority and time.monotonic() - started_s > FULL_PRIORITY_S:
+                system.lower_priority(connection.pid)
+                has_low_priority = True
+
         try:
             if self._loaded != (connection, renderer):
                 call("load", payload=json.dumps(renderer.describe()).encode())
                 self._loaded = (connection, renderer)
-            reply = call("render", fixed_time and fixed_time.isoformat(), payload=payload)
+            watch_from_now = partial(watch, time.monotonic())
+            reply = call("render", fixed_time and fixed_time.isoformat(), payload=payload, while_waiting=watch_from_now)
             return reply.payload.decode("unicode_escape")
         except ValueError, RecursionError:
             raise
         except BaseException:
             connection.close()  # it may still be rendering, or hold all the memory that it may have
             raise
+        finally:
+            if has_low_priority:
+                connection.close()  # a priority cannot be raised again, and the next chat must not inherit it
 
 
 _idle_processes: queue.LifoQueue[_RenderProcess] = queue.LifoQueue()

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import threading
 from collections.abc import AsyncIterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 
 _QUICK_BUILD_S = 0.25
 """The time within which a cached grammar's matcher must be built, for its request not to queue behind new grammars."""
+_MANY_TOOLS = 200
+"""The number of tools from which a grammar may take up to a minute to compile, and so must not hold up the others."""
 
 _Outbox = list[tuple[asyncio.Queue[Delta], Delta]]
 
@@ -30,9 +33,11 @@ class EngineBridge:
         self._facts = facts
         self._outboxes: dict[asyncio.AbstractEventLoop, _Outbox] = {}  # belongs to the engine's thread
         self._open_requests: dict[asyncio.Queue[Delta], asyncio.AbstractEventLoop] = {}
-        # One thread: however many large grammars arrive, they take one core from the engine at most.
+        # One thread each: however many grammars of a kind arrive, they take one core from the engine at most.
         self._compiling = ThreadPoolExecutor(1, "dspark-grammar")
+        self._compiling_many_tools = ThreadPoolExecutor(1, "dspark-many-tools")
         self._compiler: GrammarCompiler | None = None
+        self._compiler_lock = threading.Lock()
         self._queue_watch = QueueWatch()
         self._is_draining = False
         engine.on_delivered.append(self._follow_engine)
@@ -74,19 +79,29 @@ class EngineBridge:
         self._is_draining = True
 
     async def compile_grammar(self, spec: GrammarSpec) -> CompiledGrammar:
-        """Return one request's grammar, which another thread builds. Raises GrammarError."""
+        """Return one request's grammar, which another thread builds unless this is cancelled. Raises GrammarError."""
         definition = None if self._compiler is None else self._compiler.cached(spec)
         if definition is not None and definition.build_s < _QUICK_BUILD_S:
             return await asyncio.to_thread(definition.start_request)
-        return await asyncio.get_running_loop().run_in_executor(self._compiling, self._compile, spec)
+        thread = self._compiling if len(spec.schemas) < _MANY_TOOLS else self._compiling_many_tools
+        is_abandoned = threading.Event()
+        try:
+            return await asyncio.get_running_loop().run_in_executor(thread, self._compile, spec, is_abandoned)
+        finally:
+            is_abandoned.set()
 
-    def _compile(self, spec: GrammarSpec) -> CompiledGrammar:
-        if self._compiler is None:  # made for the first grammar: indexing the vocabulary takes time and memory
-            from dspark.sampling.guidance import GrammarCompiler
+    def _compile(self, spec: GrammarSpec, is_abandoned: threading.Event) -> CompiledGrammar:
+        def raise_if_abandoned() -> None:
+            if is_abandoned.is_set():
+                raise asyncio.CancelledError
 
-            core = self._engine.core
-            self._compiler = GrammarCompiler(core.tokenizer, core.vocab_size)
-        return self._compiler.compile(spec)
+        with self._compiler_lock:
+            if self._compiler is None:  # made for the first grammar: indexing the vocabulary takes time and memory
+                from dspark.sampling.guidance import GrammarCompiler
+
+                core = self._engine.core
+                self._compiler = GrammarCompiler(core.tokenizer, core.vocab_size)
+        return self._compiler.compile(spec, raise_if_abandoned)
 
     def _follow_engine(self) -> None:
         """Look at the engine from its own thread, between two stages."""

@@ -1,24 +1,30 @@
 """Grammars under drafts: masks roll back, and a grammar may begin, end and terminate inside an accepted run."""
 
+import asyncio
 import json
+import os
 import random
+import signal
+import sys
 import threading
 from dataclasses import replace
 
 import numpy as np
 import pytest
 
-from dspark.sampling import guidance
+from dspark.sampling import grammar_trial, guidance
 from dspark.sampling.dyadic import sparse_row
 from dspark.sampling.grammar import GrammarError, GrammarSpec, TokenAutomaton
 from dspark.sampling.guidance import LONGEST_SOURCE, GrammarCompiler
 from dspark.sampling.processors import NothingLeftError
+from dspark.sampling.schemas.source import Schema
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.acceptance import sample, verify_proposal
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.async_engine import EngineBridge
 from dspark_spark.engine.pacing.early_stop import within_grammar
 from dspark_spark.engine.sequence import new_sequence
+from tests.support.processes import wait_until
 
 VOCAB, EOS, OTHER_EOS = 300, 256, 257
 CALLS = GrammarSpec("lark", 'start: head /[0-9]+/ ">" /[a-z]+/\nhead[lazy]: /[a-z]*/ "<"')
@@ -183,6 +189,34 @@ async def test_known_grammars_and_refusals_need_no_compiling_thread(rig):
         with pytest.raises(GrammarError, match="unclosed"):
             await bridge.compile_grammar(GrammarSpec("regex", "("))
         bridge._compiling.shutdown()
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs SIGSTOP")
+async def test_a_long_compilation_holds_up_no_request_with_few_tools_and_ends_with_its_request(rig):
+    bridge = EngineBridge(rig.engine, "tiny", {})
+    await bridge.compile_grammar(CALLS)
+    [trial] = bridge._compiler._idle_trials
+    frozen = trial._connection
+    os.kill(frozen.pid, signal.SIGSTOP)
+    os.waitpid(frozen.pid, os.WUNTRACED)
+    many_tools = GrammarSpec("lark", "start: schema_0", schemas=(Schema("tools[0]", "{}"),) * 6400)
+    abandoned = asyncio.create_task(bridge.compile_grammar(many_tools))
+    await asyncio.to_thread(wait_until, lambda: frozen._pending)
+    await bridge.compile_grammar(GrammarSpec("regex", "few"))
+    assert not abandoned.done()
+    abandoned.cancel()
+    await asyncio.to_thread(wait_until, lambda: not frozen.is_alive)
+    assert bridge._compiler.cached(many_tools) is None
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux limits the growth of memory")
+def test_a_grammar_that_takes_too_much_memory_is_refused_and_the_next_is_served(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(grammar_trial, "CPU_SECONDS", 10)
+        patch.setattr(grammar_trial, "_BASE_MEMORY_BYTES", 0)
+        with pytest.raises(GrammarError, match="more than 32 MiB"):
+            compiled(GrammarSpec("grammar", 'root ::= "%s"{100000}' % ("a" * 100_000)))
+    assert compiled(GrammarSpec("regex", "after")).allowed()[ord("a")]
 
 
 async def test_each_request_gets_a_matcher_of_its_own_from_another_thread(rig, monkeypatch):

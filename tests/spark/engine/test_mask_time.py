@@ -1,5 +1,7 @@
 """A request's costly masks leave the engine's thread, and change nothing in its text."""
 
+import os
+import sys
 import threading
 from types import SimpleNamespace
 
@@ -78,3 +80,10 @@ def test_drafts_are_cut_where_masks_become_costly(parts, compiler, masks):
     masks.cost = mask_time.BURST_ALLOWANCE_S * 0.7
     assert [within_grammar(sequence, Proposal(tokens, [])).tokens for _ in range(2)] == [tokens[:2], []]
     assert masks.inline == 2
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a niceness for each thread")
+def test_only_the_background_thread_has_a_low_priority():
+    own_niceness = os.nice(0)
+    assert mask_time.MaskTime().compute_in_background(lambda: os.nice(0)).result() == max(10, own_niceness)
+    assert os.nice(0) == own_niceness

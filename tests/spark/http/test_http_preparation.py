@@ -6,6 +6,7 @@ import random
 import threading
 from datetime import datetime
 
+import psutil
 import pytest
 
 from dspark.models.text import chat_template
@@ -51,7 +52,7 @@ def test_every_list_of_every_request_has_a_bound_and_stops_at_its_first_error():
         model.model_rebuild()
         lists += find_validated_lists(model.__pydantic_core_schema__)
     assert len(lists) > 40
-    assert [one for one in lists if not (one.get("fail_fast") and one.get("max_length"))] == []
+    assert [one for one in lists if not (one.get("fail_fast") and "max_length" in one)] == []
 
 
 def test_brackets_within_strings_are_not_counted():
@@ -177,3 +178,14 @@ async def test_a_child_that_exceeds_its_memory_or_time_costs_only_its_request(mo
         with pytest.raises(ApiError, match=r"more than 0\.5 s"):
             await prepare(encoder_for(endless), is_large=True)
     assert await prepare(encoder_for("{{ eos_token }}"), is_large=True)
+
+
+@pytest.mark.system
+async def test_a_long_rendering_gets_a_low_priority_that_the_next_does_not_inherit(monkeypatch):
+    lowered_pids = []
+    monkeypatch.setattr(rendering.system, "lower_priority", lowered_pids.append)
+    monkeypatch.setattr(rendering, "FULL_PRIORITY_S", 0)
+    slow = "{% for a in range(500) %}{% for b in range(99999) %}{% endfor %}{% endfor %}done"
+    assert await prepare(encoder_for(slow), is_large=True)
+    [pid] = lowered_pids
+    assert not psutil.pid_exists(pid)
