@@ -22,43 +22,59 @@ MISSING_GRACE_S = 2.0
 _HASHED = "sha256:"
 _OPTION = "--api-key-file"
 _LABEL = re.compile(r".*\s.*|.*:|\[.*\]|\W+")
-"""A line that is a heading, a label or a rule: `API keys`, `alice:`, `[team]` or `-----`."""
+"""A line whose form shows that it is a heading, a label or a rule: `API keys`, `alice:`, `[team]` or `-----`."""
+_LONG_KEY_CHARACTERS = 20
+"""The length from which a line is taken for a random key or a hash, and not for a name."""
 
 
 class NoKeyError(UserError):
     """The file can be read, and has no key."""
 
 
-def read_api_keys(path: Path, option: str) -> tuple[str, ...]:
-    """Return the keys or their hashes, one per line. A `#` at a line's start or after white space begins a comment.
+def read_api_keys(path: Path) -> tuple[str, ...]:
+    """Return the keys or hashes in a server's file. A `#` at a line's start or after white space begins a comment.
 
-    Raises UserError, which names the option, also when there is no key: an endpoint that was meant to be guarded must
-    not start open.
+    Raises UserError for any flaw, also when there is no key: an endpoint that was meant to be guarded must not start
+    open.
     """
-    lines = _read_lines(path, option)
-    for line in lines:
-        _check_line(line, option)
-    return tuple(line.text for line in lines)
+    keys, errors = _read_valid_keys(path)
+    if errors:
+        raise errors[0]
+    return tuple(keys)
 
 
-def _read_lines(path: Path, option: str) -> list[Entry]:
+def _read_lines(path: Path) -> list[Entry]:
     try:
         if not (settings_files.is_transient(path) or path.is_file()):
-            raise UserError(f"{option} {path}: no such file: write one key a line into it")
+            raise UserError(f"{_OPTION} {path}: no such file: write one key a line into it")
         lines = entries(settings_files.read(path, is_watched=True).content, path)
     except OSError as error:
-        raise UserError(f"{option} {path}: {error.strerror}") from None
+        raise UserError(f"{_OPTION} {path}: {error.strerror}") from None
     except TextFileError as error:
-        raise UserError(f"{option} {error}") from None
+        raise UserError(f"{_OPTION} {error}") from None
     if not lines:
-        raise NoKeyError(f"{option} {path}: it has no key: write one a line into it, or leave the option out")
+        raise NoKeyError(f"{_OPTION} {path}: it has no key: write one a line into it, or leave the option out")
     return lines
 
 
-def _check_line(line: Entry, option: str) -> None:
-    check_api_key(line.text, f"{option} {line.where}")
-    if _LABEL.fullmatch(line.text):
-        raise UserError(f"{option} {line.where}: it looks like a label: put # before it, and each key on a line")
+def _select_keys(lines: list[Entry]) -> tuple[list[str], list[UserError]]:
+    """Return the lines that are keys or hashes, and an error for each other line."""
+    has_long_key = any(len(line.text) >= _LONG_KEY_CHARACTERS and not _LABEL.fullmatch(line.text) for line in lines)
+    keys = []
+    errors = []
+    for line in lines:
+        where = f"{_OPTION} {line.where}"
+        # `team-a` has the form of a key. Only the long keys around it show that it names one of them.
+        is_name = len(line.text) < _LONG_KEY_CHARACTERS and (line.text.isalpha() or has_long_key)
+        try:
+            check_api_key(line.text, where)
+            if is_name or _LABEL.fullmatch(line.text):
+                remedy = "put # before it, or if it is a key, store its hash or choose a long random key"
+                raise UserError(f"{where}: it looks like a label: {remedy}")
+            keys.append(line.text)
+        except UserError as error:
+            errors.append(error)
+    return keys, errors
 
 
 def _is_public(path: Path) -> bool:
@@ -78,14 +94,7 @@ def _is_public(path: Path) -> bool:
 
 def _read_valid_keys(path: Path) -> tuple[list[str], list[UserError]]:
     """Return the keys of a server's file that are safe to accept, and what is wrong with the others."""
-    keys = []
-    errors = []
-    for line in _read_lines(path, _OPTION):
-        try:
-            _check_line(line, _OPTION)
-            keys.append(line.text)
-        except UserError as error:
-            errors.append(error)
+    keys, errors = _select_keys(_read_lines(path))
     hashes = [key for key in keys if key.startswith(_HASHED)]
     if hashes != keys and _is_public(path):
         remedy = f"run `chmod o-r {path}`, or store only their hashes"
@@ -95,7 +104,10 @@ def _read_valid_keys(path: Path) -> tuple[list[str], list[UserError]]:
 
 def key_to_send(path: Path) -> str:
     """Return the first unhashed key of a client's --api-key-file, which may be the server's file. Raises UserError."""
-    for key in read_api_keys(path, _OPTION):
+    lines = _read_lines(path)
+    keys, _ = _select_keys(lines)
+    # A line that looks like a label comes last, and can still be right: the server may have its hash.
+    for key in [*keys, *(line.text for line in lines)]:
         if not key.startswith(_HASHED):
             return key
     raise UserError(f"--api-key-file {path}: it has only hashes, and a client needs the key itself")
@@ -130,14 +142,6 @@ def digest(key: bytes) -> bytes:
     return hashlib.sha256(key).digest()
 
 
-def read_key_digests(path: Path) -> tuple[bytes, ...]:
-    """Return the digests of the keys in a server's file. Raises UserError for any flaw of that file."""
-    keys, errors = _read_valid_keys(path)
-    if errors:
-        raise errors[0]
-    return key_digests(keys)
-
-
 def key_digests(keys: Iterable[str]) -> tuple[bytes, ...]:
     """Return the SHA-256 digest of each key. The keys must have passed `check_api_key`."""
     return tuple(
@@ -156,7 +160,7 @@ class KeyFile:
         self._path = path
         self._can_change = settings_files.can_reopen(path)
         self._version = self._stat()
-        self._digests = read_key_digests(path)
+        self._digests = key_digests(read_api_keys(path))
         self._last_seen_s = time.monotonic()
 
     def digests(self) -> tuple[bytes, ...]:

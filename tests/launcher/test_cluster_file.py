@@ -229,14 +229,15 @@ def test_a_vllm_group(tmp_path, monkeypatch):
     made = commands(read(EXAMPLES / "two-sparks.yaml"))
     env = made["main.rank1"].env
     assert (env["GLOO_SOCKET_IFNAME"], env["NCCL_SOCKET_IFNAME"]) == ("if2", "enp1s0f0np0")
-    (tmp_path / "keys").write_text(f"sha256:{'0' * 64}\nhush\n")
+    (tmp_path / "keys").touch(0o600)
+    (tmp_path / "keys").write_text(f"sha256:{'0' * 64}\nthe-only-key-in-clear\n")
     started = []
     monkeypatch.setattr(os, "execv", lambda program, words: started.append(words))
     monkeypatch.setenv("VLLM_API_KEY", "")
     for role in ("main.rank0", "main.rank1"):
         vllm_role.main([str(tmp_path / "keys") if "api-keys" in word else word for word in made[role].words[4:]])
     assert ["--headless" in words for words in started] == [False, True]
-    assert os.environ["VLLM_API_KEY"] == "hush"
+    assert os.environ["VLLM_API_KEY"] == "the-only-key-in-clear"
     options = json.loads(started[0][started[0].index("--speculative-config") + 1])["speculator_options"]
     assert options == {
         "workers_file": "/state/main.workers",

@@ -30,8 +30,9 @@ async def test_preflight_refuses_groups_with_other_weights_names_or_keys(cluster
 @simulated
 async def test_groups_may_have_other_targets_on_purpose_and_keys_in_another_form(cluster):
     cluster.b.weights = "second"
-    cluster.a.write_keys("current-key", "next-key")
-    cluster.b.write_keys("next-key # for the new team", f"sha256:{hashlib.sha256(b'current-key').hexdigest()}")
+    current_key, next_key = "c" * 32, "n" * 32
+    cluster.a.write_keys(current_key, next_key)
+    cluster.b.write_keys(f"{next_key} # for the new team", f"sha256:{hashlib.sha256(current_key.encode()).hexdigest()}")
     groups = {"one": {"ranks": ["a"]}, "two": {"ranks": ["b"], "target": "./quantised"}}
     await cluster.launch(groups=groups, served_model_name="model")
     assert "one request gets different answers" in cluster.log

@@ -35,10 +35,15 @@ def _secret_key(path: Path) -> object:
     return read_secret_key(path)
 
 
+def _api_keys(path: Path) -> object:
+    path.chmod(0o600)
+    return read_api_keys(path)
+
+
 READERS: dict[str, tuple[str, Callable[[Path], object], object]] = {
     "API keys": (
         "# keys\nsk-one # phone\nsk#two\n",
-        lambda path: read_api_keys(path, "--api-key-file"),
+        _api_keys,
         ("sk-one", "sk#two"),
     ),
     "workers": (

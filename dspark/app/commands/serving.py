@@ -36,7 +36,6 @@ from dspark.app.roles.request import (
     read_request,
 )
 from dspark.app.serving import (
-    access,
     default_pair,
     endpoints,
     groups,
@@ -121,7 +120,7 @@ def spark(
         remedy = "give the drafter's address (repeat it for several), or a --workers-file FILE"
         raise typer.BadParameter(remedy, param_hint="--worker")
     security = link_keys.link_security(link)
-    endpoint = access.guard(endpoints.open_endpoint(http))
+    endpoint = endpoints.open_endpoint(http)
     endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
 
     lenders = None

@@ -374,7 +374,7 @@ def _key(flag: str, name: str, salt: str, kind: str) -> Facts:
         return {"warning": "it has only hashes, so no first token can be asked for"}
     if flag in PRIVATE_FILES:
         read_private(path)
-    if flag == "--api-key-file" and kind == VLLM and len(read_api_keys(path, "file")) > 1:
+    if flag == "--api-key-file" and kind == VLLM and len(read_api_keys(path)) > 1:
         return {"warning": "vLLM gets only its first key"}
     return {}
 

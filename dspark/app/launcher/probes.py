@@ -32,7 +32,7 @@ def http_get(url: str, route: str, timeout_s: float) -> tuple[int, Any]:
 
 def clear_key(file: str) -> str | None:
     """The file's first API key that is not a hash."""
-    keys = api_keys.read_api_keys(Path(file).expanduser(), "file")
+    keys = api_keys.read_api_keys(Path(file).expanduser())
     return next((key for key in keys if not key.startswith("sha256:")), None)
 
 
@@ -43,7 +43,7 @@ def fingerprint_keys(key_file: str | None, salt: str) -> str:
     """
     try:
         if key_file:
-            digests = api_keys.read_key_digests(Path(key_file).expanduser())
+            digests = api_keys.key_digests(api_keys.read_api_keys(Path(key_file).expanduser()))
         else:
             digests = api_keys.key_digests(filter(None, [api_keys.read_key_variable()]))
     except api_keys.NoKeyError:

@@ -19,7 +19,7 @@ from dspark.app.serving import endpoints, link_keys, process_setup
 from dspark.errors import UserError
 from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO, LLAMA, PACKED, Options
-from dspark.process.api_keys import read_key_digests
+from dspark.process.api_keys import read_api_keys
 
 NO_SUCH_FILE = "no such file on this host: give the path of a file, never the secret itself"
 """The error for a missing key file. It omits the name, in whose place somebody may have written the secret itself."""
@@ -84,7 +84,7 @@ def check_key_files(names: Mapping[str, str], directory: Path = Path()) -> None:
         if not path.is_file():
             raise UserError(f"{flag}: {NO_SUCH_FILE}")
     if api_keys := paths.pop("--api-key-file", None):
-        read_key_digests(api_keys)
+        read_api_keys(api_keys)
     files: dict[str, Any] = {flag[2:].replace("-", "_"): path for flag, path in paths.items()}
     link_keys.link_security(Link(**files))
 

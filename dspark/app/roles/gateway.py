@@ -3,7 +3,7 @@
 from dspark.app.multi_model import cards, gateway
 from dspark.app.roles import public
 from dspark.app.roles.request import ServeRequest
-from dspark.app.serving import access, endpoints, link_keys
+from dspark.app.serving import endpoints, link_keys
 
 
 def run(request: ServeRequest) -> None:
@@ -13,7 +13,7 @@ def run(request: ServeRequest) -> None:
     gateway.serve(
         options.several,
         request.model_sections or [],
-        public.register(request, access.guard(endpoints.open_endpoint(options.http)), target=None),
+        public.register(request, endpoints.open_endpoint(options.http), target=None),
         arguments=request.arguments,
         files=request.read_settings_files(),
         answers_folder=options.remembering.answers_folder,

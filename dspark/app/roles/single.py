@@ -13,7 +13,6 @@ from dspark.app.options.settings import ComputeMode, Decoding, Drafting, Http, J
 from dspark.app.roles import public
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import (
-    access,
     default_pair,
     endpoints,
     link_keys,
@@ -63,7 +62,7 @@ class Start:
             request.context.with_resource(lifetime.tie_to_parent(options.parent_pid))
         request.context.with_resource(kept_files.keeping())
         security = link_keys.link_security(options.link)
-        self.endpoint = access.guard(endpoints.open_endpoint(http, transport=transport))
+        self.endpoint = endpoints.open_endpoint(http, transport=transport)
         self._join_port = request.context.with_resource(ExitStack())
         self._paired = _listen_for_paired_machines(request, self._join_port) if lets_machines_join else None
         if self._paired:

@@ -2,7 +2,6 @@
 
 import errno
 import hashlib
-import ipaddress
 import json
 import os
 import re
@@ -21,7 +20,7 @@ from dspark.app import console, interrupts
 from dspark.app.console import say
 from dspark.app.options.common import DEFAULT_URL
 from dspark.app.options.settings import Http
-from dspark.app.serving import common_kv, ports
+from dspark.app.serving import access, common_kv, ports
 from dspark.errors import HungError, UserError, describe_error
 from dspark.process import certificates, device_health, garbage, logs, packages, progress
 from dspark.process.api_keys import KEY_VARIABLE, check_api_key, read_api_keys, read_key_variable
@@ -94,21 +93,28 @@ class Endpoint:
 
 
 def open_endpoint(http: Http, transport: Transport | None = None) -> Endpoint:
-    """Bind the endpoint's port; nothing listens there before `serve_endpoint`. Call it before anything is loaded.
+    """Bind the endpoint's port, and give it an API key if it needs one. Call it before anything is loaded.
 
+    Nothing listens on the port before `serve_endpoint`.
     Raises UserError for a port that cannot be had, and for keys, origins and a template that cannot be used.
     """
     # A transport has no port to guard: its only client is this process's parent.
     if not (transport or http.api_key or http.api_key_file) and (variable_key := read_key_variable()):
         http = replace(http, api_key=[variable_key])
     if http.api_key_file is not None:
-        read_api_keys(http.api_key_file, "--api-key-file")
+        read_api_keys(http.api_key_file)
     for key in http.api_key or ():
         check_api_key(key)
     origin_pattern(http.allowed_origins or ())
     check_template_variables(http.default_chat_template_kwargs)
     template = "" if http.chat_template_file is None else read_chat_template(http.chat_template_file)
     sockets = [] if transport else ports.take_port(http.host, http.port)
+    try:
+        http = access.guard(http, [listener.getsockname()[0] for listener in sockets])
+    except UserError:
+        for listener in sockets:
+            listener.close()
+        raise
     return Endpoint(http, sockets, chat_template=template, transport=transport)
 
 
@@ -460,7 +466,7 @@ def announce(http: Http, model: str, *last_lines: str, serves_embeddings: bool =
 
 def network_lines(http: Http, bound_ips: Sequence[str]) -> list[str]:
     """Return the URLs for other devices and a warning if they need no key, or nothing for a server on loopback."""
-    if all(ipaddress.ip_address(ip).is_loopback for ip in bound_ips):
+    if access.are_loopback(bound_ips):
         return []
     lines = []
     if "0.0.0.0" in bound_ips:

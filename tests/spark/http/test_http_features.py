@@ -212,13 +212,13 @@ def test_the_document_describes_the_routes_and_its_examples_run(endpoint):
 def test_keys_share_no_cache_and_stay_out_of_the_access_log(serve_with, tmp_path, caplog):
     caplog.set_level(logging.INFO, "dspark_spark.http.access")
     (tmp_path / "keys").touch(0o600)
-    (tmp_path / "keys").write_text("alpha\nbeta\n")
+    (tmp_path / "keys").write_text("alpha-key\nbeta-key\n")
     with serve_with(EndpointSettings(api_key_file=tmp_path / "keys")) as endpoint:
-        for key, salt in (("alpha", None), ("alpha", None), ("alpha", "s"), ("beta", None)):
+        for key, salt in (("alpha-key", None), ("alpha-key", None), ("alpha-key", "s"), ("beta-key", None)):
             body = {"prompt": "private", "cache_salt": salt}
             endpoint.post("/v1/completions", body, headers={"authorization": f"Bearer {key}"})
     assert len({one.cache_salt for one in endpoint.engine.requests}) == 3
     lines = [record.fields for record in caplog.records if record.name.endswith("http.access")]
     line = next(line for line in lines if line["method"] == "POST")  # a router's health checks are logged too
-    assert (line["status"], line["key"], line["completion_tokens"]) == (200, "8ed3f6ad685b", 3)
+    assert (line["status"], line["key"], line["completion_tokens"]) == (200, "677509799af7", 3)
     assert not re.search("alpha|private", caplog.text)

@@ -19,6 +19,7 @@ from dspark_spark.http.limits import RateLimit
 from tests.support.processes import wait_until
 
 TEXT = "/v1/completions"
+ALPHA, BETA, GAMMA, DELTA = (letter * 32 for letter in "abcd")
 BODY = b'{"prompt": "x", "stream": true}'
 POST = b"POST /v1/completions HTTP/1.1\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n" % len(BODY)
 
@@ -50,25 +51,27 @@ def test_a_request_is_served_with_any_number_of_host_headers(endpoint, header_co
 def keys(tmp_path):
     path = tmp_path / "keys"
     path.touch(0o600)
-    path.write_text(f"\ufeffsha256:{hashlib.sha256(b'alpha').hexdigest().upper()}  # Ada\r\nbeta\r\ngamma\r\n")
+    path.write_text(
+        f"\ufeffsha256:{hashlib.sha256(ALPHA.encode()).hexdigest().upper()}  # Ada\r\n{BETA}\r\n{GAMMA}\r\n"
+    )
     return path
 
 
 def test_keys_may_be_hashes_and_the_file_is_followed(serve_with, keys):
-    hashed = read_api_keys(keys, "")[0]
+    hashed = read_api_keys(keys)[0]
     with serve_with(EndpointSettings(api_key_file=keys)) as endpoint:
 
         def admitted():
-            tried = ("alpha", "beta", "delta", hashed)
+            tried = (ALPHA, BETA, DELTA, hashed)
             return [key for key in tried if endpoint.get("/v1/models", headers=bearer(key)).is_success]
 
-        assert admitted() == ["alpha", "beta"]
-        keys.write_text("beta\ndelta\n")
-        assert admitted() == ["beta", "delta"]
-        keys.write_text("alpha\nsha256:12\n")
+        assert admitted() == [ALPHA, BETA]
+        keys.write_text(f"{BETA}\n{DELTA}\n")
+        assert admitted() == [BETA, DELTA]
+        keys.write_text(f"{ALPHA}\nsha256:12\n")
         with pytest.raises(UserError, match="line 2: write 64 hex digits"):
-            read_api_keys(keys, "")
-        assert admitted() == ["alpha"]
+            read_api_keys(keys)
+        assert admitted() == [ALPHA]
         keys.write_text("# all revoked\n")
         assert admitted() == []
 
@@ -91,12 +94,12 @@ def test_requests_at_once_per_key_and_in_all(serve_with, keys):
             return answer.status_code, answer.headers.get("retry-after")
 
         with ExitStack() as held:
-            held.enter_context(endpoint.http.stream("POST", TEXT, json=json.loads(BODY), headers=bearer("alpha")))
-            assert [ask("alpha"), ask("gamma")] == [(429, "1"), (200, None)]
-            held.enter_context(endpoint.http.stream("POST", TEXT, json=json.loads(BODY), headers=bearer("beta")))
-            assert ask("gamma") == (503, "1")
-            assert endpoint.get("/metrics", headers=bearer("alpha")).status_code == 200
-        wait_until(lambda: ask("alpha") == (200, None))
+            held.enter_context(endpoint.http.stream("POST", TEXT, json=json.loads(BODY), headers=bearer(ALPHA)))
+            assert [ask(ALPHA), ask(GAMMA)] == [(429, "1"), (200, None)]
+            held.enter_context(endpoint.http.stream("POST", TEXT, json=json.loads(BODY), headers=bearer(BETA)))
+            assert ask(GAMMA) == (503, "1")
+            assert endpoint.get("/metrics", headers=bearer(ALPHA)).status_code == 200
+        wait_until(lambda: ask(ALPHA) == (200, None))
 
 
 def test_without_keys_the_rate_is_that_of_an_address(serve_with):

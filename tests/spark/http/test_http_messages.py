@@ -121,11 +121,11 @@ def test_errors_have_the_shape_of_this_api(endpoint, client):
 
 def test_the_key_comes_as_x_api_key(serve_with, tmp_path):
     (tmp_path / "keys").touch(0o600)
-    (tmp_path / "keys").write_text("secret\n")
+    (tmp_path / "keys").write_text("secret-key\n")
     with serve_with(EndpointSettings(api_key_file=tmp_path / "keys")) as endpoint:
-        sent = [endpoint.get("/v1/models", headers={"x-api-key": key}) for key in ("secret", "other", "")]
+        sent = [endpoint.get("/v1/models", headers={"x-api-key": key}) for key in ("secret-key", "other", "")]
         assert [answer.status_code for answer in sent] == [200, 401, 401]
-        with client_of(endpoint, "secret") as client:
+        with client_of(endpoint, "secret-key") as client:
             assert ask(client).content[0].text == "ok"
         with (
             client_of(endpoint, "other") as client,

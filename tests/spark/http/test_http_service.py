@@ -169,15 +169,15 @@ def test_internal_errors_have_the_shape_and_no_details(endpoint: Any, monkeypatc
 def test_api_keys(serve_with: Callable[..., Any], tmp_path: Path) -> None:
     key_file = tmp_path / "keys"
     key_file.touch(0o600)
-    key_file.write_text("# two keys\nalpha\n\nbeta\n")
+    key_file.write_text("# two keys\nalpha-key\n\nbeta-key\n")
     with serve_with(EndpointSettings(api_key_file=key_file)) as endpoint:
         for path in ("/health", "/ready"):
             assert endpoint.get(path).status_code == 200
         for path in ("/v1/models", "/metrics", "/version", "/nowhere"):
             assert endpoint.get(path).status_code == 401
-        for key in ("Bearer alpha", "bearer beta"):
+        for key in ("Bearer alpha-key", "bearer beta-key"):
             assert endpoint.get("/v1/models", headers={"authorization": key}).status_code == 200
-        for key in ("Bearer gamma", "alpha", "Basic alpha", "Bearer", "Bearer # two keys"):
+        for key in ("Bearer gamma-key", "alpha-key", "Basic alpha-key", "Bearer", "Bearer # two keys"):
             response = endpoint.get("/v1/models", headers={"authorization": key})
             assert response.status_code == 401
             assert response.headers["www-authenticate"] == "Bearer"
@@ -190,21 +190,26 @@ def test_api_keys_beyond_ascii(serve_with: Callable[..., Any], tmp_path: Path) -
     """Clients send such a letter as UTF-8 or as Latin-1."""
     key_file = tmp_path / "keys"
     key_file.touch(0o600)
-    key_file.write_text("caf\u00e9 # a name\n", "utf-8")
+    key_file.write_text("caf\u00e9-1 # a name\n", "utf-8")
     with serve_with(EndpointSettings(api_key_file=key_file)) as endpoint:
-        for key, status in ((b"caf\xc3\xa9", 200), (b"caf\xe9", 200), (b"caf", 401), (b"caf\xc3", 401)):
+        for key, status in ((b"caf\xc3\xa9-1", 200), (b"caf\xe9-1", 200), (b"caf-1", 401), (b"caf\xc3-1", 401)):
             answer = endpoint.get("/v1/models", headers={b"authorization": b"Bearer " + key})
             assert answer.status_code == status
 
 
-@pytest.mark.parametrize("in_file", [None, "gamma"])
+@pytest.mark.parametrize("in_file", [None, "gamma-key"])
 def test_keys_of_the_command_line(serve_with: Callable[..., Any], tmp_path: Path, in_file: str | None) -> None:
     (tmp_path / "keys").touch(0o600)
     (tmp_path / "keys").write_text(in_file or "")
-    settings = EndpointSettings(api_key=["alpha", "beta"], api_key_file=in_file and tmp_path / "keys")
-    assert "alpha" not in repr(settings)
+    settings = EndpointSettings(api_key=["alpha-key", "beta-key"], api_key_file=in_file and tmp_path / "keys")
+    assert "alpha-key" not in repr(settings)
     with serve_with(settings) as endpoint:
-        for key, status in (("alpha", 200), ("beta", 200), ("gamma", 200 if in_file else 401), ("alph", 401)):
+        for key, status in (
+            ("alpha-key", 200),
+            ("beta-key", 200),
+            ("gamma-key", 200 if in_file else 401),
+            ("alph", 401),
+        ):
             assert endpoint.get("/v1/models", headers={"authorization": f"Bearer {key}"}).status_code == status
         assert endpoint.chat().status_code == 401
 

@@ -95,7 +95,7 @@ def test_slashes_too_many_do_not_matter(endpoint: Any, path: str) -> None:
 def test_slashes_open_no_path_that_wants_a_key(serve_with: Callable[..., Any], tmp_path: Any) -> None:
     keys = tmp_path / "keys"
     keys.touch(0o600)
-    keys.write_text("secret\n")
+    keys.write_text("secret-key\n")
     with serve_with(EndpointSettings(api_key_file=keys)) as endpoint:
         assert endpoint.get("/health/").status_code == 200
         for path in ("/v1/models/", "//v1/models", "/health/../v1/models", "//metrics"):
