@@ -434,7 +434,8 @@ def chat(
     # Files come before the question, which would otherwise swallow a piped image or key.
     attached_images = [attachments.read_image(path) for path in images or ()]
     attached_files = attachments.read_text_files(files or (), encoding)
-    key = key_to_send(api_key_file) if api_key_file else api_key or local_keys.find_for_url(url)
+    key = key_to_send(api_key_file) if api_key_file else api_key
+    access = children.Access(url, key) if key else local_keys.find_access(url)
     if words or prompt is not None:
         question.refuse_unsent_files(words or [prompt or ""], attached_images, resumed)
     if words:
@@ -448,12 +449,12 @@ def chat(
     if compare and prompt is None:
         raise typer.BadParameter("give a question too, or type /compare in the chat", param_hint="--compare")
     options = conversation.ChatOptions(
-        url,
+        access.url,
         temperature,
         max_tokens,
         system,
         prompt,
-        key,
+        access.api_key,
         compare,
         encoding=encoding,
         model=model,

@@ -43,6 +43,7 @@ class Record:
     port: int
     url: str
     target: str
+    listens_on_all_ipv4: bool = False
     api_key_file: str | None = None
     has_key_from_variable: bool = False
     """Whether its API key is that of `VLLM_API_KEY`, where its user's other commands find it too."""

@@ -1,22 +1,36 @@
 """Finds the API key of a server or cluster that this user runs here, so that dspark's clients need no option.
 
-Invariant: a key is found only for the URL of the running server that has it, and so is sent to no other.
+Invariant: a key comes with the URL at which its server listens, and is sent to no other. The typed URL does not serve:
+`localhost` also stands for `::1`, where another user can listen on the same port.
 """
 
 import re
 
 from dspark import system
 from dspark.app.instances import recorded_keys, registry
+from dspark.app.instances.children import Access
 
 
-def find_for_url(url: str) -> str | None:
-    """Return a key for the server at `url`, or None if it is not this user's, or has no key that can be sent."""
+def find_access(url: str) -> Access:
+    """Return the URL and key of this user's server at `url`, or else `url` without a key."""
     base_url = re.sub(r"(/v1)?/?$", "", url if "://" in url else f"http://{url}")
     base_url = base_url.replace("://localhost:", "://127.0.0.1:")
     for instance in registry.running():
-        if instance.record.url == base_url:
-            return recorded_keys.read_for_server(instance)
-    return _find_for_cluster(base_url) if system.IS_POSIX else None
+        if _listens_at(instance.record, base_url) and (key := recorded_keys.read_for_server(instance)):
+            return Access(instance.record.url, key)
+    if system.IS_POSIX and (key := _find_for_cluster(base_url)):
+        return Access(base_url, key)
+    return Access(url, None)
+
+
+def _listens_at(record: registry.Record, base_url: str) -> bool:
+    if record.url == base_url:
+        return True
+    if not record.listens_on_all_ipv4:
+        return False
+    from dspark.pairing.discovery import local_addresses
+
+    return base_url in [f"http://{ip}:{record.port}" for ip in local_addresses()]
 
 
 def _find_for_cluster(base_url: str) -> str | None:

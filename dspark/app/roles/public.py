@@ -26,6 +26,7 @@ def register(request: ServeRequest, endpoint: endpoints.Endpoint, target: str | 
         port=port,
         url=endpoints.local_url(http.host, port),
         target=registry.SEVERAL_MODELS if target is None else registry.canonical_name(target),
+        listens_on_all_ipv4=any(listener.getsockname()[0] == "0.0.0.0" for listener in endpoint.sockets),
         has_several_models=target is None,
         models_dir=os.path.abspath(models_dir) if models_dir else None,
         api_key_file=str(key_file.absolute()) if key_file else None,
