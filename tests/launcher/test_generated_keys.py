@@ -57,6 +57,8 @@ def test_whatever_leaves_loopback_gets_a_key(parse, text, expected):
     [
         "groups: {g: {ranks: [a, b], engine: vllm}}\nworkers: {p: {hosts: [b]}}\n",
         "groups: {g: {ranks: [a]}}\nworkers: {p: {hosts: [b], transport: ucx}}\n",
+        "groups: {g: {ranks: [a, b], device: cuda}}\n",
+        "groups: {g: {ranks: [a, b], distributed_backend: gloo}}\n",
     ],
 )
 def test_a_link_that_cannot_be_encrypted_needs_the_statement(parse, user, roles):
@@ -65,6 +67,12 @@ def test_a_link_that_cannot_be_encrypted_needs_the_statement(parse, user, roles)
         user.run("launch", "--dry-run", file)
     parse(SSH + roles + "private-network: true")
     assert "--private-network" in user.run("launch", "--dry-run", file).output
+
+
+@pytest.mark.parametrize("option", ["device: cuda, distributed_backend: tcp", "pipeline_parallel_size: 2"])
+def test_ranks_that_use_their_own_connections_need_no_statement(parse, user, option):
+    file = parse(SSH + f"groups: {{g: {{ranks: [a, b], {option}}}}}").file
+    assert "--secret-file" in user.run("launch", "--dry-run", file).output
 
 
 def test_the_statement_reaches_every_role_and_the_plugin(parse):
@@ -127,6 +135,6 @@ def test_a_cluster_on_a_network_address_asks_for_its_key_which_chat_finds(user):
         assert user.run("chat", "--url", url, "--max-tokens=2", "Why?").exit_code == 0
         user.await_pool(1)
         assert "--secret-file" in user.process("pool-0").cmdline()
-        assert local_keys.find_for_url(url.replace("10.9.0.1", "10.9.0.2")) is None
+        assert local_keys.find_access(url.replace("10.9.0.1", "10.9.0.2")).api_key is None
         user.run("stop")
-    assert local_keys.find_for_url(url) is None
+    assert local_keys.find_access(url).api_key is None

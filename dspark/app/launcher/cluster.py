@@ -143,6 +143,14 @@ class Service:
         return (self.option("--device") or "").startswith("cuda")
 
     @property
+    def unencrypted_rank_library(self) -> str | None:
+        """The library that connects its ranks in the clear, or None if they use dspark's own connections."""
+        if self.kind == VLLM:
+            return "vLLM"
+        backend = "tcp" if self.pipeline_stages > 1 else self.option("--distributed-backend") or "auto"
+        return {"auto": "NCCL" if self.on_gpu else None, "nccl": "NCCL", "gloo": "gloo"}.get(backend)
+
+    @property
     def replicas(self) -> list[Replica]:
         return [Replica(self, index) for index in range(len(self.placements))]
 

@@ -370,8 +370,9 @@ class _Reader:
                 continue
             if service.transport == "ucx":
                 raise section.error("transport", f"UCX cannot be encrypted: {_STATE_PRIVATE_NETWORK}")
-            if service.kind == VLLM and any(len(set(ranks)) > 1 for ranks in service.placements):
-                raise section.error("ranks", f"vLLM does not encrypt the links of its ranks: {_STATE_PRIVATE_NETWORK}")
+            library = service.unencrypted_rank_library
+            if library and any(len(set(ranks)) > 1 for ranks in service.placements):
+                raise section.error("ranks", f"{library} does not encrypt between hosts: {_STATE_PRIVATE_NETWORK}")
 
     def _check_method(self, cluster: Cluster, group: Service, section: Section) -> None:
         """Refuse a group whose speculative method lacks its workers or its drafter."""
