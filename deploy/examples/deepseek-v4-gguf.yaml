@@ -1,6 +1,5 @@
 # Two DGX Sparks share a GGUF of DeepSeek-V4-Flash on llama.cpp, and a workstation with two GPUs runs the DSpark drafter
-# from DeepSeek's checkpoint: docs/guides/deepseek-v4.md. Every host needs llama.cpp, and the same secret:
-# (umask 077; openssl rand -base64 32 > link.secret)
+# from DeepSeek's checkpoint: docs/guides/deepseek-v4.md. Every host needs llama.cpp.
 name: deepseek
 backend: ssh
 python: ~/dspark/.venv/bin/python
@@ -10,9 +9,6 @@ hosts:
   spark-a: {ssh: spark-a, address: 192.168.1.11}
   spark-b: {ssh: spark-b, address: 192.168.1.12}
   desk: {ssh: desk, address: 192.168.1.20}
-secrets:
-  secret_file: ~/dspark/link.secret
-  api_key_file: ~/dspark/api-keys
 groups:
   main:
     engine: llama.cpp

@@ -77,7 +77,7 @@ def write_miniature(user, architecture, transport, has_lender):
     fields = yaml.safe_load(EXAMPLE.read_text())
     for key in ("name", "backend", "python", "device", "hosts"):
         del fields[key]
-    secrets = dict.fromkeys(fields["secrets"], str(user.secret))
+    secrets = dict.fromkeys(("secret_file", "api_key_file"), str(user.secret))
     fields |= {"target": str(target), "secrets": secrets, "threads": 1, "deadlines": PATIENT}
     fields["copy"] = False  # neither end may then draft from repetitions, which need no taps
 
