@@ -11,7 +11,7 @@ import pytest
 import zmq
 
 from dspark.app.serving.local_worker import LocalWorker
-from dspark.process.api_keys import read_key_digests
+from dspark.process.api_keys import key_digests, read_api_keys
 from dspark_proto.capture import OwnDrafter, read_frames, replay
 from dspark_proto.codec_pipe.runner import run_vectors
 from dspark_proto.transports.curve import read_public_keys, read_secret_key
@@ -82,7 +82,7 @@ def test_a_workers_file_names_the_same_workers():
 
 def test_key_files_hold_the_same_keys(tmp_path):
     assert read_secret(private_copy("link.secret", tmp_path)).hex() == OFFERED["secret"]
-    digests = read_key_digests(private_copy("api_keys.txt", tmp_path))
+    digests = key_digests(read_api_keys(private_copy("api_keys.txt", tmp_path)))
     assert sorted(digest.hex() for digest in digests) == OFFERED["api_keys"]
     public = zmq.curve_public(read_secret_key(private_copy("curve.key", tmp_path)))
     assert read_public_keys(RELEASED / "curve.key.pub") == [public]

@@ -61,7 +61,7 @@ def print_in_child(files, *paths):
 
 @pytest.mark.parametrize(
     "read",
-    [api_keys.read_key_digests, security.read_secret, curve.read_secret_key, curve.read_public_keys, workers_file.read],
+    [api_keys.read_api_keys, security.read_secret, curve.read_secret_key, curve.read_public_keys, workers_file.read],
 )
 def test_every_read_of_a_pipe_gives_what_a_file_would(read, piped, tmp_path):
     file = tmp_path / "key"
@@ -72,7 +72,7 @@ def test_every_read_of_a_pipe_gives_what_a_file_would(read, piped, tmp_path):
 
 def test_an_empty_pipe_of_keys_and_a_piped_certificate_are_refused(piped, tmp_path):
     with pytest.raises(UserError, match="it has no key"):
-        api_keys.read_key_digests(piped(""))
+        api_keys.read_api_keys(piped(""))
     with pytest.raises(UserError, match=r"--tls-ca /dev/fd/.* cannot be piped"):
         link_keys.link_security(Link(tls_ca=piped("ca"), tls_certificate=tmp_path, tls_key=tmp_path))
 
