@@ -79,7 +79,7 @@ def test_an_empty_pipe_of_keys_and_a_piped_certificate_are_refused(piped, tmp_pa
 
 def test_a_redirected_file_is_still_watched_and_checked_for_its_mode(tmp_path):
     file = tmp_path / "keys"
-    file.write_text("first")
+    file.write_text("the-first")
     file.chmod(0o640)
     with file.open() as opened:
         link = tmp_path / "link"
