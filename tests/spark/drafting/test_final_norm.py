@@ -69,7 +69,7 @@ def test_a_new_worker_gets_all_tokens_again(scribed):
 
 def test_a_prefix_hit_brings_the_kept_taps_in_the_scope_of_its_salt(scribed):
     parts, rounds = scribed
-    rig = build_rig(parts, settings=plain_settings(4, LENGTH, 32, 4, enable_prefix_caching=True), bare_tokens=False)
+    rig = build_rig(parts, settings=plain_settings(4, LENGTH, 32, enable_prefix_caching=True), bare_tokens=False)
     scopes, cached = [], []
     for salt in ("a", "a", "b"):
         reader = rig.answer(PROMPT, cache_salt=salt, max_tokens=6)
@@ -83,7 +83,7 @@ def test_a_prefix_hit_brings_the_kept_taps_in_the_scope_of_its_salt(scribed):
 def test_more_requests_than_one_step_frame_holds(scribed):
     (parts, _), count = scribed, 18
     worker = parts.worker(slots=count, max_slots=count, max_in_flight=count)
-    rig = build_rig(parts, worker=worker, settings=plain_settings(count, 64, 256, 4))
+    rig = build_rig(parts, worker=worker, settings=plain_settings(count, 64, 256))
     readers = [rig.ask([i, i + 1], max_tokens=5) for i in range(count)]
     rig.finish(*readers)
     assert all(reader.last.stats.verified > DRAFTS for reader in readers)

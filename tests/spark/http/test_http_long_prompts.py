@@ -38,7 +38,6 @@ def test_the_echo_of_a_completion_comes_with_its_first_token(endpoint):
         ({"stream": True, "return_progress": True}, [True, False, True, False]),
         ({"stream": True}, [False] * 4),
         ({"return_progress": True}, [False] * 4),
-        ({"stream": True, "return_progress": "yes"}, [False] * 4),
     ],
 )
 def test_only_the_first_choice_of_each_prompt_of_a_stream_reports(endpoint, fields, reporting):

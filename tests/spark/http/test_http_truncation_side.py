@@ -13,7 +13,7 @@ BODIES = {
 }
 
 
-@pytest.mark.parametrize(("side", "kept"), [("right", "sta"), ("left", "end"), (None, "end"), ("middle", "end")])
+@pytest.mark.parametrize(("side", "kept"), [("right", "sta"), ("left", "end"), (None, "end")])
 @pytest.mark.parametrize("prompt", [LONG, list(b"start, end")], ids=["text", "ids"])
 def test_a_completion_keeps_the_other_side(endpoint, prompt, side, kept):
     endpoint.complete(prompt=prompt, truncate_prompt_tokens=3, truncation_side=side, add_special_tokens=False)
@@ -33,3 +33,9 @@ def test_a_cut_to_fit_leaves_room_for_the_answer(endpoint):
 
 def test_the_side_alone_allows_no_cut(endpoint):
     assert endpoint.complete(prompt=LONG, truncation_side="right").status_code == 400
+
+
+def test_an_unknown_side_is_refused(endpoint):
+    response = endpoint.complete(prompt=LONG, truncate_prompt_tokens=3, truncation_side="middle")
+    assert response.status_code == 400
+    assert "truncation_side" in response.text
