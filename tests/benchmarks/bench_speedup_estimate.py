@@ -3,8 +3,8 @@
     python -m tests.benchmarks.bench_speedup_estimate
 
 Three servers answer the same greedy chats in turns: one without speculation, one with the good drafter, and one with
-a copy of it whose LM head is zero. The measured speedup is that of the tokens after each answer's first, by the
-client's clock. The drafting servers get no request without drafts, which would tell them the answer.
+a copy of it whose LM head is zero. The measured time runs from a turn's first token to its last, by the client's
+clock. The drafting servers get no request without drafts, which would tell them the answer.
 It needs an idle machine, and takes about two and a half minutes.
 """
 
@@ -42,7 +42,7 @@ def write_useless_drafter(drafter, folder):
 
 def read_decode_times(server):
     counters = server.counters()
-    return counters["dspark:decode_seconds_total"], counters["dspark:decode_without_drafts_seconds_total"]
+    return counters["decode_seconds_total"], counters["decode_without_drafts_seconds_total"]
 
 
 def measure(servers, streams, history_tokens, seconds):
@@ -59,7 +59,8 @@ def measure(servers, streams, history_tokens, seconds):
         for name, server in servers.items():
             _, answers, failures = server.ask(bodies, streams)
             assert not failures, failures
-            decode_s[name] += sum(answer.total_s - answer.first_s for answer in answers)
+            first_token_s = min(answer.began_s + answer.first_s for answer in answers)
+            decode_s[name] += max(answer.began_s + answer.total_s for answer in answers) - first_token_s
         deadline_s = deadline_s or time.monotonic() + seconds  # the first turn has the history's prefill
         if time.monotonic() >= deadline_s:
             break
