@@ -19,6 +19,7 @@ Source: proto/SPEC.md, "ROW" and "q, p and lanes".
 from collections.abc import Sequence
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dspark.native import kernels
 from dspark.sampling.apportionment import allocate, softmax64
@@ -115,7 +116,8 @@ def _read_rows(tokens: Int32s, q: Float32s, vocab: int) -> list[Row]:
     refuse_where((counts != 0) & (columns >= vocab), RowFault.PADDING, "padding")
     refuse_where(counts.sum(axis=1) != MASS, RowFault.WRONG_SUM, "q")
     # Compared, not indexed: -1 would name the last column.
-    drafted = ((columns == tokens[:, np.newaxis]) & (counts > 0)).any(axis=1)
+    is_drafted_column: NDArray[np.bool] = columns == tokens[:, np.newaxis]
+    drafted = (is_drafted_column & (counts > 0)).any(axis=1)
     refuse_where(~drafted, RowFault.ZERO_AT_TOKEN, "tokens")
     return [_row(row_counts) for row_counts in counts]
 

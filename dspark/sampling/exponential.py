@@ -55,7 +55,8 @@ def exponentiate(values: Float64s) -> None:
 def _exponentials(values: Float64s) -> Float64s:
     series, shifted = reduced(np.maximum(values, LOWEST))
     bits = series.view(np.uint64) + (shifted.view(np.uint64) << np.uint64(EXPONENT_SHIFT))
-    return np.where(values < LOWEST, 0.0, bits.view(np.float64))
+    exponentials: Float64s = np.where(values < LOWEST, 0.0, bits.view(np.float64))
+    return exponentials
 
 
 def reduced(kept: Any) -> tuple[Any, Any]:

@@ -293,4 +293,5 @@ def _nucleus(logits: Values, top_p: float) -> Indices:
     inside = np.flatnonzero(buckets == edge)
     ranked = inside[np.argsort(-logits[inside], kind="stable")]
     needed = int(weights[ranked].cumsum().searchsorted(wanted)) + 1
-    return heavy.take(np.concatenate((np.flatnonzero(buckets < edge), ranked[:needed])))
+    kept: Int64s = heavy.take(np.concatenate((np.flatnonzero(buckets < edge), ranked[:needed])))
+    return kept

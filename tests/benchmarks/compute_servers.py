@@ -38,11 +38,11 @@ from dspark.bench.remote_pair import Split
 from dspark.bench.streamed_completions import Answer, Body, ask
 from dspark.errors import UserError
 from dspark.pairing.store import FOLDER_VARIABLE
+from dspark.process import secret_files
 from dspark_proto.join.messages import COMPUTE
 from tests.benchmarks.llama_servers import NEVER, LlamaServer, Peer
 from tests.lab.chaos.joined_cluster import pair_stores
 from tests.lab.two_hosts import TwoHosts
-from tests.support.proxy_faults import write_secret
 
 CABLE_BYTES = "cable_bytes"
 EXCHANGE_SECONDS = ("rank_0_exchange_seconds", "rank_1_exchange_seconds")
@@ -191,7 +191,8 @@ class ComputePair(FirstSide):
 def create_gathering_group(name: str, testbed: Testbed) -> FirstSide:
     """Return a group of `--nnodes 2`, whose default exchange keeps a single machine's bits."""
     meeting = ["--nnodes", "2", "--master-addr", testbed.hosts.first.address, "--distributed-backend", "tcp"]
-    meeting += ["--secret-file", str(write_secret(testbed.folder)), "--private-network"]
+    secret_files.create_if_missing(secret_file := testbed.folder / "link.secret")
+    meeting += ["--secret-file", str(secret_file), "--private-network"]
     server = FirstSide(name, testbed, meeting)
     server.far = SecondSide(testbed, FirstSide(f"rank 1 of {name}", testbed, [*meeting, "--node-rank", "1"]).child)
     return server

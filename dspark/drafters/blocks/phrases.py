@@ -123,7 +123,7 @@ def _decompress(file: Path) -> bytes:
 
 def _parse_arrays(content: bytes) -> dict[str, NDArray[Any]]:
     tensors = safetensors_file.parsed(np.frombuffer(content, np.uint8))
-    arrays = {}
+    arrays: dict[str, NDArray[Any]] = {}
     for name, (dtype, kind) in _ARRAYS_IN_FILE.items():
         if (tensor := tensors.pop(name, None)) is None or tensor.dtype != dtype:
             raise ValueError(f"it has no tensor {name} in {dtype}")

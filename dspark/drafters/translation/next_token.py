@@ -48,7 +48,9 @@ def top_probabilities(logits: Logits, ids: Int32s | None, scratch: Logits) -> Di
         return None
     best = top_indices(logits, _TOP_K)
     best = best[np.argsort(-logits[best], kind="stable")]
-    np.exp(np.subtract(logits, logits[best[0]], out=scratch), out=scratch)
+    top_logit: np.float32 = logits[best[0]]
+    np.subtract(logits, top_logit, out=scratch)
+    np.exp(scratch, out=scratch)
     tokens = best if ids is None else ids[best]
     return dict(zip(tokens.tolist(), (scratch[best] / scratch.sum()).tolist(), strict=True))
 

@@ -31,7 +31,8 @@ class HadamardRotation:
         outer_size = self.block_size // inner_size
         blocks = rows.reshape(-1, inner_size) @ _make_transform(inner_size)
         blocks = _make_transform(outer_size) @ blocks.reshape(-1, outer_size, inner_size)
-        return blocks.reshape(rows.shape) * self.signs
+        restored: NDArray[np.float32] = blocks.reshape(rows.shape) * self.signs
+        return restored
 
 
 @cache
@@ -40,4 +41,5 @@ def _make_transform(size: int) -> NDArray[np.float32]:
     matrix = np.ones((1, 1), np.float32)
     while len(matrix) < size:
         matrix = np.block([[matrix, matrix], [matrix, -matrix]])
-    return matrix / np.float32(size**0.5)
+    normalized: NDArray[np.float32] = matrix / np.float32(size**0.5)
+    return normalized

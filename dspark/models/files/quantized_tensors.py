@@ -33,6 +33,7 @@ from pathlib import Path
 
 import numpy as np
 from gguf import GGMLQuantizationType as Kind
+from numpy.typing import NDArray
 
 from dspark.models.config import ModelConfigError
 from dspark.models.families.quantization_config import BlockSize, block_sizes_of_checkpoint
@@ -211,8 +212,9 @@ class _Module:
                 self._check_zero_scales(scale_part, scales, magnitudes)
                 # Every byte is a valid index, and "wrap" halves the time by not checking that.
                 if keeps_factors:
-                    return small_floats.FP8_VALUES_IN_F16.take(wanted_codes, mode="wrap").view(np.uint8)
-                products = small_floats.FP8_VALUES.take(wanted_codes, mode="wrap")
+                    halves: NDArray[np.float16] = small_floats.FP8_VALUES_IN_F16.take(wanted_codes, mode="wrap")
+                    return halves.view(np.uint8)
+                products: NDArray[np.float32] = small_floats.FP8_VALUES.take(wanted_codes, mode="wrap")
                 products *= scales
                 return products.view(np.uint8)
 

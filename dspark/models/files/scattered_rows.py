@@ -57,8 +57,9 @@ class ScatteredRows:
         shard_numbers = np.searchsorted(self._first_rows, distinct, side="right") - 1
         rows_in_shard = distinct - self._first_rows[shard_numbers]
         if not self._files:
-            pairs = zip(shard_numbers, rows_in_shard, strict=True)
-            return np.stack([self._shards[number][row] for number, row in pairs])[places]
+            pairs = zip(shard_numbers.tolist(), rows_in_shard.tolist(), strict=True)
+            stacked: NDArray[np.uint8] = np.stack([self._shards[number][row] for number, row in pairs])
+            return stacked[places]
         size = self._row_bytes
         offsets = (self._file_offsets[shard_numbers] + rows_in_shard * size).tolist()
         reads = [(self._files[number], offset) for number, offset in zip(shard_numbers.tolist(), offsets, strict=True)]

@@ -15,6 +15,7 @@ from dspark.models.engines.shares import Share
 from dspark.models.saved import Saved
 from dspark.models.segments import ForwardResult, Logits, SavingTarget, Segment, Target
 from dspark.parallel.group import RankGroup
+from dspark.sampling.dyadic import Int64s
 from dspark.sampling.target_shards import ShardError, Shards
 from dspark_spark.ranks import plans, stored_shares
 from dspark_spark.ranks.cache_leader import CacheHandle, CacheLeader
@@ -89,7 +90,8 @@ def _describe_group(group: RankGroup, config: DecoderConfig, share: Share, local
     arithmetic = (local.layout, group.backend, share.compact, share.weights, share.heads, share.mlp)
     digest = int.from_bytes(hashlib.blake2b(repr(arithmetic).encode(), digest_size=7).digest())
     local_facts = np.array([local.position_bytes, local.saved_state_bytes, digest], np.int64)
-    position_bytes, state_bytes, digests = group.all_gather(local_facts).T.tolist()
+    facts_of_ranks: Int64s = group.all_gather(local_facts)
+    position_bytes, state_bytes, digests = facts_of_ranks.T.tolist()
     # Every rank holds at least one head of each kind, so no share exceeds another by more than their number.
     max_ratio = max(config.heads, config.delta_net.value_heads if config.delta_net else 0)
     for sizes in (position_bytes, state_bytes):

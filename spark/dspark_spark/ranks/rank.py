@@ -131,7 +131,8 @@ class Rank(NamedCaches):
     def fetch(self, rows: Sequence[int]) -> Logits:
         """Gather whole rows of the last pass, in one collective for each."""
         self._logits.prefetch(rows)
-        whole = np.zeros((len(rows), self.vocab), np.float32)  # the padding travels too, and must reveal no memory
+        # The padding travels too, and must reveal no memory.
+        whole: Logits = np.zeros((len(rows), self.vocab), np.float32)
         for row, out in zip(rows, whole, strict=True):
             local = self._logits.read(row)
             spans = [self._shards[row].of(rank) for rank in range(self.group.size)]
@@ -143,7 +144,7 @@ class Rank(NamedCaches):
     def gather_exchange_times(self) -> list[float]:
         """Return the seconds that each rank has spent in exchanges. They travel as integers, which cannot be NaN."""
         local_ms = np.array([1000 * self.group.traffic.waited_s], np.int64)
-        return [milliseconds / 1000 for (milliseconds,) in self.group.all_gather(local_ms).tolist()]
+        return [milliseconds / 1000 for milliseconds in self.group.all_gather(local_ms).ravel().tolist()]
 
     def _find_best(self) -> list[int]:
         local = np.full((len(self._shards), 2), -np.inf)
