@@ -3,17 +3,17 @@
 llguidance has a mutable matcher, and a `Grammar` is a value. So all states of one text share a `_Cursor`, which rolls
 the matcher back and forth to the state that is asked. The first state has none, so any number of texts can start there.
 
-Requests share only a `GrammarDefinition`, which never changes. Each request builds its own matcher from it, because all
-copies of a matcher share one lexer, with its lock, its limits and its first error.
+Requests share only a `GrammarDefinition`. Each request gets its own matcher from it, because all copies of a matcher
+share one lexer, with its lock, its limits and its first error.
 """
 
 import json
 import threading
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib import metadata
 from typing import Protocol
 
@@ -30,6 +30,10 @@ from dspark.sampling.schemas.source import Schema
 LONGEST_SOURCE = 1024 * 1024
 _CACHED_GRAMMARS = 32
 _LONGEST_MESSAGE = 400
+_MIN_BUILD_AHEAD_S = 0.005
+_MAX_BUILD_AHEAD_S = 1.0
+"""The range of times in which a matcher is built ahead: a client would notice the wait, and little can be wasted."""
+_BUILDING_AHEAD = ThreadPoolExecutor(1, "dspark-matchers")
 _ROLLS_BACK = tuple(map(int, metadata.version("llguidance").split(".")[:2])) >= (1, 9)
 """Whether rollback is safe. In 1.7, which vLLM requires, it can give a wrong mask, so the text is consumed again."""
 
@@ -158,6 +162,21 @@ class _TargetVocabulary(Vocabulary):
         return super().__call__(text)
 
 
+class _NextMatcher:
+    """An unused matcher for a grammar's next request. That of 200 tools takes longer to build than their prompt."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._future: Future[LLMatcher] | None = None
+
+    def take(self, build: Callable[[], LLMatcher]) -> LLMatcher:
+        """Return a matcher that no other caller gets, and begin to build the next."""
+        with self._lock:
+            future = self._future
+            self._future = _BUILDING_AHEAD.submit(build)
+        return build() if future is None or future.cancel() else future.result()
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class GrammarDefinition:
     """What all requests with one grammar share.
@@ -176,12 +195,15 @@ class GrammarDefinition:
     end_mask: Mask
     gaps: SchemaGaps
     build_s: float
+    _next_matcher: _NextMatcher = field(default_factory=_NextMatcher, init=False)
 
     def build_matcher(self) -> LLMatcher:
         return new_matcher(self.tokenizer, self.text, self.has_schemas)
 
     def start_request(self) -> CompiledGrammar:
-        """Return one request's state before its first token. This takes `build_s`, and releases the GIL meanwhile."""
+        """Return one request's state before its first token. This may take `build_s`, without holding the GIL."""
+        if _MIN_BUILD_AHEAD_S <= self.build_s <= _MAX_BUILD_AHEAD_S:
+            return _InitialState(self, self._next_matcher.take(self.build_matcher))
         return _InitialState(self, self.build_matcher())
 
 

@@ -7,6 +7,7 @@ import random
 import signal
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import numpy as np
@@ -220,6 +221,7 @@ def test_a_grammar_that_takes_too_much_memory_is_refused_and_the_next_is_served(
 
 
 async def test_each_request_gets_a_matcher_of_its_own_from_another_thread(rig, monkeypatch):
+    monkeypatch.setattr(guidance, "_MAX_BUILD_AHEAD_S", -1)
     threads = []
     new_matcher = guidance.new_matcher
     monkeypatch.setattr(
@@ -239,3 +241,14 @@ async def test_forced_tokens_take_no_steps(rig):
     assert ([len(delta.token_ids) for delta in reader.deltas], reader.finish) == ([6, 8], "stop")
     assert (reader.last.stats.forced, reader.last.stats.target_only_steps) == (12, 1)
     rig.check_idle()
+
+
+def test_a_matcher_that_was_built_ahead_goes_to_one_request(monkeypatch):
+    monkeypatch.setattr(guidance, "_MIN_BUILD_AHEAD_S", 0)
+    definition = compiled(GrammarSpec("regex", "ahead")).definition
+    first = definition.start_request()
+    built_ahead = definition._next_matcher._future.result()
+    with ThreadPoolExecutor(8) as threads:
+        matchers = [first.matcher, *threads.map(lambda _: definition.start_request().matcher, range(32))]
+    assert built_ahead in matchers[1:]
+    assert len(set(map(id, matchers))) == 33
