@@ -22,7 +22,7 @@ from typing import Any
 
 from dspark.app.launcher import advising, alignment, likeness, membership, offers, outages, successors
 from dspark.app.launcher.backends import Backend
-from dspark.app.launcher.changes import Match, plan, usable_ports
+from dspark.app.launcher.changes import Changes, Match, plan, usable_ports
 from dspark.app.launcher.cluster import ROUTER, Cluster, Replica
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.preflight import Preflight
@@ -95,7 +95,7 @@ class Rollout:
         changes = self._changes
         self._describe_plan()
         async with self._prepared_hosts(changes.starting, "nothing was changed"):
-            self._plan_for_first_drafters()
+            _plan_for_first_drafters(self._shared, changes, self._preflight)
             self._outdated = [*changes.removed, *(match.runner for match in changes.replaced)]
             await self._warn_of_outage(changes.replaced)
             self._rename_runners()
@@ -146,14 +146,6 @@ class Rollout:
                     _renew_drafters(self._cluster, match)
             if has_routed:
                 await self._align()
-
-    def _plan_for_first_drafters(self) -> None:
-        """Add the groups to those to replace whose first named drafter needs other taps than they keep."""
-        for match in self._changes.getting_first_drafter:
-            if not self._preflight.can_swap_drafters(match.replica, match.runner.engine.get("tap_layers", [])):
-                match.differences.append("drafter")
-                self._shared.say(f"plan: replace {match.runner.name} (its new drafter has other taps)")
-                self._warn(*outages.describe_restarts(self._cluster, [match]))
 
     def _describe_for_clients(self) -> list[str]:
         running_offers = [runner.profile.offer for runner in self._shared.runners if runner.seat is not None]
@@ -429,6 +421,16 @@ class Rollout:
             # One that is about to be replaced gets its seat then, if it is unlike the others now.
             with suppress(UserError) if match.differences else nullcontext():
                 await membership.enter_service(self._shared, runner)
+
+
+def _plan_for_first_drafters(shared: Shared, changes: Changes, preflight: Preflight) -> None:
+    """Mark each group for replacement whose first named drafter needs other taps than the group keeps."""
+    for match in changes.getting_first_drafter:
+        if not preflight.can_swap_drafters(match.replica, match.runner.engine.get("tap_layers", [])):
+            match.differences.append("drafter")
+            shared.say(f"plan: replace {match.runner.name} (its new drafter has other taps)")
+            for outage in outages.describe_restarts(changes.cluster, [match]):
+                shared.say(f"warning: {outage}")
 
 
 def _renew_drafters(cluster: Cluster, match: Match) -> None:

@@ -13,7 +13,7 @@ from typing import Literal, Protocol
 
 from dspark.models.segments import Taps
 from dspark_proto import EMPTY_DIGEST, Lane, ProposalReady
-from dspark_spark.monitoring.decode_time import NO_DECODE_TIME, DecodeTime
+from dspark_spark.drafting.decode_time import NO_DECODE_TIME, DecodeTime
 
 LOSS_PAUSE_S = 0.2
 LOSS_PAUSE_MAX_S = 2.0

@@ -9,9 +9,9 @@ The estimate covers decoding only. It leaves out prefill, and it assumes that as
 
 from collections.abc import Mapping
 
+from dspark_spark.drafting.decode_time import DecodeTime
 from dspark_spark.engine.pacing.pass_times import PassTimes
 from dspark_spark.engine.step import Step
-from dspark_spark.monitoring.decode_time import DecodeTime
 
 
 def record_decode_time(step: Step, laps: Mapping[str, float], pass_times: PassTimes, load: int) -> DecodeTime:

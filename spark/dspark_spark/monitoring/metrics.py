@@ -28,9 +28,9 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from dspark.process.alarms import Alarms
 from dspark.process.process_metrics import ProcessCollector
 from dspark_proto.transports.base import ProxyLostError
+from dspark_spark.drafting.decode_time import NO_DECODE_TIME, DecodeTime
 from dspark_spark.drafting.leases import WorkerState, WorkerStatus
 from dspark_spark.monitoring.alarm import AlarmRules
-from dspark_spark.monitoring.decode_time import NO_DECODE_TIME, DecodeTime
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR, FINISH_LENGTH, FINISH_STOP
 
 # A `_created` series beside every counter would double the page and tell when the process started.

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from dspark.process.streams import escape_line
-from dspark_spark.monitoring.decode_time import DecodeTime
+from dspark_spark.drafting.decode_time import DecodeTime
 
 _DOWN = {
     "connecting": "is down",

@@ -8,9 +8,9 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from dspark_spark.drafting.decode_time import NO_DECODE_TIME, DecodeTime
 from dspark_spark.drafting.leases import WorkerStatus
 from dspark_spark.drafting.source import DraftSource
-from dspark_spark.monitoring.decode_time import NO_DECODE_TIME, DecodeTime
 from dspark_spark.monitoring.metrics import NO_LOOKUPS, LookupCounts, Metrics, RoundRecord
 
 

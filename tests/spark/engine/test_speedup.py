@@ -5,10 +5,10 @@ from dataclasses import asdict, replace
 import pytest
 
 from dspark.app.diagnostics import pool_table
+from dspark_spark.drafting.decode_time import DecodeTime
 from dspark_spark.drafting.drafter_label import label_drafter
 from dspark_spark.drafting.leases import WorkerStatus
 from dspark_spark.engine.pacing.depth import DepthPlanner
-from dspark_spark.monitoring.decode_time import DecodeTime
 from dspark_spark.monitoring.metrics import Metrics, RoundRecord
 from tests.support.rig import Wire, build_pool_rig, build_rig
 
