@@ -7,6 +7,7 @@ import json
 import pkgutil
 import re
 import typing
+from annotationlib import Format
 from pathlib import Path
 
 import typer
@@ -139,7 +140,9 @@ def interface(name):
     """Return what a caller can name of an exported class or function: `(parameter`, `attribute`, `method(parameter`."""
 
     def parameters(function, prefix):
-        names = inspect.signature(function).parameters if inspect.isfunction(function) else ()
+        if not inspect.isfunction(function):
+            return set()
+        names = inspect.signature(function, annotation_format=Format.STRING).parameters
         return {f"{prefix}({name}" for name in names if name != "self"}
 
     exported = pkgutil.resolve_name(name)

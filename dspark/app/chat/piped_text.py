@@ -22,7 +22,7 @@ MAX_INPUT_BYTES = 16 << 20
 _WAIT_NOTE_AFTER_S = 3.0
 _END_OF_PIPE_TIMEOUT_S = 1.0
 _SURE_CONFIDENCE = 0.15
-"""From this confidence on, chardet has recognised a language. A few sentences reach it, but names and prices do not."""
+"""From this confidence on, chardet has recognised a language. A few sentences reach it, and prices do not."""
 _UTF_16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _NOT_TEXT = "is not text: attach an image with --image or /image, and convert a PDF or Word file to text first"
 
