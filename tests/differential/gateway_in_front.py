@@ -44,7 +44,6 @@ NOT_APPLICABLE = {
     "test_a_wrong_type_is_answered_with_what_is_allowed[model]": _MODEL_IS_NO_NAME,
     "test_the_document_describes_the_routes_and_its_examples_run": "a gateway documents /infill for any model",
     "test_health_and_ready_fail_once_the_engine_has_stopped": "a gateway stays healthy when one model fails",
-    "test_a_gguf_in_a_folder_still_answers_under_the_name_without_that_folder": "a gateway finds names on the disk",
     "test_first_signal_lets_running_requests_finish": _OWN_PROCESS,
     "test_second_signal_does_not_wait_and_leaves_one_line": _OWN_PROCESS,
 }

@@ -112,7 +112,10 @@ class PostRoute:
         yield Body("a nested schema", _fill(self.example | {"tools": [tool]}, nested))
         tools = [_make_tool(self.path, f"f{number}", {"type": "object"}) for number in range(20_000)]
         yield Body("many tools", _fill(self.example | {"tools": tools}, b""))
-        yield Body("nested variables", self.with_field("chat_template_kwargs", b'{"x":' * 600 + b"1" + b"}" * 600))
+        # How deep Python's parser goes depends on the size of the thread's stack.
+        for depth in (600, 6_000, 30_000, 200_000):
+            variables = self.with_field("chat_template_kwargs", b'{"x":' * depth + b"1" + b"}" * depth)
+            yield Body(f"variables at depth {depth}", variables, must_be_refused=depth == 200_000)
 
     def _find_lists(self, schema, location):
         """Yield the location of each list within `schema`, with a value that has `HOLE` there."""

@@ -343,10 +343,10 @@ def test_what_cannot_work_is_refused_before_any_shard_comes(served):
 def test_preflight_compares_the_drafter_and_brings_it_only_to_workers(served, model):
     def looked_at(target, kind):
         wanted = {"kind": kind, "ranks": 1, "target": str(target), "whole": False, "drafters": [], "chooses": True}
-        return inspection._drafters(wanted)["drafter"]
+        return inspection._drafters(wanted)["usual drafter"]
 
     digest = hello(model).compatibility.draft_identity
-    assert (looked_at("org/Tiny", "vllm"), served.wholes) == ({"digest": digest}, {})
+    assert (looked_at("org/Tiny", "vllm"), served.wholes) == ({"digest": digest, "tap_layers": [1, 2, 3]}, {})
     worker = looked_at("org/Tiny", "worker")
     assert (worker["digest"], sorted(served.wholes)) == (digest, WORKERS_SHARDS)
     assert worker["bytes"] == pytest.approx(served.wholes.total(), rel=0.05)

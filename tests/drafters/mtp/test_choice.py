@@ -67,8 +67,8 @@ def test_a_worker_takes_the_same_and_the_whole_model_stays_a_draft_model(dense):
 def test_a_launcher_finds_it_on_a_host(dense):
     wanted = {"target": str(dense), "chooses": True, "whole": False, "kind": WORKER, "ranks": 1, "method": "mtp"}
     wanted["drafters"] = []
-    assert inspection._drafters(wanted)["drafter"].keys() == {"digest", "bytes", "gpu_bytes"}
-    assert "runs on one rank" in inspection._drafters(wanted | {"ranks": 2})["drafter"]["error"]
+    assert inspection._drafters(wanted)["usual drafter"].keys() == {"digest", "bytes", "gpu_bytes", "tap_layers"}
+    assert "runs on one rank" in inspection._drafters(wanted | {"ranks": 2})["usual drafter"]["error"]
 
     # A head has no directory of its own, so the check of the options must open it by name.
     demands = {"kind": WORKER, "ranks": 1, "context": 0, "depth": None, "method": "mtp", "options": {}}
