@@ -26,6 +26,7 @@ _OF_THE_MODEL = ("eos_token_id", "suppress_tokens")
 """The keys that are no request defaults. They are read from the target's own files, whatever the options say."""
 _TOKENIZER = re.compile(
     r"tokenizer\.chat_templates?|tokenizer\.ggml\.(model|pre|tokens|token_type|scores|merges|suppress_tokens"
+    r"|normalizer\.nfc"
     r"|add_(bos|eos)_token|eos_token_ids|(bos|eos|eot|eom|unknown|padding|seperator|mask|cls)_token_id"
     # It removes the spaces before punctuation in a decoded text. No server does that to what a model has written.
     r"|clean_spaces)"

@@ -8,6 +8,7 @@ from gguf import GGUFValueType
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import endpoints, model_setup
 from dspark.errors import UserError
+from dspark.models.engines.llama_cpp.engine import LlamaCppEngine
 from dspark.targets.source import open_target
 from tests.models.gguf_files import write_gguf
 
@@ -67,7 +68,7 @@ def gguf_with(path, keys):
 def test_a_gguf(tmp_path, capsys):
     quiet = {"general.sampling.temp": 0.5, "general.sampling.mirostat": 0, "general.sampling.mirostat_tau": 5.0}
     quiet |= {"tokenizer.ggml.clean_spaces": True, "tokenizer.ggml.add_sep_token": False}
-    quiet |= {"tokenizer.ggml.normalizer.lowercase": False}
+    quiet |= {"tokenizer.ggml.normalizer.lowercase": False, "tokenizer.ggml.normalizer.nfc": True}
     quiet |= {"general.sampling.penalty_last_n": 64}
     loud = {"general.sampling.xtc_probability": 0.5}
     loud |= {"tokenizer.ggml.add_space_prefix": True}
@@ -81,6 +82,17 @@ def test_a_gguf(tmp_path, capsys):
 def test_a_gguf_may_list_its_ends(tmp_path):
     source = open_target(gguf_with(tmp_path / "m.gguf", {"tokenizer.ggml.eos_token_ids": [257, 270]}))
     assert 270 in source.tokenizer().eos_ids
+
+
+@pytest.mark.parametrize("needs_nfc", [True, False])
+@pytest.mark.parametrize("is_split_by_llama_cpp", [False, True])
+def test_a_gguf_may_ask_for_composed_text(tmp_path, request, needs_nfc, is_split_by_llama_cpp):
+    source = open_target(gguf_with(tmp_path / "m.gguf", {"tokenizer.ggml.normalizer.nfc": needs_nfc}))
+    if is_split_by_llama_cpp:
+        request.getfixturevalue("with_llama_cpp")
+    tokenizer = LlamaCppEngine.tokenizer(source) if is_split_by_llama_cpp else source.tokenizer()
+    for one in (tokenizer, tokenizer.with_template("{{ messages[0].content }}")):
+        assert one.decode_bytes(one.encode("cafe\u0301")).decode() == ("caf\u00e9" if needs_nfc else "cafe\u0301")
 
 
 def test_a_gguf_whose_text_would_be_split_wrongly_is_refused(tmp_path):

@@ -178,6 +178,7 @@ def _explain_other_purpose(source: TargetSource, pooling: str | None = None) -> 
 def _describe_unknown_splitting(source: TargetSource) -> str | None:
     """Return why a GGUF's byte-level BPE would split text by guessed or incomplete rules, or None."""
     from dspark.models.files.gguf_target import GgufSource
+    from dspark.models.text.gguf_vocabulary import NFC_KEY
 
     with suppress(ModelConfigError):  # the engines explain an unreadable file
         if (
@@ -186,8 +187,9 @@ def _describe_unknown_splitting(source: TargetSource) -> str | None:
         ):
             if not file.optional("tokenizer.ggml.pre", ""):
                 return "lacks tokenizer.ggml.pre"
-            if key := next(filter(file.required, file.keys_under("tokenizer.ggml.normalizer.")), None):
-                return f"sets {key}, which dspark does not apply"
+            for key in file.keys_under("tokenizer.ggml.normalizer."):
+                if key != NFC_KEY and file.required(key):
+                    return f"sets {key}, which dspark does not apply"
     return None
 
 

@@ -24,7 +24,7 @@ from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS, Part, gguf_parts
 from dspark.models.files.weight_files import visible_files
 from dspark.models.shapes import target_shapes
-from dspark.models.text.gguf_vocabulary import GgufTokenizer
+from dspark.models.text.gguf_vocabulary import NFC_KEY, GgufTokenizer
 from dspark.process import packages
 
 # Metadata key (llama.cpp's spelling) -> the name that chat templates know.
@@ -156,6 +156,7 @@ class GgufFile:
             add_eos=self.container.optional("tokenizer.ggml.add_eos_token", False),
             add_space_prefix=self.container.optional("tokenizer.ggml.add_space_prefix", True),
             architecture=self._architecture,
+            needs_nfc=bool(self.container.optional(NFC_KEY, False)),
         )
 
     def _parts(self, config: DecoderConfig) -> Iterator[tuple[str, gguf.ReaderTensor, Part]]:

@@ -10,6 +10,8 @@ from dspark.models.text.splits import split_of
 
 SPACE = "\u2581"
 """How SentencePiece writes a space."""
+NFC_KEY = "tokenizer.ggml.normalizer.nfc"
+"""The key that asks for a text in Unicode's composed form (NFC). llama.cpp's converter sets it for Qwen's models."""
 
 TURN_ENDS = frozenset({"<end_of_turn>", "<turn|>", "<|tool_response>", "<|return|>", "<|call|>"})
 """Gemma's and gpt-oss's ends of a turn and of its calls, which a model's files do not always name."""
@@ -50,6 +52,7 @@ class GgufTokenizer:
     add_eos: bool = False
     add_space_prefix: bool = True
     architecture: str = "llama"
+    needs_nfc: bool = False
 
 
 def build(meta: GgufTokenizer) -> Tokenizer:
@@ -58,6 +61,9 @@ def build(meta: GgufTokenizer) -> Tokenizer:
         raise ModelConfigError(f"tokenizer.ggml.model {meta.model!r} is not supported: only {', '.join(_MODELS)} are")
     _check(meta)
     tokenizer = _MODELS[meta.model](meta)
+    if meta.needs_nfc:
+        later_steps = [] if tokenizer.normalizer is None else [tokenizer.normalizer]
+        tokenizer.normalizer = normalizers.Sequence([normalizers.NFC(), *later_steps])
     # Files for llama.cpp make the markers of Gemma 4 and gpt-oss visible for its parsers. Their makers publish them as
     # special tokens, which no message can spell.
     visible = _added(meta, TokenType.USER_DEFINED)

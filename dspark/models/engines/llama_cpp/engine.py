@@ -32,6 +32,7 @@ from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.saved import TRANSFER_BLOCK
 from dspark.models.segments import EMBEDDING_TAP, FINAL_NORM
+from dspark.models.text.gguf_vocabulary import NFC_KEY
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.native import step_library
 from dspark.process import host_memory, huge_pages, packages
@@ -136,7 +137,8 @@ class LlamaCppEngine(ModelEngine):
         gguf, paths = _require_gguf(source)
         gguf.file.container.required("tokenizer.ggml.model")
         probe.check_vocabulary(paths[0], file_digest(paths))
-        return LlamaCppTokenizer(library.Vocabulary(paths[0]))
+        needs_nfc = bool(gguf.file.container.optional(NFC_KEY, False))
+        return LlamaCppTokenizer(library.Vocabulary(paths[0]), needs_nfc=needs_nfc)
 
     def weight_bytes(self) -> float:
         return sum(path.stat().st_size for path in self._paths) - offload.lazy_bytes(self)

@@ -9,6 +9,8 @@ A run of more than 2,048 characters without a word boundary is tokenised in part
 import re
 from itertools import pairwise
 
+from tokenizers import normalizers
+
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.library import TokenAttribute
 from dspark.models.text.chat_template import ChatTemplate
@@ -32,8 +34,9 @@ class LlamaCppTokenizer(ChatTokenizer):
     As in dspark's tokenizer, a control token decodes to no bytes, and a token that only pads decodes to its spelling.
     """
 
-    def __init__(self, vocabulary: library.Vocabulary, template: str = "") -> None:
+    def __init__(self, vocabulary: library.Vocabulary, template: str = "", *, needs_nfc: bool = False) -> None:
         self._vocabulary = vocabulary
+        self._needs_nfc = needs_nfc
         self.vocab_size = vocabulary.size
         self.file_digest = None
         self._attributes = vocabulary.attributes()
@@ -67,7 +70,7 @@ class LlamaCppTokenizer(ChatTokenizer):
         self._adds_space_after_markers = self._adds_space(ids_after_marker)
 
     def with_template(self, template: str) -> ChatTokenizer:
-        other = LlamaCppTokenizer(self._vocabulary, template).ending_at(self.eos_ids)
+        other = LlamaCppTokenizer(self._vocabulary, template, needs_nfc=self._needs_nfc).ending_at(self.eos_ids)
         return other.with_system_prompt(self.default_system_prompt)
 
     def encode(self, text: str, add_special: bool = False) -> list[int]:
@@ -100,6 +103,8 @@ class LlamaCppTokenizer(ChatTokenizer):
 
         With `is_start`, the vocabulary may add its leading space.
         """
+        if self._needs_nfc:  # llama.cpp ignores that key in a BPE vocabulary
+            text = normalizers.NFC().normalize_str(text)
         cuts = {match.start() + 1 for match in self._visible_marker.finditer(text)}
         if len(text) > MAX_RUN_CHARS:
             for start, end in pairwise([0, *(boundary.end() for boundary in _WORD_BOUNDARY.finditer(text)), len(text)]):
