@@ -1,6 +1,6 @@
 """The name under which a drafter's tokens are counted, and which `dspark status` and the metrics show."""
 
-from pathlib import PurePosixPath
+from pathlib import PureWindowsPath
 
 IDENTITY_CHARACTERS = 6
 _HUB_FOLDER_PREFIX = "models--"
@@ -13,7 +13,7 @@ def label_drafter(location: str, draft_identity: str) -> str:
     The end of the identity in HELLO tells apart two checkpoints that have had one path. The label has no whole path,
     because /ready shows it without an API key.
     """
-    path = PurePosixPath(location)
+    path = PureWindowsPath(location)  # it splits at both kinds of slash
     if hub_folder := next((part for part in path.parts if part.startswith(_HUB_FOLDER_PREFIX)), None):
         name = hub_folder.rpartition("--")[2]
     elif path.name == _TRAINING_FOLDER:  # every run of `dspark train` has one

@@ -117,6 +117,7 @@ def test_status_shows_the_estimate_with_each_pool_and_drafter():
     [
         ("/home/me/drafters/v2", "v2"),
         ("/home/me/runs/shop/checkpoint", "shop"),
+        (r"C:\Users\me\runs\shop\checkpoint", "shop"),
         ("/home/me/.cache/hub/models--org--Tiny-1B/snapshots/0123abcd", "Tiny-1B"),
     ],
 )
