@@ -69,6 +69,7 @@ def test_a_late_line_shows_the_code_page(line_end):
     [
         ("Price: £100", "cp1252"),
         ("½ cup", "cp1252"),
+        ("Perché non è venuto? Sarà già a casa.", "cp1252"),
         ("Größe", "cp850"),
         ("Le fichier a été créé après la vérification.", "mac_roman"),
     ],

@@ -23,6 +23,8 @@ _WAIT_NOTE_AFTER_S = 3.0
 _END_OF_PIPE_TIMEOUT_S = 1.0
 _SURE_CONFIDENCE = 0.15
 """From this confidence on, chardet has recognised a language. A few sentences reach it, and prices do not."""
+_MIXED_WORD = re.compile("[A-Za-z][\u0370-\u06ff]|[\u0370-\u06ff][A-Za-z]")
+"""A Latin letter beside a Greek, Cyrillic, Hebrew or Arabic one, as when `Müller` is read in a Russian code page."""
 _UTF_16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _NOT_TEXT = "is not text: attach an image with --image or /image, and convert a PDF or Word file to text first"
 
@@ -125,10 +127,12 @@ def _detect_encoding(raw: bytes, source: str) -> str:
         raise UserError(f"{source} {_NOT_TEXT}")
     if detected["confidence"] < _SURE_CONFIDENCE:
         # Among all code pages, a lone £ passes for a Greek letter of DOS. Among the web's, no DOS text is read rightly.
-        web_encoding = detect(encoding_era=chardet.EncodingEra.MODERN_WEB)["encoding"] or encoding
-        if sample.decode(web_encoding, "replace") != sample.decode(encoding, "replace"):
+        rival = detect(encoding_era=chardet.EncodingEra.MODERN_WEB)["encoding"] or encoding
+        if _MIXED_WORD.search(sample.decode(rival, "replace")):
+            rival = "Windows-1252"
+        if sample.decode(rival, "replace") != sample.decode(encoding, "replace"):
             raise UserError(
-                f"{source} may be in {web_encoding} or {encoding}: name which with --encoding, or save it as UTF-8"
+                f"{source} may be in {rival} or {encoding}: name which with --encoding, or save it as UTF-8"
             )
     if not encoding.lower().startswith("utf") and b"\0" not in raw:  # with a NUL, `decode` refuses it
         note(f"{source} is not UTF-8, so it is read as {encoding}; --encoding names another encoding")
