@@ -5,28 +5,31 @@ import pytest
 from dspark.app.instances import registry
 from dspark.app.instances.children import Access
 from dspark.app.launcher import local_keys
+from dspark.app.serving.endpoints import local_url
 from dspark.pairing import discovery
-
-URL = "http://127.0.0.1:8000"
 
 
 @pytest.mark.parametrize(
-    ("typed_url", "listens_on_all_ipv4", "is_found"),
+    ("typed_url", "host", "is_found"),
     [
-        ("localhost:8000/v1", False, True),
-        ("http://192.0.2.7:8000", True, True),
-        ("http://192.0.2.7:8000", False, False),
-        ("http://192.0.2.8:8000", True, False),
-        ("http://localhost:8001", True, False),
+        ("localhost:8000/v1", "127.0.0.1", True),
+        ("http://localhost:8000", "localhost", True),
+        ("http://127.0.0.1:8000", "localhost", True),
+        ("http://0.0.0.0:8000", "0.0.0.0", True),
+        ("http://192.0.2.7:8000", "0.0.0.0", True),
+        ("http://192.0.2.7:8000", "127.0.0.1", False),
+        ("http://192.0.2.8:8000", "0.0.0.0", False),
+        ("http://localhost:8001", "0.0.0.0", False),
     ],
 )
-def test_a_key_comes_with_its_server_s_own_url(monkeypatch, tmp_path, typed_url, listens_on_all_ipv4, is_found):
+def test_a_key_comes_with_its_server_s_own_url(monkeypatch, tmp_path, typed_url, host, is_found):
+    url = local_url(host, 8000)
     key_file = tmp_path / "api-key"
     key_file.write_text("the-key\n")
     record = registry.Record(
-        pid=1, port=8000, url=URL, target="t", api_key_file=str(key_file), listens_on_all_ipv4=listens_on_all_ipv4
+        pid=1, port=8000, url=url, target="t", api_key_file=str(key_file), listens_on_all_ipv4=host == "0.0.0.0"
     )
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(registry, "running", lambda: [registry.Instance(tmp_path, record)])
     monkeypatch.setattr(discovery, "local_addresses", lambda: ["192.0.2.7"])
-    assert local_keys.find_access(typed_url) == (Access(URL, "the-key") if is_found else Access(typed_url, None))
+    assert local_keys.find_access(typed_url) == (Access(url, "the-key") if is_found else Access(typed_url, None))

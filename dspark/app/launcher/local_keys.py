@@ -14,7 +14,7 @@ from dspark.app.instances.children import Access
 def find_access(url: str) -> Access:
     """Return the URL and key of this user's server at `url`, or else `url` without a key."""
     base_url = re.sub(r"(/v1)?/?$", "", url if "://" in url else f"http://{url}")
-    base_url = base_url.replace("://localhost:", "://127.0.0.1:")
+    base_url = _replace_localhost(base_url)
     for instance in registry.running():
         if _listens_at(instance.record, base_url) and (key := recorded_keys.read_for_server(instance)):
             return Access(instance.record.url, key)
@@ -23,14 +23,18 @@ def find_access(url: str) -> Access:
     return Access(url, None)
 
 
+def _replace_localhost(url: str) -> str:
+    return url.replace("://localhost:", "://127.0.0.1:")
+
+
 def _listens_at(record: registry.Record, base_url: str) -> bool:
-    if record.url == base_url:
+    if _replace_localhost(record.url) == base_url:
         return True
     if not record.listens_on_all_ipv4:
         return False
     from dspark.pairing.discovery import local_addresses
 
-    return base_url in [f"http://{ip}:{record.port}" for ip in local_addresses()]
+    return base_url in [f"http://{ip}:{record.port}" for ip in ("0.0.0.0", *local_addresses())]
 
 
 def _find_for_cluster(base_url: str) -> str | None:
