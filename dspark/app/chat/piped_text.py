@@ -22,7 +22,7 @@ MAX_INPUT_BYTES = 16 << 20
 _WAIT_NOTE_AFTER_S = 3.0
 _END_OF_PIPE_TIMEOUT_S = 1.0
 _SURE_CONFIDENCE = 0.15
-"""From this confidence on, chardet has recognised a language. A few sentences reach it, and prices do not."""
+"""The confidence at which chardet has recognised a language. A few sentences reach it, and prices do not."""
 _MIXED_WORD = re.compile("[A-Za-z][\u0370-\u06ff]|[\u0370-\u06ff][A-Za-z]")
 """A Latin letter beside a Greek, Cyrillic, Hebrew or Arabic one, as when `Müller` is read in a Russian code page."""
 _UTF_16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
