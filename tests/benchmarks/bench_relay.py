@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 import uvloop
 
 from dspark import system
-from dspark_spark.requests.relay_protocol import END, JOURNAL_HEADER, format_entry
+from dspark_spark.requests.router_protocol import END, JOURNAL_HEADER, format_entry
 from tests.launcher.conftest import PATIENCE_S
 from tests.router.real_replicas import RealReplicas, find_relay
 from tests.router.routers import chosen_haproxy

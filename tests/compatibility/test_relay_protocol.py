@@ -10,7 +10,7 @@ import pytest
 from dspark.sampling.logprobs import TokenLogprob
 from dspark_spark.engine.api import Delta, SpeculationStats
 from dspark_spark.http import journal
-from dspark_spark.requests import relay_protocol
+from dspark_spark.requests import router_protocol
 from tests.compatibility.added_fields import known_part
 
 pytestmark = pytest.mark.system
@@ -47,21 +47,21 @@ FULL_ENTRY = (
 
 
 def test_the_headers_stay():
-    assert relay_protocol.SECRET_HEADER == b"x-dspark-relay"
-    assert relay_protocol.NO_SECRET == b"-"
-    assert relay_protocol.JOURNAL_HEADER == b"x-dspark-relay-journal"
-    assert relay_protocol.JOURNAL_BYTES_HEADER == b"x-dspark-relay-journal-bytes"
+    assert router_protocol.SECRET_HEADER == b"x-dspark-relay"
+    assert router_protocol.NO_SECRET == b"-"
+    assert router_protocol.JOURNAL_HEADER == b"x-dspark-relay-journal"
+    assert router_protocol.JOURNAL_BYTES_HEADER == b"x-dspark-relay-journal-bytes"
 
 
 def test_the_entries_that_the_relay_reads_stay():
-    assert relay_protocol.format_entry(relay_protocol.PING) == b":\n"
-    assert relay_protocol.format_entry(relay_protocol.END) == b":end\n"
-    assert relay_protocol.format_entry(relay_protocol.FAILURE) == b":failure\n"
-    assert relay_protocol.DELTA_PREFIX == b"["
+    assert router_protocol.format_entry(router_protocol.PING) == b":\n"
+    assert router_protocol.format_entry(router_protocol.END) == b":end\n"
+    assert router_protocol.format_entry(router_protocol.FAILURE) == b":failure\n"
+    assert router_protocol.DELTA_PREFIX == b"["
 
 
 def test_a_replica_pings_as_often_as_a_released_relay_expects():
-    assert relay_protocol.PING_INTERVAL_S <= 2
+    assert router_protocol.PING_INTERVAL_S <= 2
 
 
 def test_a_released_heartbeat_and_delta_keep_their_meaning():

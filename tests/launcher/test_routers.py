@@ -9,7 +9,7 @@ from dspark.app.launcher.kubernetes import manifests
 from dspark.app.launcher.kubernetes import plan as kubernetes_plan
 from dspark.app.router import takeover
 from dspark.errors import UserError
-from dspark_spark.requests import relay_protocol
+from dspark_spark.requests import router_protocol
 from tests.launcher.conftest import read
 from tests.launcher.simulation import simulated
 
@@ -19,7 +19,7 @@ TLS = {"tls_certificate": "/tls/chain.pem", "tls_key": "/tls/key.pem"}
 
 
 def secret_of(role):
-    return role.env.get(relay_protocol.SECRET_VARIABLE)
+    return role.env.get(router_protocol.SECRET_VARIABLE)
 
 
 def read_for_kubernetes(user, **fields):
@@ -129,7 +129,7 @@ def test_units_read_a_private_secret_that_a_second_generation_keeps(user, tmp_pa
     assert "--tls-key=/run/dspark-test-router/tls-key" in units
     (stop,) = [line for line in units.splitlines() if line.startswith("ExecStop=-")]
     assert stop.endswith(f" -m {takeover.MODULE} /run/dspark-test-router")
-    assert relay_protocol.SECRET_VARIABLE not in units
+    assert router_protocol.SECRET_VARIABLE not in units
 
 
 def test_routers_on_kubernetes_have_a_budget_their_tls_files_and_an_optional_secret(user):
@@ -147,7 +147,7 @@ def test_routers_on_kubernetes_have_a_budget_their_tls_files_and_an_optional_sec
     (reference,) = router["env"]
     assert reference["valueFrom"]["secretKeyRef"] == {"name": "test-router", "key": "relay-secret", "optional": True}
     assert reference in found["StatefulSet/test-main"]["spec"]["template"]["spec"]["containers"][0]["env"]
-    assert relay_protocol.SECRET_VARIABLE not in manifests.text(
+    assert router_protocol.SECRET_VARIABLE not in manifests.text(
         read_for_kubernetes(user, router={"move_streams": False})
     )
 

@@ -12,7 +12,7 @@ import psutil
 
 from dspark.app.router import control
 from dspark.app.router.settings import DEFAULT_SETTINGS
-from dspark_spark.requests.relay_protocol import SECRET_VARIABLE
+from dspark_spark.requests.router_protocol import SECRET_VARIABLE
 from tests.lab.two_hosts import TwoHosts
 from tests.launcher.conftest import PATIENCE_S
 from tests.router.routers import free_port, haproxy_command

@@ -6,8 +6,8 @@ import pytest
 
 from dspark.app.router.relay import held_stream
 from dspark.app.router.relay.held_stream import Budget, HeldStream
-from dspark_spark.requests import relay_protocol
-from dspark_spark.requests.relay_protocol import END, FAILURE, PING, format_entry
+from dspark_spark.requests import router_protocol
+from dspark_spark.requests.router_protocol import END, FAILURE, PING, format_entry
 
 RECORDS = [
     (b"event: a\ndata: {}\n\nevent: b\ndata: {}\n\n", b'{"id":"x"}'),
@@ -57,7 +57,7 @@ def test_streams_beyond_the_budget_go_on_but_are_not_held(monkeypatch):
 
 
 def test_a_journal_has_a_limit_of_its_own(monkeypatch):
-    monkeypatch.setattr(relay_protocol, "MAX_JOURNAL_BYTES", 10)
+    monkeypatch.setattr(router_protocol, "MAX_JOURNAL_BYTES", 10)
     held = HeldStream(Budget())
     assert held.take(b"text\n\n:[0]\n" * 3) == b"text\n\n" * 3
     assert not held.is_held

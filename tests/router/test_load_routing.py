@@ -22,7 +22,7 @@ from dspark_spark.http.limits import RequestLimits
 from dspark_spark.http.slot_ledger import SlotLedger
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests.load_protocol import CHECKED_HEADER, UNREPORTED_WEIGHT
-from dspark_spark.requests.relay_protocol import SECRET_VARIABLE
+from dspark_spark.requests.router_protocol import SECRET_VARIABLE
 from tests.router.fleet import replace_router
 from tests.router.routers import await_relay, free_port, haproxy_command, private_network, running_router
 from tests.spark.http.conftest import EOS, ByteChatTokenizer, ScriptedEngine, serve_in_thread
@@ -256,7 +256,7 @@ def test_a_request_that_has_passed_its_keys_limit_runs_on_a_replica_where_that_i
     start, monkeypatch, limit, stream
 ):
     monkeypatch.setenv(SECRET_VARIABLE, "secret")
-    cluster = start(2, 1, seated=1, api_key=["one", "two", "three"], relay_secret="secret", **{limit: 1})
+    cluster = start(2, 1, seated=1, api_key=["one", "two", "three"], router_secret="secret", **{limit: 1})
     one, two, three = ({"x-api-key": key} for key in ("one", "two", "three"))
     cluster.run("a", one)
     cluster.run("b", two)
@@ -272,7 +272,7 @@ def test_a_request_that_has_passed_its_keys_limit_runs_on_a_replica_where_that_i
 
 def test_priorities_reach_the_engine_and_moved_streams_lead_the_queue(start, monkeypatch):
     monkeypatch.setattr(router_offers, "RESEND_HOLD_S", 0)
-    cluster = start(1, relay_secret="secret")
+    cluster = start(1, router_secret="secret")
     cluster.run("background", priority=1)
     cluster.await_limits(2)
     cluster.run("ordinary")  # the engine preempts for it
@@ -409,7 +409,7 @@ def test_low_priorities_go_where_a_slot_is_empty(start, monkeypatch):
 
 @pytest.mark.parametrize("is_later_turn", [False, True], ids=["in the router", "held by its replica"])
 def test_a_waiting_stream_gets_the_headers_that_it_would_have_got_at_once(start, is_later_turn):
-    cluster = start(1, allowed_origins=["https://app.example"], relay_secret="secret")
+    cluster = start(1, allowed_origins=["https://app.example"], router_secret="secret")
     headers = {"Origin": "https://app.example"} | (SESSION if is_later_turn else {})
     fields = {"stream": True, "max_tokens": 10**6, "unknown": 1}
     cluster.begin_conversation()

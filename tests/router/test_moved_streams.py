@@ -29,7 +29,7 @@ from dspark_spark.engine.async_engine import EngineBridge
 from dspark_spark.http import EndpointSettings, build_app, completions
 from dspark_spark.requests.defaults import SamplingDefaults
 from dspark_spark.requests.errors import ApiError, unavailable
-from dspark_spark.requests.relay_protocol import CAPPED_HEADER, NOTICES_HEADER, WAITING, format_entry
+from dspark_spark.requests.router_protocol import CAPPED_HEADER, NOTICES_HEADER, WAITING, format_entry
 from tests.spark.http.conftest import serve_in_thread
 from tests.support.processes import wait_until
 
@@ -129,7 +129,7 @@ class Rig:
 
     def build_app(self, facts=None, bridge=None, **settings):
         bridge = bridge or EngineBridge(self.spark.engine, "tiny", self.spark.facts | (facts or {}))
-        settings = {"relay_secret": SECRET, "reasoning_parser": "deepseek_r1", "reasoning_budget": 6} | settings
+        settings = {"router_secret": SECRET, "reasoning_parser": "deepseek_r1", "reasoning_budget": 6} | settings
         return build_app(
             bridge, self.spark.tokenizer.with_template(TEMPLATE), self.spark.metrics, EndpointSettings(**settings)
         )
@@ -557,8 +557,8 @@ def test_a_stream_stays_with_a_silent_replica_if_the_others_die(rig):
         {"facts": {"target_identity": "other weights"}},
         {"facts": {"weights_digest": "other weights between the same ends"}},
         {"defaults": SamplingDefaults(top_k=3)},
-        {"relay_secret": "another secret"},
-        {"relay_secret": None},
+        {"router_secret": "another secret"},
+        {"router_secret": None},
     ],
     ids=str,
 )
@@ -575,14 +575,14 @@ def test_a_stream_without_a_journal_ends_with_an_error_after_its_last_whole_even
         rig.counting('streams_unmovable_total{reason="no_journal"}'),
         rig.counting('streams_lost_total{reason="unmovable"}'),
     ):
-        answer = rig.stream(*REQUESTS[name], Turn(rig.build_app(relay_secret=None), 2))
+        answer = rig.stream(*REQUESTS[name], Turn(rig.build_app(router_secret=None), 2))
     assert read_events(answer)[-1]["error"]["code"] == "replica_lost"
     assert rig.request_count == 1
 
 
 def test_the_error_event_has_the_form_of_its_api_also_for_a_path_with_further_slashes(rig):
     _, body = REQUESTS["reasoning and tool in Messages"]
-    answer = rig.stream("/v1//messages/", body, Turn(rig.build_app(relay_secret=None), 2))
+    answer = rig.stream("/v1//messages/", body, Turn(rig.build_app(router_secret=None), 2))
     assert answer.text.rstrip().splitlines()[-2] == "event: error"
 
 

@@ -7,7 +7,7 @@ import psutil
 import pytest
 
 from dspark.app.router import config, takeover
-from dspark_spark.requests.relay_protocol import END, JOURNAL_HEADER, format_entry
+from dspark_spark.requests.router_protocol import END, JOURNAL_HEADER, format_entry
 from tests.router.fleet import CHAT, DyingReplica, Fleet, Replica, chat, replace_router
 from tests.router.real_replicas import find_relay
 

@@ -26,11 +26,11 @@ from dspark.process.children.link import Event, Message
 from dspark.process.children.restart import QUICK_RESTARTS
 from dspark.process.children.supervisor import Supervisor
 from dspark_proto.transports.settings_files import SettingsFile
-from dspark_spark.requests import relay_protocol
+from dspark_spark.requests import router_protocol
 
 logger = logging.getLogger(__name__)
 
-_RELAY_VARIABLES = {relay_protocol.SECRET_VARIABLE: secrets.token_hex(32)}
+_RELAY_VARIABLES = {router_protocol.SECRET_VARIABLE: secrets.token_hex(32)}
 """One secret for all children that this server will ever start."""
 _RUN_UNTIL_END_OF_INPUT = 'trap "" TERM; exec 3<&0; (read line <&3; kill -s KILL 0) >/dev/null 2>&1 & exec "$@"'
 """A script that becomes its arguments, and kills their process group when the pipe on standard input closes.

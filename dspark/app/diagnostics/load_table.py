@@ -25,6 +25,11 @@ def render(replicas: Iterable[ReplicaLoad]) -> str:
     return as_columns([titles, *([row.get(title, "-") for title in titles] for row in rows)], str.ljust)
 
 
+def describe_queue(waiting_requests: int) -> str:
+    """Return the line that follows the table if the router has a queue."""
+    return f"\nrequests that wait in the router for a slot: {waiting_requests}" if waiting_requests else ""
+
+
 def _cells(replica: ReplicaLoad) -> dict[str, object]:
     cells: dict[str, object] = {"REPLICA": replica.name}
     if seat := replica.seat:

@@ -1,10 +1,11 @@
-"""One HTTP request and its answer, on a connection of their own, whose closing tells the server that the client left.
+"""One HTTP request and its answer. Closing their connection early tells the server that the client has left.
 
 This runs for every token on the cores that compute the next one, so it drives uvicorn's parser directly instead of an
 HTTP client.
 """
 
 import asyncio
+import errno
 import math
 from collections.abc import Iterable
 from typing import cast
@@ -14,6 +15,8 @@ import httptools
 LOOPBACK = "127.0.0.1"
 HOP_HEADERS = frozenset({b"connection", b"keep-alive", b"transfer-encoding", b"upgrade", b"expect", b"te"})
 """The headers that concern only one connection, and are not passed on."""
+LOCAL_SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL, errno.EAGAIN)
+"""The errors by which this machine lacks descriptors, buffers or ports. They say nothing about the other server."""
 
 _PIECE_BYTES = 256 * 1024
 
@@ -34,8 +37,6 @@ class Exchange(asyncio.Protocol):
         self.repeated_headers: list[tuple[bytes, bytes]] = []
         """The earlier values of headers that came more than once."""
         self.is_stream = False
-        self.has_paused = False
-        """Whether the stream has ever been read so slowly that the server had to wait."""
         self.max_silence_s = math.inf
         """The time after which `read` stops waiting."""
         self._loop = asyncio.get_running_loop()
@@ -43,6 +44,7 @@ class Exchange(asyncio.Protocol):
         self._pieces: list[bytes] = []
         self._unread_bytes = 0
         self._has_arrived = False
+        self._keeps_alive = False
         self._is_closed = False
         self._is_paused = False
         self._arrival: asyncio.Future[None] | None = None
@@ -51,18 +53,37 @@ class Exchange(asyncio.Protocol):
         self._can_write = asyncio.Event()
         self._can_write.set()
 
+    @classmethod
+    def on(cls, transport: asyncio.Transport) -> Exchange:
+        """Return a new exchange on an open connection, which its earlier protocol no longer hears of."""
+        previous = transport.get_protocol()
+        exchange = cls()
+        transport.set_protocol(exchange)
+        exchange.connection_made(transport)
+        previous.connection_lost(None)
+        return exchange
+
+    @property
+    def is_reusable(self) -> bool:
+        """Whether the connection can carry another request."""
+        return self.is_complete and self._keeps_alive and not (self._is_closed or self.transport.is_closing())
+
     @property
     def is_complete(self) -> bool:
         """Whether the whole answer has been read."""
         return self._has_arrived and not self._pieces
 
+    def write_head(self, method: str, target: bytes, headers: Headers) -> None:
+        request_line = b"%s %s HTTP/1.1" % (method.encode(), target)
+        self.transport.write(b"\r\n".join([request_line, *(b"%s: %s" % header for header in headers), b"", b""]))
+
     async def write(self, body: bytes | memoryview) -> None:
         """Send more of the request. Nothing is sent to a server that has hung up, whose answer may still say why."""
         for start in range(0, len(body), _PIECE_BYTES):  # in pieces, so that a body with images is not copied whole
             await self._can_write.wait()
-            if self._transport.is_closing():
+            if self.transport.is_closing():
                 return
-            self._transport.write(bytes(body[start : start + _PIECE_BYTES]))
+            self.transport.write(bytes(body[start : start + _PIECE_BYTES]))
 
     async def wait_for_answer(self) -> None:
         """Wait for the head of a stream, or for all of any other answer. Raises OSError."""
@@ -79,16 +100,16 @@ class Exchange(asyncio.Protocol):
         part = b"".join(self._pieces)
         self._pieces.clear()
         self._unread_bytes = 0
-        if self._is_paused and not self._transport.is_closing():
+        if self._is_paused and not self.transport.is_closing():
             self._is_paused = False
-            self._transport.resume_reading()
+            self.transport.resume_reading()
         return part
 
     def close(self) -> None:
-        self._transport.abort()
+        self.transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)
+        self.transport = cast(asyncio.Transport, transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_closed = True
@@ -106,8 +127,7 @@ class Exchange(asyncio.Protocol):
             self.close()
         if self.is_stream and self._unread_bytes > _PIECE_BYTES and not self._is_paused:  # the client reads slowly
             self._is_paused = True
-            self.has_paused = True
-            self._transport.pause_reading()
+            self.transport.pause_reading()
         self._wake()
 
     def pause_writing(self) -> None:
@@ -126,6 +146,7 @@ class Exchange(asyncio.Protocol):
     def on_headers_complete(self) -> None:
         assert self._parser is not None
         self.status = self._parser.get_status_code()
+        self._keeps_alive = self._parser.should_keep_alive()
         self.is_stream = self.headers.get(b"content-type", b"").startswith(b"text/event-stream")
 
     def on_body(self, body: bytes) -> None:
@@ -160,13 +181,8 @@ class Exchange(asyncio.Protocol):
             self._arrival.set_exception(TimeoutError(f"the server has been silent for {self.max_silence_s:g} s"))
 
 
-async def open_exchange(address: int | str, method: str, target: bytes, headers: Headers) -> Exchange:
-    """Connect to a loopback port or to the path of a Unix socket, and send a request's head. Raises OSError."""
-    loop = asyncio.get_running_loop()
-    if isinstance(address, int):
-        transport, exchange = await loop.create_connection(Exchange, LOOPBACK, address)
-    else:
-        transport, exchange = await loop.create_unix_connection(Exchange, address)
-    request_line = b"%s %s HTTP/1.1" % (method.encode(), target)
-    transport.write(b"\r\n".join([request_line, *(b"%s: %s" % header for header in headers), b"", b""]))
+async def open_exchange(port: int, method: str, target: bytes, headers: Headers) -> Exchange:
+    """Connect to a loopback port, and send a request's head. Raises OSError."""
+    _, exchange = await asyncio.get_running_loop().create_connection(Exchange, LOOPBACK, port)
+    exchange.write_head(method, target, headers)
     return exchange

@@ -20,8 +20,7 @@ from dspark import __version__
 from dspark.app.launcher import probes, protocol, state
 from dspark.app.launcher.agent_session import Message, Session, forward_to_first_agent, in_thread
 from dspark.app.launcher.held_ports import HeldPorts
-from dspark.app.router import takeover
-from dspark.app.router.control import set_replicas
+from dspark.app.router import control
 from dspark.errors import UserError
 from dspark.process import secret_files
 
@@ -69,8 +68,8 @@ class GuardedProcess:
             while line := output.readline(LINE_BYTES):
                 on_line(line.decode("utf-8", "replace").rstrip("\r\n"))
 
-    def stop(self, grace_s: float, signal_name: str = "SIGTERM") -> None:
-        self.process.send_signal(signal.Signals[signal_name])
+    def stop(self, grace_s: float) -> None:
+        self.process.terminate()
         if not self.ended.wait(grace_s):
             self.process.kill()
         if not self.ended.wait(KILL_WAIT_S):
@@ -102,11 +101,8 @@ class Agent:
             "token": probes.request_token,
             "names": probes.list_model_names,
             "keys": probes.fingerprint_keys,
-            "route": set_replicas,
-            "find_router": takeover.running_pid,
-            "hand_over_router": takeover.hand_over,
-            "release_queue": takeover.release_queue,
-            "move_conversations": takeover.move_conversations,
+            "route": control.set_replicas,
+            "find_router": control.find_pid,
         }
 
     def run(self) -> None:
@@ -156,9 +152,9 @@ class Agent:
         in_thread(child.follow, on_line, on_exit)
         return child.process.pid
 
-    def _stop(self, number: int, grace_s: float, signal_name: str = "SIGTERM") -> None:
+    def _stop(self, number: int, grace_s: float) -> None:
         if child := self._children.get(number):
-            child.stop(grace_s, signal_name)
+            child.stop(grace_s)
 
     def _inspect(self, python: str, env: dict[str, str], questions: Message) -> object:
         """Run `inspection` in a new process, which sees what a role will see, even after an upgrade of the package."""

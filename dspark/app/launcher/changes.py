@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 
-from dspark.app.launcher.cluster import NO_RELAY, ROUTER, SPARK, VLLM, Cluster, Replica
+from dspark.app.launcher.cluster import NO_MOVES, ROUTER, SPARK, VLLM, Cluster, Replica
 from dspark.app.launcher.replica_runner import ReplicaRunner
 from dspark.app.launcher.role_commands import Layout
 from dspark.errors import UserError
@@ -237,8 +237,6 @@ def _differences(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> l
     differences = [key for key in before | after if before.get(key) != after.get(key)]
     differences += [key for key in replica.ports if key not in usable_ports(cluster, replica, runner)]
     differences += [key for key in runner.replica.ports if key == "metrics_port" and key not in replica.ports]
-    if replica.service.kind == SPARK and cluster.uses_relay(replica.service) and not runner.layout.cluster.allows_relay:
-        differences.append("move_streams")  # it was started without the relay's secret
     if _needs_restart_for_drafter(cluster, replica, runner):
         differences.append("drafter")
     if runner.state in ("failed", "stopped"):
@@ -267,15 +265,15 @@ def _settings(cluster: Cluster, replica: Replica) -> dict[str, object]:
     """Return the settings that a replica reads only when it starts, by their keys in the file."""
     service = replica.service
     settings: dict[str, object] = {flag[2:].replace("-", "_"): values for flag, values in service.options.items()}
-    if service.kind == ROUTER:
-        settings.pop("no_relay", None)
-        return settings | {"move_streams": NO_RELAY not in service.options}  # HAProxy depends on nothing else
     hosts = [cluster.hosts[host] for host in replica.ranks]
+    settings["python"] = [host.python for host in hosts]
+    settings["env"] = [{**service.env, **host.env} for host in hosts]
+    if service.kind == ROUTER:
+        settings.pop("no_move_streams", None)
+        return settings | {"move_streams": NO_MOVES not in service.options, "stop_s": cluster.deadlines.stop_s}
     settings |= {
         "engine": (service.kind, service.option("--engine")),
         "target": [host.target or service.option("--target") for host in hosts],
-        "python": [host.python for host in hosts],
-        "env": [{**service.env, **host.env} for host in hosts],
         "args": service.args,
         "transport": service.transport,
         "lenders": service.lenders,

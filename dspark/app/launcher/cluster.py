@@ -28,7 +28,7 @@ KEY_FILES = (*PRIVATE_FILES, "--curve-server-key", "--curve-clients", "--tls-ca"
 LINK_PROTECTIONS = frozenset(("--secret-file", "--curve-secret-key", "--tls-key"))
 GENERATED = "GENERATED-KEYS"
 """Stands for the folder of the keys that the launcher generates, which differs from host to host."""
-NO_RELAY = "--no-relay"
+NO_MOVES = "--no-move-streams"
 """The router's option for `move_streams: false`."""
 FOLLOWED_FILES = ("--api-key-file", "--curve-clients")
 """Roles read these again when they change. A copy would keep a revoked key alive."""
@@ -269,14 +269,9 @@ class Cluster:
         """Whether its roles may run on different machines."""
         return self.backend == "kubernetes" or (self.backend != "local" and len(self.hosts) > 1)
 
-    @property
-    def allows_relay(self) -> bool:
-        """Whether streams may move between replicas. That holds without a router too, since one may be added."""
-        return self.router is None or NO_RELAY not in self.router.options
-
-    def uses_relay(self, service: Service) -> bool:
-        """Whether a service is a router with a relay, or a group of dspark's own verifiers behind one."""
-        if self.router is None or not self.allows_relay:
+    def needs_router_secret(self, service: Service) -> bool:
+        """Whether a service is the router, or a group of dspark's own verifiers behind it."""
+        if self.router is None:
             return False
         return service.kind == ROUTER or (service.kind == SPARK and service.name in self.router.routes_to)
 

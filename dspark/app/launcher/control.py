@@ -280,7 +280,9 @@ def _load_table(replicas: dict[str, dict[str, Any]]) -> str:
         total = seats.setdefault(seat["seat"], {"is_up": True, "open_requests": 0})
         total["is_up"] = total["is_up"] and seat["is_up"]
         total["open_requests"] += seat["open_requests"]
-    return load_table.render(
+    table = load_table.render(
         load_table.ReplicaLoad(name, replica["engine"].get("load"), seats.get(replica.get("seat", -1)))
         for name, replica in replicas.items()
     )
+    waiting_requests = sum(router.get("waiting_requests", 0) for router in replicas.values())
+    return table + load_table.describe_queue(waiting_requests)

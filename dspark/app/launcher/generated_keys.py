@@ -25,6 +25,8 @@ from dspark.process.api_keys import read_key_variable
 
 LINK_SECRET = "link-secret"
 API_KEY = "api-key"
+ROUTER_SECRET = "router-secret"
+"""Only on Kubernetes is this secret beside the other two. It reaches the roles in a variable."""
 _FILE_NAMES = {"--secret-file": LINK_SECRET, "--api-key-file": API_KEY}
 
 
@@ -50,7 +52,7 @@ def list_names(services: Collection[Service]) -> list[str]:
 
 def list_names_on(cluster: Cluster, host: str) -> list[str]:
     """Return the file names of the generated keys that a host needs."""
-    return list_names([replica.service for replica, _ in cluster.ranks_on(host)])
+    return list_names([replica.service for replica in cluster.replicas if host in replica.ranks])
 
 
 def original(cluster_name: str, file_name: str) -> Path:
@@ -115,12 +117,13 @@ def _is_exposed(cluster: Cluster, group: Service) -> bool:
 
 
 def _find_open_groups(cluster: Cluster) -> set[str]:
-    """Return the groups that need a generated API key. Behind the router, all groups must take the same keys."""
+    """Return the groups that need a generated API key. The router and its groups must take the same keys."""
     groups = {name: service for name, service in cluster.services.items() if service.is_group}
     exposed = {name for name, group in groups.items() if _is_exposed(cluster, group)}
     if cluster.router and exposed.intersection(cluster.router.routes_to):
         exposed.update(cluster.router.routes_to)
-    return {name for name in exposed if not _has_chosen_access(cluster, groups[name])}
+    names = {name for name in exposed if not _has_chosen_access(cluster, groups[name])}
+    return names | {cluster.router.name} if cluster.router and names.issuperset(cluster.router.routes_to) else names
 
 
 def _has_chosen_access(cluster: Cluster, group: Service) -> bool:

@@ -23,8 +23,7 @@ from dspark.app.launcher import protocol
 from dspark.app.launcher.cluster import LENDER, PRIVATE_FILES, SPARK, VLLM, WORKER
 from dspark.app.launcher.probes import clear_key
 from dspark.app.launcher.start_checks import NO_SUCH_FILE, Demands, check_generation_config, check_key_files
-from dspark.app.router import program
-from dspark.app.router.settings import RouterSettings
+from dspark.app.router import tls
 from dspark.app.serving import cores
 from dspark.drafters import draft_model
 from dspark.drafters.blocks import drafter_config
@@ -36,6 +35,7 @@ from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
 from dspark.drafters.register import METHODS, kind_of
 from dspark.errors import UserError
 from dspark.hub import hub
+from dspark.process.api_keys import read_key_digests
 from dspark.hub.model_files import ModelFiles
 from dspark.models.config import read_json
 from dspark.models.engines import register
@@ -149,10 +149,13 @@ def _service(wanted: Facts, salt: str) -> Facts:
     return facts
 
 
-def _router(settings: Facts) -> Facts:
-    program.check(RouterSettings(**settings))
-    _, version = program.find()
-    return {"version": version}
+def _router(files: Facts) -> Facts:
+    """Check the files that a router reads. `files` has the path of each by its option."""
+    if "--tls-certificate" in files:
+        tls.load_context(files["--tls-certificate"], files["--tls-key"])
+    if "--api-key-file" in files:
+        read_key_digests(Path(files["--api-key-file"]))
+    return {}
 
 
 def _can_spread() -> Facts:

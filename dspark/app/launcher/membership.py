@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from dspark.app.launcher import likeness
-from dspark.app.launcher.cluster import SPARK
+from dspark.app.launcher.cluster import NO_MOVES, SPARK
 from dspark.app.launcher.replica_runner import ReplicaRunner, Shared, admit
 from dspark.app.launcher.router_runner import find_routers
 from dspark.app.launcher.state import POLL_S
@@ -64,25 +64,6 @@ async def leave_service(shared: Shared, runner: ReplicaRunner, outdated: Collect
             shared.say(f"warning: {runner.name} has cut the requests that {late}")
 
 
-async def change_seat(shared: Shared, runner: ReplicaRunner, seat: int) -> None:
-    """Move a replica to a free seat. It has both for a moment, so that it takes requests throughout.
-
-    Its open requests stay where they are, and the router does not count them against the new seat's slots.
-    """
-    old_seat = runner.seat
-    assert old_seat is not None
-    runner.vacating_seat = old_seat
-    runner.seat = seat
-    try:
-        for router in find_routers(shared):
-            if runner.is_routed:
-                with suppress(UserError):  # it has failed since, and has the new seat when it is back
-                    await router.wait_until_used(runner)
-    finally:
-        runner.vacating_seat = None
-    await asyncio.gather(*(router.seats.move_conversations(old_seat, seat) for router in find_routers(shared)))
-
-
 async def change_pools(shared: Shared, group: ReplicaRunner, pools: tuple[str, ...]) -> None:
     """Give a running group other pools, and return when it has taken their running workers.
 
@@ -113,9 +94,9 @@ def groups_of(shared: Shared, pool: str) -> list[ReplicaRunner]:
 
 
 def _can_move_streams(shared: Shared, group: ReplicaRunner) -> bool:
-    """Return whether the router has a relay, and a replica that computes the same logits to continue the streams on."""
-    has_relay = any(router.is_serving and router.layout.cluster.allows_relay for router in find_routers(shared))
-    if not has_relay or group.seat is None or group.admitted_profile is None:
+    """Return whether a router moves streams, and has a replica that computes the same logits to continue them on."""
+    moves = any(one.is_serving and NO_MOVES not in one.replica.service.options for one in find_routers(shared))
+    if not moves or group.seat is None or group.admitted_profile is None:
         return False
     heirs = [one for one in shared.runners if one.is_routed and one.state == "running"]
     return any(likeness.can_continue_streams(group.admitted_profile, heir.profile) for heir in heirs)

@@ -14,7 +14,7 @@ from dspark.app.launcher.cluster import KEY_FILES, LENDER, ROUTER, SPARK, VLLM, 
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.host_questions import HostQuestions
 from dspark.app.launcher.resources import FAIL, OK, WARN
-from dspark.app.launcher.role_commands import Layout, Site, router_settings
+from dspark.app.launcher.role_commands import Layout, Site
 from dspark.app.launcher.start_checks import Demands
 from dspark.errors import UserError
 from dspark.process import nvidia
@@ -175,8 +175,9 @@ class Preflight:
                 self._note(name, *finding)
 
     async def _fingerprint_keys(self, host: str) -> None:
-        leader = next((one for one in self._cluster.routed_replicas if one.ranks[0] == host), None)
-        if leader is not None:  # all groups behind the router name the same file
+        routers = self._cluster.router.replicas if self._cluster.router else []
+        leader = next((one for one in (*self._cluster.routed_replicas, *routers) if one.ranks[0] == host), None)
+        if leader is not None:  # the router and its groups name the same file
             path = leader.service.option("--api-key-file")
             key_file = path and self._links[host].expanded(path)
             self._key_fingerprints[host] = await self._links[host].call("keys", key_file=key_file, salt=self._salt)
@@ -215,7 +216,8 @@ class Preflight:
         self._agree("router", "the model's name", names, "give the groups one `served_model_name`", verdict)
         for (what, _), found in digests.items():
             self._agree("weights", what, found, _COPY, verdict)
-        hosts = list(dict.fromkeys(replica.ranks[0] for replica in replicas))
+        routers = self._cluster.router.replicas if self._cluster.router and verdict == WARN else []
+        hosts = list(dict.fromkeys(replica.ranks[0] for replica in (*replicas, *routers)))
         known_hosts = [host for host in hosts if host in self._key_fingerprints]
         for host in known_hosts:
             if self._key_fingerprints[host] != self._key_fingerprints[known_hosts[0]]:
@@ -223,18 +225,17 @@ class Preflight:
                 self._note(host, "secrets", text, verdict)
 
     def _router_questions(self, host: str) -> dict[str, object]:
-        """Return the settings to check on a router's host."""
+        """Return the files to check on a router's host."""
         router = self._cluster.router
         if router is None or (host,) not in router.placements:
             return {}
-        return {"router": asdict(router_settings(router, self._links[host].expanded))}
+        paths = {flag: path for flag in KEY_FILES if (path := router.option(flag))}
+        return {"router": {flag: self._links[host].expanded(path) for flag, path in paths.items()}}
 
     def _check_router(self, host: str, facts: dict[str, Any]) -> None:
         found = facts["router"]
         if "error" in found:
             self._note(host, "router", found["error"], FAIL)
-        else:
-            self._note(host, "router", f"HAProxy {found['version']}")
 
     def _questions(self, service: Service, host: str) -> dict[str, Any]:
         if service.kind == LENDER:

@@ -1,7 +1,7 @@
 """Tells Prometheus the addresses of a cluster's roles, most of which have ports that the launcher has chosen.
 
 The list has the format of Prometheus's `file_sd_configs` and `http_sd_configs`. It is kept in the cluster's folder, and
-in that of each router with a `metrics_port`, whose relay serves it. A role that has failed stays listed, so that its
+in that of each router with a `metrics_port`, which serves it. A role that has failed stays listed, so that its
 series `up` shows that. One that is being stopped does not, since it has closed its port, which a successor may have.
 """
 
@@ -12,9 +12,9 @@ from contextlib import suppress
 from urllib.parse import urlsplit
 
 from dspark.app.launcher import state
-from dspark.app.launcher.cluster import NO_RELAY, ROUTER, WORKER
+from dspark.app.launcher.cluster import ROUTER, WORKER
 from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
-from dspark.app.router.relay.metrics_paths import RELAY_PATH, TARGETS_FILE
+from dspark.app.router.control import TARGETS_FILE
 from dspark.errors import UserError
 
 UPDATE_INTERVAL_S = 1.0
@@ -58,12 +58,10 @@ def _list_endpoints(runner: ReplicaRunner) -> Iterator[tuple[str, dict[str, str]
     elif metrics_port := service.ports.get("metrics_port"):
         host, _, _ = address.rpartition(":")
         yield f"{host}:{metrics_port}", {"role": "router"}
-        if NO_RELAY not in service.options:
-            yield f"{host}:{metrics_port}", {"role": "relay", "__metrics_path__": RELAY_PATH}
 
 
 def _serves_targets(runner: ReplicaRunner) -> bool:
-    return runner.is_serving and any(labels["role"] == "relay" for _, labels in _list_endpoints(runner))
+    return runner.is_serving and "metrics_port" in runner.replica.service.ports
 
 
 def _write_locally(shared: Shared) -> str:

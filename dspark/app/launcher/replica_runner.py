@@ -20,7 +20,7 @@ from dspark.app.serving.common_kv import WEIGHTS_FACT, Advice
 from dspark.errors import GroupBrokenError, UserError
 from dspark.process import secret_files
 from dspark.process.children.restart import FailureHistory, RestartPolicy
-from dspark_spark.requests import relay_protocol
+from dspark_spark.requests import router_protocol
 
 PROBE_INTERVAL_S = 0.5
 RECONNECT_S = 2.0
@@ -41,7 +41,7 @@ class Shared:
         log: takes a role's name and a line of its output.
         seat_watchers: an event for each router's runner, which it clears itself.
         salt: makes the fingerprints of API keys useless outside this launch.
-        relay_secret: the secret of this launch's routers and verifiers.
+        router_secret: the secret of this launch's routers and verifiers.
     """
 
     links: dict[str, HostLink]
@@ -51,18 +51,18 @@ class Shared:
     runners: list[ReplicaRunner] = field(default_factory=list)
     seat_watchers: set[asyncio.Event] = field(default_factory=set)
     salt: str = field(default_factory=secrets.token_hex)
-    relay_secret: str = field(default_factory=secret_files.generate, repr=False)
+    router_secret: str = field(default_factory=secret_files.generate, repr=False)
 
     def wake_routers(self) -> None:
         """Tell the routers' runners that a replica has been admitted or has ended."""
         for watcher in self.seat_watchers:
             watcher.set()
 
-    def with_relay_secret(self, command: Command, replica: Replica, layout: Layout) -> Command:
+    def with_router_secret(self, command: Command, replica: Replica) -> Command:
         """Add the secret to the environment of a router or a verifier, even of one that has no router yet."""
-        if replica.service.kind not in (SPARK, ROUTER) or not layout.cluster.allows_relay:
+        if replica.service.kind not in (SPARK, ROUTER):
             return command
-        return Command(command.words, command.env | {relay_protocol.SECRET_VARIABLE: self.relay_secret})
+        return Command(command.words, command.env | {router_protocol.SECRET_VARIABLE: self.router_secret})
 
 
 class ReplicaRunner:
@@ -74,10 +74,9 @@ class ReplicaRunner:
         name: its name in the latest cluster file. It can change when other replicas come or go.
         pools: the pools that this group uses now.
         listed: whether it is offered new work: a worker by the groups' workers files, and a group by the router.
-        seat: this group's seat at the router, or None if it is not behind one.
-        vacating_seat: its previous seat, which it keeps until the routers use the new one.
-        routed_address: the URL with which its present processes were started, and which the routers use. It is
-            `address`, unless they were started beside a predecessor.
+        seat: this group's number at the router, or None if it is not behind one.
+        routed_address: the URL with which its present processes were started, and which the routers use. It has
+            another port than `address` if they were started beside a predecessor.
         is_admitted: whether its present processes may use its seat. If `likeness` objects, `objection` says why.
         admitted_profile: its profile when it was last admitted, which outlasts its processes.
         withdrawn_s: the monotonic time since which its requests have been draining, if they are.
@@ -90,7 +89,6 @@ class ReplicaRunner:
         self.name = replica.name
         self.pools = replica.service.pools
         self.seat: int | None = None
-        self.vacating_seat: int | None = None
         self.routed_address = ""
         self.is_admitted = False
         self.admitted_profile: Profile | None = None
@@ -244,7 +242,7 @@ class ReplicaRunner:
         for role in self.roles:
             with suppress(OSError):
                 shared.folder.rotate(role)
-        self.routed_address = self.address
+        self.routed_address = self.layout.routed_url(replica)
         await asyncio.gather(*(one.link.start(one, self._command(rank)) for rank, one in enumerate(self._processes)))
         if replica.service.kind != LENDER:  # it has no port; its group is not ready without it
             await self._while_alive(self._become_ready())
@@ -261,10 +259,7 @@ class ReplicaRunner:
         command = self.layout.command(self.replica, rank)
         advice = self._first_advice or advising.advise(self, self._shared.runners)
         advised = Command(command.words, advice.as_variables() | command.env)
-        return self._shared.with_relay_secret(advised, self.replica, self.layout)
-
-    async def _stop_process(self, process: Process, grace_s: float) -> None:
-        await process.link.call("stop", number=process.number, grace_s=grace_s)
+        return self._shared.with_router_secret(advised, self.replica)
 
     async def _while_alive(self, work: Coroutine[Any, Any, None]) -> None:
         """Await `work`. As soon as any rank exits, raise UserError with the last lines of the rank at fault."""
@@ -401,7 +396,7 @@ class ReplicaRunner:
         self.objection = ""
         self._shared.wake_routers()
         alive = [process for process in self._processes if not process.ended.done()]
-        calls = (self._stop_process(process, grace_s) for process in alive)
+        calls = (process.link.call("stop", number=process.number, grace_s=grace_s) for process in alive)
         results = await asyncio.gather(*calls, return_exceptions=True)
         self.engine = {}
         for process, error in zip(alive, results, strict=True):

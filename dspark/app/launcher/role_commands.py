@@ -4,14 +4,13 @@ import json
 import math
 import posixpath
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from dspark.app.launcher import gpus
 from dspark.app.launcher.cluster import (
     GENERATED,
     KEY_FILES,
     LENDER,
-    NO_RELAY,
     PLUGIN_FIELDS,
     ROUTER,
     SPARK,
@@ -22,8 +21,7 @@ from dspark.app.launcher.cluster import (
     Service,
 )
 from dspark.app.options.settings.endpoint import SHUTDOWN_TIMEOUT_VARIABLE
-from dspark.app.router import program
-from dspark.app.router.settings import RouterSettings
+from dspark.app.router import control
 from dspark.app.serving import host_share
 from dspark.app.serving.ports import INHERITED_PORT_VARIABLE
 from dspark.errors import UserError
@@ -115,6 +113,10 @@ class Layout:
         has_tls = replica.service.kind == ROUTER and "--tls-certificate" in replica.service.options
         return url.replace("http", "https", 1) if has_tls else url
 
+    def routed_url(self, group: Replica) -> str:
+        """Return the URL by which a router knows a replica of a group."""
+        return control.as_dspark_url(self.url(group)) if group.service.kind == SPARK else self.url(group)
+
     def api_key_file(self, group: Replica) -> str | None:
         """Return the path of a group's API keys on its first host."""
         path = group.service.option("--api-key-file")
@@ -149,15 +151,15 @@ class Layout:
         site = self.sites[host.name]
         listen = router.service.option("--host") or site.address
         port = self.ports[router.name]["port"]
-        settings = replace(router_settings(router.service, site.expanded), take_over=take_over)
-        words = program.arguments(folder or self.router_folder(router), listen, port, seats, settings=settings)
+        words = control.arguments(folder or self.router_folder(router), listen, port, seats)
+        words += router_options(self.cluster, router.service, site.expanded) + (["--take-over"] if take_over else [])
         return Command([site.expanded(host.python), "-P", "-m", *words], {**router.service.env, **host.env})
 
     def command(self, replica: Replica, rank: int, instead: Mapping[str, str] | None = None) -> Command:
         """Return the command of one role. `instead` overrides the values of flags that the launcher sets."""
         service = replica.service
         if service.kind == ROUTER:
-            seats = dict(enumerate(map(self.url, self.cluster.routed_replicas)))
+            seats = dict(enumerate(map(self.routed_url, self.cluster.routed_replicas)))
             return self.router_command(replica, seats, (instead or {}).get("--folder"))
         host = self.cluster.hosts[list(replica.roles.values())[rank]]
         site = self.sites[host.name]
@@ -303,17 +305,15 @@ class Layout:
         return [target, *_words(options), *(("--served-model-name", *names) if names else ())]
 
 
-def router_settings(router: Service, locate: Callable[[str], str] = str) -> RouterSettings:
-    """Return the optional features of a router. `locate` turns a path of the file into the one that it will open."""
-    certificate = router.option("--tls-certificate")
-    key = router.option("--tls-key")
-    return RouterSettings(
-        tls_certificate=certificate and locate(certificate),
-        tls_key=key and locate(key),
-        metrics_port=router.ports.get("metrics_port"),
-        access_log="--access-log" in router.options,
-        has_relay=NO_RELAY not in router.options,
-    )
+def router_options(cluster: Cluster, router: Service, locate: Callable[[str], str]) -> list[str]:
+    """Return a router's options beside its address. `locate` turns a path of the file into the one that it opens."""
+    words = [f"--shutdown-timeout={cluster.deadlines.stop_s}"]
+    if "metrics_port" in router.ports:
+        words.append(f"--metrics-port={router.ports['metrics_port']}")
+    for flag, values in router.options.items():
+        if flag != "--host":
+            words += [f"{flag}={locate(value) if flag in KEY_FILES else value}" for value in values] or [flag]
+    return words
 
 
 def worker_line(address: str, pool: Service, reader: Site, configured: Collection[str | None]) -> str:

@@ -28,7 +28,7 @@ from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.preflight import Preflight
 from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
 from dspark.app.launcher.role_commands import Layout
-from dspark.app.launcher.router_runner import ABORTED, RouterRunner, add_runner, prefer_idle_seat, update_seat
+from dspark.app.launcher.router_runner import ABORTED, RouterRunner, add_runner, find_routers, update_seat
 from dspark.app.launcher.state import POLL_S
 from dspark.app.serving.common_kv import Advice, KvSettings
 from dspark.errors import UserError
@@ -307,7 +307,6 @@ class Rollout:
         _give_way(old, {runner.name for runner in runners})
         new = add_runner(match.replica, layout, self._shared)
         runners.insert(runners.index(old), runners.pop())  # the next plan matches a service's replicas in this order
-        prefer_idle_seat(new, self._shared)
         new.listed = False
         new.admitted_profile = old.admitted_profile
         advice = replace(_advise(self._shared, new), predecessor_ram_bytes=room.predecessor_ram_bytes)
@@ -329,8 +328,8 @@ class Rollout:
         finally:  # even if their host is lost, since it then starts anew
             successors.inherit_ports(new, self._layout)
         self._shared.say(f"{name} has taken over at {new.address}")
-        assert old.seat is not None
-        await membership.change_seat(self._shared, new, old.seat)
+        new.seat = old.seat
+        await asyncio.gather(*(router.seats.try_to_update() for router in find_routers(self._shared)))
         return ""
 
     async def _align(self) -> None:

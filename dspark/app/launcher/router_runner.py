@@ -1,6 +1,7 @@
 """Keeps a router running and informed of the replicas that take requests, and replaces it without an outage."""
 
 import asyncio
+import itertools
 import time
 from contextlib import suppress
 from urllib.parse import urlsplit
@@ -10,7 +11,6 @@ from dspark.app.launcher.host_link import HostLink, Process
 from dspark.app.launcher.replica_runner import PROBE_INTERVAL_S, ReplicaRunner, Shared
 from dspark.app.launcher.role_commands import Command, Layout
 from dspark.app.launcher.state import POLL_S
-from dspark.app.router.config import SEATS
 from dspark.app.router.control import SeatStatus
 from dspark.errors import UserError
 from dspark.process.children.restart import RestartPolicy
@@ -25,11 +25,13 @@ class Seats:
 
     Attributes:
         statuses: what it has last said of each seat in use.
+        waiting_requests: the length of its queue.
         updating: held while its seats must not be changed by anybody else.
     """
 
     def __init__(self, link: HostLink, folder: str, shared: Shared) -> None:
         self.statuses: dict[int | None, SeatStatus] = {}
+        self.waiting_requests = 0
         self.updating = asyncio.Lock()
         self._link = link
         self._folder = folder
@@ -38,9 +40,7 @@ class Seats:
     @property
     def wanted(self) -> dict[int, str]:
         """The URL that each taken seat should have."""
-        routed = [one for one in self._shared.runners if one.is_routed]
-        urls = {seat: one.routed_address for one in routed for seat in (one.seat, one.vacating_seat)}
-        return {seat: url for seat, url in urls.items() if seat is not None}
+        return {one.seat: one.routed_address for one in self._shared.runners if one.seat is not None and one.is_routed}
 
     def is_up(self, group: ReplicaRunner) -> bool:
         return group.seat in self.statuses and self.statuses[group.seat]["is_up"]
@@ -49,23 +49,17 @@ class Seats:
         """Send the current replicas to the router, read its statistics, and return whether it has answered."""
         async with self.updating:  # or an outdated list could arrive last
             with suppress(UserError):
-                seats = await self._link.call("route", folder=self._folder, replicas=list(self.wanted.items()))
-                self.statuses = {status["seat"]: status for status in seats}
+                answer = await self._link.call("route", folder=self._folder, replicas=list(self.wanted.items()))
+                self.statuses = {status["seat"]: status for status in answer["seats"]}
+                self.waiting_requests = answer["waiting_requests"]
                 return True
         return False
 
-    async def move_conversations(self, old_seat: int, new_seat: int) -> None:
-        """Tell the router of a replica that has left a seat, and let its conversations follow to the new one."""
-        await self.try_to_update()
-        with suppress(UserError):  # each conversation may then miss the cache once
-            await self._link.call("move_conversations", folder=self._folder, old_seat=old_seat, new_seat=new_seat)
-
 
 class _Retirees:
-    """The replaced processes of the router in `folder`, which finish their streams in the background."""
+    """The replaced processes of a router, which finish their streams in the background."""
 
-    def __init__(self, folder: str, shared: Shared) -> None:
-        self._folder = folder
+    def __init__(self, shared: Shared) -> None:
         self._shared = shared
         self._drains: set[asyncio.Task[None]] = set()
 
@@ -83,7 +77,7 @@ class _Retirees:
 
     async def _drain(self, process: Process, grace_s: float) -> None:
         try:
-            await _stop_softly(process, self._folder, grace_s)
+            await process.link.call("stop", number=process.number, grace_s=grace_s)
         except UserError as error:
             self._shared.say(f"warning: an earlier {process.role} (process {process.pid}) may live: {error}")
 
@@ -95,7 +89,7 @@ class RouterRunner(ReplicaRunner):
         super().__init__(replica, layout, shared)
         self._folder = layout.router_folder(replica)  # it stays, since a successor finds the sockets there
         self.seats = Seats(self._leader, self._folder, shared)
-        self._retirees = _Retirees(self._folder, shared)
+        self._retirees = _Retirees(shared)
 
     async def stop(self, drained_s: float = 0) -> None:
         await super().stop(drained_s)
@@ -118,7 +112,7 @@ class RouterRunner(ReplicaRunner):
         try:
             async with self.seats.updating:  # either process could answer on the control socket
                 command = layout.router_command(replica, self.seats.wanted, self._folder, take_over=True)
-                await self._leader.start(new, self._shared.with_relay_secret(command, replica, layout))
+                await self._leader.start(new, self._shared.with_router_secret(command, replica))
                 await self._while_alive(
                     _hand_over(self._leader, self._folder, old_pid, layout.cluster.deadlines.load_s, abort)
                 )
@@ -156,7 +150,8 @@ class RouterRunner(ReplicaRunner):
             await asyncio.wait([self._keeper])
 
     def record(self) -> dict[str, object]:
-        return super().record() | {"seats": list(self.seats.statuses.values()) if self.is_serving else []}
+        load = {"seats": list(self.seats.statuses.values()), "waiting_requests": self.seats.waiting_requests}
+        return super().record() | (load if self.is_serving else {"seats": []})
 
     async def wait_until_used(self, group: ReplicaRunner) -> None:
         """Return when the router sends requests to a listed group, and finds it healthy. Raises UserError."""
@@ -189,10 +184,7 @@ class RouterRunner(ReplicaRunner):
 
     def _command(self, rank: int) -> Command:
         command = self.layout.router_command(self.replica, self.seats.wanted, self._folder)
-        return self._shared.with_relay_secret(command, self.replica, self.layout)
-
-    async def _stop_process(self, process: Process, grace_s: float) -> None:
-        await _stop_softly(process, self._folder, grace_s)
+        return self._shared.with_router_secret(command, self.replica)
 
     async def _wait_for_answer(self, timeout_s: int, deadline_name: str) -> None:
         deadline = time.monotonic() + timeout_s
@@ -218,19 +210,11 @@ class RouterRunner(ReplicaRunner):
             self._shared.seat_watchers.remove(seats_changed)
 
 
-async def _stop_softly(process: Process, folder: str, grace_s: float) -> None:
-    if grace_s:  # or it has failed, and may not answer
-        with suppress(UserError):  # it must be stopped even if it no longer answers
-            await process.link.call("release_queue", folder=folder, pid=process.pid)
-    # HAProxy finishes its streams after SIGUSR1, and cuts them after SIGTERM.
-    await process.link.call("stop", number=process.number, grace_s=grace_s, signal_name="SIGUSR1")
-
-
 async def _hand_over(link: HostLink, folder: str, old_pid: int, timeout_s: int, abort: asyncio.Event) -> None:
-    """Return when a new router serves in `folder`, and the old one is ready to stop. Raises UserError."""
+    """Return when a new router serves in `folder`. Raises UserError."""
     deadline = time.monotonic() + timeout_s
-    while not await link.call("hand_over_router", folder=folder, old_pid=old_pid):
-        if abort.is_set():  # only between calls, since a call that succeeds makes the old router send clients away
+    while await link.call("find_router", folder=folder) in (old_pid, None):
+        if abort.is_set():
             raise UserError(ABORTED)
         if time.monotonic() > deadline:
             raise UserError(f"has not answered for {timeout_s} s (deadlines.load_s)")
@@ -262,15 +246,6 @@ def update_seat(runner: ReplicaRunner, cluster: Cluster, shared: Shared) -> None
         runner.is_admitted = False
         runner.objection = ""
     elif runner.seat is None:
-        free_seats = set(range(SEATS)) - {other.seat for other in shared.runners}
-        if not free_seats:
-            raise UserError(f"the router has {SEATS} replicas already: remove the old ones in a step of their own")
-        runner.seat = min(free_seats)
-
-
-def prefer_idle_seat(successor: ReplicaRunner, shared: Shared) -> None:
-    """Give a successor a seat without open requests. Those of the previous successor would count against its slots."""
-    taken_seats = {runner.seat for runner in shared.runners if runner is not successor}
-    busy_seats = {seat for router in find_routers(shared) for seat in router.seats.statuses}
-    idle_seats = (seat for seat in range(SEATS) if seat not in taken_seats and seat not in busy_seats)
-    successor.seat = next(idle_seats, successor.seat)
+        # A withdrawn replica keeps its seat at the routers until its last request has ended.
+        taken = {other.seat for other in shared.runners}.union(*(one.seats.statuses for one in find_routers(shared)))
+        runner.seat = next(seat for seat in itertools.count() if seat not in taken)

@@ -2,10 +2,10 @@
 
 from collections.abc import Collection, Mapping
 
-from dspark.app.launcher.cluster import NO_RELAY, ROUTER, Service
+from dspark.app.launcher.cluster import NO_MOVES, ROUTER, Service
 from dspark.app.launcher.file_section import Section, checked_listen_host, checked_name
 from dspark.app.launcher.offers import given_names
-from dspark.app.router.config import SEATS
+from dspark.app.router.control import ACCESS_FLAGS, LIMIT_FLAGS
 
 MAX_ROUTERS = 64
 
@@ -32,8 +32,6 @@ def read_service(
 ) -> Service:
     """Return the router in front of `groups`. `hosts` are those that the file lists, if any. Raises UserError."""
     _check_interchangeable(section, groups)
-    if sum(len(group.placements) for group in groups) > SEATS:
-        raise section.error("groups", f"a router serves at most {SEATS} replicas")
     nodes = _read_nodes(section, hosts) or (groups[0].placements[0][0],)
     replica_count = section.number("replicas", len(nodes), high=MAX_ROUTERS)
     if backend == "kubernetes":
@@ -43,11 +41,11 @@ def read_service(
     given_host = section.take("host")
     listen = (given_host and checked_listen_host(given_host)) or default_listen
     options: dict[str, tuple[str, ...]] = {"--host": (listen,)} if listen else {}
-    options |= _read_tls_files(section)
+    options |= _read_tls_files(section) | _merge_access_rules(groups)
     if section.switch("access_log", default=False):
         options["--access-log"] = ()
     if not section.switch("move_streams", default=True):
-        options[NO_RELAY] = ()
+        options[NO_MOVES] = ()
     ports = _read_ports(section)
     section.finish()
     return Service(
@@ -59,6 +57,18 @@ def read_service(
         env=env,
         routes_to=tuple(group.name for group in groups),
     )
+
+
+def _merge_access_rules(groups: list[Service]) -> dict[str, tuple[str, ...]]:
+    """Return the options with which the router guards its endpoint. Where groups differ, it takes the widest value."""
+    rules: dict[str, tuple[str, ...]] = {}
+    for flag in (*ACCESS_FLAGS, *LIMIT_FLAGS):
+        given = [group.options[flag] for group in groups if flag in group.options]
+        if not given or (len(given) < len(groups) and flag == "--allowed-host"):
+            continue
+        values = tuple(dict.fromkeys(value for values in given for value in values))
+        rules[flag] = (max(values, key=int),) if flag in LIMIT_FLAGS else values
+    return rules
 
 
 def _read_nodes(section: Section, hosts: Collection[str]) -> tuple[str, ...]:

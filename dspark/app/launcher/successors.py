@@ -1,7 +1,7 @@
 """Decides whether a replica's *successor* can start while that replica still serves.
 
 The endpoint then keeps its capacity during a rollout, and even a single replica is replaced without an outage. A
-successor needs a seat at the router, free ports, and RAM for a second copy of the replica on each of its hosts.
+successor needs a router, free ports, and RAM for a second copy of the replica on each of its hosts.
 A replica on a GPU has none, because it has planned for all of that GPU's VRAM.
 
 A replica keeps its port across restarts. So a successor starts on a spare port, and also listens on its predecessor's
@@ -17,7 +17,6 @@ from dspark.app.launcher.cluster import SPARK, Cluster, Replica
 from dspark.app.launcher.preflight import Preflight
 from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
 from dspark.app.launcher.role_commands import Layout
-from dspark.app.router.config import SEATS
 from dspark.errors import UserError
 
 RAM_FACTOR = 1.25
@@ -54,8 +53,6 @@ async def measure_room(shared: Shared, preflight: Preflight, replica: Replica, p
     """Return whether `replica` can start now, beside its predecessor."""
     if obstacle := find_obstacle(preflight.layout.cluster, replica, predecessor):
         return Room(obstacle)
-    if len([runner for runner in shared.runners if runner.seat is not None]) >= SEATS:
-        return Room("the router has no free seat")
     held_bytes = {}
     for host in dict.fromkeys(replica.ranks):
         weight_bytes = preflight.questions.count_weight_bytes(replica, host)

@@ -21,11 +21,10 @@ from dspark.app.launcher.cluster import (
     Replica,
 )
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
-from dspark.app.router import program, takeover
 from dspark.app.serving.common_kv import MAX_PEER_URLS, Advice
 from dspark.errors import UserError
 from dspark.process import secret_files
-from dspark_spark.requests import relay_protocol
+from dspark_spark.requests import router_protocol
 
 USER = "dspark"
 HOME = "/var/lib/dspark"
@@ -108,10 +107,10 @@ def write_secrets(cluster: Cluster, folder: Path) -> None:
         for file_name in generated_keys.list_names_on(cluster, name):
             path = _site(cluster, host).expanded(f"{GENERATED}/{file_name}").removeprefix("/")
             secret_files.replace(folder / name / path, generated_keys.read_or_create(cluster.name, file_name))
-    replicas = [replica for replica in cluster.replicas if cluster.uses_relay(replica.service)]
-    relative_path = _relay_secret_file(cluster).removeprefix("/")
+    replicas = [replica for replica in cluster.replicas if cluster.needs_router_secret(replica.service)]
+    relative_path = _router_secret_file(cluster).removeprefix("/")
     earlier_texts = (file.read_text("utf-8") for file in sorted(folder.glob(f"*/{relative_path}")))
-    text = next(filter(None, earlier_texts), f"{relay_protocol.SECRET_VARIABLE}={secret_files.generate()}\n")
+    text = next(filter(None, earlier_texts), f"{router_protocol.SECRET_VARIABLE}={secret_files.generate()}\n")
     for name in {name for replica in replicas for name in replica.ranks}:
         secret_files.replace(folder / name / relative_path, text)
 
@@ -121,7 +120,7 @@ def working_directory(host: Host) -> str:
     return posixpath.normpath(posixpath.join(HOME, re.sub("^~", ".", host.directory)))
 
 
-def _relay_secret_file(cluster: Cluster) -> str:
+def _router_secret_file(cluster: Cluster) -> str:
     return f"/etc/dspark/{cluster.name}/relay.env"
 
 
@@ -146,12 +145,10 @@ def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -
             copy = f"install -m 600 /run/credentials/{unit}.service/{name} /run/{unit}/{name}"
             lines += [f"LoadCredential={name}:{path}", f"ExecStartPre={copy}"]
             options[flag] = (f"/run/{unit}/{name}",)
-    if replica.service.kind == ROUTER:
-        lines.append("KillSignal=SIGUSR1")  # SIGTERM would cut its streams
-    else:
+    if replica.service.kind != ROUTER:
         lines.append(_PREPARE_GPU)
-    if layout.cluster.uses_relay(replica.service):
-        lines.append(f"EnvironmentFile=-{_relay_secret_file(layout.cluster)}")  # systemd reads it as root
+    if layout.cluster.needs_router_secret(replica.service):
+        lines.append(f"EnvironmentFile={_router_secret_file(layout.cluster)}")  # systemd reads it as root
     with_copied_keys = Replica(replace(replica.service, options=options), replica.index)
     command = layout.command(with_copied_keys, rank, {"--folder": f"/run/{unit}"})
     env = _advise(layout, replica).as_variables() | command.env
@@ -164,9 +161,6 @@ def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -
         words.insert(words.index("-m") + 1, gpus.__name__)
     if _UNUSABLE_IN_PROGRAM.search(words[0]):
         words = ["/bin/sh", "-c", 'exec "$@"', "sh", *words]
-    if replica.service.kind == ROUTER:  # systemd runs this before it sends the signal
-        python = words[: words.index(program.MODULE)]
-        lines.append(f"ExecStop=-{_format_command([*python, takeover.MODULE, f'/run/{unit}'])}")
     return [*lines, f"ExecStart={_format_command(words)}"]
 
 

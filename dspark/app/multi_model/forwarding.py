@@ -1,7 +1,6 @@
 """Sends a request to a model server, and passes its answer on."""
 
 import asyncio
-import errno
 import logging
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, closing
@@ -10,7 +9,7 @@ from typing import NamedTuple
 from starlette.types import Scope, Send
 
 from dspark.app.forwarding.answers import pass_on
-from dspark.app.forwarding.exchange import LOOPBACK, Exchange, open_exchange
+from dspark.app.forwarding.exchange import LOCAL_SHORTAGES, LOOPBACK, Exchange, open_exchange
 from dspark.app.multi_model.gateway_link import KEY_HEADER, SECRET_HEADER
 from dspark_spark.http.body_budget import body_share
 from dspark_spark.http.middleware import REQUEST_ID_HEADER, access_record
@@ -19,8 +18,6 @@ from dspark_spark.requests.errors import ApiError, unavailable
 logger = logging.getLogger(__name__)
 
 _NO_BODY = memoryview(b"")
-_LOCAL_SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL, errno.EAGAIN)
-"""The errors by which this machine lacks descriptors, buffers or ports. They say nothing about the model server."""
 
 
 class Address(NamedTuple):
@@ -73,7 +70,7 @@ async def forward(address: Address, scope: Scope, send: Send, body: memoryview |
             await exchange.wait_for_answer()
             await pass_on(exchange, send, scope["path"], _describe_lost_model())
     except OSError as failure:
-        if failure.errno in _LOCAL_SHORTAGES:
+        if failure.errno in LOCAL_SHORTAGES:
             logger.warning("a request cannot be forwarded to its model: %s", failure.strerror)
             raise unavailable(f"the server is busy ({failure.strerror}); try again later", "server_busy", 1) from None
         raise _describe_lost_model() from None

@@ -13,6 +13,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
+from dspark.app.forwarding import merged_metrics
 from dspark.app.instances import served_models
 from dspark.app.multi_model import descriptors, forwarding, metrics
 from dspark.app.multi_model.cards import Cards, FixedContexts, describe_status
@@ -36,8 +37,7 @@ PROBE_TIMEOUT_S = 1.0
 """The longest wait for a model server's /ready. It is shorter than the timeout of `dspark status`."""
 SCRAPE_TIMEOUT_S = 5.0
 
-_GENERATING_PATHS = ("/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages", "/infill")
-_COMPUTING_PATHS = (*_GENERATING_PATHS, admission.EMBEDDINGS_PATH)
+_COMPUTING_PATHS = (*admission.GENERATING_PATHS, admission.EMBEDDINGS_PATH)
 """The routes whose requests may take long. The others must not wait behind those for a descriptor."""
 _POST_PATHS = (*_COMPUTING_PATHS, "/v1/messages/count_tokens", "/tokenize", "/detokenize")
 _TOKEN_LENGTHS_PATH = "/ui/token-lengths"
@@ -184,7 +184,7 @@ class _GatewayRoutes:
         if "model" in request.query_params:
             return await self.forward_if_loaded(request)
         texts = await self._fetch_from_loaded("/metrics", SCRAPE_TIMEOUT_S)
-        text = await asyncio.to_thread(metrics.render, metrics.describe_pool(self.pool), texts)
+        text = await asyncio.to_thread(merged_metrics.render, metrics.describe_pool(self.pool), metrics.LABEL, texts)
         return Response(text, headers={"content-type": CONTENT_TYPE})
 
     async def version(self, request: Request) -> Response:

@@ -70,7 +70,7 @@ ReplicaCount = Annotated[
     typer.Option(
         min=1,
         help="How many replicas of the model and its drafter to run behind one URL. They divide this machine's GPUs "
-        "or cores, and its RAM. Other options hold for each replica. More than 1 needs HAProxy.",
+        "or cores, and its RAM. Keys and limits hold for the URL, and other options for each replica.",
     ),
 ]
 Detach = Annotated[

@@ -1,20 +1,14 @@
 """The router, which puts several replicas of a verifier behind one URL.
 
-It is HAProxy, so dspark only configures and controls it.
+It is one process with one queue, one table of conversations, and the journals of its streams. A request passes:
 
-The router forwards requests byte for byte and knows no API key: every replica checks the keys itself. It has a fixed
-number of *seats*, which are HAProxy's servers. A replica joins by taking a seat, so scaling needs no reload.
+1. the guards of a single server, in `routes.py`;
+2. `tickets.py`, which reads what it needs, and `scheduler.py`, which chooses its replica or lets it wait;
+3. `replica_search.py`, which sends it over a `replica_link.py`, and again if that replica fails;
+4. `routed_request.py` and `journaled_answer.py`, which pass the answer on and move a stream that loses its replica.
 
-`program.py` starts it with the options of `settings.py`, and `config.py` writes its configuration, with the policy of
-`routing.py`. `control.py` fills its seats, and `takeover.py` replaces it without closing its port.
+`fleet.py` watches the replicas. `program.py` is the process, and `control.py` is how its supervisor talks to it.
 
-A router must keep all three APIs, streaming, cancellation, images, dspark's own request fields and each API key's cache
-scope, and its control interface must not be reachable from outside. HAProxy 2.6.12 passes all of 288 HTTP tests,
-vllm-router 0.1.17 passes 232, and smg 1.13.0 passes 151 (see `tests/router/in_front.py`). Those two parse a body with
-their own schemas, and have their control routes on the public port, where smg's can have a key.
-
-They know more about prompts: they keep a tree of each replica's prefixes, and so also group different conversations
-about one document. HAProxy only keeps a conversation together. Each replica then computes a shared system prompt once,
-which balancing the load requires anyway. HAProxy's other costs are that pip cannot install it, and that it does not run
-on Windows.
+It is our own code because other routers cannot move a stream, and parse bodies with schemas that refuse dspark's
+fields (see `tests/router/in_front.py`).
 """

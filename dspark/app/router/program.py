@@ -1,160 +1,151 @@
-"""Finds HAProxy, and turns the process of `python -m dspark.app.router.program` into a router."""
+"""The router's process, `python -m dspark.app.router.program`. The first SIGTERM drains it, and the second ends it."""
 
 import argparse
+import asyncio
+import ipaddress
 import os
-import re
-import shutil
-import subprocess
-import sys
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+import socket
+from contextlib import ExitStack
 from pathlib import Path
-from urllib.parse import urlsplit
+
+import uvicorn
 
 from dspark import system
-from dspark.app.router import config, errors, limits, seats, takeover, tls
-from dspark.app.router.relay import keeper
-from dspark.app.router.settings import DEFAULT_SETTINGS, RouterSettings
+from dspark.app.options.settings import Http
+from dspark.app.router import control, control_server, discovery, routes, tls
+from dspark.app.router.fleet import Fleet
+from dspark.app.serving import ports
 from dspark.errors import UserError
+from dspark.process import event_loop_watch, garbage, logs, streams
+from dspark.process.api_keys import read_key_variable
+from dspark_spark.http import EndpointServer, EndpointSettings, make_server
+from dspark_spark.http.connection import ConnectionLimits, count_affordable_connections
+from dspark_spark.requests import router_protocol
 
-MODULE = "dspark.app.router.program"
-CONFIG_FILE = "router.cfg"
-PID_FILE = "router.pid"
-MIN_VERSION = (2, 4)
-"""The first release that can read JSON."""
-DEADLOCKING_VERSIONS = ("2.4.0", "2.4.1")
-"""These hang when a server's limit changes while a request is queued. So they get no reports of slots, and no queue."""
-REMEDY = "install HAProxy 2.4 or newer, with `apt install haproxy`, `dnf install haproxy` or `brew install haproxy`"
-_SYSTEM_FOLDERS = ("/usr/local/sbin", "/usr/sbin")
-"""Packages put HAProxy into these folders, which are not on an ordinary user's PATH."""
-_ALLOCATOR_SETTINGS = {
-    "MALLOC_MMAP_THRESHOLD_": str(4 * config.BUFFER_BYTES),
-    "MALLOC_TRIM_THRESHOLD_": str(128 * config.BUFFER_BYTES),
-}
-"""These make glibc reuse HAProxy's large buffers. Otherwise, page faults are most of the cost of a request."""
+LINGER_S = 1.0
+"""How long a router that stops keeps an idle connection, on which a busy client may just be sending."""
+FIRST_REPORTS_TIMEOUT_S = 3.0
+"""How long a router that starts waits for its replicas' reports, so that its first client finds them."""
+_METRICS_LIMITS = ConnectionLimits(client_timeout_s=10, max_connections=16)
 
 
-def find() -> tuple[str, str]:
-    """Return HAProxy's path and its version. Raises UserError."""
-    path = shutil.which("haproxy", path=os.pathsep.join([*os.get_exec_path(), *_SYSTEM_FOLDERS]))
-    if path is None:
-        raise UserError(f"the router is missing: {REMEDY}")
-    banner = subprocess.run([path, "-v"], capture_output=True, text=True, errors="replace").stdout
-    version = re.search(r"version ((\d+)\.(\d+)[.\d]*)", banner)
-    if version is None or (int(version[2]), int(version[3])) < MIN_VERSION:
-        raise UserError(f"{path} is too old to be the router, or does not start: {REMEDY}")
-    return os.path.abspath(path), version[1]
-
-
-def check(settings: RouterSettings) -> None:
-    """Raise UserError unless this machine's HAProxy and files allow a router with these settings."""
-    path, _ = find()
-    if settings.tls_certificate and settings.tls_key:
-        _require_feature(path, "+OPENSSL", "TLS")
-        tls.check_pair(settings.tls_certificate, settings.tls_key)
-    if settings.metrics_port:
-        _require_feature(path, "prometheus-exporter", "the Prometheus exporter")
-
-
-def _require_feature(path: str, marker: str, feature: str) -> None:
-    build = subprocess.run([path, "-vv"], capture_output=True, text=True, errors="replace").stdout
-    if marker not in build:
-        raise UserError(f"{path} was built without {feature}: install a build that has it, such as Debian's package")
-
-
-def arguments(
-    folder: str,
-    host: str,
-    port: int,
-    replicas: Mapping[int, str],
-    services: Sequence[str] = (),
-    settings: RouterSettings = DEFAULT_SETTINGS,
-) -> list[str]:
-    """Return what follows `python -m` in the command of a router. `replicas` has the URL in each taken seat.
-
-    In Kubernetes, `services` takes its place, with the SERVICE.NAMESPACE:PORT of headless Services.
-    """
-    seating = [f"--replica={seat}={url}" for seat, url in replicas.items()]
-    seating += [f"--service={service}" for service in services]
-    return [MODULE, "--folder", folder, "--host", host, "--port", str(port), *seating, *settings.to_arguments()]
-
-
-def _qualify(service: str) -> str:
-    """Return SERVICE.NAMESPACE:PORT with the cluster's domain, because HAProxy ignores the DNS search list."""
-    listed = re.search(r"^search\b.*?[ \t](svc\.\S+)", Path("/etc/resolv.conf").read_text("utf-8"), re.MULTILINE)
-    domain = listed[1].rstrip(".") if listed else "svc.cluster.local"
-    return service.replace(":", f".{domain}:")
-
-
-def _max_open_files() -> int | None:
-    """Return the hard limit on open files, up to which HAProxy raises its own."""
-    if sys.platform == "win32":
-        return None
-    import resource
-
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return None if hard_limit == resource.RLIM_INFINITY else hard_limit
-
-
-def _prepare(given: argparse.Namespace, settings: RouterSettings) -> list[str]:
-    """Enter the router's folder, write its files, and return HAProxy's command. Raises UserError or OSError."""
-    path, version = find()
-    check(settings)
-    if settings.metrics_port == given.port:
-        raise UserError(f"the router's metrics need another port than its endpoint, which has {given.port}")
-    command = [path, "-db", "-f", CONFIG_FILE]
-    old_pid = takeover.running_pid(str(given.folder))
-    if old_pid is not None and not settings.take_over:  # even a failed start would replace its Unix sockets
-        raise UserError(f"a router already runs in {given.folder}, as process {old_pid}: stop it first")
-    if settings.take_over:
-        if old_pid is None:
-            raise UserError("no running router offers its sockets: stop the old router first, and then start the new")
-        command += ["-x", config.PROCESS_SOCKET.format(pid=old_pid)]
-    if settings.tls_certificate and settings.tls_key:
-        tls.link_pair(given.folder, settings.tls_certificate, settings.tls_key)
-
-    os.chdir(given.folder)
-    takeover.remove_stale_sockets(".")
-    replicas = {int(seat): urlsplit(url).netloc for seat, url in (word.split("=", 1) for word in given.replica)}
-    dns_names = [_qualify(service) for service in given.service]
-    major, minor = version.split(".")[:2]
-    process = config.Process(
-        pid=os.getpid(),
-        version=(int(major), int(minor)),
-        max_connections=limits.connections_for(_max_open_files()),
-        max_queued=limits.queue_places_for(_max_open_files()),
-        reporting_seats=limits.reporting_seats_for(_max_open_files()) if version not in DEADLOCKING_VERSIONS else 0,
-    )
-    Path(seats.STATE_FILE).write_text(config.render_state_file(replicas, dns_names, process), "utf-8")
-    Path(CONFIG_FILE).write_text(config.render(given.host, given.port, replicas, dns_names, settings, process), "utf-8")
-    for error in errors.replacements(process.version):
-        Path(error.file_name).write_bytes(error.as_file())
-    if dns_names:  # for the pod's preStop hook
-        Path(PID_FILE).write_text(f"{os.getpid()}\n", "utf-8")
-    return command
-
-
-def main() -> None:
-    """Write the configuration into the router's folder, and run HAProxy there in place of this process."""
-    system.fork_if_first_process()  # as in a pod
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser()
-    parser.add_argument("--folder", type=Path, required=True)
+    parser.add_argument("--folder", required=True, help="a private folder for the control socket")
     parser.add_argument("--host", required=True)
     parser.add_argument("--port", type=int, required=True)
     parser.add_argument("--replica", action="append", default=[], metavar="SEAT=URL")
-    parser.add_argument("--service", action="append", default=[], metavar="SERVICE.NAMESPACE:PORT")
-    RouterSettings.add_options(parser)
-    given = parser.parse_args()
+    parser.add_argument("--service", action="append", default=[], metavar="SCHEME://SERVICE.NAMESPACE:PORT")
+    parser.add_argument("--take-over", action="store_true", help="get the sockets of the router in the same folder")
+    parser.add_argument("--no-move-streams", dest="moves_streams", action="store_false")
+    parser.add_argument("--tls-certificate")
+    parser.add_argument("--tls-key")
+    parser.add_argument("--metrics-port", type=int)
+    parser.add_argument("--access-log", action="store_true")
+    # These mean the same as in `dspark serve`.
+    defaults = Http()
+    parser.add_argument("--api-key-file", type=Path)
+    parser.add_argument("--public-metrics", action="store_true")
+    for flag in ("--api-key", "--allowed-host", "--allowed-origins"):
+        parser.add_argument(flag, action="append")
+    for flag in (*control.LIMIT_FLAGS, "--shutdown-timeout"):
+        parser.add_argument(flag, type=int, default=getattr(defaults, flag[2:].replace("-", "_")))
+    parser.add_argument("--log-level", default="info")
+    parser.add_argument("--log-format", default="text")
+    return parser.parse_args()
+
+
+def _read_settings(given: argparse.Namespace, listeners: list[socket.socket]) -> EndpointSettings:
+    keys = given.api_key
+    if not (keys or given.api_key_file) and (variable_key := read_key_variable()):
+        keys = [variable_key]
+    return EndpointSettings(
+        api_key=keys,
+        api_key_file=given.api_key_file,
+        is_loopback=all(ipaddress.ip_address(listener.getsockname()[0]).is_loopback for listener in listeners),
+        allowed_host=given.allowed_host,
+        allowed_origins=given.allowed_origins,
+        max_requests=given.max_requests,
+        max_requests_per_key=given.max_requests_per_key,
+        requests_per_minute=given.requests_per_minute,
+        public_metrics=given.public_metrics,
+    )
+
+
+def _open_ports(given: argparse.Namespace, fleet: Fleet) -> tuple[list[socket.socket], list[socket.socket]]:
+    """Return the sockets of the endpoint and of the metrics. Raises UserError or OSError."""
+    inherited: list[socket.socket] = []
+    if given.take_over:
+        inherited, homes = control.take_over(given.folder)
+        fleet.scheduler.homes.update(homes)
+    elif pid := control.find_pid(given.folder):
+        raise UserError(f"a router already runs in {given.folder}, as process {pid}: stop it first")
+
+    def take(port: int) -> list[socket.socket]:
+        return [one for one in inherited if one.getsockname()[1] == port] or ports.take_port(given.host, port)
+
+    listeners = take(given.port)
+    metrics_listeners = take(given.metrics_port) if given.metrics_port else []
+    for unused in set(inherited) - {*listeners, *metrics_listeners}:
+        unused.close()
+    ports.allow_restart([*listeners, *metrics_listeners])
+    return listeners, metrics_listeners
+
+
+def _make_server(given: argparse.Namespace, fleet: Fleet, settings: EndpointSettings) -> EndpointServer:
+    # Each request also has a connection to a replica.
+    max_connections = count_affordable_connections(given.max_requests, files_per_connection=2)
+    return make_server(
+        routes.build_app(fleet, settings),
+        given.host,
+        given.port,
+        drain_s=given.shutdown_timeout,
+        limits=ConnectionLimits(given.client_timeout, max_connections=max_connections, linger_s=LINGER_S),
+        tls=tls.load_context(given.tls_certificate, given.tls_key) if given.tls_certificate else None,
+    )
+
+
+async def _serve(given: argparse.Namespace, secret: str) -> None:
+    loop = asyncio.get_running_loop()
+    fleet = Fleet(secret, moves_streams=given.moves_streams)
+    listeners, metrics_listeners = _open_ports(given, fleet)
+    server = _make_server(given, fleet, _read_settings(given, listeners))
+    fleet.set_replicas((int(seat), url) for seat, url in (word.split("=", 1) for word in given.replica))
+    await asyncio.wait([asyncio.create_task(fleet.wait_for_reports())], timeout=FIRST_REPORTS_TIMEOUT_S)
+
+    with ExitStack() as until_signal, event_loop_watch.exiting_if_hung(), garbage.freeze_existing_objects():
+        metrics_app = routes.build_metrics_app(fleet, Path(given.folder))
+        metrics_server = make_server(metrics_app, given.host, given.metrics_port, limits=_METRICS_LIMITS)
+        for listener in metrics_listeners:
+            until_signal.callback((await loop.create_server(metrics_server.make_connection, sock=listener)).close)
+        for listener in listeners:  # a supervisor announces the endpoint as soon as the control socket answers
+            listener.listen(server.config.backlog)
+        until_signal.callback((await control_server.listen(given.folder, fleet, listeners + metrics_listeners)).close)
+        until_signal.callback(fleet.scheduler.stop_queueing)
+
+        def begin_drain() -> None:
+            loop.call_soon_threadsafe(until_signal.close)
+
+        server.on_signal = begin_drain
+        family = listeners[0].family
+        following = loop.create_task(discovery.follow_services(fleet, given.service, family)) if given.service else None
+        await server.serve(listeners)
+        if following is not None:
+            following.cancel()
+
+
+def main() -> None:
+    system.fork_if_first_process()  # as in a pod
+    streams.prepare()
+    given = parse_arguments()
+    logs.configure(given.log_level, given.log_format, "router", given.access_log)
     try:
-        settings = RouterSettings.from_options(given)
-        starts_relay = settings.has_relay and settings.relay_socket is None
-        relay_socket = keeper.SOCKET.format(pid=os.getpid())
-        command = _prepare(given, replace(settings, relay_socket=relay_socket) if starts_relay else settings)
-        if starts_relay:
-            keeper.start(relay_socket)
+        if not (secret := os.environ.get(router_protocol.SECRET_VARIABLE)):
+            raise UserError(f"the router needs the same {router_protocol.SECRET_VARIABLE} as its replicas: set it")
+        loop_factory = uvicorn.Config("", loop=system.EVENT_LOOP, log_config=None).get_loop_factory()
+        asyncio.run(_serve(given, secret), loop_factory=loop_factory)
     except (UserError, OSError) as error:
         raise SystemExit(f"dspark: {error}") from None
-    os.execve(command[0], command, _ALLOCATOR_SETTINGS | dict(os.environ))
 
 
 if __name__ == "__main__":

@@ -245,7 +245,7 @@ def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapp
     target is split with another machine.
     """
     from dspark_spark.http import EndpointSettings, fingerprint
-    from dspark_spark.requests import relay_protocol
+    from dspark_spark.requests import router_protocol
     from dspark_spark.requests.llama_cpp_samplers import DEFAULT_REPEAT_LAST_N
 
     if http.repeat_penalty is not None and http.repetition_penalty is None:
@@ -274,7 +274,7 @@ def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapp
         api_key=http.api_key,
         api_key_file=http.api_key_file,
         is_loopback=is_local(f"tcp://[{http.host}]" if ":" in http.host else f"tcp://{http.host}"),
-        relay_secret=os.environ.get(relay_protocol.SECRET_VARIABLE),
+        router_secret=os.environ.get(router_protocol.SECRET_VARIABLE),
         allowed_host=http.allowed_host,
         allowed_origins=http.allowed_origins,
         max_requests=http.max_requests,
@@ -337,7 +337,6 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
         spark.model_name, endpoint.http.generation_config, defaults, reasons_by_default=reasons_by_default
     )
     settings = with_model_names(replace(settings, chat_advice=advice), endpoint, name)
-    settings = replace(settings, slots=spark.engine.settings.slots)
     digests = _digest_request_defaults(settings, spark.tokenizer)
     facts = ChainMap(spark.group_facts, spark.facts, digests)  # the first two follow the target
     bridge = EngineBridge(spark.engine, name, facts)
@@ -393,6 +392,7 @@ def listen(
     """Print the ready lines, and serve `app` on the endpoint's sockets until a signal."""
     from dspark_spark.http import serve
     from dspark_spark.http.connection import ConnectionLimits, count_affordable_connections
+    from dspark_spark.requests import router_protocol
 
     signalled = False
 
@@ -430,6 +430,7 @@ def listen(
                 is_alive=is_alive,
                 on_signal=on_signal,
                 interruption=endpoint.interruption,
+                router_secret=os.environ.get(router_protocol.SECRET_VARIABLE),
                 inherited_port=ports.read_inherited_port(),
                 limits=ConnectionLimits(endpoint.http.client_timeout, max_connections=max_connections),
             )

@@ -142,7 +142,8 @@ class EngineBridge:
         if prefills := self._engine.slow_prefills:
             state["prefills"] = [asdict(progress.coarsen()) for progress in prefills]  # /ready needs no API key
         facts = {**self._facts, "max_context": self.max_context}
-        return {**facts, **state, "load": self._engine.metrics.describe_load()}
+        load = self._engine.metrics.describe_load() | {"slots": self._engine.settings.slots}
+        return {**facts, **state, "load": load}
 
 
 def _distribute(outbox: _Outbox) -> None:

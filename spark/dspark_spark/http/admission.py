@@ -8,9 +8,10 @@ from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests.errors import ApiError, clip, unavailable
 
 EMBEDDINGS_PATH = "/v1/embeddings"
+GENERATING_PATHS = ("/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages", "/infill")
 LANGUAGE_MODEL_PATHS = (
-    *("/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages", "/v1/messages/count_tokens"),
-    *("/infill", "/detokenize", "/tokenizer_info", "/props", "/trace", "/ui/state", "/ui/token-lengths"),
+    *GENERATING_PATHS,
+    *("/v1/messages/count_tokens", "/detokenize", "/tokenizer_info", "/props", "/trace", "/ui/state", "/ui/token-lengths"),
 )
 """The routes that an embedding model lacks."""
 

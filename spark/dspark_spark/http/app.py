@@ -29,10 +29,8 @@ from dspark_spark.http.journal import JournalIntake
 from dspark_spark.http.limits import RequestLimits
 from dspark_spark.http.middleware import ApiKeyGuard, RequestEnvelope, paths_without_key
 from dspark_spark.http.openapi import ApiDocs
-from dspark_spark.http.router_offers import LoadIntake
 from dspark_spark.http.service import ServiceRoutes, StatusRoutes
 from dspark_spark.http.settings import EndpointSettings
-from dspark_spark.http.slot_ledger import SlotLedger
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests.errors import (
     ApiError,
@@ -53,7 +51,7 @@ def build_app(
 ) -> Starlette:
     """Build the application. Raises UserError for settings that cannot be used.
 
-    Its `state` has `warnings` for the operator, `takes_images` for the page, and any `slot_ledger` for the server.
+    Its `state` has `warnings` for the operator, and `takes_images` for the page.
     """
     defaults = settings.default_chat_template_kwargs, settings.reasoning_budget
     chat_format = detect_chat_format(tokenizer, settings.reasoning_parser, *defaults)
@@ -74,29 +72,14 @@ def build_app(
         Route("/openapi.json", docs.as_json),
         Route("/docs", docs.as_page),
     ]
-    ledger = _make_ledger(settings, metrics)
-    app = guarded_app([*routes, infill, *undocumented], settings, ledger, engine.describe().get("weights_digest"))
-    app.state.slot_ledger = ledger
+    app = guarded_app([*routes, infill, *undocumented], settings, engine.describe().get("weights_digest"))
     app.state.warnings = chat_format.warnings
     app.state.takes_images = images.takes_images
     return app
 
 
-def _make_ledger(settings: EndpointSettings, metrics: Metrics) -> SlotLedger | None:
-    slots = settings.slots
-    if slots is None:
-        return None
-
-    def is_kv_pool_full() -> bool:
-        return metrics.waiting_in_engine > 0 and metrics.describe_load()["running"] < slots
-
-    ledger = SlotLedger(min(slots, settings.max_requests), is_kv_pool_full)
-    metrics.count_waiting_outside = ledger.count_waiting_outside
-    return ledger
-
-
 def guarded_app(
-    routes: list[Route], settings: EndpointSettings, ledger: SlotLedger | None = None, weights_digest: object = None
+    routes: list[Route], settings: EndpointSettings, weights_digest: object = None
 ) -> Starlette:
     """Return an application that serves `routes` behind the checks of hosts, origins, keys and limits.
 
@@ -104,7 +87,7 @@ def guarded_app(
     """
     return Starlette(
         routes=routes,
-        middleware=_middleware(settings, ledger, weights_digest),
+        middleware=_middleware(settings, weights_digest),
         exception_handlers={
             ApiError: answer_api_error,
             ClientDisconnect: answer_client_gone,
@@ -141,7 +124,7 @@ def status_routes(service: StatusRoutes) -> list[Route]:
     ]
 
 
-def _middleware(settings: EndpointSettings, ledger: SlotLedger | None, weights_digest: object) -> list[Middleware]:
+def _middleware(settings: EndpointSettings, weights_digest: object) -> list[Middleware]:
     stack = [Middleware(RequestEnvelope)]
     origins = origin_pattern(settings.allowed_origins or ())
     if settings.allowed_host:
@@ -154,10 +137,8 @@ def _middleware(settings: EndpointSettings, ledger: SlotLedger | None, weights_d
         file = KeyFile(settings.api_key_file) if settings.api_key_file else None
         keys = key_digests(settings.api_key or ())
         stack.append(Middleware(ApiKeyGuard, file=file, keys=keys, open_paths=paths_without_key(settings)))
-    if settings.relay_secret:
-        stack.append(Middleware(JournalIntake, secret=settings.relay_secret, weights_digest=weights_digest))
-    if ledger is not None:
-        stack.append(Middleware(LoadIntake, ledger=ledger))
+    if settings.router_secret:
+        stack.append(Middleware(JournalIntake, secret=settings.router_secret, weights_digest=weights_digest))
     return [
         *stack,
         Middleware(LingeringClose),

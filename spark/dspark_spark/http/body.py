@@ -86,7 +86,7 @@ async def read_json(request: Request, max_bytes: int, media: Media) -> tuple[mem
     """Return the decompressed body, and its JSON object. Raises ApiError 400, 413, 415 or 503."""
     _require_json(request)
     read_limit_bytes = max_bytes * media.value
-    body = await _read(request, read_limit_bytes)
+    body = await read_body(request, read_limit_bytes)
     coding = request.headers.get("content-encoding", "").strip().lower()
     if coding not in ("", "identity"):
         body = await _decompress(request, body, coding, read_limit_bytes)
@@ -153,7 +153,8 @@ def _require_json(request: Request) -> None:
         raise ApiError(415, f"content type {seen}: send application/json", code="unsupported_media_type")
 
 
-async def _read(request: Request, max_bytes: int) -> memoryview:
+async def read_body(request: Request, max_bytes: int) -> memoryview:
+    """Return the body as it was sent. Raises ApiError 413 or 503."""
     declared = request.headers.get("content-length", "")
     share = body_share(request.scope)
     if declared.isdecimal():

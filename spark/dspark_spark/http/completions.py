@@ -42,7 +42,6 @@ from dspark_spark.http.prediction import with_prediction
 from dspark_spark.http.reply import ChatReply, ReplyHead, TextReply
 from dspark_spark.http.responses.reply import ResponseReply
 from dspark_spark.http.responses.request import ResponseRequest
-from dspark_spark.http.router_offers import record_start, settle_offer
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import interrupt_at_shutdown
 from dspark_spark.http.stream import EventStream, Reply, failed_stream, frames
@@ -254,14 +253,11 @@ class CompletionRoutes:
         headers = await ignored_headers(fields, job.ignored_fields) | capped_headers(fields, requests)
         if isinstance(fields, ChatRequest) and fields.prediction is not None:
             requests = await preparation.run(with_prediction, requests, fields.prediction, self.tokenizer, context)
-        if request.scope.get(VALIDATE_ONLY):
-            return json_response({})
-        stream_headers = headers if fields.stream else None
-        if answer := await settle_offer(request, requests, stream_headers):
-            return answer
         journal = find_journal(request.scope)
+        if request.scope.get(VALIDATE_ONLY) or (journal is not None and journal.is_check):
+            return json_response({}, headers=headers)
         if fields.stream and journal is not None and journal.is_resumed:
-            return await self._resume(request, fields, requests, job, reply)
+            return await self._resume(request, requests, job, reply)
         if fields.stream:
             return await self._stream(request, requests, job, reply, headers)
         return await _collect(self._generate(request, requests, job), reply, headers)
@@ -277,27 +273,26 @@ class CompletionRoutes:
             self.engine, self.metrics, requests, retry_after_s, record, reasoning, finished_indexes, checks
         )
         interrupt_at_shutdown(request.scope, generation)
-        record_start(request.scope, generation)
         return generation
 
     async def _stream(
         self, request: Request, requests: Sequence[GenerateRequest], job: Job, reply: Reply, headers: dict[str, str]
     ) -> Response:
-        """Start a stream, with a journal if it comes from the relay."""
+        """Start a stream, with a journal if it comes from the router."""
         keepalive_s = self.settings.keepalive_s
         journal = find_journal(request.scope)
         if journal is not None:
             journal.check_job(self._digest_job(requests, job))
             journal.record_limits(requests)
         generation = self._generate(request, requests, job)
-        first = await self._start(generation, watches_queue=journal is not None and journal.wants_notices)
+        first = await self._start(generation, watches_queue=journal is not None)
         if journal is None:
             return EventStream(frames(generation, reply, first, keepalive_s), generation, headers)
         events = journaled_stream.frames(generation, reply, first, keepalive_s, journal)
         return EventStream(events, generation, headers | journaled_stream.HEADERS)
 
     async def _resume(
-        self, request: Request, fields: GenerationFields, requests: Sequence[GenerateRequest], job: Job, reply: Reply
+        self, request: Request, requests: Sequence[GenerateRequest], job: Job, reply: Reply
     ) -> Response:
         """Continue a stream of another replica. Its client has got its headers there."""
         journal = find_journal(request.scope)
@@ -306,18 +301,14 @@ class CompletionRoutes:
         entries = await preparation.run(journal.take_entries, len(requests))
         requests = resume_requests(requests, entries)
         finished_indexes = {entry.choice_index for entry in entries if entry and entry.finish_reason}
-        requests = journal.restore_limits(requests, finished_indexes, self.engine.max_context, fields.asked_tokens())
+        requests = journal.restore_limits(requests, finished_indexes, self.engine.max_context)
         access_record(request.scope)["resumed_tokens"] = sum(len(one.resumed_ids) for one in requests)
         generation = self._generate(request, requests, job, finished_indexes)
         await journaled_stream.replay(generation, reply, entries)
-        if journal.wants_notices:
-            events = journaled_stream.start_after_headers(generation, reply, self.settings, journal)
-        else:
-            first = await self._start(generation)
-            events = journaled_stream.frames(generation, reply, first, self.settings.keepalive_s, journal)
+        events = journaled_stream.start_after_headers(generation, reply, self.settings, journal)
         return EventStream(events, generation, journaled_stream.HEADERS)
 
-    async def _start(self, generation: Generation, *, watches_queue: bool = False) -> list[Arrival]:
+    async def _start(self, generation: Generation, *, watches_queue: bool) -> list[Arrival]:
         """Start a stream's generation. The engine gets a moment to refuse, while a status code can still say so."""
         generation.start(watches_queue=watches_queue)
         try:

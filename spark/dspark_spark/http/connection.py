@@ -1,33 +1,36 @@
 """An HTTP connection, with what only the parser's side can do.
 
 It limits large heads, slow clients and the number of connections, and declines offers to upgrade the protocol. It also
-answers a router's probes of load, whose answers are not HTTP.
+starts TLS, so that the same limits hold during a handshake.
 """
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+import math
+import ssl
+from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
-from typing import Any
+from typing import Any, cast
 
 import httptools
 import msgspec
+from uvicorn.protocols.http.flow_control import FlowControl
 
 from dspark import system
-from dspark_spark.requests import load_protocol
+from dspark_spark.requests import router_protocol
 from dspark_spark.requests.errors import ApiError, bad_request, unavailable
 from dspark_spark.requests.optional_host import OptionalHostConnection
 
 logger = logging.getLogger(__name__)
 
-AnswerProbe = Callable[[load_protocol.Probe], Awaitable[bytes]]
-"""Takes a router's probe, and returns the line for its agent check."""
-
 MIN_WANTED_CONNECTIONS = 8192
+_STALLED_AFTER_S = 1.0
+"""The age from which an unfinished request gives up its connection to a newcomer, when all are taken."""
+_TLS_CLOSE_TIMEOUT_S = 2.0
 
 
-def count_affordable_connections(max_requests: int = 0) -> int:
+def count_affordable_connections(max_requests: int = 0, files_per_connection: int = 1) -> int:
     """Return how many connections a server takes, after raising its soft limit on open files for them.
 
     It wants one for each of `max_requests`, and as many again for idle clients, probes and refusals. A quarter of the
@@ -36,7 +39,7 @@ def count_affordable_connections(max_requests: int = 0) -> int:
     wanted = max(MIN_WANTED_CONNECTIONS, 2 * max_requests)
     system.raise_max_open_files(4 * wanted)  # a gateway needs a second descriptor for each request
     files = system.max_open_files()
-    return wanted if files is None else min(wanted, files * 3 // 4)
+    return wanted if files is None else min(wanted, files * 3 // 4 // files_per_connection)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,21 +47,36 @@ class ConnectionLimits:
     """The limits on HTTP connections.
 
     `client_timeout_s` is the time that a client has to send a whole request, and to resume reading once the socket's
-    buffers are full.
+    buffers are full. `linger_s` is the time for which a server that stops still takes a last request on an idle
+    connection, whose client may just be sending it.
     """
 
     client_timeout_s: float = 60.0
     max_head_bytes: int = 64 * 1024
     max_connections: int = field(default_factory=count_affordable_connections)
+    linger_s: float = 0.0
 
 
 class LimitedConnection(OptionalHostConnection):
-    """uvicorn's connection with `ConnectionLimits`; its refusals have OpenAI's shape too."""
+    """uvicorn's connection with `ConnectionLimits`; its refusals have OpenAI's shape too.
 
-    def __init__(self, limits: ConnectionLimits, answer_probe: AnswerProbe | None = None, **arguments: Any) -> None:
+    With `tls`, it speaks only HTTPS. With `router_tls`, a router may ask for TLS in its first bytes.
+    """
+
+    def __init__(
+        self,
+        limits: ConnectionLimits,
+        tls: ssl.SSLContext | None = None,
+        router_tls: ssl.SSLContext | None = None,
+        **arguments: Any,
+    ) -> None:
         super().__init__(**arguments)
-        self._answer_probe = answer_probe  # None after the first bytes
-        self._probe_task: asyncio.Task[None] | None = None
+        self._tls = tls
+        self._router_tls = router_tls  # None after the first bytes
+        self._handshake: asyncio.Task[None] | None = None
+        self._early_data = b""
+        self._is_retiring = False
+        self._request_began_s = 0.0
         self._limits = limits
         self._head_bytes_left: int | None = limits.max_head_bytes  # None while a body comes
         self._receiving = False
@@ -77,25 +95,75 @@ class LimitedConnection(OptionalHostConnection):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self._await_request()
-        if len(self.connections) <= self._limits.max_connections:
+        if len(self.connections) > self._limits.max_connections and not self._evict_another():
+            message = "the server has too many connections; try again later"
+            self._refuse(unavailable(message, "too_many_connections", 1))
+        elif self._tls is not None:
+            self._start_tls(self._tls)
+
+    def _evict_another(self) -> bool:
+        """Close the connection that has been idle or stalled for longest, and return whether there was one."""
+        stalled_since_s = self.loop.time() - _STALLED_AFTER_S
+        others = [other for other in self.connections if other is not self and isinstance(other, LimitedConnection)]
+        evictable = [other for other in others if other.idle or other._is_stalled(stalled_since_s)]
+        if evictable:
+            min(evictable, key=lambda other: other._request_began_s).transport.close()
+        return bool(evictable)
+
+    def _is_stalled(self, since_s: float) -> bool:
+        is_open = not self.transport.is_closing()
+        return is_open and self._receiving and not self._is_pipelined and self._request_began_s < since_s
+
+    def _start_tls(self, context: ssl.SSLContext) -> None:
+        self.transport.pause_reading()
+        self._handshake = self.loop.create_task(self._shake_hands(context))
+
+    async def _shake_hands(self, context: ssl.SSLContext) -> None:
+        transport = None
+        with suppress(OSError):
+            if not self.transport.is_closing():
+                transport = await self.loop.start_tls(
+                    self.transport, self, context, server_side=True, ssl_shutdown_timeout=_TLS_CLOSE_TIMEOUT_S
+                )
+        self._handshake = None
+        if transport is None or self not in self.connections:
+            self.transport.abort()
+            self.connection_lost(None)  # the event loop does not report a failed handshake
             return
-        for other in self.connections:
-            if other is not self and isinstance(other, LimitedConnection) and other.idle:
-                other.transport.close()
-                return
-        self._refuse(unavailable("the server has too many connections; try again later", "too_many_connections", 1))
+        self.transport = cast(asyncio.Transport, transport)
+        self.flow = FlowControl(self.transport)
+        self.scheme = "https"
+        self.data_received(self._early_data)
+        self._early_data = b""
+
+    def shutdown(self) -> None:
+        """Close the connection after its answer. With `linger_s`, tell the client first, or wait until it is quiet."""
+        if not self._limits.linger_s:
+            super().shutdown()
+            return
+        self._is_retiring = True
+        self.timeout_keep_alive = math.ceil(self._limits.linger_s)
+        if self.answering and not self.cycle.response_started:
+            self.cycle.keep_alive = False
+        elif not self.answering:
+            self._unset_keepalive_if_required()
+            self.timeout_keep_alive_task = self.loop.call_later(self._limits.linger_s, self.timeout_keep_alive_handler)
 
     def connection_lost(self, exc: Exception | None) -> None:
         _cancel(self._read_timer)
         _cancel(self._write_timer)
-        if self._probe_task is not None:
-            self._probe_task.cancel()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes | memoryview) -> None:
         """The parser collects a header of any length before it reports it, so it gets no more than a head may have."""
         data = bytes(data)
-        if self._take_probe(data):
+        if self._handshake is not None:  # the first request can arrive before the handshake's task has resumed
+            self._early_data += data
+            return
+        router_tls, self._router_tls = self._router_tls, None
+        if router_tls is not None and data == router_protocol.TLS_REQUEST:
+            self._start_tls(router_tls)
+            self.transport.write(router_protocol.TLS_ANSWER)
             return
         while data and not self.transport.is_closing():
             size = len(data)
@@ -107,20 +175,6 @@ class LimitedConnection(OptionalHostConnection):
                 size = min(size, self._head_bytes_left)
                 self._head_bytes_left -= size
             data = self._parse(data[:size]) + data[size:]
-
-    def _take_probe(self, data: bytes) -> bool:
-        """Return whether this connection is a router's probe, and begin to answer a new one."""
-        answer_probe = self._answer_probe
-        self._answer_probe = None
-        if answer_probe is not None and (probe := load_protocol.parse_probe(data)):
-            self._probe_task = self.loop.create_task(self._send_capacity(answer_probe, probe))
-        return self._probe_task is not None
-
-    async def _send_capacity(self, answer_probe: AnswerProbe, probe: load_protocol.Probe) -> None:
-        answer = await answer_probe(probe)
-        if not self.transport.is_closing():
-            self.transport.write(answer)
-            self.transport.close()
 
     def _parse(self, data: bytes) -> bytes:
         """Feed `data` to the parser, and return the bytes that it must get next.
@@ -159,6 +213,8 @@ class LimitedConnection(OptionalHostConnection):
             self._head_without_offer = b"\r\n".join([request_line, *headers, b"", b""])
             return
         super().on_headers_complete()
+        if self._is_retiring:
+            self.cycle.keep_alive = False
         self._head_bytes_left = None
 
     def on_message_complete(self) -> None:
@@ -186,6 +242,7 @@ class LimitedConnection(OptionalHostConnection):
         return bool(self.pipeline) or (self._head_bytes_left is not None and self.answering)
 
     def _await_request(self) -> None:
+        self._request_began_s = self.loop.time()
         _cancel(self._read_timer)
         self._read_timer = self.loop.call_later(self._limits.client_timeout_s, self._too_slow)
 

@@ -1,11 +1,11 @@
 """A replica's side of a stream's journal: it writes the entries, and replays those of another replica.
 
-`dspark_spark.requests.relay_protocol` describes how entries travel. The first one is the `Origin`. Each later one is a
+`dspark_spark.requests.router_protocol` describes how entries travel. The first one is the `Origin`. Each later one is a
 delta of the engine, or a heartbeat. A reply's frames are a function of these, so a replay rebuilds its parsers' state.
 
 Invariants:
 
-- Without the relay's secret, a request neither gets a journal nor is resumed from one. A journal's tokens pass no
+- Without the router's secret, a request neither gets a journal nor is resumed from one. A journal's tokens pass no
   grammar and no ban.
 - A stream continues only with the weights, the prompt and the sampling parameters that it began with.
 - It keeps the `max_tokens` that it was granted. Where a replica's context ends before that, the answer does not.
@@ -26,7 +26,7 @@ import msgspec
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from dspark_spark.engine.api import NO_STATS, Delta, GenerateRequest, SpeculationStats, TokenLogprob
-from dspark_spark.requests import relay_protocol
+from dspark_spark.requests import router_protocol
 from dspark_spark.requests.errors import ApiError
 
 HEARTBEAT = b"heartbeat"
@@ -66,8 +66,8 @@ class Origin(msgspec.Struct, kw_only=True):
     """The result of `digest_job`."""
     weights_digest: object = None
     """The digest of every byte of the weights, if the first replica has reported one."""
-    max_tokens: list[int] | None = None
-    """The limit that each choice was granted. A journal of 0.8.0 has none."""
+    max_tokens: list[int] = []
+    """The limit that each choice was granted."""
 
 
 class DeltaEntry(msgspec.Struct, array_like=True, omit_defaults=True):
@@ -123,23 +123,17 @@ def digest_job(facts: Mapping[str, object], requests: Sequence[GenerateRequest],
 
 
 class Journal:
-    """The journal of a request from the relay. Unless `is_resumed`, the answer is new, and the journal still empty.
+    """The journal of a request from the router. Unless `is_resumed`, the answer is new, and the journal still empty.
 
-    `headers` are those of the request, and `weights_digest` is this replica's.
+    `weights_digest` is this replica's. With `is_check`, the router only asks whether the request is valid.
     """
 
-    def __init__(
-        self, is_resumed: bool, headers: Mapping[bytes, bytes] | None = None, weights_digest: object = None
-    ) -> None:
-        headers = headers or {}
+    def __init__(self, is_resumed: bool, weights_digest: object = None, *, is_check: bool = False) -> None:
         self._weights_digest = weights_digest
         self.is_resumed = is_resumed
-        self.has_passed_limits = is_resumed and relay_protocol.LIMITED_HEADER not in headers
-        self.wants_notices = relay_protocol.NOTICES_HEADER in headers
+        self.is_check = is_check
         self.short_indexes: set[int] = set()
         """The choices for which this replica's context ends before the limit that they were granted."""
-        first_cap = headers.get(relay_protocol.FIRST_CAP_HEADER, b"")
-        self._first_cap_tokens = int(first_cap) if first_cap.isdigit() else None
         self.received = bytearray()
         """The lines of the entries. They are complete once the request's body has been read."""
         self.origin: Origin | None = None
@@ -169,18 +163,11 @@ class Journal:
         self.origin.max_tokens = [request.params.max_tokens for request in requests]
 
     def restore_limits(
-        self,
-        requests: Sequence[GenerateRequest],
-        finished_indexes: Collection[int],
-        max_context: int,
-        asked_tokens: int | None,
+        self, requests: Sequence[GenerateRequest], finished_indexes: Collection[int], max_context: int
     ) -> Sequence[GenerateRequest]:
-        """Return the requests with the limits that they were granted, as far as the context allows. Raises ApiError.
-
-        `asked_tokens` is the request's own limit, if it has one.
-        """
+        """Return the requests with the limits that they were granted, as far as the context allows. Raises ApiError."""
         assert self.origin is not None
-        granted = self.origin.max_tokens or self._bound_limits(requests, max_context, asked_tokens)
+        granted = self.origin.max_tokens
         if len(granted) != len(requests):
             raise _refusal("its journal has other choices")
         restored = []
@@ -192,18 +179,6 @@ class Journal:
                     raise _refusal(f"this replica's context has only {max_context} tokens")
             restored.append(replace(request, params=replace(request.params, max_tokens=max_tokens)))
         return restored
-
-    def _bound_limits(
-        self, requests: Sequence[GenerateRequest], max_context: int, asked_tokens: int | None
-    ) -> list[int]:
-        """Return the highest limits that a replica of 0.8.0 may have granted, whose journal does not say."""
-        limits = [request.params.max_tokens for request in requests]
-        if self._first_cap_tokens is not None and self._first_cap_tokens <= min(limits):
-            return limits  # its context was no longer than this one
-        return [
-            (asked_tokens or max_context) if len(request.prompt_ids) + limit == max_context else limit
-            for request, limit in zip(requests, limits, strict=True)
-        ]
 
     def take_entries(self, choice_count: int) -> list[DeltaEntry | None]:
         """Return the entries after the origin, with None for a heartbeat, and free their lines. Raises ApiError."""
@@ -238,13 +213,13 @@ def _refusal(reason: str) -> ApiError:
 
 
 def find_journal(scope: Scope) -> Journal | None:
-    """Return the journal of a request that comes from the relay."""
+    """Return the journal of a request that comes from the router."""
     journal: Journal | None = scope.get(_SCOPE_KEY)
     return journal
 
 
 class JournalIntake:
-    """Middleware that recognises the relay by its `secret`, and takes any journal off the end of the body."""
+    """Middleware that recognises the router by its `secret`, and takes any journal off the end of the body."""
 
     def __init__(self, app: ASGIApp, secret: str, weights_digest: object) -> None:
         self._app = app
@@ -253,8 +228,9 @@ class JournalIntake:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         headers = dict(scope.get("headers", ()))
-        if hmac.compare_digest(headers.get(relay_protocol.SECRET_HEADER, b""), self._secret):
-            journal = Journal(relay_protocol.JOURNAL_BYTES_HEADER in headers, headers, self._weights_digest)
+        if hmac.compare_digest(headers.get(router_protocol.SECRET_HEADER, b""), self._secret):
+            is_resumed = router_protocol.JOURNAL_BYTES_HEADER in headers
+            journal = Journal(is_resumed, self._weights_digest, is_check=router_protocol.CHECK_HEADER in headers)
             scope[_SCOPE_KEY] = journal
             if journal.is_resumed:
                 body_bytes = _find_body_bytes(headers)
@@ -270,11 +246,11 @@ class JournalIntake:
 def _find_body_bytes(headers: Mapping[bytes, bytes]) -> int | None:
     """Return the size of the body before the journal, or None if the headers contradict each other."""
     try:
-        journal_bytes = int(headers[relay_protocol.JOURNAL_BYTES_HEADER])
+        journal_bytes = int(headers[router_protocol.JOURNAL_BYTES_HEADER])
         total_bytes = int(headers.get(b"content-length", b""))
     except ValueError:
         return None
-    is_valid = 0 < journal_bytes <= min(total_bytes, relay_protocol.MAX_JOURNAL_BYTES)
+    is_valid = 0 < journal_bytes <= min(total_bytes, router_protocol.MAX_JOURNAL_BYTES)
     return total_bytes - journal_bytes if is_valid else None
 
 

@@ -1,4 +1,4 @@
-"""The form of a stream that the router's relay gets, in which every frame ends with an entry of the journal."""
+"""The form of a stream that the router gets, in which every frame ends with an entry of the journal."""
 
 import asyncio
 import time
@@ -13,18 +13,18 @@ from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import SHUTDOWN_CODE
 from dspark_spark.http.stream import Reply
 from dspark_spark.monitoring.finish_reasons import FINISH_LENGTH
-from dspark_spark.requests import relay_protocol
+from dspark_spark.requests import router_protocol
 from dspark_spark.requests.errors import ApiError
-from dspark_spark.requests.relay_protocol import END, FAILURE, JOURNAL_HEADER, PING, PING_INTERVAL_S, format_entry
+from dspark_spark.requests.router_protocol import END, FAILURE, JOURNAL_HEADER, PING, PING_INTERVAL_S, format_entry
 
 HEADERS = {JOURNAL_HEADER.decode(): "1"}
 
 _ENTRIES_PER_TURN = 128
 """The number of entries that are replayed before other streams get a turn on the event loop."""
 _QUEUE_NOTICES = {
-    QueueState.WAITING: relay_protocol.WAITING,
-    QueueState.DRAINING: relay_protocol.DRAINING,
-    QueueState.RUNNING: relay_protocol.RUNNING,
+    QueueState.WAITING: router_protocol.WAITING,
+    QueueState.DRAINING: router_protocol.DRAINING,
+    QueueState.RUNNING: router_protocol.RUNNING,
 }
 
 
@@ -77,7 +77,7 @@ async def frames(
                 heartbeat_at_s = time.monotonic() + keepalive_s
                 yield reply.heartbeat(generation.choices) + format_entry(HEARTBEAT)
     except ApiError as error:
-        yield _format_failure(reply, error, journal)
+        yield _format_failure(reply, error)
     else:
         yield reply.closing(generation.choices) + format_entry(END)
 
@@ -87,14 +87,14 @@ async def start_after_headers(
 ) -> AsyncIterator[bytes]:
     """Start a moved stream whose headers have been sent, and yield its frames.
 
-    A request may end its replica at once. The headers tell the relay that it has reached the engine.
+    A request may end its replica at once. The headers tell the router that it has reached the engine.
     """
     await asyncio.sleep(0)  # uvloop writes at the end of a turn
     generation.start(watches_queue=True)
     try:
         first = await generation.await_first_token(settings.admission_grace_s)
     except ApiError as error:
-        yield format_entry(relay_protocol.BUSY) if error.status == 503 else _format_failure(reply, error, journal)
+        yield format_entry(router_protocol.BUSY) if error.status == 503 else _format_failure(reply, error)
         return
     async for frame in frames(generation, reply, first, settings.keepalive_s, journal):
         yield frame
@@ -107,14 +107,14 @@ def _format_arrival(reply: Reply, arrival: Arrival, journal: Journal) -> bytes:
         raise _ContextTooShortError
     frame = reply.events(choice, delta)
     if delta.progress is not None:
-        # The relay must not count it as a token. Like a heartbeat, it can only give a chat's first choice its role.
+        # The router must not count it as a token. Like a heartbeat, it can only give a chat's first choice its role.
         return frame + format_entry(HEARTBEAT)
     return frame + format_entry(encode_delta(choice.index, delta))
 
 
-def _format_failure(reply: Reply, error: ApiError, journal: Journal) -> bytes:
+def _format_failure(reply: Reply, error: ApiError) -> bytes:
     """Return the error event of a stream, with the entry that says whether another replica should continue it."""
     is_planned = error.body.error.code == SHUTDOWN_CODE or isinstance(error, _ContextTooShortError)
-    if is_planned and journal.wants_notices:
-        return reply.failure(error) + format_entry(relay_protocol.HANDED_BACK)
+    if is_planned:
+        return reply.failure(error) + format_entry(router_protocol.HANDED_BACK)
     return reply.failure(error) + format_entry(FAILURE if error.status >= 500 else END)

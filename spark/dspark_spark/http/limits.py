@@ -1,17 +1,11 @@
 """How many requests are served: in all (503), and for one caller at once and in a minute (429).
 
 A caller is an API key, or a client address where no keys are asked for. Only requests that cause work count, so that
-probes and scrapes get through to a server that is full. A stream that moves here from another replica has passed its
-caller's limits there, unless it may have lost its place by reading too slowly.
-
-A router's queue holds requests that would otherwise wait here. So this replica's share of them counts too, when the
-router offers it one more. A request that has passed such an offer, here or elsewhere, is not refused for its caller's
-open requests when it leaves that queue. It counts against the rate where it runs, and may overdraw that by a minute's
-requests. Without any bound, a caller could exceed its rate for ever, if a small replica checks what a large one runs.
+probes and scrapes get through to a server that is full. A request from a router has passed its caller's limits
+there, so only the limit on all requests applies to it.
 """
 
 import asyncio
-import hmac
 import math
 import time
 from collections import Counter, OrderedDict
@@ -22,9 +16,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from dspark_spark.http.journal import find_journal
 from dspark_spark.http.middleware import access_record
-from dspark_spark.http.router_offers import Offer, find_offer
 from dspark_spark.http.settings import EndpointSettings
-from dspark_spark.requests import load_protocol
 from dspark_spark.requests.errors import ApiError, unavailable
 
 _MINUTE_S = 60.0
@@ -43,31 +35,22 @@ class RateLimit:
         self.buckets: OrderedDict[object, tuple[float, float]] = OrderedDict()
         """When each caller was last admitted, and the requests left then; the oldest first."""
 
-    def take(self, caller: object, reserved: int = 0) -> float:
-        """Count a request and return 0, or return the seconds until there is room for one beside `reserved` others.
-
-        A negative `reserved` lets the caller overdraw its bucket.
-        """
+    def take(self, caller: object) -> float:
+        """Count a request and return 0, or return the seconds until there is room for one."""
         now = self._clock()
         per_second = self._size / _MINUTE_S
         while self.buckets:
-            then, left = next(iter(self.buckets.values()))
-            if now - then < _MINUTE_S + max(0.0, -left) / per_second:
+            then, _ = next(iter(self.buckets.values()))
+            if now - then < _MINUTE_S:
                 break
             self.buckets.popitem(last=False)  # full again, like that of a new caller
         then, left = self.buckets.get(caller, (now, self._size))
         left = min(self._size, left + (now - then) * per_second)
-        if left < 1 + reserved:
-            return (1 + reserved - left) / per_second
+        if left < 1:
+            return (1 - left) / per_second
         self.buckets[caller] = (now, left - 1)
         self.buckets.move_to_end(caller)
         return 0.0
-
-    def give_back(self, caller: object) -> None:
-        """Undo `take`."""
-        if caller in self.buckets:
-            then, left = self.buckets[caller]
-            self.buckets[caller] = (then, left + 1)
 
 
 class RequestLimits:
@@ -84,15 +67,12 @@ class RequestLimits:
             await self._app(scope, receive, send)
             return
         record = access_record(scope)
-        caller = record.get("key") or record["client"]
-        journal = find_journal(scope)
-        is_exempt = journal is not None and journal.has_passed_limits
+        # All requests of routers count for one caller, which has no limits of its own.
+        caller = None if find_journal(scope) else record.get("key") or record["client"]
         deadline_s = time.monotonic() + _PLACE_WAIT_S
-        is_checked = self._is_checked(scope)
-        while not (is_exempt or is_checked) and self._is_at_limit(caller) and time.monotonic() < deadline_s:
+        while self._is_at_limit(caller) and time.monotonic() < deadline_s:
             await asyncio.sleep(_PLACE_POLL_S)
-        offer = find_offer(scope)
-        if refusal := self._refusal(caller, is_exempt, is_checked, offer):
+        if refusal := self._refusal(caller):
             await refusal.response()(scope, receive, send)
             return
         self._running[caller] += 1
@@ -100,35 +80,23 @@ class RequestLimits:
             place.callback(self._release, caller)
             # The client may ask again as soon as it has the last byte, while the app still cleans up.
             await self._app(scope, receive, _call_when_complete(send, place.close))
-        if offer is not None and offer.is_declined and self._rate is not None and not is_exempt:
-            self._rate.give_back(caller)  # it counts when it comes again
-
-    def _is_checked(self, scope: Scope) -> bool:
-        """Return whether the router vouches that the request has passed its caller's limits before its wait."""
-        secret = self._settings.relay_secret
-        if not secret:
-            return False
-        return hmac.compare_digest(dict(scope["headers"]).get(load_protocol.CHECKED_HEADER, b""), secret.encode())
 
     def _release(self, caller: object) -> None:
         self._running[caller] -= 1
         if not self._running[caller]:
             del self._running[caller]
 
-    def _is_at_limit(self, caller: object, waiting: int = 0) -> bool:
+    def _is_at_limit(self, caller: object) -> bool:
         limit = self._settings.max_requests_per_key
-        return bool(limit and self._running[caller] + waiting >= limit)
+        return bool(caller and limit and self._running[caller] >= limit)
 
-    def _refusal(self, caller: object, is_exempt: bool, is_checked: bool, offer: Offer | None) -> ApiError | None:
+    def _refusal(self, caller: object) -> ApiError | None:
         limits = self._settings
-        waiting = offer.count_callers_waiting(self._running[caller]) if offer else 0
-        if not (is_exempt or is_checked) and self._is_at_limit(caller, waiting):
+        if self._is_at_limit(caller):
             return _too_many(f"{limits.max_requests_per_key} requests at once", limits.retry_after_s)
-        requests_per_replica = offer.requests_per_replica if offer and not is_exempt else 0
-        if max(self._running.total(), requests_per_replica) >= limits.max_requests:
+        if self._running.total() >= limits.max_requests:
             return unavailable("the server is busy; try again later", "server_busy", limits.retry_after_s)
-        reserved = -(limits.requests_per_minute or 0) if is_checked else waiting
-        if not is_exempt and self._rate is not None and (wait_s := self._rate.take(caller, reserved)):
+        if caller and self._rate is not None and (wait_s := self._rate.take(caller)):
             return _too_many(f"{limits.requests_per_minute} requests a minute", math.ceil(wait_s))
         return None
 

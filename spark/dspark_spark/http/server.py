@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 import socket
+import ssl
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -22,9 +23,9 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from dspark import system
 from dspark.process import event_loop_watch
+from dspark_proto.transports.secret_keys import tls_context
 from dspark_spark.http.connection import ConnectionLimits, LimitedConnection
 from dspark_spark.http.shutdown import SCOPE_KEY, OpenGenerations
-from dspark_spark.http.slot_ledger import SlotLedger
 
 logger = logging.getLogger(__name__)
 
@@ -38,6 +39,8 @@ HANG_UP_S = 2.0
 IDLE_POLL_S = 0.001
 IDLE_POLLS = 10
 INHERITED_PORT_POLL_S = 0.05
+ROUTER_QUEUE_S = 0.5
+"""How long a busy replica keeps its port after a signal. systemd signals its router too, which then sends its queue."""
 
 
 def always() -> bool:
@@ -64,7 +67,7 @@ class EndpointServer(uvicorn.Server):
         self.on_signal: Callable[[], None] = lambda: None
         self.interruption: threading.Event | None = None
         """The event by which a parent ends the drain. If there is one, a second signal does not."""
-        self.ledger: SlotLedger | None = None
+        self.has_router = False
         self.inherited_port: int | None = None
         """A further port, on which it listens as soon as its predecessor has closed it."""
         self._ticking: asyncio.Task[None] | None = None
@@ -78,14 +81,18 @@ class EndpointServer(uvicorn.Server):
         if self.started and self.inherited_port is not None:
             self._inheriting = asyncio.create_task(self._listen_when_free(self.inherited_port))
 
+    def make_connection(self) -> asyncio.Protocol:
+        """Return the protocol for a connection on a further port."""
+        protocol_class = cast(Callable[..., asyncio.Protocol], self.config.http)
+        return protocol_class(config=self.config, server_state=self.server_state, app_state={})
+
     async def _listen_when_free(self, port: int) -> None:
         """Wait until nobody else listens on `port`, and then serve there too, on the same addresses."""
         ips = [listener.getsockname()[0] for server in self.servers for listener in server.sockets]
-        protocol_class = cast(Callable[..., asyncio.Protocol], self.config.http_protocol_class)
-        connect = partial(protocol_class, config=self.config, server_state=self.server_state, app_state={})
         while True:
             with contextlib.suppress(OSError):
-                server = await asyncio.get_running_loop().create_server(connect, ips, port, backlog=self.config.backlog)
+                loop = asyncio.get_running_loop()
+                server = await loop.create_server(self.make_connection, ips, port, backlog=self.config.backlog)
                 self.servers.append(server)
                 return
             await asyncio.sleep(INHERITED_PORT_POLL_S)
@@ -108,17 +115,14 @@ class EndpointServer(uvicorn.Server):
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         """Let requests finish until the drain is over or a second signal comes, then end those that are left."""
-        if self.ledger is not None and self.interruption is not None and self._is_alive():
-            # systemd signals a parent and its replicas at once, and the parent's router must still hand its queue over.
-            await self.ledger.wait_for_routers_to_stop()
+        if self.has_router and self.server_state.tasks and self._is_alive():
+            await asyncio.sleep(ROUTER_QUEUE_S)
         if self._inheriting is not None:
             self._inheriting.cancel()
         for server in self.servers:
             server.close()
         for listener in sockets or ():
             listener.close()
-        if self.ledger is not None:
-            self.ledger.record_closed_port()
         if await self._becomes_idle():  # uvicorn would wait 0.1 s even then
             return
         if self.server_state.tasks and not self.force_exit:
@@ -194,17 +198,18 @@ def make_server(
     drain_s: float = 30.0,
     is_alive: IsAlive = always,
     limits: ConnectionLimits | None = None,
+    tls: ssl.SSLContext | None = None,
+    router_secret: str | None = None,
 ) -> EndpointServer:
     """A server for the caller's event loop: ``await server.serve()``; ``server.should_exit = True`` ends it, and so
-    does ``is_alive`` once it says no."""
+    does ``is_alive`` once it says no. With `tls` it speaks HTTPS, and with `router_secret` a router can encrypt."""
     generations = OpenGenerations()
-    ledger = getattr(getattr(app, "state", None), "slot_ledger", None)
-    answer_probe = ledger.answer_probe if ledger else None
+    router_tls = tls_context(router_secret.encode(), "tls router", is_server=True) if router_secret else None
     config = uvicorn.Config(
         _prepare_for_shutdown(app, generations),
         host=host,
         port=port,
-        http=cast(type[asyncio.Protocol], partial(LimitedConnection, limits or ConnectionLimits(), answer_probe)),
+        http=cast(type[asyncio.Protocol], partial(LimitedConnection, limits or ConnectionLimits(), tls, router_tls)),
         loop=system.EVENT_LOOP,
         ws="none",
         lifespan="off",
@@ -217,7 +222,7 @@ def make_server(
         timeout_keep_alive=620,
     )
     server = EndpointServer(config, on_listening, drain_s, is_alive, generations)
-    server.ledger = ledger
+    server.has_router = router_tls is not None
     return server
 
 
@@ -234,6 +239,7 @@ def serve(
     on_signal: Callable[[], None] = lambda: None,
     interruption: threading.Event | None = None,
     inherited_port: int | None = None,
+    router_secret: str | None = None,
 ) -> None:
     """Serve until a signal arrives or `is_alive` returns False. `on_listening` receives the port.
 
@@ -247,7 +253,7 @@ def serve(
             on_listening(port)  # it prints, which may block
         watch.enter_context(event_loop_watch.exiting_if_hung())
 
-    server = make_server(app, host, port, on_listening=begin, drain_s=drain_s, is_alive=is_alive, limits=limits)
+    server = make_server(app, host, port, on_listening=begin, drain_s=drain_s, is_alive=is_alive, limits=limits, router_secret=router_secret)
     server.on_signal = on_signal
     server.interruption = interruption
     server.inherited_port = inherited_port

@@ -65,10 +65,8 @@ class EndpointSettings:
     """The paths on which a GET counts against the limits as a POST does, because it can load a model."""
     is_loopback: bool = True
     """Whether the server listens only on a loopback address."""
-    relay_secret: str | None = field(default=None, repr=False)
-    """The secret by which a replica recognises its router's relay, which gets the journals of streams."""
-    slots: int | None = None
-    """The engine's slots, which routers are told. Without them, a router sends requests without a limit."""
+    router_secret: str | None = field(default=None, repr=False)
+    """The secret by which a replica recognises its router, which has applied the callers' limits and gets the journals of streams."""
     allowed_host: Sequence[str] | None = None
     allowed_origins: Sequence[str] | None = None
     max_requests: int = 1024

@@ -18,7 +18,7 @@ from dspark_spark.requests.errors import ApiError
 
 DONE = b"data: [DONE]\n\n"
 
-_HEADERS = {"Cache-Control": "no-cache", "X-Accel-Buffering": "no"}
+STREAM_HEADERS = {"Cache-Control": "no-cache", "X-Accel-Buffering": "no"}
 
 
 class Reply(Protocol):
@@ -68,12 +68,7 @@ async def frames(
 
 def failed_stream(reply: Reply, error: ApiError) -> Response:
     """A stream that fails as soon as it has begun."""
-    return Response(reply.opening() + reply.failure(error), headers=_HEADERS, media_type=EventStream.media_type)
-
-
-def stream_head(status: int, headers: dict[str, str]) -> Response:
-    """Return an answer without a body that has the headers of an `EventStream`."""
-    return Response(status_code=status, headers=_HEADERS | headers, media_type=EventStream.media_type)
+    return Response(reply.opening() + reply.failure(error), headers=STREAM_HEADERS, media_type=EventStream.media_type)
 
 
 class EventStream(Response):
@@ -82,7 +77,7 @@ class EventStream(Response):
     media_type = "text/event-stream"
 
     def __init__(self, events: AsyncIterator[bytes], generation: Generation, headers: dict[str, str]) -> None:
-        super().__init__(headers=_HEADERS | headers)
+        super().__init__(headers=STREAM_HEADERS | headers)
         del self.headers["content-length"]
         self._events = events
         self._generation = generation

@@ -216,7 +216,7 @@ class Metrics:
     def set_load(self, running: int, waiting: int, kv_cache_usage: float = 0.0) -> None:
         """Set the requests in the decode batch and in the queue, and the fraction of the KV cache that they hold."""
         self._running.set(running)
-        self.waiting_in_engine = waiting
+        self._waiting.set(waiting)
         self._kv_cache_usage.set(kv_cache_usage)
 
     def set_prefixes(self, counts: PrefixCounts) -> None:
@@ -279,6 +279,8 @@ class Metrics:
         self._generation_tokens.inc(token_count)
         latency = self._time_to_first_token if is_first else self._inter_token_latency
         latency.observe(seconds)
+        if is_first:
+            self._first_token_sum_s += seconds
 
     def record_finish(self, finished_reason: str, seconds: float) -> None:
         """A request ended `seconds` after it was handed to the engine; one of the FINISH_* reasons."""
@@ -286,15 +288,17 @@ class Metrics:
         self._e2e_latency.observe(seconds)
 
     def describe_load(self) -> dict[str, float]:
-        """Return the load and the prefix cache's hit rate, for `dspark status`.
+        """Return the load and the prefix cache's hit rate, for a router and for `dspark status`.
 
         Anybody may read them without a key, so they are too coarse to tell the exact length of a prompt.
         """
+        computed_tokens = _value(self._prefix_queries) - _value(self._prefix_hits)
         return {
             "running": int(_value(self._running)),
-            "waiting": math.ceil(_value(self._waiting)),
+            "waiting": int(_value(self._waiting)),
             "kv_cache_usage": round(_value(self._kv_cache_usage), 2),
             "prefix_cache_hit_rate": round(_value(self._prefix_hits) / max(1, _value(self._prefix_queries)), 2),
+            "prefill_s_per_token": float(f"{self._first_token_sum_s / max(1, computed_tokens):.1g}"),
         }
 
     def collect(self) -> Iterable[Metric]:
@@ -310,10 +314,7 @@ class Metrics:
     def _make_request_series(self) -> None:
         self._running = self._gauge("num_requests_running", "Requests in the decode batch")
         self._waiting = self._gauge("num_requests_waiting", "Requests waiting for a slot")
-        self.waiting_in_engine = 0
-        self.count_waiting_outside: Callable[[], float] = lambda: 0.0
-        """Returns this replica's share of its routers' queues. Autoscalers and alerts read only the replicas."""
-        self._waiting.set_function(lambda: self.waiting_in_engine + self.count_waiting_outside())
+        self._first_token_sum_s = 0.0
         self._kv_cache_usage = self._gauge("kv_cache_usage_perc", "KV cache held by running requests; 1 is all of it")
         self._prompt_tokens = self._counter("prompt_tokens", "Prompt tokens handed to the engine")
         self._prefix_queries = self._counter("prefix_cache_queries", "Prompt tokens of requests that got a slot")

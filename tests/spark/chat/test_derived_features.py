@@ -6,7 +6,7 @@ import re
 import pytest
 
 from dspark_spark.http import completions
-from dspark_spark.requests import relay_protocol
+from dspark_spark.requests import router_protocol
 from tests.spark.chat.scripted import FUNCTIONS, TOOLS, from_chat, from_messages, from_responses
 from tests.spark.http.answers import USER
 
@@ -50,7 +50,7 @@ def format_name(request):
 
 @pytest.fixture
 def model(model_of, format_name):
-    return model_of(make_template(*MARKUP[format_name]), relay_secret=SECRET)
+    return model_of(make_template(*MARKUP[format_name]), router_secret=SECRET)
 
 
 def make_template(thought, content, call):
@@ -168,9 +168,9 @@ def test_the_line_break_after_a_prompted_empty_reasoning_is_dropped(model_of):
 
 def read_frames(model, path, journal=b""):
     """Stream a request as the relay does, and return each frame with the entry that follows it."""
-    headers = {relay_protocol.SECRET_HEADER: SECRET.encode(), b"content-type": b"application/json"}
+    headers = {router_protocol.SECRET_HEADER: SECRET.encode(), b"content-type": b"application/json"}
     if journal:
-        headers[relay_protocol.JOURNAL_BYTES_HEADER] = b"%d" % len(journal)
+        headers[router_protocol.JOURNAL_BYTES_HEADER] = b"%d" % len(journal)
     body = json.dumps(REQUESTS[path] | {"stream": True}).encode()
     response = model.endpoint.http.post(path, content=body + journal, headers=headers).raise_for_status()
     frames = []
@@ -178,7 +178,7 @@ def read_frames(model, path, journal=b""):
     for line in response.content.splitlines(keepends=True):
         if not line.startswith(b":"):
             frame += TIMES.sub(b"", line)
-        elif line != relay_protocol.format_entry(relay_protocol.PING):
+        elif line != router_protocol.format_entry(router_protocol.PING):
             frames.append((frame, line[1:]))
             frame = b""
     return frames
@@ -206,7 +206,7 @@ def test_a_moved_stream_goes_on_with_the_same_frames(model, path):
 def test_a_journal_names_the_markers_that_only_the_derivation_finds(
     model_of, monkeypatch, thought, content, is_derived
 ):
-    model = model_of(make_template(thought, content, MARKUP["tags"][2]), relay_secret=SECRET)
+    model = model_of(make_template(thought, content, MARKUP["tags"][2]), router_secret=SECRET)
     seen = []
     monkeypatch.setattr(completions, "digest_job", lambda facts, requests, options: seen.append(options) or "digest")
     monkeypatch.setitem(REQUESTS, "/v1/chat/completions", {"messages": USER})
@@ -227,7 +227,7 @@ def test_a_journal_names_the_markers_that_only_the_derivation_finds(
     ids=["format", "patternProperties", "propertyNames"],
 )
 def test_a_strict_tool_is_enforced_as_when_all_calls_were_json(model_of, keywords, name):
-    model = model_of(make_template(*MARKUP[name]), relay_secret=SECRET)
+    model = model_of(make_template(*MARKUP[name]), router_secret=SECRET)
     model.says(write_turn(model, "", "No.", []), 999)
     parameters = {"type": "object"} | keywords
     response = model.endpoint.chat(tools=[{"function": {"name": "book", "strict": True, "parameters": parameters}}])

@@ -28,14 +28,13 @@ from dspark.app.launcher.cluster import (
     Replica,
     Service,
 )
-from dspark.app.launcher.role_commands import Layout, Site, fixed_ports, router_settings, worker_line
+from dspark.app.launcher.role_commands import Layout, Site, fixed_ports, router_options, worker_line
 from dspark.app.launcher.vllm_role import DRAIN_MARKER_VARIABLE, DRAIN_VARIABLE
-from dspark.app.router import program, takeover
-from dspark.app.router.config import SEATS
+from dspark.app.router import control
 from dspark.app.serving.common_kv import Advice
 from dspark.errors import UserError
 from dspark.process import secret_files
-from dspark_spark.requests import relay_protocol
+from dspark_spark.requests import router_protocol
 
 Object = dict[str, Any]
 
@@ -51,11 +50,8 @@ KEYS = "/run/dspark/keys"
 WORKERS = "/run/dspark/workers"
 MODELS = "/models"
 ROUTER_FOLDER = "/run/dspark/router"
-ROUTER_REQUESTS = {"cpu": "100m", "memory": "256Mi"}
+ROUTER_REQUESTS = {"cpu": "100m", "memory": "384Mi"}
 """The router's default requests. Without any, it would be among the first pods that a node under pressure evicts."""
-ROUTER_MEMORY_WITH_RELAY = "384Mi"
-RELAY_SECRET_KEY = "relay-secret"
-"""The key of the relay's secret in the Secret NAME-router."""
 DRAIN_MARKER = "/dev/shm/dspark-vllm-drains"
 ENDPOINT_DELAY_S = 10
 """How long a deleted pod goes on accepting requests, until every node has removed it from its Service."""
@@ -72,6 +68,7 @@ Its pods get a label of the name and a hash, which must fit into 63 characters.
 """
 GROUP = 1000
 """Owns the volume of the models; any number would do, for every container of a pod gets it."""
+_GENERATED_NAMES = (generated_keys.LINK_SECRET, generated_keys.API_KEY, generated_keys.ROUTER_SECRET)
 _OWN_DOLLAR = "\0"
 """Stands for the `$` of dspark's own references until `_escaped` has run. No argument or variable can contain it."""
 _SITE = Site(f"{_OWN_DOLLAR}(POD_IP)", WORKERS, directory=MODELS)
@@ -117,10 +114,8 @@ def objects(cluster: Cluster) -> list[Object]:
     return found
 
 
-def new_relay_secret(cluster: Cluster) -> Object:
-    """Return a Secret with a new value for the relay. It is not among the `objects`, which are printed and compared."""
-    assert cluster.router is not None
-    return _Router(cluster, cluster.router).relay_secret()
+def needs_generated_secret(cluster: Cluster) -> bool:
+    return cluster.router is not None or bool(generated_keys.list_names(cluster.services.values()))
 
 
 def generated_secret_name(cluster: Cluster) -> str:
@@ -128,17 +123,16 @@ def generated_secret_name(cluster: Cluster) -> str:
 
 
 def new_generated_secret(cluster: Cluster) -> Object:
-    """Return a Secret with a new link secret and API key. Like the relay's, it is not among the `objects`."""
+    """Return a Secret with new generated keys. It is not among the `objects`, which are printed and compared."""
     labels = {MANAGED_BY: "dspark", INSTANCE: cluster.name}
     metadata = {"name": generated_secret_name(cluster), "namespace": cluster.kubernetes.namespace, "labels": labels}
-    values = {name: secret_files.generate() for name in (generated_keys.LINK_SECRET, generated_keys.API_KEY)}
+    values = {name: secret_files.generate() for name in _GENERATED_NAMES}
     return {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": values}
 
 
 def describe_secret_creation(cluster: Cluster) -> str:
     """Return the command that creates the Secret of the generated keys without the launcher."""
-    names = (generated_keys.LINK_SECRET, generated_keys.API_KEY)
-    files = " ".join(f"--from-file={name}=<(openssl rand -hex 32)" for name in names)
+    files = " ".join(f"--from-file={name}=<(openssl rand -hex 32 | tr -d '\\n')" for name in _GENERATED_NAMES)
     return f"kubectl -n {cluster.kubernetes.namespace} create secret generic {generated_secret_name(cluster)} {files}"
 
 
@@ -154,7 +148,7 @@ def service_of(manifest: Object) -> str:
 
 def text(cluster: Cluster) -> str:
     heading = ""
-    if generated_keys.list_names(cluster.services.values()):
+    if needs_generated_secret(cluster):
         heading = f"# Unless you use `dspark launch`, first run:\n# {describe_secret_creation(cluster)}\n"
     # Through JSON, or shared parts would be printed as YAML anchors.
     return heading + yaml.safe_dump_all(json.loads(json.dumps(objects(cluster))), sort_keys=False, width=120)
@@ -186,16 +180,26 @@ class _Component:
         }
         return self._object("policy/v1", "PodDisruptionBudget", self._name, spec=spec)
 
-    def _key_volume(self, names: list[str]) -> Object:
-        """Return the volume with these files of the user's Secret."""
-        return _secret_volume("secret", self._settings.secret or self._cluster.name, names)
+    def _mount_keys(self, pod: Object, paths: list[str]) -> list[Object]:
+        """Give a pod the Secrets' volumes with these results of `_path_in_secret`, and return the mounts."""
+        secrets = {
+            SECRET: ("secret", self._settings.secret or self._cluster.name),
+            GENERATED_SECRET: ("generated", generated_secret_name(self._cluster)),
+        }
+        mounts = []
+        for folder, (volume_name, secret_name) in secrets.items():
+            if names := [posixpath.basename(path) for path in paths if posixpath.dirname(path) == folder]:
+                pod["volumes"].append(_secret_volume(volume_name, secret_name, names))
+                mounts.append({"name": volume_name, "mountPath": folder})
+        pod["containers"][0]["volumeMounts"] += mounts
+        return mounts
 
-    def _relay_variables(self) -> list[Object]:
-        """Return the variable with the relay's secret, if the service needs it. Pods also start without that Secret."""
-        if not self._cluster.uses_relay(self._service):
+    def _router_variables(self) -> list[Object]:
+        """Return the variable with the router's secret, if the service needs it."""
+        if not self._cluster.needs_router_secret(self._service):
             return []
-        reference = {"name": f"{self._cluster.name}-{ROUTER}", "key": RELAY_SECRET_KEY, "optional": True}
-        return [{"name": relay_protocol.SECRET_VARIABLE, "valueFrom": {"secretKeyRef": reference}}]
+        reference = {"name": generated_secret_name(self._cluster), "key": generated_keys.ROUTER_SECRET}
+        return [{"name": router_protocol.SECRET_VARIABLE, "valueFrom": {"secretKeyRef": reference}}]
 
     def _http_service(self, name: str, selector: dict[str, str], **spec: object) -> Object:
         port = {"name": "http", "port": self._ports["port"], "targetPort": "http"}
@@ -217,11 +221,9 @@ class _Router(_Component):
             "volumes": [{"name": "router", "emptyDir": {"medium": "Memory"}}],
         }
         service = self._http_service(self._name, self._labels)
-        if tls_names := self._tls_file_names():
-            pod["volumes"].append(self._key_volume(tls_names))
-            container = pod["containers"][0]
-            container["volumeMounts"].append({"name": "secret", "mountPath": SECRET})
-            container["startupProbe"]["httpGet"]["scheme"] = "HTTPS"
+        self._mount_keys(pod, self._list_key_paths())
+        if "--tls-certificate" in self._service.options:
+            pod["containers"][0]["startupProbe"]["httpGet"]["scheme"] = "HTTPS"
             service["spec"]["ports"][0]["appProtocol"] = "https"
         _override(pod, self._cluster.pods[ROUTER])
         replica_count = len(self._service.placements)
@@ -234,44 +236,32 @@ class _Router(_Component):
         deployment = self._object("apps/v1", "Deployment", self._name, spec=spec)
         return [deployment, service, *([self._disruption_budget()] if replica_count > 1 else [])]
 
-    def relay_secret(self) -> Object:
-        return self._object("v1", "Secret", self._name, stringData={RELAY_SECRET_KEY: secret_files.generate()})
-
-    def _tls_file_names(self) -> list[str]:
+    def _list_key_paths(self) -> list[str]:
         paths = {path for flag in KEY_FILES if (path := self._service.option(flag))}
-        names = sorted({posixpath.basename(path) for path in paths})
-        if len(names) < len(paths):
-            raise UserError("router: give `tls_certificate` and `tls_key` different file names, as keys of one Secret")
-        return names
+        mounted = sorted(set(map(_path_in_secret, paths)))
+        if len(mounted) < len(paths):
+            raise UserError("router: give its TLS files and API keys different file names, as keys of one Secret")
+        return mounted
 
     def _container(self) -> Object:
-        groups = [self._cluster.services[name] for name in self._service.routes_to]
-        max_replicas = SEATS // len(groups)
-        if any(len(group.placements) > max_replicas for group in groups):
-            raise UserError(f"router: each of its {len(groups)} groups can have at most {max_replicas} replicas")
-        services = [_Service(self._cluster, group).discovery_address() for group in groups]
+        groups = [_Service(self._cluster, self._cluster.services[name]) for name in self._service.routes_to]
         host = "::" if self._is_ipv6 else "0.0.0.0"
-        settings = router_settings(self._service, lambda path: f"{SECRET}/{posixpath.basename(path)}")
-        arguments = program.arguments(ROUTER_FOLDER, host, self._ports["port"], {}, services, settings)
+        arguments = control.arguments(ROUTER_FOLDER, host, self._ports["port"], {})
+        arguments += [f"--service={group.discovery_url()}" for group in groups]
+        arguments += router_options(self._cluster, self._service, _path_in_secret)
         port_names = {"port": "http", "metrics_port": "metrics"}
-        # SIGUSR1 lets HAProxy finish its streams. The hook waits for that, since the SIGTERM after it would cut them.
-        soft_stop = (
-            f"sleep {ENDPOINT_DELAY_S}; python3 -P -m {takeover.MODULE} {ROUTER_FOLDER}; "
-            f"read pid < {ROUTER_FOLDER}/{program.PID_FILE}; "
-            'kill -USR1 "$pid"; while kill -0 "$pid"; do sleep 1; done'
-        )
         deadlines = self._cluster.deadlines
         return {
             "name": "dspark",
             "image": self._settings.image,
             "command": [_escaped(word) for word in ("python3", "-P", "-m", *arguments)],
             "resources": {"requests": self._default_requests()},
-            "env": self._relay_variables(),
+            "env": self._router_variables(),
             "ports": [{"name": port_names[key], "containerPort": port} for key, port in self._ports.items()],
             "volumeMounts": [{"name": "router", "mountPath": ROUTER_FOLDER}],
             "securityContext": _restrictions(),
             "terminationMessagePolicy": "FallbackToLogsOnError",
-            "lifecycle": {"preStop": {"exec": {"command": ["sh", "-c", soft_stop]}}},
+            "lifecycle": {"preStop": {"exec": {"command": ["sleep", str(ENDPOINT_DELAY_S)]}}},
             # A replica answers /health, so a new router takes over only when it has found one.
             "startupProbe": {"httpGet": {"path": "/health", "port": "http"}} | _probe_timing(deadlines.load_s),
             "livenessProbe": {"tcpSocket": {"port": "http"}} | _probe_timing(deadlines.health_s),
@@ -280,8 +270,7 @@ class _Router(_Component):
     def _default_requests(self) -> dict[str, str]:
         """Return the requests for resources that the file does not limit. Kubernetes requests a limit by itself."""
         limited = _standard_resources(self._cluster.pods[ROUTER]).get("limits", {})
-        requests = ROUTER_REQUESTS | ({"memory": ROUTER_MEMORY_WITH_RELAY} if self._cluster.allows_relay else {})
-        return {name: amount for name, amount in requests.items() if name not in limited}
+        return {name: amount for name, amount in ROUTER_REQUESTS.items() if name not in limited}
 
 
 class _Service(_Component):
@@ -334,9 +323,10 @@ class _Service(_Component):
             self._http_service(f"{self._name}-api", self._labels | leaders),
         ]
 
-    def discovery_address(self) -> str:
-        """Return the SERVICE.NAMESPACE:PORT under which DNS lists the ready replicas of a routed group."""
-        return f"{self._name}-ready.{self._settings.namespace}:{self._ports['port']}"
+    def discovery_url(self) -> str:
+        """Return the URL under whose host name DNS lists the ready replicas of a routed group."""
+        url = f"http://{self._name}-ready.{self._settings.namespace}:{self._ports['port']}"
+        return control.as_dspark_url(url) if self._service.kind == SPARK else url
 
     def line(self, worker: Replica, configured: list[str | None]) -> str:
         pod = f"{self._name}-{worker.index}"
@@ -386,15 +376,7 @@ class _Service(_Component):
         if self._keys:
             # A mounted Secret is root's or the group's to read; dspark wants keys that only their owner can read.
             paths = sorted(set(self._keys.values()))
-            mounts = []
-            if names := [posixpath.basename(path) for path in paths if posixpath.dirname(path) == SECRET]:
-                spec["volumes"].append(self._key_volume(names))
-                mounts.append({"name": "secret", "mountPath": SECRET})
-            if names := [posixpath.basename(path) for path in paths if posixpath.dirname(path) == GENERATED_SECRET]:
-                spec["volumes"].append(_secret_volume("generated", generated_secret_name(self._cluster), names))
-                mounts.append({"name": "generated", "mountPath": GENERATED_SECRET})
-            container["volumeMounts"] += mounts
-            mounts.append({"name": "keys", "mountPath": KEYS})
+            mounts = [*self._mount_keys(spec, paths), {"name": "keys", "mountPath": KEYS}]
             spec["initContainers"] = [self._key_copier(paths, overrides) | {"volumeMounts": mounts}]
         if rights := self._security_context(overrides.get("securityContext") or {}):
             spec["securityContext"] = rights
@@ -485,7 +467,7 @@ class _Service(_Component):
             drain = {DRAIN_VARIABLE: str(self._cluster.deadlines.stop_s), DRAIN_MARKER_VARIABLE: DRAIN_MARKER}
             variables = drain | variables
         env = [{"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}} for name, path in fields.items()]
-        env += self._relay_variables()
+        env += self._router_variables()
         limits = {"nvidia.com/gpu": len(self._first.ranks) // self._size} if service.on_gpu else {}
         names = {"port": "drafts" if service.kind == WORKER else "http", "http_port": "http", "master_port": "ranks"}
         return {

@@ -108,7 +108,6 @@ class KubernetesControl(Control):
             _provide_generated_keys(self._objects, cluster)
             self.record.write(cluster, plan)
             self._objects.delete(plan.removed)
-            _provide_relay_secret(self._objects, cluster)
             self._objects.apply(plan.manifests)
             self._objects.write_notes(plan.names, str(cluster.file))
             print("\n".join(f"applied {name}" for name in plan.names), flush=True)
@@ -221,7 +220,6 @@ class KubernetesControl(Control):
 def _roll_out(objects: ClusterObjects, record: LocalRecord, cluster: Cluster, plan: Plan) -> None:
     _print_plan(plan)
     _provide_generated_keys(objects, cluster)
-    _provide_relay_secret(objects, cluster)
     Rollout(objects).apply(plan)
     objects.write_notes(plan.names, str(cluster.file))
     objects.delete(plan.removed)
@@ -232,7 +230,7 @@ def _provide_generated_keys(objects: ClusterObjects, cluster: Cluster) -> None:
     """Create the Secret of the generated keys if pods need it and it is missing, and say how to read the API key."""
     secret = manifests.new_generated_secret(cluster)
     try:
-        if generated_keys.list_names(cluster.services.values()) and objects.create_if_missing(secret):
+        if manifests.needs_generated_secret(cluster) and objects.create_if_missing(secret):
             print(f"created {name_of(secret)}, which outlives the cluster", flush=True)
     except UserError as error:
         if "forbidden" not in str(error).lower():
@@ -243,32 +241,6 @@ def _provide_generated_keys(objects: ClusterObjects, cluster: Cluster) -> None:
     read_key = f"{read_secret} -o jsonpath='{{.data.{generated_keys.API_KEY}}}' | base64 -d"
     for line in generated_keys.describe_access(cluster, read_key):
         print(line, flush=True)
-
-
-def _provide_relay_secret(objects: ClusterObjects, cluster: Cluster) -> None:
-    """Create the relay's Secret if it is missing. A new value would set new pods apart from those that run."""
-    if cluster.router is None or not cluster.allows_relay:
-        return
-    secret = manifests.new_relay_secret(cluster)
-    try:
-        if objects.create_if_missing(secret):
-            print(f"created {name_of(secret)}, which pods read when they start", flush=True)
-        else:
-            _warn_of_missing_relay_key(objects, name_of(secret))
-    except UserError as error:
-        if "forbidden" not in str(error).lower():
-            raise
-        print(f"warning: you may not create {name_of(secret)}: unless it exists, streams cannot move", flush=True)
-
-
-def _warn_of_missing_relay_key(objects: ClusterObjects, secret_name: str) -> None:
-    """Warn if the user has a Secret of that name for another purpose, such as the router's certificate."""
-    key = manifests.RELAY_SECRET_KEY
-    with suppress(UserError):  # an account need not be allowed to read Secrets
-        for existing in objects.kubectl.get(secret_name).values():
-            if not existing.get("data", {}).get(key):
-                remedy = "add that key with a random value, or set `router: {move_streams: false}`"
-                print(f"warning: {secret_name} has no key {key}, so streams cannot move: {remedy}", flush=True)
 
 
 def _print_plan(plan: Plan) -> None:

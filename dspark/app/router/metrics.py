@@ -1,8 +1,12 @@
-"""The relay's series for Prometheus. HAProxy cannot count these, because a lost stream has status 200."""
+"""The router's own series for Prometheus."""
 
+from collections.abc import Iterable
 from enum import StrEnum, auto
 
-from prometheus_client import CollectorRegistry, Counter, Histogram, disable_created_metrics, generate_latest
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics, generate_latest
+from prometheus_client.core import Metric
+
+from dspark.app.router.scheduler import Scheduler
 
 disable_created_metrics()  # type: ignore[no-untyped-call]
 
@@ -26,7 +30,6 @@ class LossReason(StrEnum):
     NO_REPLICA = auto()
     REFUSED = auto()
     UNMOVABLE = auto()
-    SLOW_CLIENT = auto()
 
 
 class UnmovableReason(StrEnum):
@@ -36,26 +39,37 @@ class UnmovableReason(StrEnum):
     TOO_LARGE = auto()
 
 
-class StreamMetrics:
-    """The series of one relay. Each exists from the start, or Prometheus would not see its first increase."""
+class RouterMetrics:
+    """The series of one router. Each exists from the start, or Prometheus would not see its first increase."""
 
-    def __init__(self) -> None:
+    def __init__(self, scheduler: Scheduler) -> None:
         self._registry = CollectorRegistry()
+        ready = Gauge(f"{_PREFIX}replicas_ready", "Replicas that get requests", registry=self._registry)
+        ready.set_function(lambda: sum(replica.is_up for replica in scheduler.replicas.values()))
+        waiting = Gauge(f"{_PREFIX}requests_waiting", "Requests in the router's queue", registry=self._registry)
+        waiting.set_function(lambda: len(scheduler.queue))
+        self._responses = self._count("responses", "Answers by their class of status", "code", ("2xx", "4xx", "5xx"))
         self.moved = self._count("streams_moved", "Moves of streams to another replica", "cause", MoveCause)
         self.lost = self._count("streams_lost", "Streams that ended for a lost replica", "reason", LossReason)
         self.unmovable = self._count("streams_unmovable", "Streams that could not move", "reason", UnmovableReason)
         self.queue_time = Histogram(
             f"{_PREFIX}queue_time_seconds",
-            "Wait of streams in the router's queue",
+            "Wait of requests in the router's queue",
             buckets=_QUEUE_SECONDS,
             registry=self._registry,
         )
+
+    def count_response(self, status: object) -> None:
+        self._responses.labels(f"{str(status)[0]}xx").inc()
+
+    def collect(self) -> list[Metric]:
+        return list(self._registry.collect())
 
     def render(self) -> bytes:
         """Return all series in Prometheus's text format."""
         return generate_latest(self._registry)
 
-    def _count(self, name: str, text: str, label: str, values: type[StrEnum]) -> Counter:
+    def _count(self, name: str, text: str, label: str, values: Iterable[str]) -> Counter:
         counter = Counter(_PREFIX + name, text, [label], registry=self._registry)
         for value in values:
             counter.labels(value)

@@ -3,8 +3,8 @@
 Only a crash while the request ran is evidence against it. A request may have `MAX_CRASHES` of those, but never two
 without a token in between.
 
-The relay can be wrong about the other losses. A replica may crash before its notice that the request runs has left, and
-one of 0.8.0 may crash before its headers have. So these have a limit too, which starts anew with every token.
+The router can be wrong about the other losses, since a replica may crash before its notice that the request runs has
+left. So these have a limit too, which starts anew with every token.
 """
 
 from collections import Counter

@@ -1,0 +1,26 @@
+"""Merges the metrics of several servers into one page, with a label that tells them apart."""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from prometheus_client import generate_latest
+from prometheus_client.core import Metric
+from prometheus_client.parser import text_string_to_metric_families
+
+
+@dataclass(frozen=True, slots=True)
+class _Collector:
+    families: Iterable[Metric]
+
+    def collect(self) -> Iterable[Metric]:
+        return self.families
+
+
+def render(own_families: Iterable[Metric], label: str, text_by_value: Mapping[str, bytes]) -> bytes:
+    """Merge the servers' texts, because Prometheus's format wants all samples of a metric in one group."""
+    merged = {family.name: family for family in own_families}
+    for value, text in text_by_value.items():
+        for family in text_string_to_metric_families(text.decode()):
+            group = merged.setdefault(family.name, Metric(family.name, family.documentation, family.type))
+            group.samples += [sample._replace(labels={**sample.labels, label: value}) for sample in family.samples]
+    return generate_latest(_Collector(merged.values()))

@@ -1,0 +1,77 @@
+"""The client's side of a routed request. Proxies give up on a silent connection, so a waiting stream gets comments."""
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any
+
+from starlette.types import Message, Receive, Scope, Send
+
+from dspark.app.forwarding.answers import format_error_event
+from dspark.app.router.metrics import LossReason
+from dspark.app.router.replica_search import Attempt, ReplicaSearch
+from dspark_spark.requests.errors import ApiError
+
+KEEPALIVE_COMMENT = b": waiting for a replica\n\n"
+"""Only a replica can number an event, so the router sends none."""
+
+
+class Client:
+    """Sends one answer, whose headers may go out before any replica has the request."""
+
+    def __init__(self, scope: Scope, receive: Receive, send: Send, keepalive_s: float) -> None:
+        self.has_headers = False
+        self.has_ended = False
+        self._scope = scope
+        self.receive = receive
+        self._send = send
+        self._keepalive_s = keepalive_s
+
+    async def send(self, message: Message) -> None:
+        """Send an ASGI message, unless it is a second set of headers."""
+        if message["type"] == "http.response.body":
+            await self._send(message)
+            self.has_ended = not message.get("more_body")
+        elif not self.has_headers:
+            await self._send(message)
+            self.has_headers = True
+
+    async def send_frames(self, frames: bytes) -> None:
+        await self._send({"type": "http.response.body", "body": frames, "more_body": True})
+
+    async def end(self, frames: bytes) -> None:
+        await self.send({"type": "http.response.body", "body": frames})
+
+    async def fail(self, error: ApiError) -> None:
+        """End the answer with an error: by its status if that is still possible, and else by its API's event."""
+        if not self.has_headers:
+            await error.response()(self._scope, self.receive, self._send)
+        elif not self.has_ended:
+            await self.end(format_error_event(self._scope["path"], error))
+
+    async def wait_for[Result](
+        self, search: ReplicaSearch, rival: Coroutine[Any, Any, Result] | None = None
+    ) -> Attempt | LossReason | Result:
+        """Run a search while keeping the connection alive. If `rival` ends first, return its result instead."""
+        searching = asyncio.create_task(search.run())
+        racing = asyncio.create_task(rival) if rival else None
+        tasks: list[asyncio.Task[Any]] = [searching, racing] if racing else [searching]
+        is_claimed = False
+        try:
+            while not any(task.done() for task in tasks):
+                done, _ = await asyncio.wait(tasks, timeout=self._keepalive_s, return_when=asyncio.FIRST_COMPLETED)
+                if not done and self.has_headers:
+                    await self.send_frames(KEEPALIVE_COMMENT)
+            if racing and racing.done():
+                return racing.result()
+            is_claimed = True
+            return searching.result()
+        finally:
+            for task in tasks:
+                task.cancel()
+            if not is_claimed:
+                searching.add_done_callback(_close_unclaimed)
+
+
+def _close_unclaimed(searching: asyncio.Task[Attempt | LossReason]) -> None:
+    if not searching.cancelled() and isinstance(attempt := searching.result(), Attempt):
+        attempt.close()

@@ -1,0 +1,143 @@
+"""Joins the scheduler to the real replicas: it asks them for their load, and wakes the requests that get a slot."""
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+import msgspec
+
+from dspark.app.forwarding.exchange import LOCAL_SHORTAGES
+from dspark.app.router.control import RouterStatus, SeatStatus
+from dspark.app.router.metrics import RouterMetrics
+from dspark.app.router.replica_link import ReplicaLink
+from dspark.app.router.scheduler import LoadReport, ReplicaState, Scheduler, Ticket
+from dspark.app.router.stream_journal import JournalBudget
+from dspark_proto.transports.secret_keys import tls_context
+
+logger = logging.getLogger(__name__)
+
+_MAX_REPORTS_PER_S = 200
+"""A large fleet is asked less often, so that reports take a small part of the router's core."""
+
+
+@dataclass(frozen=True, slots=True)
+class Timing:
+    """The router's intervals and timeouts."""
+
+    report_interval_s: float = 0.2
+    report_timeout_s: float = 12.0
+    """The time without a report after which a replica counts as frozen, and gets no new request."""
+    max_silence_s: float = 14.0
+    """The time without an entry of its journal after which a stream looks for another replica."""
+    no_replica_s: float = 1.0
+    """How long a new request waits if no replica is up. One that has lost a connection is down until it reports."""
+    move_timeout_s: float = 20.0
+    """How long a stream that must move waits if no replica is up, or all are busy."""
+    retry_interval_s: float = 0.1
+    check_after_s: float = 1.0
+    """The wait in the queue after which a request is validated, and a stream gets its headers."""
+    keepalive_s: float = 15.0
+    """The interval of the comments that a client gets while its stream has no replica."""
+
+
+class _EngineFacts(msgspec.Struct):
+    load: LoadReport = LoadReport()
+
+
+class _ReadyAnswer(msgspec.Struct):
+    engine: _EngineFacts
+
+
+class Fleet:
+    """What all requests of one router share. Only its event loop may use it."""
+
+    def __init__(self, secret: str, *, moves_streams: bool = True, timing: Timing | None = None) -> None:
+        self.timing = timing or Timing()
+        self.moves_streams = moves_streams
+        self.scheduler = Scheduler(self._wake)
+        self.metrics = RouterMetrics(self.scheduler)
+        self.journal_budget = JournalBudget()
+        self._secret = secret
+        self._tls = tls_context(secret.encode(), "tls router", is_server=False)
+        self._links: dict[str, ReplicaLink] = {}
+        self._watchers: dict[str, asyncio.Task[None]] = {}
+        self._first_reports: dict[str, asyncio.Event] = {}
+        self._placements: dict[Ticket, asyncio.Future[ReplicaLink]] = {}
+
+    def set_replicas(self, seats: Iterable[tuple[int, str]]) -> None:
+        """Send new requests only to these pairs of seat and URL. Running requests are not disturbed."""
+        self.scheduler.set_replicas(seats)
+        listed = {url: replica for url, replica in self.scheduler.replicas.items() if replica.is_listed}
+        for url in self._links.keys() - listed.keys():
+            self._watchers.pop(url).cancel()
+            self._first_reports.pop(url).set()
+            self._links.pop(url).close()
+        for url in listed.keys() - self._links.keys():
+            self._links[url] = ReplicaLink(url, self._secret, self._tls)
+            self._first_reports[url] = asyncio.Event()
+            self._watchers[url] = asyncio.create_task(self._watch(listed[url]))
+
+    async def wait_for_reports(self) -> None:
+        """Wait until each replica has been asked once."""
+        for event in list(self._first_reports.values()):
+            await event.wait()
+
+    def list_links(self) -> dict[int, ReplicaLink]:
+        """Return the link to each replica that is up, by its seat."""
+        return {one.seat: self._links[url] for url, one in self.scheduler.replicas.items() if one.is_up}
+
+    def describe(self) -> RouterStatus:
+        seats: dict[int, SeatStatus] = {}
+        for replica in self.scheduler.replicas.values():  # a successor may have the seat of a replica that drains
+            status = seats.setdefault(replica.seat, SeatStatus(seat=replica.seat, is_up=False, open_requests=0))
+            status["is_up"] |= replica.is_up
+            status["open_requests"] += replica.open_requests
+        return RouterStatus(seats=[seats[seat] for seat in sorted(seats)], waiting_requests=len(self.scheduler.queue))
+
+    def submit(self, ticket: Ticket) -> asyncio.Future[ReplicaLink]:
+        """Queue a ticket, and return the future link to its replica. `release` must follow."""
+        placement = self._placements[ticket] = asyncio.get_running_loop().create_future()
+        self.scheduler.submit(ticket)
+        return placement
+
+    def release(self, ticket: Ticket) -> None:
+        self._placements.pop(ticket, None)
+        self.scheduler.release(ticket)
+
+    def suspend(self, replica: ReplicaState) -> None:
+        """Send a replica nothing until its next report. A dead one would seem idle, and take the whole queue."""
+        self.scheduler.record_report(replica, None)
+
+    def _wake(self, ticket: Ticket) -> None:
+        assert ticket.replica is not None
+        self._placements.pop(ticket).set_result(self._links[ticket.replica.url])
+        if ticket.slots:
+            self.metrics.queue_time.observe(self.scheduler.clock() - ticket.submitted_s)
+
+    async def _watch(self, replica: ReplicaState) -> None:
+        link = self._links[replica.url]
+        logged_problem = None
+        while True:
+            try:
+                report = await self._fetch_report(link)
+                problem = None
+            except (OSError, msgspec.DecodeError) as error:
+                is_own_fault = isinstance(error, OSError) and error.errno in LOCAL_SHORTAGES
+                report = replica.report if is_own_fault else None
+                problem = str(error) or f"it has not answered for {self.timing.report_timeout_s:g} s"
+                link.close_idle()  # its host may have restarted, and know none of them
+            if problem != logged_problem:
+                state = f"gets no requests: {problem}" if problem else "gets requests again"
+                logger.info("replica %d at %s %s", replica.seat, replica.url, state)
+                logged_problem = problem
+            self.scheduler.record_report(replica, report)
+            self._first_reports[replica.url].set()
+            await asyncio.sleep(max(self.timing.report_interval_s, len(self._links) / _MAX_REPORTS_PER_S))
+
+    async def _fetch_report(self, link: ReplicaLink) -> LoadReport:
+        route = "/ready" if link.is_dspark else "/health"
+        status, body = await link.fetch(route.encode(), (), self.timing.report_timeout_s)
+        if status != 200:
+            raise ConnectionError(f"it answers {route} with status {status}")
+        return msgspec.json.decode(body, type=_ReadyAnswer).engine.load if link.is_dspark else LoadReport()

@@ -1,0 +1,139 @@
+"""Passes the frames of a stream with a journal on to its client, from one replica after another.
+
+A stream leaves a replica that is gone, or that has given up. It also looks for another replica while its own is silent,
+which may only be slow, and while it waits in the queue of a replica that drains. In those two cases it keeps listening,
+and stays if its own replica goes on first, or if no other takes it.
+"""
+
+import asyncio
+import logging
+from contextlib import suppress
+
+from dspark.app.router.client import Client
+from dspark.app.router.fleet import Fleet
+from dspark.app.router.loss_guard import Loss
+from dspark.app.router.metrics import LossReason, MoveCause
+from dspark.app.router.replica_search import Attempt, OutgoingRequest, ReplicaSearch
+from dspark_spark.requests import router_protocol
+
+logger = logging.getLogger(__name__)
+
+_PING_LINE = router_protocol.format_entry(router_protocol.PING)
+_LAST_CHUNK_TIMEOUT_S = 1.0
+_CAUSE_WORDS = {
+    MoveCause.GONE: "has gone",
+    MoveCause.FAILED: "has failed",
+    MoveCause.SILENT: "is silent",
+    MoveCause.HANDED_BACK: "has handed it back",
+}
+
+
+class JournaledAnswer:
+    """The body of an answer whose headers the client has got from `attempt`. `close` must be called."""
+
+    def __init__(self, fleet: Fleet, request: OutgoingRequest, attempt: Attempt, client: Client) -> None:
+        self._fleet = fleet
+        self._request = request
+        self._journal = request.journal
+        self._attempt = attempt
+        self._client = client
+        attempt.exchange.max_silence_s = fleet.timing.max_silence_s
+
+    def close(self) -> None:
+        self._attempt.close()
+
+    async def pass_on(self) -> LossReason | None:
+        """Send the whole stream. If it is lost, return why, and leave its end to the caller."""
+        journal = self._journal
+        data = b""
+        while True:
+            with suppress(OSError):
+                while journal.failure is None and (data := data or await self._read()):
+                    frames = journal.take(data)
+                    data = b""
+                    if journal.has_ended:
+                        await self._end(frames)
+                        return None
+                    if frames:
+                        await self._client.send_frames(frames)
+            found = await self._leave_lost_replica()
+            if isinstance(found, LossReason):
+                return found
+            data = found
+
+    async def _end(self, frames: bytes) -> None:
+        self._attempt.release_slots()
+        await self._client.end(frames)
+        with suppress(OSError):  # the connection can be used again only after the chunk that ends the body
+            async with asyncio.timeout(_LAST_CHUNK_TIMEOUT_S):
+                await self._attempt.exchange.read()
+
+    async def _read(self) -> bytes:
+        """Return more of the answer, which may come from another replica, or b"" at its end. Raises OSError."""
+        while True:
+            # When the router stops, all replicas may be draining.
+            should_leave = self._is_draining and not self._fleet.scheduler.is_stopping
+            if should_leave and (data := await self._try_to_leave(MoveCause.HANDED_BACK, Loss.PLANNED)) is not None:
+                return data
+            try:
+                return await self._attempt.exchange.read()
+            except TimeoutError:
+                if (data := await self._try_to_leave(MoveCause.SILENT, self._classify_crash())) is not None:
+                    return data
+
+    @property
+    def _is_draining(self) -> bool:
+        return self._journal.queue_notice == router_protocol.DRAINING
+
+    async def _leave_lost_replica(self) -> bytes | LossReason:
+        """Move the stream, and return what has been read from its next replica, or why it has none."""
+        journal = self._journal
+        lost_replica = self._attempt.replica
+        self._fleet.suspend(lost_replica)
+        self._attempt.close()
+        if journal.is_handed_back:
+            cause = MoveCause.HANDED_BACK
+            loss = Loss.PLANNED
+        else:
+            cause = MoveCause.GONE if journal.failure is None else MoveCause.FAILED
+            loss = self._classify_crash()
+        if not self._request.guard.count(loss, journal.delta_count):
+            return LossReason.SUSPECTED
+        found: Attempt | LossReason = await self._client.wait_for(
+            ReplicaSearch(self._fleet, self._request, lost_replica)
+        )
+        return found if isinstance(found, LossReason) else self._move_to(found, cause)
+
+    async def _try_to_leave(self, cause: MoveCause, loss: Loss) -> bytes | None:
+        """Return the next data of this replica or of another, or None if no other takes the stream. Raises OSError."""
+        guard = self._request.guard
+        if not guard.would_allow(loss, self._journal.delta_count):
+            return None
+        search = ReplicaSearch(self._fleet, self._request, self._attempt.replica, may_leave=True)
+        found = await self._client.wait_for(search, rival=self._read_news())
+        if isinstance(found, Attempt):
+            guard.count(loss, self._journal.delta_count)
+            return self._move_to(found, cause)
+        return None if isinstance(found, LossReason) else found
+
+    async def _read_news(self) -> bytes:
+        """Wait for data from the present replica. The pings of a replica that drains are no reason to stay."""
+        exchange = self._attempt.exchange
+        while True:
+            with suppress(TimeoutError):
+                data = await exchange.read()
+                if data != _PING_LINE or not self._is_draining:
+                    return data
+
+    def _classify_crash(self) -> Loss:
+        return Loss.WHILE_RUNNING if self._journal.queue_notice == router_protocol.RUNNING else Loss.WHILE_WAITING
+
+    def _move_to(self, attempt: Attempt, cause: MoveCause) -> bytes:
+        """Continue with another replica's answer, and return what has been read of it."""
+        self._attempt.close()
+        self._attempt = attempt
+        attempt.exchange.max_silence_s = self._fleet.timing.max_silence_s
+        self._journal.change_replica()
+        self._fleet.metrics.moved.labels(cause).inc()
+        logger.info("the stream %s has moved, because its replica %s", self._request.request_id, _CAUSE_WORDS[cause])
+        return attempt.first_data

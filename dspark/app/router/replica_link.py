@@ -1,0 +1,117 @@
+"""The router's connections to one replica, which it keeps open between requests.
+
+A connection to dspark's own verifier is always TLS, in which both ends prove that they know the router's secret.
+So neither the network nor another user who takes a dead replica's port gets a prompt or a key.
+"""
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Sequence
+from typing import cast
+from urllib.parse import urlsplit
+
+from dspark.app.forwarding.exchange import Exchange, Headers
+from dspark.app.router.control import DSPARK_SCHEME
+from dspark_spark.requests import router_protocol
+
+CONNECT_TIMEOUT_S = 10.0
+MAX_IDLE_CONNECTIONS = 32
+_LOST_HOST_OPTIONS = {"TCP_KEEPIDLE": 5, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 5, "TCP_USER_TIMEOUT": 15_000}
+"""A host without power sends no reset. These end its connections after 15 s, as far as the system has them."""
+
+
+class UnreachableError(OSError):
+    """No connection could be made, so the replica has seen nothing of the request."""
+
+
+class ReplicaLink:
+    """The way to the replica at `url`."""
+
+    def __init__(self, url: str, secret: str, tls: ssl.SSLContext) -> None:
+        parts = urlsplit(url)
+        self.is_dspark = parts.scheme == DSPARK_SCHEME
+        self._host = parts.hostname or ""
+        self._port = parts.port or 80
+        self._host_header = (b"host", parts.netloc.encode())
+        self._own_headers = [(router_protocol.SECRET_HEADER, secret.encode())] if self.is_dspark else []
+        self._tls = tls
+        self._idle: list[Exchange] = []
+        self._is_closed = False
+
+    async def send(self, method: str, target: bytes, headers: Headers, body: Sequence[bytes | memoryview]) -> Exchange:
+        """Send a whole request. `release` must follow. Raises UnreachableError."""
+        headers = [*headers, *self._own_headers, (b"content-length", b"%d" % sum(map(len, body)))]
+        if all(name != b"host" for name, _ in headers):
+            headers.append(self._host_header)
+        exchange = self._take_idle() or await self._connect()
+        try:
+            exchange.write_head(method, target, headers)
+            for piece in body:
+                await exchange.write(piece)
+        except BaseException:
+            exchange.close()
+            raise
+        return exchange
+
+    def release(self, exchange: Exchange) -> None:
+        """Keep the connection of a complete answer. Close any other, which tells the replica that its client left."""
+        if exchange.is_reusable and not self._is_closed and len(self._idle) < MAX_IDLE_CONNECTIONS:
+            self._idle.append(exchange)
+        else:
+            exchange.close()
+
+    async def fetch(self, target: bytes, headers: Headers, timeout_s: float) -> tuple[int, bytes]:
+        """Return the status and the body of the answer to a GET. Raises OSError."""
+        async with asyncio.timeout(timeout_s):
+            exchange = await self.send("GET", target, headers, ())
+            try:
+                await exchange.wait_for_answer()
+                return exchange.status, await exchange.read()
+            finally:
+                self.release(exchange)
+
+    def close_idle(self) -> None:
+        while self._idle:
+            self._idle.pop().close()
+
+    def close(self) -> None:
+        """Keep no connection from now on. Requests that are under way go on."""
+        self._is_closed = True
+        self.close_idle()
+
+    def _take_idle(self) -> Exchange | None:
+        while self._idle:
+            if (previous := self._idle.pop()).is_reusable:
+                return Exchange.on(previous.transport)
+        return None
+
+    async def _connect(self) -> Exchange:
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                _, exchange = await asyncio.get_running_loop().create_connection(Exchange, self._host, self._port)
+                try:
+                    _detect_lost_host(exchange.transport.get_extra_info("socket"))
+                    return await self._start_tls(exchange) if self.is_dspark else exchange
+                except BaseException:
+                    exchange.close()
+                    raise
+        except ssl.SSLError as error:
+            raise UnreachableError(f"it has another {router_protocol.SECRET_VARIABLE} ({error.reason})") from None
+        except OSError as error:
+            raise UnreachableError(*error.args or ["no connection could be made in time"]) from None
+
+    async def _start_tls(self, clear: Exchange) -> Exchange:
+        await clear.write(router_protocol.TLS_REQUEST)
+        await clear.wait_for_answer()
+        if clear.status != router_protocol.TLS_STATUS:
+            raise ConnectionError(f"it lacks {router_protocol.SECRET_VARIABLE}, or is of another release")
+        transport = await asyncio.get_running_loop().start_tls(clear.transport, clear, self._tls)
+        return Exchange.on(cast(asyncio.Transport, transport))
+
+
+def _detect_lost_host(connection: socket.socket) -> None:
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in _LOST_HOST_OPTIONS.items():
+        if hasattr(socket, name):
+            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -1,0 +1,182 @@
+"""Sends a request to one replica after another, until one answers it or continues its stream."""
+
+import asyncio
+import logging
+from dataclasses import dataclass, replace
+
+from dspark.app.forwarding.exchange import LOCAL_SHORTAGES, Exchange, Headers
+from dspark.app.router.fleet import Fleet
+from dspark.app.router.loss_guard import Loss, LossGuard
+from dspark.app.router.metrics import LossReason
+from dspark.app.router.replica_link import ReplicaLink, UnreachableError
+from dspark.app.router.scheduler import MAX_WAIT_S, ReplicaState, Ticket
+from dspark.app.router.stream_journal import StreamJournal
+from dspark_spark.requests import router_protocol
+
+logger = logging.getLogger(__name__)
+
+MAX_REFUSALS = 3
+"""How often a new request is sent again after status 503."""
+_BUSY_ANSWER = router_protocol.format_entry(router_protocol.BUSY)
+
+
+@dataclass(frozen=True, slots=True)
+class OutgoingRequest:
+    """All that the router keeps of a request in order to send it, for the first time or again."""
+
+    request_id: str
+    method: str
+    target: bytes
+    headers: Headers
+    body: bytes | memoryview
+    ticket: Ticket
+    """The pattern for the ticket of each attempt."""
+    journal: StreamJournal
+    guard: LossGuard
+
+
+class Attempt:
+    """A request at one replica, whose slots it holds until `close`."""
+
+    def __init__(self, fleet: Fleet, ticket: Ticket) -> None:
+        self.first_data = b""
+        """The part of a moved stream's answer that has been read."""
+        self._fleet = fleet
+        self._ticket: Ticket | None = ticket
+        self.placement = fleet.submit(ticket)
+        self.replica: ReplicaState
+        self.exchange: Exchange
+        self._link: ReplicaLink | None = None
+
+    async def send(self, request: OutgoingRequest) -> None:
+        """Send the request with any journal to the replica that it has got, and wait for an answer. Raises OSError."""
+        assert self._ticket is not None and self._ticket.replica is not None
+        self.replica = self._ticket.replica
+        link = self.placement.result()
+        journal = bytes(request.journal.lines)
+        headers = [*request.headers]
+        if journal:
+            headers.append((router_protocol.JOURNAL_BYTES_HEADER, b"%d" % len(journal)))
+        self.exchange = await link.send(request.method, request.target, headers, [request.body, journal])
+        self._link = link
+        await self.exchange.wait_for_answer()
+
+    def release_slots(self) -> None:
+        if self._ticket is not None:
+            self._fleet.release(self._ticket)
+            self._ticket = None
+
+    def close(self) -> None:
+        if self._link is not None:
+            self._link.release(self.exchange)
+            self._link = None
+        self.release_slots()
+
+
+class ReplicaSearch:
+    """One search for a replica. A stream that moves names the replica that it has `left`, or that it `may_leave`."""
+
+    def __init__(
+        self, fleet: Fleet, request: OutgoingRequest, left: ReplicaState | None = None, *, may_leave: bool = False
+    ) -> None:
+        self.is_queued = False
+        """Whether the request waits for a slot now, or for the return of the replicas that were full."""
+        self.has_lost_replica = False
+        self._fleet = fleet
+        self._timing = fleet.timing
+        self._request = request
+        self._is_move = left is not None
+        self._avoided_urls = {left.url} if left else set()
+        self._excluded_urls = set(self._avoided_urls) if may_leave else set()
+        self._reason = LossReason.NO_REPLICA
+        self._busy_count = 0
+
+    async def run(self) -> Attempt | LossReason:
+        """Return the attempt whose answer the client gets, or why there is none."""
+        if self._is_move and not self._request.journal.is_whole:
+            return LossReason.UNMOVABLE
+        answer_timeout_s = self._timing.max_silence_s if self._is_move else None
+        while True:
+            ticket = replace(
+                self._request.ticket,
+                is_moved=self._is_move,
+                avoided_urls=frozenset(self._avoided_urls),
+                excluded_urls=frozenset(self._excluded_urls),
+            )
+            attempt = Attempt(self._fleet, ticket)
+            outcome: Attempt | LossReason | None = None
+            try:
+                if not await self._wait_for_slot(attempt, ticket):
+                    return self._reason
+                async with asyncio.timeout(answer_timeout_s):
+                    await attempt.send(self._request)
+                    if self._is_move:
+                        attempt.first_data = await attempt.exchange.read()
+                outcome = self._judge_answer(attempt)
+            except OSError as error:
+                if answer_timeout_s and isinstance(error, TimeoutError):
+                    answer_timeout_s *= 2  # the replica may be frozen, or the request may be slow to prepare
+                outcome = self._judge_failure(attempt, error)
+            finally:
+                if outcome is not attempt:
+                    attempt.close()
+            if outcome is not None:
+                return outcome
+            self._avoided_urls.add(attempt.replica.url)
+            if self._busy_count:
+                await asyncio.sleep(self._timing.retry_interval_s)
+
+    async def _wait_for_slot(self, attempt: Attempt, ticket: Ticket) -> bool:
+        """Return True when the attempt has its replica, or False if no replica has been up for too long."""
+        scheduler = self._fleet.scheduler
+        candidate_seen_s = scheduler.clock()
+        while not attempt.placement.done():
+            if scheduler.has_candidate(ticket):
+                self.is_queued = True
+                candidate_seen_s = scheduler.clock()
+            elif scheduler.clock() - candidate_seen_s >= self._patience_s:
+                return False
+            await asyncio.wait([attempt.placement], timeout=self._timing.no_replica_s / 2)
+        self.is_queued = False
+        return True
+
+    @property
+    def _patience_s(self) -> float:
+        """How long the request waits while no replica is up."""
+        if self._fleet.scheduler.is_stopping:
+            return self._timing.no_replica_s
+        if self._is_move:
+            return self._timing.move_timeout_s
+        return MAX_WAIT_S if self.is_queued else self._timing.no_replica_s
+
+    def _judge_answer(self, attempt: Attempt) -> Attempt | LossReason | None:
+        """Return the result of the search, or None to try again."""
+        exchange = attempt.exchange
+        if exchange.status == 503 or attempt.first_data.startswith(_BUSY_ANSWER):
+            if self._is_move:
+                return self._count_busy()
+            self._busy_count += 1
+            return attempt if self._busy_count > MAX_REFUSALS else None
+        if not self._is_move or router_protocol.JOURNAL_HEADER in exchange.headers:
+            return attempt
+        refusal = attempt.first_data[:300]
+        logger.info("replica %d refuses the stream %s: %r", attempt.replica.seat, self._request.request_id, refusal)
+        self._excluded_urls.add(attempt.replica.url)
+        self._reason = LossReason.REFUSED
+        return None
+
+    def _judge_failure(self, attempt: Attempt, error: OSError) -> LossReason | None:
+        """Return the reason to give up after a replica has given no answer, or None to try again."""
+        if error.errno not in LOCAL_SHORTAGES:
+            self._fleet.suspend(attempt.replica)
+        if isinstance(error, UnreachableError):
+            return self._count_busy()
+        self.has_lost_replica = True
+        # A moved stream reaches the engine only after its headers. A new request's images or grammar may be deadly.
+        loss = Loss.WHILE_WAITING if self._is_move else Loss.WHILE_RUNNING
+        return None if self._request.guard.count(loss, self._request.journal.delta_count) else LossReason.SUSPECTED
+
+    def _count_busy(self) -> LossReason | None:
+        self._busy_count += 1
+        has_tried_enough = self._busy_count * self._timing.retry_interval_s > self._timing.move_timeout_s
+        return LossReason.NO_REPLICA if has_tried_enough else None

@@ -1,0 +1,140 @@
+"""The router's HTTP applications. Its endpoint has the guards of a single server, and forwards all but /metrics."""
+
+import asyncio
+from pathlib import Path
+
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from dspark.app.forwarding import merged_metrics
+from dspark.app.forwarding.exchange import HOP_HEADERS
+from dspark.app.router.control import TARGETS_FILE
+from dspark.app.router.fleet import Fleet
+from dspark.app.router.loss_guard import LossGuard
+from dspark.app.router.replica_search import OutgoingRequest
+from dspark.app.router.routed_request import RoutedRequest
+from dspark.app.router.scheduler import Ticket
+from dspark.app.router.stream_journal import StreamJournal
+from dspark.app.router.tickets import read_ticket
+from dspark_spark.http.admission import GENERATING_PATHS
+from dspark_spark.http.app import guarded_app
+from dspark_spark.http.body import Media, read_body, read_json
+from dspark_spark.http.middleware import REQUEST_ID_HEADER, access_record
+from dspark_spark.http.settings import EndpointSettings
+from dspark_spark.monitoring.metrics import CONTENT_TYPE
+from dspark_spark.requests import router_protocol
+from dspark_spark.requests.errors import ApiError
+
+SCRAPE_TIMEOUT_S = 5.0
+_METHODS = ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"]
+_REPLACED_HEADERS = HOP_HEADERS | {b"content-length", b"x-forwarded-for", REQUEST_ID_HEADER.encode()}
+
+
+def build_app(fleet: Fleet, settings: EndpointSettings) -> ASGIApp:
+    """Return the endpoint. Raises UserError for a key file that cannot be used."""
+    router = _RouterRoutes(fleet, settings)
+    routes = [
+        *(Route(path, router.generate, methods=["POST"]) for path in GENERATING_PATHS),
+        Route("/metrics", router.render_metrics),
+        Route("/{path:path}", router.forward, methods=_METHODS),
+    ]
+    guarded = guarded_app(routes, settings)
+
+    async def count_answers(scope: Scope, receive: Receive, send: Send) -> None:
+        await guarded(scope, receive, send)
+        fleet.metrics.count_response(access_record(scope)["status"])
+
+    return count_answers
+
+
+def build_metrics_app(fleet: Fleet, folder: Path) -> ASGIApp:
+    """Return the application of the `metrics_port`, which needs no key."""
+
+    async def render(request: Request) -> Response:
+        return Response(fleet.metrics.render(), headers={"content-type": CONTENT_TYPE})
+
+    async def list_targets(request: Request) -> Response:
+        try:
+            return Response((folder / TARGETS_FILE).read_bytes(), media_type="application/json")
+        except OSError:  # Prometheus keeps its last list after an error
+            return Response("no launcher has listed the cluster's roles for this router\n", 503)
+
+    return Starlette(routes=[Route("/metrics", render), Route("/metrics/targets", list_targets)])
+
+
+class _RouterRoutes:
+    def __init__(self, fleet: Fleet, settings: EndpointSettings) -> None:
+        self._fleet = fleet
+        self._max_body_bytes = settings.max_body_bytes
+
+    async def generate(self, request: Request) -> Response:
+        """Forward a request that needs slots."""
+        body, fields = await read_json(request, self._max_body_bytes, Media.KEPT)
+        ticket = read_ticket(request.headers, fields, len(body))
+        headers = [header for header in _forwarded_headers(request) if header[0] != b"content-encoding"]
+        return self._route(request, headers, body, ticket, is_stream=fields.get("stream") is True)
+
+    async def forward(self, request: Request) -> Response:
+        """Forward a request of any other route, which the router need not know."""
+        # Only a POST counts against the limits on requests, which bound the memory of small bodies.
+        is_post = request.method == "POST"
+        body = await read_body(request, self._max_body_bytes * Media.KEPT.value) if is_post else b""
+        return self._route(request, _forwarded_headers(request), body, Ticket(), is_stream=False)
+
+    async def render_metrics(self, request: Request) -> Response:
+        """Report the router's series and those of all replicas, or with `?replica=N` only those of one."""
+        links = {str(seat): link for seat, link in self._fleet.list_links().items()}
+        chosen = request.query_params.get("replica")
+        if chosen is not None:
+            links = {chosen: links[chosen]} if chosen in links else {}
+        headers = [header for header in _forwarded_headers(request) if not header[0].startswith(b"accept")]
+        fetches = [link.fetch(b"/metrics", headers, SCRAPE_TIMEOUT_S) for link in links.values()]
+        answers = zip(links, await asyncio.gather(*fetches, return_exceptions=True), strict=True)
+        texts = {seat: answer[1] for seat, answer in answers if isinstance(answer, tuple) and answer[0] == 200}
+        if chosen is None:
+            text = await asyncio.to_thread(merged_metrics.render, self._fleet.metrics.collect(), "replica", texts)
+        elif (text := texts.get(chosen, b"")) == b"":
+            raise ApiError(404, "replica: give the number of a ready replica, from 0", code="unknown_replica")
+        return Response(text, headers={"content-type": CONTENT_TYPE})
+
+    def _route(
+        self,
+        request: Request,
+        headers: list[tuple[bytes, bytes]],
+        body: bytes | memoryview,
+        ticket: Ticket,
+        *,
+        is_stream: bool,
+    ) -> Response:
+        scope = request.scope
+        ticket.arrived_s = self._fleet.scheduler.clock()
+        outgoing = OutgoingRequest(
+            request_id=str(access_record(scope)["request_id"]),
+            method="GET" if request.method == "HEAD" else request.method,  # uvicorn drops the answer's body
+            target=scope["raw_path"] + (b"?" + scope["query_string"] if scope["query_string"] else b""),
+            headers=headers,
+            body=body,
+            ticket=ticket,
+            journal=StreamJournal(self._fleet.journal_budget),
+            guard=LossGuard(),
+        )
+        return RoutedRequest(self._fleet, outgoing, is_stream=is_stream)
+
+
+def _forwarded_headers(request: Request) -> list[tuple[bytes, bytes]]:
+    """Return the headers for a replica. They keep the API key, which it checks again and takes as the cache scope."""
+    record = access_record(request.scope)
+    kept = [
+        (name, value)
+        for name, value in request.scope["headers"]
+        if name not in _REPLACED_HEADERS and not name.startswith(router_protocol.HEADER_PREFIX)
+    ]
+    return [
+        *kept,
+        (REQUEST_ID_HEADER.encode(), str(record["request_id"]).encode()),
+        (b"x-forwarded-for", str(record["client"]).encode("latin-1", "replace")),
+        (b"via", b"1.1 dspark"),  # the router has guarded against DNS rebinding already
+    ]

@@ -1,0 +1,251 @@
+"""The router's policy: which replica gets a request, and which request waits. It does no I/O.
+
+- The queue is in the order of priority, then moved streams, then arrival.
+- A request takes the replica with the smallest share of its slots in use. A replica with a full KV cache comes last.
+- The engine preempts a request of a lower priority, so that request's slot counts as free.
+- A conversation's later turn takes its *home*, the replica that has its prefix. If only another replica has room, the
+  turn waits as long as its prompt would take to compute. Nobody knows when a slot will be free, and by this rule the
+  turn loses at most twice the time that the better choice would have cost.
+"""
+
+import bisect
+import math
+import time
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+
+MAX_WAIT_S = 240.0
+"""The wait after which a request enters a replica's own queue. Only a replica can send heartbeat events, and the idle
+timers of some clients, which commonly allow five minutes, ignore the router's comments."""
+SECOND_CHOICE_AFTER_S = 1.0
+"""The wait after which a request takes a replica that has failed it, or a replica that only others have filled."""
+MAX_HOME_WAIT_S = 30.0
+MAX_CONVERSATIONS = 200_000
+_OVERLOAD_FACTOR = 1.25
+_OVERLOAD_MARGIN_REQUESTS = 2
+
+
+@dataclass(frozen=True, slots=True)
+class LoadReport:
+    """What a replica says of its load. A replica without `slots`, such as vLLM, takes any number of requests."""
+
+    slots: int | None = None
+    running: int = 0
+    waiting: int = 0
+    prefill_s_per_token: float = 0.0
+
+
+@dataclass(eq=False, slots=True)
+class Ticket:
+    """One request's claim on a replica."""
+
+    slots: int = 0
+    """The slots that it takes. A request that generates nothing takes none, and never waits for one."""
+    priority: int = 0
+    conversation: int | None = None
+    is_later_turn: bool = False
+    prompt_tokens: int = 0
+    """An estimate."""
+    is_moved: bool = False
+    avoided_urls: frozenset[str] = frozenset()
+    """The replicas that have failed the request, and are its second choice."""
+    excluded_urls: frozenset[str] = frozenset()
+    arrived_s: float = 0.0
+    """When the request reached the router. A request that is sent again keeps its place in the queue."""
+    submitted_s: float = 0.0
+    passed_over_s: float | None = None
+    """When it first declined a free slot in order to wait for its home."""
+    replica: ReplicaState | None = None
+
+
+@dataclass(eq=False, slots=True)
+class ReplicaState:
+    """What the router knows of one replica."""
+
+    url: str
+    seat: int
+    """The replica's number in metrics, logs and `dspark status`."""
+    is_listed: bool = True
+    """False once it has been withdrawn, and only finishes its requests."""
+    report: LoadReport | None = None
+    """Its latest report, or None while it is down."""
+    open_requests: int = 0
+    slots_by_priority: Counter[int] = field(default_factory=Counter)
+    """The slots that this router has given out."""
+    foreign_slots: int = 0
+    """The slots that direct clients and other routers use."""
+    peak_slots: deque[int] = field(default_factory=lambda: deque([0], maxlen=2))
+    """The most slots that this router had given out before the latest report, and since."""
+
+    @property
+    def is_up(self) -> bool:
+        return self.is_listed and self.report is not None
+
+    def count_used_slots(self, priority: float = math.inf) -> int:
+        """Return the slots that a request of this priority cannot take."""
+        return self.foreign_slots + sum(count for held, count in self.slots_by_priority.items() if held <= priority)
+
+    def has_room(self, priority: int) -> bool:
+        assert self.report is not None
+        return self.report.slots is None or self.count_used_slots(priority) < self.report.slots
+
+    @property
+    def is_kv_cache_full(self) -> bool:
+        """Whether a request waits in its engine although a slot is free."""
+        assert self.report is not None
+        return self.report.waiting > 0 and self.report.running < (self.report.slots or 0)
+
+
+class Scheduler:
+    """The queue, the replicas and the conversations. `on_placed` is called for each ticket that gets a replica."""
+
+    def __init__(self, on_placed: Callable[[Ticket], None], clock: Callable[[], float] = time.monotonic) -> None:
+        self.replicas: dict[str, ReplicaState] = {}
+        """By URL. A withdrawn replica stays until its last request has ended."""
+        self.queue: list[Ticket] = []
+        self.homes: OrderedDict[int, str] = OrderedDict()
+        """The URL of each conversation's replica, the least recently used first."""
+        self.is_stopping = False
+        self.clock = clock
+        self._on_placed = on_placed
+        self._open_conversations: Counter[int | None] = Counter()
+
+    def set_replicas(self, seats: Iterable[tuple[int, str]]) -> None:
+        """Send new requests only to these pairs of seat and URL. A new replica is down until its first report."""
+        seat_by_url = {url: seat for seat, url in seats}
+        if not seat_by_url:  # the last replicas finish the queue in their drain, or else nobody would
+            self._dispatch(ignores_slots=True)
+        for url, seat in seat_by_url.items():
+            self.replicas.setdefault(url, ReplicaState(url, seat)).seat = seat
+        for replica in list(self.replicas.values()):
+            replica.is_listed = replica.url in seat_by_url
+            if not replica.is_listed:
+                replica.report = None
+                self._forget_if_drained(replica)
+
+    def record_report(self, replica: ReplicaState, report: LoadReport | None) -> None:
+        """Take a replica's report, or None if it is down. Reports also drive all that depends on time."""
+        replica.report = report
+        if report is not None:
+            # A report lags behind. So only what exceeds this router's recent peak is certain to be foreign.
+            replica.foreign_slots = max(0, report.running + report.waiting - max(replica.peak_slots))
+            replica.peak_slots.append(replica.slots_by_priority.total())
+        self._dispatch()
+
+    def submit(self, ticket: Ticket) -> None:
+        """Queue a ticket, and place it at once if it may. `release` must follow."""
+        ticket.submitted_s = self.clock()
+        bisect.insort(self.queue, ticket, key=lambda one: (one.priority, not one.is_moved, one.arrived_s))
+        self._dispatch()
+
+    def release(self, ticket: Ticket) -> None:
+        """Take a ticket out of the queue, or free its slots."""
+        replica = ticket.replica
+        if replica is None:
+            self.queue.remove(ticket)
+            return
+        replica.open_requests -= 1
+        replica.slots_by_priority -= {ticket.priority: ticket.slots}
+        self._open_conversations[ticket.conversation] -= 1
+        if not self._open_conversations[ticket.conversation]:
+            del self._open_conversations[ticket.conversation]
+        self._forget_if_drained(replica)
+        self._dispatch()
+
+    def stop_queueing(self) -> None:
+        """Divide the queue among the replicas, which may stop with this router or get a successor's requests."""
+        self.is_stopping = True
+        self._dispatch()
+
+    def has_candidate(self, ticket: Ticket) -> bool:
+        """Return whether any replica that is up may take the ticket, now or later."""
+        return any(replica.is_up and url not in ticket.excluded_urls for url, replica in self.replicas.items())
+
+    def _forget_if_drained(self, replica: ReplicaState) -> None:
+        if not (replica.is_listed or replica.open_requests):
+            del self.replicas[replica.url]
+
+    def _dispatch(self, *, ignores_slots: bool = False) -> None:
+        now_s = self.clock()
+        up = [replica for replica in self.replicas.values() if replica.is_up]
+        blocked_priority = math.inf
+        """No replica can take a request of this priority or a lower one. That keeps a long queue cheap."""
+        waiting = []
+        for ticket in self.queue:
+            is_overdue = now_s - ticket.submitted_s >= MAX_WAIT_S
+            needs_slot = ticket.slots > 0 and not (ignores_slots or self.is_stopping or is_overdue)
+            replica = None
+            if not needs_slot or ticket.priority < blocked_priority:
+                replica = self._choose(ticket, up, now_s, needs_slot)
+                if replica is None and all(one.open_requests and not one.has_room(ticket.priority) for one in up):
+                    blocked_priority = min(blocked_priority, ticket.priority)
+            if replica is None:
+                waiting.append(ticket)
+            else:
+                self._place(ticket, replica)
+        self.queue = waiting
+
+    def _choose(self, ticket: Ticket, up: list[ReplicaState], now_s: float, needs_slot: bool) -> ReplicaState | None:
+        takes_second_choice = now_s - ticket.submitted_s >= SECOND_CHOICE_AFTER_S
+        candidates = [replica for replica in up if replica.url not in ticket.excluded_urls]
+        if not takes_second_choice:
+            candidates = [replica for replica in candidates if replica.url not in ticket.avoided_urls] or candidates
+        free = [replica for replica in candidates if replica.has_room(ticket.priority)]
+        if not free and not needs_slot:
+            free = candidates
+        elif not free and takes_second_choice:  # or a busier router could starve this one
+            free = [replica for replica in candidates if not replica.open_requests]
+        if not free:
+            return None
+
+        home = self._find_home(ticket, candidates)
+        if home in free:
+            return home
+        if home is not None and needs_slot:
+            assert home.report is not None
+            if ticket.passed_over_s is None:
+                ticket.passed_over_s = now_s
+            prefill_s = ticket.prompt_tokens * home.report.prefill_s_per_token
+            if now_s - ticket.passed_over_s < min(prefill_s, MAX_HOME_WAIT_S):
+                return None
+        return _find_least_loaded(free, ticket)
+
+    def _find_home(self, ticket: Ticket, candidates: list[ReplicaState]) -> ReplicaState | None:
+        """Return the replica that has the ticket's prefix, unless following it would pile requests up there."""
+        if ticket.conversation is None or not ticket.is_later_turn:
+            return None
+        home = self.replicas.get(self.homes.get(ticket.conversation, ""))
+        if home is None or home.report is None or home not in candidates or home.url in ticket.avoided_urls:
+            return None
+        # Many requests at once with one opening are no conversation, but a popular few-shot prompt.
+        can_pile_up = home.report.slots is None or ticket.conversation in self._open_conversations
+        mean_requests = sum(replica.open_requests for replica in candidates) / len(candidates)
+        is_overloaded = home.open_requests >= _OVERLOAD_FACTOR * mean_requests + _OVERLOAD_MARGIN_REQUESTS
+        return None if can_pile_up and is_overloaded else home
+
+    def _place(self, ticket: Ticket, replica: ReplicaState) -> None:
+        ticket.replica = replica
+        replica.open_requests += 1
+        replica.slots_by_priority[ticket.priority] += ticket.slots
+        replica.peak_slots[-1] = max(replica.peak_slots[-1], replica.slots_by_priority.total())
+        self._open_conversations[ticket.conversation] += 1
+        if ticket.conversation is not None:
+            self.homes[ticket.conversation] = replica.url
+            self.homes.move_to_end(ticket.conversation)
+            if len(self.homes) > MAX_CONVERSATIONS:
+                self.homes.popitem(last=False)
+        self._on_placed(ticket)
+
+
+def _find_least_loaded(replicas: list[ReplicaState], ticket: Ticket) -> ReplicaState:
+    """Return the replica with the smallest share of its slots in use, or else with the fewest open requests."""
+    slots = {replica: replica.report.slots for replica in replicas if replica.report and replica.report.slots}
+    if not ticket.slots or len(slots) < len(replicas):
+        return min(replicas, key=lambda replica: (replica.url in ticket.avoided_urls, replica.open_requests))
+
+    def rank(replica: ReplicaState) -> tuple[bool, bool, float]:
+        share = (replica.count_used_slots() + 1) / slots[replica]
+        return replica.url in ticket.avoided_urls, replica.is_kv_cache_full, share
+
+    return min(replicas, key=rank)

@@ -1,0 +1,71 @@
+"""Reads from a request what the scheduler needs: its slots, its priority and its conversation.
+
+The APIs carry no conversation id. So a conversation is recognised by what every turn repeats: the API key, and the text
+of the user's messages before the first answer. Confusing two conversations can cost a cache miss, and nothing else.
+
+Nothing is validated here. A field of the wrong type is ignored, and the replica refuses it.
+"""
+
+import hashlib
+from collections.abc import Iterator, Mapping
+
+from starlette.datastructures import Headers
+
+from dspark.app.router.scheduler import Ticket
+from dspark_spark.http.generation import CHOICES_AT_ONCE
+
+SESSION_HEADER = "x-session-id"
+_BYTES_PER_TOKEN = 4
+_MAX_OPENING_ITEMS = 16
+"""The messages that are read, and the content parts of each."""
+
+
+def read_ticket(headers: Headers, fields: Mapping[str, object], body_bytes: int) -> Ticket:
+    """Return the ticket of a request that generates text, whose JSON has these `fields`."""
+    if session := headers.get(SESSION_HEADER):
+        opening, is_later_turn = [session], True
+    else:
+        opening, is_later_turn = _read_opening(fields.get("messages") or fields.get("input"))
+    keys = [headers.get("authorization", ""), headers.get("x-api-key", "")]
+    digest = hashlib.blake2b("\0".join([*keys, *opening]).encode(errors="replace"), digest_size=8).digest()
+    priority = fields.get("priority")
+    return Ticket(
+        slots=_count_slots(fields),
+        priority=priority if isinstance(priority, int) else 0,
+        conversation=int.from_bytes(digest) if opening else None,
+        is_later_turn=is_later_turn,
+        prompt_tokens=body_bytes // _BYTES_PER_TOKEN,
+    )
+
+
+def _count_slots(fields: Mapping[str, object]) -> int:
+    prompt = fields.get("prompt")
+    prompt_count = len(prompt) if isinstance(prompt, list) and prompt and not isinstance(prompt[0], int) else 1
+    choice_count = fields.get("n")
+    return min(CHOICES_AT_ONCE, prompt_count * max(1, choice_count if isinstance(choice_count, int) else 1))
+
+
+def _read_opening(messages: object) -> tuple[list[str], bool]:
+    """Return the user's texts before the first answer, and whether there is an answer."""
+    if isinstance(messages, str):  # the Responses API takes a first turn as a bare string
+        return [messages], False
+    texts: list[str] = []
+    for message in _list_objects(messages):
+        kind = message.get("role") or message.get("type")  # that API's reasoning and calls have no role
+        if kind == "user":
+            texts += _read_texts(message.get("content"))
+        elif isinstance(kind, str) and (kind in ("assistant", "reasoning") or kind.endswith("_call")):
+            return texts, True
+    return texts, False
+
+
+def _read_texts(content: object) -> list[str]:
+    """Return only the text of a message, since clients move markers such as `cache_control` from turn to turn."""
+    if isinstance(content, str):
+        return [content]
+    return [text for part in _list_objects(content) if isinstance(text := part.get("text"), str)]
+
+
+def _list_objects(value: object) -> Iterator[dict[str, object]]:
+    if isinstance(value, list):
+        yield from (item for item in value[:_MAX_OPENING_ITEMS] if isinstance(item, dict))

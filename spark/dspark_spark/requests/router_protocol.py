@@ -1,0 +1,65 @@
+"""What a router and dspark's own replicas say to each other. Both know the secret in `SECRET_VARIABLE`.
+
+**Encryption.** The router opens each connection with `TLS_REQUEST`. After `TLS_ANSWER`, both ends start TLS with keys
+that they derive from the secret. So a replica needs no second port, and direct clients still speak plain HTTP.
+
+**Load.** The router reads `engine.load` in the replica's /ready.
+
+**Journals.** The router adds `SECRET_HEADER` to each request. The replica then answers a stream with `JOURNAL_HEADER`,
+and ends each of its frames with one *entry*: a line that begins with a colon, like a comment of server-sent events.
+The router passes a frame on once its entry has arrived, and keeps the entries as the stream's *journal*. So the journal
+always describes exactly what the client has got.
+
+To move the stream, the router sends the request again, with the journal's lines appended to the body and their size in
+`JOURNAL_BYTES_HEADER`. A replica that knows nothing of journals finds that body invalid, and so cannot start over.
+
+Some entries are *notices*, which are not kept. They tell the router whether a request may be what has ended its
+replica. A moved stream reaches the engine only after the answer's headers, so an attempt without an answer has not run.
+
+The router needs to understand only the entries below. `dspark_spark.http.journal` owns the content of the others.
+"""
+
+SECRET_VARIABLE = "DSPARK_RELAY_SECRET"
+TLS_REQUEST = b"OPTIONS /dspark-router-tls HTTP/1.1\r\n\r\n"
+TLS_STATUS = 202
+TLS_ANSWER = b"HTTP/1.1 %d Accepted\r\ncontent-length: 0\r\n\r\n" % TLS_STATUS
+
+HEADER_PREFIX = b"x-dspark-relay"
+"""The beginning of all headers of this protocol. The router removes such headers from clients' requests."""
+SECRET_HEADER = HEADER_PREFIX
+JOURNAL_HEADER = HEADER_PREFIX + b"-journal"
+JOURNAL_BYTES_HEADER = HEADER_PREFIX + b"-journal-bytes"
+CHECK_HEADER = HEADER_PREFIX + b"-check"
+"""Asks a replica only to validate a request, which waits in the router's queue."""
+
+MAX_JOURNAL_BYTES = 32 << 20
+"""The size above which a stream can no longer move. A token takes about 30 bytes, and 600 with 20 logprobs."""
+PING_INTERVAL_S = 2.0
+"""The longest time for which a replica sends no entry."""
+
+PING = b""
+"""The entry that only shows that the replica runs. It is not kept."""
+END = b"end"
+"""The entry after the last frame."""
+FAILURE = b"failure"
+"""The entry after an error event for which the replica is to blame. The client gets it only if the stream cannot move.
+"""
+DELTA_PREFIX = b"["
+"""The beginning of each entry that adds tokens."""
+
+WAITING = b"waiting"
+"""The notice that all choices wait in the engine's queue. Without it, a stream counts as running."""
+DRAINING = b"draining"
+"""The same from a replica that drains. It keeps the request, in case that no other replica takes it."""
+RUNNING = b"running"
+"""The notice that a stream which has waited has got a slot."""
+HANDED_BACK = b"handed-back"
+"""The notice in place of `FAILURE` if nothing has crashed: a drain has run out, or the replica's context has."""
+BUSY = b"busy"
+"""The notice in place of status 503, as the whole answer to a moved stream whose headers have gone out already."""
+QUEUE_NOTICES = (WAITING, DRAINING, RUNNING)
+
+
+def format_entry(entry: bytes) -> bytes:
+    """Return the line of an entry, which must hold no line break."""
+    return b":" + entry + b"\n"
