@@ -31,10 +31,10 @@ from pathlib import Path
 from statistics import mean, median, quantiles
 
 import httpx
+from dspark_spark.requests.load_protocol import PROBE_HOLD_S
 
 from dspark.app.router import control
 from dspark.random_models.tiny_pair import write_target
-from dspark_spark.requests.load_protocol import PROBE_HOLD_S
 from dspark_spark.requests.router_protocol import SECRET_VARIABLE
 from tests.benchmarks import sleeping_replica
 from tests.router.routers import await_relay, free_port, haproxy_command, private_network

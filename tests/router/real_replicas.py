@@ -9,9 +9,9 @@ from dataclasses import replace
 
 import httpx
 import psutil
+from dspark.app.router.settings import DEFAULT_SETTINGS
 
 from dspark.app.router import control
-from dspark.app.router.settings import DEFAULT_SETTINGS
 from dspark_spark.requests.router_protocol import SECRET_VARIABLE
 from tests.lab.two_hosts import TwoHosts
 from tests.launcher.conftest import PATIENCE_S

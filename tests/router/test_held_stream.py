@@ -3,9 +3,9 @@
 import random
 
 import pytest
-
 from dspark.app.router.relay import held_stream
 from dspark.app.router.relay.held_stream import Budget, HeldStream
+
 from dspark_spark.requests import router_protocol
 from dspark_spark.requests.router_protocol import END, FAILURE, PING, format_entry
 

@@ -14,14 +14,14 @@ from contextlib import ExitStack, closing
 from types import SimpleNamespace
 
 import pytest
+from dspark.app.router.settings import DEFAULT_SETTINGS, RouterSettings
+from dspark_spark.http.slot_ledger import SlotLedger
+from dspark_spark.requests.load_protocol import CHECKED_HEADER, UNREPORTED_WEIGHT
 
 from dspark.app.router import config, control, limits, routing, takeover
-from dspark.app.router.settings import DEFAULT_SETTINGS, RouterSettings
 from dspark_spark.http import EndpointSettings, build_app, router_offers
 from dspark_spark.http.limits import RequestLimits
-from dspark_spark.http.slot_ledger import SlotLedger
 from dspark_spark.monitoring.metrics import Metrics
-from dspark_spark.requests.load_protocol import CHECKED_HEADER, UNREPORTED_WEIGHT
 from dspark_spark.requests.router_protocol import SECRET_VARIABLE
 from tests.router.fleet import replace_router
 from tests.router.routers import await_relay, free_port, haproxy_command, private_network, running_router

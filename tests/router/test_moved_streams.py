@@ -16,12 +16,12 @@ from itertools import count
 
 import httpx
 import pytest
-
-from dspark.app.forwarding import exchange
-from dspark.app.options.settings import ModelOptions
 from dspark.app.router.relay import loss_guard
 from dspark.app.router.relay import server as relay_server
 from dspark.app.router.relay.outgoing_request import Relay
+
+from dspark.app.forwarding import exchange
+from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import standalone
 from dspark.models.text import chat_template
 from dspark_spark.engine.api import EngineUnavailableError

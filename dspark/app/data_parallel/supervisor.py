@@ -7,35 +7,37 @@ Invariants:
   error.
 """
 
+import asyncio
 import logging
 import signal
 import tempfile
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
 from dspark import system
 from dspark.app.console import say
-from dspark.app.data_parallel import options
+from dspark.app.data_parallel import local_cluster, options
+from dspark.app.data_parallel.child_link import ChildLink
 from dspark.app.data_parallel.preparation import Deployment, prepare
-from dspark.app.data_parallel.processes import Replica, Router
+from dspark.app.data_parallel.shares import gpu_variable
 from dspark.app.diagnostics import replica_status
-from dspark.app.instances import loaded_model, registry
-from dspark.app.serving import common_kv, endpoints, ports
-from dspark.process import garbage, progress, temporary_folder
+from dspark.app.forwarding.exchange import LOOPBACK
+from dspark.app.instances import children, head_start, loaded_model, registry
+from dspark.app.launcher import alignment, state
+from dspark.app.launcher.held_ports import HeldPorts
+from dspark.app.launcher.membership import IN_FLIGHT_S
+from dspark.app.launcher.replica_runner import Shared, admit, start_together
+from dspark.app.launcher.role_commands import Command
+from dspark.app.launcher.router_runner import RouterRunner, add_runner
+from dspark.app.serving import endpoints, ports
+from dspark.errors import UserError
+from dspark.process import garbage, temporary_folder
 from dspark_proto.transports.settings_files import SettingsFile
 
 logger = logging.getLogger(__name__)
-
-POLL_S = 0.1
-IN_FLIGHT_S = 0.5
-"""The time in which the router's last requests reach the replicas, before those close their ports."""
-CLEAN_UP_S = 30.0
-"""The time that a replica gets after its drain, to save its caches and to stop its workers."""
-LAST_BYTES_S = 5.0
-"""The time that the router gets to deliver what the replicas have sent."""
 
 
 def serve(
@@ -47,7 +49,6 @@ def serve(
 ) -> None:
     """Serve replicas of `dspark serve ARGUMENTS` at `endpoint` until a signal. They inherit the settings `files`."""
     endpoints.check_sampling_options(endpoint.http.generation_config, endpoint.http.override_generation_config)
-    options.warn_of_limits(endpoint.http, deployment.replica_count)
     if answers_folder:  # as the parent of another replica's folder, it would be created readable by all
         with suppress(OSError):  # replica 0 explains the failure
             answers_folder.mkdir(0o700, parents=True)
@@ -55,10 +56,14 @@ def serve(
     if prepared.serves_embeddings:
         registry.mark_embedding_server()
         endpoint = replace(endpoint, serves_embeddings=True)
-    replicas = []
-    for number, share in enumerate(prepared.shares):
-        replica_arguments = options.replica_arguments(arguments, number, share, deployment.model, answers_folder)
-        replicas.append(Replica(number, share, replica_arguments, files, deployment.place.options.load_deadline_s))
+    held_ports = HeldPorts()
+    replica_ports = [held_ports.hold(LOOPBACK, 0, shared=True) for _ in prepared.shares]
+    held_ports.hand_over()
+    commands = []
+    for number, (share, port) in enumerate(zip(prepared.shares, replica_ports, strict=True)):
+        words = options.replica_arguments(arguments, number, port, share, deployment.model, answers_folder)
+        gpus = {gpu_variable(): ",".join(share.gpus)} if share.gpus else {}
+        commands.append(Command([*head_start.SERVE_COMMAND, *words], gpus))
     loaded_model.record_for_this_server()
     with ExitStack() as stack, garbage.freeze_existing_objects():
         instance = registry.find_this_server()
@@ -67,105 +72,115 @@ def serve(
             variable = "XDG_STATE_HOME" if instance else "TMPDIR"
             remedy = f"make room there, or set {variable} to another folder"
             logger.warning("the router's files may not fit into %s (%s): %s", folder.parent, reason, remedy)
-        ReplicaServer(replicas, endpoint, folder).run()
+        http = replace(endpoint.http, port=ports.number(endpoint.sockets))
+        layout = local_cluster.lay_out(deployment.model.target, commands, replica_ports, http, deployment.logs, folder)
+        cpus = {_name_replica(number): share.cpus for number, share in enumerate(prepared.shares)}
+        link = ChildLink(layout.cluster, files, cpus, deployment.place.options.load_deadline_s)
+        asyncio.run(ReplicaServer(layout, link, endpoint).run())
 
 
 class ReplicaServer:
-    """The main loop. `folder` is private to this user, and takes the router's files and the list of replicas."""
+    """The main loop. The layout's folder is private to this user, and takes the router's socket and a list of URLs."""
 
-    def __init__(self, replicas: Sequence[Replica], endpoint: endpoints.Endpoint, folder: Path) -> None:
-        self._replicas = replicas
+    def __init__(self, layout: local_cluster.LocalLayout, link: ChildLink, endpoint: endpoints.Endpoint) -> None:
+        self._layout = layout
+        self._link = link
         self._endpoint = endpoint
-        self._http = replace(endpoint.http, port=ports.number(endpoint.sockets))
-        self._folder = folder
-        bound_ips = [listener.getsockname()[0] for listener in endpoint.sockets]
-        self._ip = next((ip for ip in bound_ips if ":" not in ip), bound_ips[0])  # the router binds one address
-        self._router = Router(folder, self._ip, self._http.port, replicas)
+        no_files = state.Folder(f"_{layout.cluster.name}")  # the children's output goes to this process's own
+        self._shared = Shared({local_cluster.HOST: link}, no_files, _log, log=lambda role, line: None)
+        self._shared.remedy = "restart the server"
+        *self._replicas, router = [add_runner(replica, layout, self._shared) for replica in layout.cluster.replicas]
+        assert isinstance(router, RouterRunner)
+        self._router = router
+        for number, replica in enumerate(self._replicas):
+            replica.rename(_name_replica(number))
         self._published_urls: list[str | None] = []
         self._signals: list[int] = []
-        self._next_probe_s = 0.0
+        self._is_ready = False
 
-    def run(self) -> None:
+    async def run(self) -> None:
         """Serve until a signal. Raises SystemExit if the start fails or is interrupted."""
+        loop = asyncio.get_running_loop()
+        loop.set_default_executor(ThreadPoolExecutor(2 * len(self._shared.runners)))  # a probe may wait for each
+        working = asyncio.create_task(self._work())
         for number in (signal.SIGINT, *system.termination_signals()):
-            signal.signal(number, lambda number, frame: self._signals.append(number))
-        try:
-            self._start()
-            while not self._signals:
-                self._follow_replicas()
-                if time.monotonic() >= self._next_probe_s:
-                    self._next_probe_s = time.monotonic() + progress.TICK_S
-                    self._router.update_seats()
-                time.sleep(POLL_S)
-        finally:
-            self._stop()
+            loop.add_signal_handler(number, self._take_signal, number, working)
+        await asyncio.wait([working])
+        failed_children = [child for child in self._link.children.values() if child.has_ended]
+        await self._stop()
+        if working.cancelled():
+            if not self._is_ready:
+                raise SystemExit(128 + self._signals[0])
+        elif isinstance(working.exception(), UserError) and failed_children:
+            children.exit_like(failed_children[0])
+        else:
+            working.result()
 
-    def _start(self) -> None:
-        for replica in self._replicas:
-            replica.start()
-        self._wait_for_start(lambda: True)
-        self._align_replicas()
+    def _take_signal(self, number: int, working: asyncio.Task[None]) -> None:
+        if system.is_duplicate_signal(number):
+            return
+        self._signals.append(number)
+        working.cancel()
+        if len(self._signals) > 1:
+            for child in self._link.children.values():
+                child.close_input()
+
+    async def _work(self) -> None:
+        await start_together(self._replicas)
+        # The replicas have equal shares of the RAM, but their GPUs may differ in size, or have other programs on them.
+        common, misaligned = alignment.find_misaligned(self._replicas)
+        for replica in misaligned:
+            say(f"starting {replica.name} again, to give it {common} like the others: --max-context avoids that")
+        await alignment.restart_with(misaligned, common)
+        self._follow_replicas()
+        await self._open_endpoint()
+        while True:
+            await asyncio.sleep(state.POLL_S)
+            self._follow_replicas()
+
+    async def _open_endpoint(self) -> None:
+        bound_ips = [listener.getsockname()[0] for listener in self._endpoint.sockets]
         ports.allow_restart(self._endpoint.sockets)
         if not system.IS_LINUX:  # only Linux lets the router listen on a port that stays reserved for its restarts
             self._endpoint.release_port()
-        self._router.start()
-        self._wait_for_start(self._router.update_seats)
-        model_name = self._replicas[0].model_name
-        network_lines = endpoints.network_lines(self._http, [self._ip])
-        endpoints.announce(self._http, model_name, *network_lines, serves_embeddings=self._endpoint.serves_embeddings)
-        endpoints.report_ready(self._endpoint, self._http.port, model_name)
+        await self._router.start()
+        for replica in self._replicas:
+            if replica.is_routed:
+                await self._router.wait_until_used(replica)
+        ready_message = await asyncio.to_thread(self._link.children[self._replicas[0].name].wait_ready)
+        model_name = ready_message["model"] if ready_message else self._layout.cluster.name
+        http = self._layout.http
+        network_lines = endpoints.network_lines(http, bound_ips)
+        endpoints.announce(http, model_name, *network_lines, serves_embeddings=self._endpoint.serves_embeddings)
+        endpoints.report_ready(self._endpoint, http.port, model_name)
+        self._is_ready = True
 
-    def _align_replicas(self) -> None:
-        """Give all replicas one context and one type of KV cache, which they also keep when they restart.
-
-        They have equal shares of the RAM, but their GPUs may differ in size, or have other programs on them.
-        """
-        all_facts = [replica_status.fetch_facts(replica.url) for replica in self._replicas]
-        common = common_kv.find_common(all_facts)
-        weights_digest = next(filter(None, (facts.get(common_kv.WEIGHTS_FACT) for facts in all_facts)), None)
-        for replica, facts in zip(self._replicas, all_facts, strict=True):
-            replica.advice = common_kv.Advice(common, weights_digest)
-            if common_kv.KvSettings.of(facts) not in (common, None):
-                say(f"starting {replica.name} again, to give it {common} like the others: --max-context avoids that")
-                replica.supervisor.stop(CLEAN_UP_S)
-                replica.start()
-        self._wait_for_start(lambda: True)
-
-    def _wait_for_start(self, is_router_ready: Callable[[], bool]) -> None:
-        while not (self._follow_replicas() and is_router_ready()):
-            time.sleep(POLL_S)
-            if self._signals:
-                raise SystemExit(128 + self._signals[0])
-            for member in (*self._replicas, self._router):
-                member.exit_if_failed()
-
-    def _follow_replicas(self) -> bool:
-        """Pass on any change among the ready replicas, and return whether all are ready."""
-        urls = [replica.url for replica in self._replicas]
+    def _follow_replicas(self) -> None:
+        """Admit the replicas that are like those which serve, and publish any change among their URLs."""
+        for replica in self._replicas:
+            admit(self._shared, replica)
+        urls = [replica.address if replica.is_serving else None for replica in self._replicas]
         if urls != self._published_urls:
-            replica_status.publish(self._folder, urls)
+            replica_status.publish(self._layout.folder, urls)
             self._published_urls = urls
-            self._next_probe_s = 0.0
             _warn_of_changed_model()
-        return all(replica.url and replica.model_name for replica in self._replicas)
 
-    def _stop(self) -> None:
+    async def _stop(self) -> None:
+        """Stop the router first, which closes the port and gives its queue to the replicas."""
         self._endpoint.release_port()
-        replicas = [child for replica in self._replicas if (child := replica.supervisor.stop_restarting())]
-        if router := self._router.drain():
-            time.sleep(IN_FLIGHT_S)
-        timeout_s = self._http.shutdown_timeout + CLEAN_UP_S
-        for replica in replicas:
-            replica.drain(timeout_s)
-        while not all(replica.has_ended for replica in replicas):  # each is killed at its timeout
-            if len(self._signals) > 1:
-                for replica in replicas:
-                    replica.drain(CLEAN_UP_S)
-                    replica.close_input()
-            time.sleep(POLL_S)
-        if router:
-            router.stop(LAST_BYTES_S)
-            router.close_input()  # this ends the script around it
+        router_stop = asyncio.create_task(self._router.stop())
+        if self._is_ready:
+            await asyncio.sleep(IN_FLIGHT_S)
+        await asyncio.gather(router_stop, *(replica.stop() for replica in self._replicas))
+
+
+def _name_replica(number: int) -> str:
+    return f"replica {number}"
+
+
+def _log(text: str) -> None:
+    """Log what a runner says. All but a finished start is trouble."""
+    logger.log(logging.INFO if " is ready after " in text else logging.WARNING, "%s", text.removeprefix("warning: "))
 
 
 def _warn_of_changed_model() -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from dspark.app.diagnostics import load_table, pool_table
+from dspark.app.router import control
 from dspark.errors import UserError
 from dspark.process import shared_files
 
@@ -37,7 +38,10 @@ def fetch(folder: Path, url: str) -> dict[str, Any] | None:
         replica_urls = json.loads((folder / REPLICAS_FILE).read_bytes())
     except OSError, ValueError:
         return None
-    return fetch_facts(url) | {"replicas": [fetch_facts(replica_url) for replica_url in replica_urls]}
+    facts = fetch_facts(url) | {"replicas": [fetch_facts(replica_url) for replica_url in replica_urls]}
+    with suppress(OSError):  # the router is starting
+        facts["waiting_requests"] = control.read_status(str(folder))["waiting_requests"]
+    return facts
 
 
 def fetch_facts(url: str | None) -> dict[str, Any]:
@@ -74,7 +78,7 @@ def render(facts: Mapping[str, Any]) -> str:
         heading += f"\nwarning: the replicas have different {changed}, since the model's files have changed: restart it"
         heading += "\nuntil then, a replica that has loaded the new files gets no requests while the others serve"
     loads = [load_table.ReplicaLoad(str(number), replica.get("load"), None) for number, replica in enumerate(replicas)]
-    sections = [heading, load_table.render(loads)]
+    sections = [heading, load_table.render(loads) + load_table.describe_queue(facts.get("waiting_requests", 0))]
     for number, replica in enumerate(replicas):
         if replica["url"]:
             sections.append(f"replica {number} at {replica['url']}\n{pool_table.render(replica)}")

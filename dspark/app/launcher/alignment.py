@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING
 
 from dspark.app.launcher.advising import list_serving
 from dspark.app.launcher.cluster import SPARK, Cluster
+from dspark.app.launcher.replica_runner import ReplicaRunner, Shared, start_together
 from dspark.app.serving.common_kv import Advice, KvSettings, find_common, takes_advice
 
 if TYPE_CHECKING:
     from dspark.app.launcher.changes import Changes
-    from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
 
 
 async def align_at_launch(shared: Shared) -> None:
@@ -23,19 +23,15 @@ async def align_at_launch(shared: Shared) -> None:
     common, misaligned = find_misaligned(shared.runners)
     if misaligned:
         shared.say(describe_restart(common, misaligned))
-        await _restart_together(misaligned, Advice(common))
+        await restart_with(misaligned, common)
     for warning in describe_remaining_difference(shared.runners):
         shared.say(f"warning: {warning}")
 
 
-async def _restart_together(runners: Sequence[ReplicaRunner], advice: Advice) -> None:
+async def restart_with(runners: Sequence[ReplicaRunner], common: KvSettings | None) -> None:
+    """Start replicas that get no requests yet again, with these settings. Raises UserError."""
     await asyncio.gather(*(runner.stop() for runner in runners))
-    starts = [asyncio.create_task(runner.start(advice)) for runner in runners]
-    try:
-        await asyncio.gather(*starts)
-    finally:
-        for start in starts:
-            start.cancel()
+    await start_together(runners, Advice(common))
 
 
 def find_misaligned(runners: Iterable[ReplicaRunner]) -> tuple[KvSettings | None, list[ReplicaRunner]]:

@@ -376,7 +376,9 @@ class _Reader:
             if service.kind == VLLM and cluster.router and name in cluster.router.routes_to:
                 hosts = {ranks[0] for ranks in (*service.placements, *cluster.router.placements)}
                 if len(hosts) > 1 or cluster.backend == "kubernetes":
-                    raise section.value.error(f"the router's link to vLLM cannot be encrypted: {_STATE_PRIVATE_NETWORK}")
+                    raise section.value.error(
+                        f"the router's link to vLLM cannot be encrypted: {_STATE_PRIVATE_NETWORK}"
+                    )
 
     def _check_method(self, cluster: Cluster, group: Service, section: Section) -> None:
         """Refuse a group whose speculative method lacks its workers or its drafter."""

@@ -35,7 +35,6 @@ from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
 from dspark.drafters.register import METHODS, kind_of
 from dspark.errors import UserError
 from dspark.hub import hub
-from dspark.process.api_keys import read_key_digests
 from dspark.hub.model_files import ModelFiles
 from dspark.models.config import read_json
 from dspark.models.engines import register
@@ -46,7 +45,7 @@ from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_digests import digest_weights
 from dspark.models.files.weight_files import has_drafter, text_weight_files, weight_files
 from dspark.process import nvidia
-from dspark.process.api_keys import read_api_keys
+from dspark.process.api_keys import read_api_keys, read_key_digests
 from dspark.process.host_memory import free_bytes, memory_limits
 from dspark.startup import admission, memory, steps
 from dspark.startup.drafter_choice import default_drafter

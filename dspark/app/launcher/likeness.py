@@ -160,10 +160,12 @@ _ASPECTS = (
 )
 
 
-def find_objection(newcomer: Profile, serving: Sequence[Profile], earlier: Profile | None = None) -> str:
+def find_objection(
+    newcomer: Profile, serving: Sequence[Profile], earlier: Profile | None = None, remedy: str = ""
+) -> str:
     """Return why a replica must not join those that are `serving`, or an empty text if it may.
 
-    `earlier` is its profile from the last time that it got requests.
+    `earlier` is its profile from the last time that it got requests. `remedy` replaces the usual advice.
     """
     for aspect in _ASPECTS:
         value = aspect.value(newcomer)
@@ -171,7 +173,7 @@ def find_objection(newcomer: Profile, serving: Sequence[Profile], earlier: Profi
             continue
         peers = [one for one in serving if aspect.setting(one) == aspect.setting(newcomer) and aspect.value(one)]
         if value and peers and value not in map(aspect.value, peers):
-            return f"its {aspect.title} differ from those of {_list_replicas(peers)}: {aspect.remedy}"
+            return f"its {aspect.title} differ from those of {_list_replicas(peers)}: {remedy or aspect.remedy}"
     return ""
 
 

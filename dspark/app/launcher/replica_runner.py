@@ -42,6 +42,7 @@ class Shared:
         seat_watchers: an event for each router's runner, which it clears itself.
         salt: makes the fingerprints of API keys useless outside this launch.
         router_secret: the secret of this launch's routers and verifiers.
+        remedy: the advice for replicas that differ, if there is no cluster file to change.
     """
 
     links: dict[str, HostLink]
@@ -52,6 +53,7 @@ class Shared:
     seat_watchers: set[asyncio.Event] = field(default_factory=set)
     salt: str = field(default_factory=secrets.token_hex)
     router_secret: str = field(default_factory=secret_files.generate, repr=False)
+    remedy: str = ""
 
     def wake_routers(self) -> None:
         """Tell the routers' runners that a replica has been admitted or has ended."""
@@ -404,6 +406,16 @@ class ReplicaRunner:
                 raise UserError(f"{process.role} (process {process.pid} on {process.link.host.name}) may live: {error}")
 
 
+async def start_together(runners: Collection[ReplicaRunner], advice: Advice | None = None) -> None:
+    """Start these replicas at once, and return when all are ready. Raises the UserError of the first that fails."""
+    starts = [asyncio.create_task(runner.start(advice)) for runner in runners]
+    try:
+        await asyncio.gather(*starts)
+    finally:
+        for start in starts:
+            start.cancel()
+
+
 def admit(
     shared: Shared, runner: ReplicaRunner, outdated: Collection[ReplicaRunner] = (), *, despite_objection: bool = False
 ) -> None:
@@ -411,7 +423,7 @@ def admit(
     if runner.seat is None or runner.is_admitted or not runner.is_serving:
         return
     peers = [one for one in shared.runners if one.is_routed and one.state == "running" and one not in outdated]
-    objection = find_objection(runner.profile, [peer.profile for peer in peers], runner.admitted_profile)
+    objection = find_objection(runner.profile, [peer.profile for peer in peers], runner.admitted_profile, shared.remedy)
     if objection and not despite_objection:
         if not runner.objection:
             shared.say(f"warning: {runner.name} gets no requests, because {objection}")

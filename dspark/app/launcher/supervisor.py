@@ -24,7 +24,7 @@ from dspark.app.launcher.backends import Backend
 from dspark.app.launcher.cluster import Cluster
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.preflight import Preflight
-from dspark.app.launcher.replica_runner import ReplicaRunner, Shared, admit
+from dspark.app.launcher.replica_runner import ReplicaRunner, Shared, admit, start_together
 from dspark.app.launcher.rolling import Rollout
 from dspark.app.launcher.router_runner import add_runner, find_routers
 from dspark.errors import UserError
@@ -146,12 +146,7 @@ class Supervisor:
             raise UserError("preflight failed, and nothing was started")
         await asyncio.gather(*(link.call("hand_over") for link in self._links.values()))
         runners = [add_runner(replica, preflight.layout, self._shared) for replica in self._cluster.replicas]
-        starts = [asyncio.create_task(runner.start()) for runner in runners]
-        try:
-            await asyncio.gather(*starts)
-        finally:
-            for start in starts:
-                start.cancel()
+        await start_together(runners)
         await alignment.align_at_launch(self._shared)
         routers = find_routers(self._shared)
         endpoints = [*routers, *(runner for runner in self._serving_runners() if runner.seat is None)]

@@ -29,6 +29,8 @@ DSPARK_SCHEME = "dspark"
 ACCESS_FLAGS = ("--api-key-file", "--allowed-host", "--allowed-origins", "--public-metrics")
 LIMIT_FLAGS = ("--max-requests", "--max-requests-per-key", "--requests-per-minute", "--client-timeout")
 """These two list the options of `dspark serve` that a router has too."""
+KEYS_VARIABLE = "_DSPARK_ROUTER_API_KEYS"
+"""Has the hashes of a parent's --api-key options, which must not appear in a command line."""
 TIMEOUT_S = 8.0
 _MAX_SOCKET_PATH_BYTES = 100
 _MAX_LISTENERS = 16

@@ -5,6 +5,7 @@ import asyncio
 import ipaddress
 import os
 import socket
+import sys
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -16,8 +17,9 @@ from dspark.app.router import control, control_server, discovery, routes, tls
 from dspark.app.router.fleet import Fleet
 from dspark.app.serving import ports
 from dspark.errors import UserError
-from dspark.process import event_loop_watch, garbage, logs, streams
+from dspark.process import event_loop_watch, garbage, handover, logs, streams
 from dspark.process.api_keys import read_key_variable
+from dspark.process.children import link
 from dspark_spark.http import EndpointServer, EndpointSettings, make_server
 from dspark_spark.http.connection import ConnectionLimits, count_affordable_connections
 from dspark_spark.requests import router_protocol
@@ -42,11 +44,12 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--tls-key")
     parser.add_argument("--metrics-port", type=int)
     parser.add_argument("--access-log", action="store_true")
+    parser.add_argument("--parent-pid", type=int, help="a dspark process with which to end")
     # These mean the same as in `dspark serve`.
     defaults = Http()
     parser.add_argument("--api-key-file", type=Path)
     parser.add_argument("--public-metrics", action="store_true")
-    for flag in ("--api-key", "--allowed-host", "--allowed-origins"):
+    for flag in ("--allowed-host", "--allowed-origins"):
         parser.add_argument(flag, action="append")
     for flag in (*control.LIMIT_FLAGS, "--shutdown-timeout"):
         parser.add_argument(flag, type=int, default=getattr(defaults, flag[2:].replace("-", "_")))
@@ -56,7 +59,7 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def _read_settings(given: argparse.Namespace, listeners: list[socket.socket]) -> EndpointSettings:
-    keys = given.api_key
+    keys = os.environ.get(control.KEYS_VARIABLE, "").split()
     if not (keys or given.api_key_file) and (variable_key := read_key_variable()):
         keys = [variable_key]
     return EndpointSettings(
@@ -124,9 +127,13 @@ async def _serve(given: argparse.Namespace, secret: str) -> None:
         until_signal.callback(fleet.scheduler.stop_queueing)
 
         def begin_drain() -> None:
+            link.report_stopping()
             loop.call_soon_threadsafe(until_signal.close)
 
         server.on_signal = begin_drain
+        if given.parent_pid:
+            server.interruption = link.watch_for_interruption(sys.stdin.fileno())
+        link.send(link.Event.READY)
         family = listeners[0].family
         following = loop.create_task(discovery.follow_services(fleet, given.service, family)) if given.service else None
         await server.serve(listeners)
@@ -136,10 +143,14 @@ async def _serve(given: argparse.Namespace, secret: str) -> None:
 
 def main() -> None:
     system.fork_if_first_process()  # as in a pod
+    link.connect()
     streams.prepare()
     given = parse_arguments()
     logs.configure(given.log_level, given.log_format, "router", given.access_log)
+    if given.parent_pid:
+        link.end_with_parent(given.parent_pid)
     try:
+        handover.receive()
         if not (secret := os.environ.get(router_protocol.SECRET_VARIABLE)):
             raise UserError(f"the router needs the same {router_protocol.SECRET_VARIABLE} as its replicas: set it")
         loop_factory = uvicorn.Config("", loop=system.EVENT_LOOP, log_config=None).get_loop_factory()

@@ -11,7 +11,15 @@ EMBEDDINGS_PATH = "/v1/embeddings"
 GENERATING_PATHS = ("/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages", "/infill")
 LANGUAGE_MODEL_PATHS = (
     *GENERATING_PATHS,
-    *("/v1/messages/count_tokens", "/detokenize", "/tokenizer_info", "/props", "/trace", "/ui/state", "/ui/token-lengths"),
+    *(
+        "/v1/messages/count_tokens",
+        "/detokenize",
+        "/tokenizer_info",
+        "/props",
+        "/trace",
+        "/ui/state",
+        "/ui/token-lengths",
+    ),
 )
 """The routes that an embedding model lacks."""
 

@@ -78,9 +78,7 @@ def build_app(
     return app
 
 
-def guarded_app(
-    routes: list[Route], settings: EndpointSettings, weights_digest: object = None
-) -> Starlette:
+def guarded_app(routes: list[Route], settings: EndpointSettings, weights_digest: object = None) -> Starlette:
     """Return an application that serves `routes` behind the checks of hosts, origins, keys and limits.
 
     `weights_digest` is the engine's fact of that name. A stream moves only between replicas that agree in it.

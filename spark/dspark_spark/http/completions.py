@@ -291,9 +291,7 @@ class CompletionRoutes:
         events = journaled_stream.frames(generation, reply, first, keepalive_s, journal)
         return EventStream(events, generation, headers | journaled_stream.HEADERS)
 
-    async def _resume(
-        self, request: Request, requests: Sequence[GenerateRequest], job: Job, reply: Reply
-    ) -> Response:
+    async def _resume(self, request: Request, requests: Sequence[GenerateRequest], job: Job, reply: Reply) -> Response:
         """Continue a stream of another replica. Its client has got its headers there."""
         journal = find_journal(request.scope)
         assert journal is not None

@@ -253,7 +253,16 @@ def serve(
             on_listening(port)  # it prints, which may block
         watch.enter_context(event_loop_watch.exiting_if_hung())
 
-    server = make_server(app, host, port, on_listening=begin, drain_s=drain_s, is_alive=is_alive, limits=limits, router_secret=router_secret)
+    server = make_server(
+        app,
+        host,
+        port,
+        on_listening=begin,
+        drain_s=drain_s,
+        is_alive=is_alive,
+        limits=limits,
+        router_secret=router_secret,
+    )
     server.on_signal = on_signal
     server.interruption = interruption
     server.inherited_port = inherited_port

@@ -6,10 +6,9 @@ Invariants: drafted = verified + discarded + cut by early stop, accepted <= veri
 that does nothing is visible as zeros; an alarm is raised while no draft is accepted at all.
 """
 
-import math
 import time
 from collections import Counter as Tally
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, get_args
 

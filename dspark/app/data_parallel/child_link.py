@@ -1,0 +1,129 @@
+"""Takes the place of a host's agent: the launcher's runners start the replicas and the router as children of this one.
+
+So they inherit the settings files that this process has read, and each ends by itself when this process is killed.
+"""
+
+import asyncio
+import logging
+import os
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from dspark.app import console
+from dspark.app.launcher import probes
+from dspark.app.launcher.backends import Backend
+from dspark.app.launcher.cluster import ROUTER, Cluster
+from dspark.app.launcher.host_link import HostLink, Process
+from dspark.app.launcher.role_commands import Command
+from dspark.app.router import control
+from dspark.errors import UserError
+from dspark.process import handover, logs
+from dspark.process.children.child import Child
+from dspark_proto.transports.settings_files import SettingsFile
+
+logger = logging.getLogger(__name__)
+
+CLEAN_UP_S = 30
+"""The time that a replica gets after its drain, to save its caches and to stop its workers."""
+
+
+class ChildLink(HostLink):
+    """The link to the only host of `cluster`. `cpus` has the logical CPUs to which a role is pinned, by its name."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        files: Mapping[str, SettingsFile],
+        cpus: Mapping[str, Sequence[int]],
+        load_deadline_s: float,
+    ) -> None:
+        (host,) = cluster.hosts.values()
+        super().__init__(host, Backend(cluster))
+        self.children: dict[str, Child] = {}
+        """The latest process of each role."""
+        self._files = files
+        self._cpus = cpus
+        self._load_deadline_s = load_deadline_s
+        self._router_status: control.RouterStatus | None = None
+
+    async def connect(self) -> None:
+        """Do nothing, since this process is always there."""
+
+    async def start(self, process: Process, command: Command) -> None:
+        loop = asyncio.get_running_loop()
+
+        def report_end() -> None:
+            child.close_input()
+            process.code = child.process.returncode
+            process.ended.set_result(f"has ended ({child.explain_end()})")
+
+        def on_end() -> None:
+            with suppress(RuntimeError):  # the event loop has ended
+                loop.call_soon_threadsafe(report_end)
+
+        try:
+            with _pinned(self._cpus.get(process.role, ())):
+                child = handover.start_child(
+                    command.words,
+                    self._files,
+                    env=os.environ | command.env | {"PYTHONIOENCODING": "utf-8"},
+                    stdin=subprocess.PIPE,
+                    on_output=lambda line: console.say(logs.relayed(process.role, line)),
+                    on_log=lambda line: console.note(logs.relayed(process.role, line)),
+                    on_end=on_end,
+                    load_deadline_s=self._load_deadline_s,
+                )
+        except (OSError, RuntimeError) as error:  # RuntimeError: no further thread can be started
+            raise UserError(f"{process.role} cannot be started: {error}") from None
+        process.pid = child.pid
+        self.children[process.role] = child
+        self._processes = {number: one for number, one in self._processes.items() if not one.ended.done()}
+        self._processes[process.number] = process
+
+    async def call(self, name: str, **arguments: Any) -> Any:
+        """Answer an agent's call.
+
+        The children have the same names and keys, so nothing is asked that needs a key, and they need no workers file.
+        """
+        if name == "stop" and (process := self._processes.get(arguments["number"])):
+            self.children[process.role].drain(arguments["grace_s"] or CLEAN_UP_S)
+            await asyncio.shield(process.ended)
+        elif name == "look":
+            return await asyncio.to_thread(probes.http_get, **arguments)
+        elif name == "route":
+            return await asyncio.to_thread(self._set_replicas, **arguments)
+        elif name == "make_folder":
+            with suppress(OSError):  # the router explains the failure
+                Path(arguments["path"]).mkdir(0o700, parents=True, exist_ok=True)
+        return True if name == "token" else None
+
+    def _set_replicas(self, folder: str, replicas: list[tuple[int, str]]) -> control.RouterStatus:
+        try:
+            self._router_status = control.set_replicas(folder, replicas)
+        except OSError as error:
+            # A cleaner of temporary files may have removed the socket of a router that still serves.
+            if self._router_status is None or not self.children[ROUTER].is_serving:
+                raise UserError(f"the router does not answer: {error}") from None
+        return self._router_status
+
+
+@contextmanager
+def _pinned(cpus: Sequence[int]) -> Iterator[None]:
+    """Pin this thread to any `cpus` for the block, so that a child inherits them before it starts threads."""
+    if sys.platform == "linux" and cpus:
+        allowed_cpus = os.sched_getaffinity(0)
+        try:
+            os.sched_setaffinity(0, cpus)
+        except OSError as error:  # a sandbox may forbid it, or the container may have been given other CPUs since
+            logger.warning("a replica cannot be pinned to its cores: %s", error.strerror)
+        try:
+            yield
+        finally:
+            with suppress(OSError):
+                os.sched_setaffinity(0, allowed_cpus)
+    else:
+        yield

@@ -1,0 +1,87 @@
+"""Describes a server with replicas to the launcher's runners, as a cluster on one host."""
+
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from dspark.app.data_parallel.child_link import CLEAN_UP_S
+from dspark.app.forwarding.exchange import LOOPBACK
+from dspark.app.launcher.cluster import (
+    ROUTER,
+    SPARK,
+    Cluster,
+    Deadlines,
+    Host,
+    Kubernetes,
+    Ray,
+    Replica,
+    Restart,
+    Service,
+)
+from dspark.app.launcher.role_commands import Command, Layout, Site
+from dspark.app.options.settings import Http, Logs
+from dspark.app.router import control
+from dspark.process import child_processes
+from dspark.process.api_keys import key_digests
+
+HOST = "this machine"
+_NO_DEADLINE_S = 7 * 24 * 3600
+"""The children's heartbeats show a freeze, and their own deadline bounds their load."""
+
+
+@dataclass(slots=True, kw_only=True)
+class LocalLayout(Layout):
+    """A layout whose commands are given, instead of following from a cluster file."""
+
+    replica_commands: Sequence[Command] = field(default_factory=list)
+    http: Http
+    logs: Logs
+    folder: Path
+
+    def command(self, replica: Replica, rank: int, instead: Mapping[str, str] | None = None) -> Command:
+        return self.replica_commands[replica.index]
+
+    def router_folder(self, router: Replica) -> str:
+        return str(self.folder)
+
+    def router_command(
+        self, router: Replica, seats: Mapping[int, str], folder: str | None = None, *, take_over: bool = False
+    ) -> Command:
+        http = self.http
+        words = control.arguments(str(self.folder), http.host, http.port, seats)
+        words += [f"--parent-pid={os.getpid()}", f"--shutdown-timeout={self.cluster.deadlines.stop_s}"]
+        words += [f"--log-level={self.logs.log_level.value}", f"--log-format={self.logs.log_format.value}"]
+        words += ["--access-log"] if self.logs.access_log else []
+        for flag in (*control.ACCESS_FLAGS, *control.LIMIT_FLAGS):
+            given = getattr(http, flag[2:].replace("-", "_"))
+            for value in filter(None, given if isinstance(given, list) else [given]):
+                words.append(flag if value is True else f"{flag}={value}")
+        hashes = " ".join(f"sha256:{digest.hex()}" for digest in key_digests(http.api_key or ()))
+        return Command(child_processes.module_command(*words), {control.KEYS_VARIABLE: hashes})
+
+
+def lay_out(
+    target: str, commands: Sequence[Command], replica_ports: Sequence[int], http: Http, logs: Logs, folder: Path
+) -> LocalLayout:
+    """Return the layout of replicas with these commands and loopback ports, behind a router with the options `http`."""
+    group = Service("replica", SPARK, ((HOST,),) * len(commands), {"--target": (target,)}, ports={}, env={})
+    router = Service(ROUTER, ROUTER, ((HOST,),), {}, ports={}, env={}, routes_to=(group.name,))
+    cluster = Cluster(
+        file=Path(),
+        name="replicas",
+        backend="local",
+        hosts={HOST: Host(HOST, sys.executable, ".")},
+        services={group.name: group, ROUTER: router},
+        network=None,
+        deadlines=Deadlines(load_s=_NO_DEADLINE_S, health_s=_NO_DEADLINE_S, stop_s=http.shutdown_timeout + CLEAN_UP_S),
+        restart=Restart(),
+        slurm={},
+        ray=Ray(),
+        kubernetes=Kubernetes(),
+        pods={},
+    )
+    ports = {one.name: {"port": port} for one, port in zip(cluster.replicas, [*replica_ports, http.port], strict=True)}
+    sites = {HOST: Site(LOOPBACK, state="")}
+    return LocalLayout(cluster, sites, ports, replica_commands=commands, http=http, logs=logs, folder=folder)
