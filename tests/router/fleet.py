@@ -1,169 +1,123 @@
-"""The real HAProxy in front of mock replicas that answer with their number."""
+"""Real HTTP servers of replicas, with scripted engines that have slots, behind the router's own process."""
 
+import http.client
 import json
 import os
-import signal
 import socket
-import struct
 import subprocess
 import threading
-from contextlib import suppress
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from contextlib import closing
 
 import httpx
 
-from dspark.app.router import control, takeover
-from dspark.app.router.settings import DEFAULT_SETTINGS, RouterSettings
-from tests.router.routers import free_port, haproxy_command, private_network, running_router
+from dspark.app.router import control
+from dspark_spark.http import EndpointSettings, build_app
+from dspark_spark.monitoring.metrics import Metrics
+from tests.router.routers import ENVIRONMENT, SECRET, free_port, router_command
+from tests.spark.http.conftest import EOS, ByteChatTokenizer, ScriptedEngine, serve_in_thread
 from tests.support.processes import wait_until
 
-SYSTEM = {"role": "system", "content": "You are a careful assistant. " * 200}
-SILENT = "never answers"
 CHAT = "/v1/chat/completions"
-TAKE_OVER = RouterSettings(take_over=True)
+TEXT = "/v1/completions"
+HELD = "held"
+"""The prompt whose answer waits for `Cluster.released` after its first token."""
 
 
-class Replica(BaseHTTPRequestHandler):
-    """Answers with its number in a header. The body of a request with `X-Hold` waits for the test."""
+class Replica:
+    """Answers every prompt with its own number. A test may set `fault` to an ASGI application for its POSTs."""
 
-    def do_GET(self):
-        self.answer(200)
+    def __init__(self, number, stack, released, slots, **settings):
+        self.engine = ScriptedEngine()
+        self.engine.script = [b"%d" % number, (EOS,)]
+        self.engine.scripts = {HELD: [b"%d" % number, released, (EOS,)]}
+        self.engine.describe = lambda: {"load": {"slots": slots, "running": self.engine.running}}
+        self.fault = None
+        self.posts = []
+        settings = EndpointSettings(router_secret=SECRET, **settings)
+        self._app = build_app(self.engine, ByteChatTokenizer(), Metrics(), settings)
+        self.port, self.server = stack.enter_context(serve_in_thread(self._answer, router_secret=SECRET))
+        self.url = f"dspark://127.0.0.1:{self.port}"
 
-    def do_OPTIONS(self):
-        """Ignore a probe of load, which gets here only when the router has given up on it."""
+    async def _answer(self, scope, receive, send):
+        is_post = scope["method"] == "POST"
+        if is_post:
+            self.posts.append(dict(scope["headers"]))
+        await (self.fault if is_post and self.fault else self._app)(scope, receive, send)
 
-    def do_POST(self):
-        self.server.has_request = True
-        self.server.received = (self.headers, self.read_body())
-        self.server.posts += 1
-        if self.server.status is None:  # it dies before its first byte
-            self.server.shutdown()
-            self.server.server_close()
-        elif self.server.status == SILENT:
-            self.server.released.wait()
-        else:
-            self.answer(self.server.status)
 
-    def read_body(self):
-        if "Content-Length" in self.headers:
-            return self.rfile.read(int(self.headers["Content-Length"]))
-        body = b""
-        while size := int(self.rfile.readline(), 16):
-            body += self.rfile.read(size + 2)[:size]
-        self.rfile.readline()
-        return body
-
-    def answer(self, status):
-        with suppress(OSError):
-            self.send_response(status)
-            self.send_header("X-Replica", self.server.number)
-            self.send_header("Content-Length", 2)
-            self.end_headers()
-            if "X-Hold" in self.headers:
-                self.server.released.wait()
-            self.wfile.write(b"ok")
-
-    def log_message(self, *_):
+async def die(scope, receive, send):
+    """Close the connection without an answer, as a killed process does before its port closes."""
+    send.__self__.transport.abort()
+    while (await receive())["type"] != "http.disconnect":
         pass
 
 
-class DyingReplica(Replica):
-    """Closes its connections without an answer, as a killed process does before its port closes."""
+class Cluster:
+    """Two replicas, and a router that a test starts."""
 
-    def do_POST(self):
-        self.read_body()
-        self.server.posts += 1
-
-
-class ResettingReplica(Replica):
-    """Resets its connections unread, as the kernel does with those that a killed process has not accepted."""
-
-    def do_POST(self):
-        self.server.posts += 1
-        self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        self.rfile.close()
-        self.connection.close()
-
-
-class ReplicaServer(ThreadingHTTPServer):
-    request_queue_size = 256
-
-
-class Fleet:
-    """Four replicas, of which the router starts with the first two."""
-
-    def __init__(self, folder, stack, settings=DEFAULT_SETTINGS, stdout=None):
+    def __init__(self, folder, stack, slots=2, **settings):
         self.folder = folder
         self.stack = stack
-        self.machine = stack.enter_context(private_network())
         self.released = threading.Event()
-        self.replicas = [self.start_replica(number) for number in range(4)]
-        self.urls = [f"http://127.0.0.1:{replica.server_port}" for replica in self.replicas]
+        self.replicas = [Replica(number, stack, self.released, slots, **settings) for number in range(2)]
+        self.urls = [replica.url for replica in self.replicas]
         self.port = free_port()
-        command = haproxy_command(folder, self.port, self.urls[:2], settings)
-        self.url = stack.enter_context(running_router(command, self.port, stdout=stdout))
-        self.client = stack.enter_context(httpx.Client(base_url=self.url, timeout=60, trust_env=False))
+        limits = httpx.Limits(max_connections=None)
+        self.client = httpx.Client(
+            base_url=f"http://127.0.0.1:{self.port}", timeout=120, limits=limits, trust_env=False
+        )
+        stack.enter_context(self.client)
         stack.callback(self.released.set)
 
-    def start_replica(self, number, host="127.0.0.1"):
-        replica = self.stack.enter_context(ReplicaServer((host, 0), Replica))
-        replica.number = number
-        replica.status = 200
-        replica.posts = 0
-        replica.has_request = False
-        replica.released = self.released
-        threading.Thread(target=replica.serve_forever, args=(0.01,), daemon=True).start()
-        self.stack.callback(replica.shutdown)
-        return replica
+    def spawn(self, *options, prefix=(), **variables):
+        command = [*prefix, *router_command(self.folder, self.port, self.urls, *options)]
+        with (self.folder / "log").open("a") as log:
+            router = subprocess.Popen(command, env=os.environ | ENVIRONMENT | variables, stderr=log)
+        self.stack.enter_context(router)
+        self.stack.callback(router.kill)
+        return router
 
-    def route(self, path, body, headers=None):
-        content = json.dumps(body).replace("/", "\\/")  # with all the escapes that clients use
-        return int(self.client.post(path, content=content, headers=headers).raise_for_status().headers["X-Replica"])
+    def start(self, *options, **keywords):
+        """Start a router, and return its process once it answers."""
+        router = self.spawn(*options, **keywords)
+        wait_until(lambda: router.poll() is not None or control.find_pid(str(self.folder)) == router.pid, 120)
+        assert router.poll() is None, self.log
+        return router
 
-    def send(self, data):
-        """Send bytes on a new connection, and return that."""
-        connection = self.stack.enter_context(socket.create_connection(("127.0.0.1", self.port), timeout=90))
-        connection.sendall(data)
-        return connection
+    @property
+    def log(self):
+        return (self.folder / "log").read_text()
 
-    def hold(self, body):
-        return self.stack.enter_context(self.client.stream("POST", CHAT, json=body, headers={"X-Hold": "1"}))
+    @property
+    def status(self):
+        return control.read_status(str(self.folder))
 
     def use(self, *numbers):
         return control.set_replicas(str(self.folder), [(number, self.urls[number]) for number in numbers])
 
-    def use_all(self):
-        wait_until(lambda: all(seat["is_up"] for seat in self.use(0, 1, 2, 3)), 20)
+    def ask(self, prompt="a", headers=None):
+        """Return the number of the replica that answers."""
+        answer = self.client.post(TEXT, json={"prompt": prompt}, headers=headers).raise_for_status()
+        return int(answer.json()["choices"][0]["text"])
 
-    def busy(self, number):
-        """Give a replica one open request for the block, so that a request without affinity goes to another."""
-        return self.client.stream("GET", f"/metrics?replica={number}", headers={"X-Hold": "1"})
+    def send(self, path=TEXT, headers=None, **fields):
+        """Send a request, and return its connection without waiting for the answer."""
+        connection = self.stack.enter_context(closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=120)))
+        connection.request("POST", path, json.dumps(fields), {"content-type": "application/json", **(headers or {})})
+        return connection
 
+    def hold(self, count=1, **options):
+        """Open streams that keep their slots, and return their answers."""
+        return [self.send(prompt=HELD, stream=True, **options).getresponse() for _ in range(count)]
 
-def start_router(fleet, settings):
-    """Start another router in the fleet's folder and on its port."""
-    router = subprocess.Popen(haproxy_command(fleet.folder, fleet.port, fleet.urls[:2], settings))
-    fleet.stack.enter_context(router)
-    fleet.stack.callback(router.kill)
-    return router
-
-
-def replace_router(fleet, settings=TAKE_OVER):
-    folder = str(fleet.folder)
-    old_pid = takeover.running_pid(folder)
-    new = start_router(fleet, settings)
-    wait_until(lambda: new.poll() is not None or takeover.hand_over(folder, old_pid), 60)
-    assert new.poll() is None
-    takeover.release_queue(folder, old_pid)
-    os.kill(old_pid, signal.SIGUSR1)
-    wait_until(lambda: takeover.running_pid(folder) == new.pid, 20)
-    return new
+    def connect(self, data=b""):
+        connection = self.stack.enter_context(socket.create_connection(("127.0.0.1", self.port), timeout=120))
+        connection.sendall(data)
+        return connection
 
 
-def turns(opening, turn):
-    later = [{"role": "assistant", "content": "An answer."}, {"role": "user", "content": "Go on."}]
-    return [{"content": opening, "role": "user"}, *later * turn]
-
-
-def chat(question, turn):
-    return CHAT, {"messages": [SYSTEM, *turns(question, turn)]}
+def read_error(connection):
+    """Return the status and the code of the error on a plain socket."""
+    answer = http.client.HTTPResponse(connection)
+    answer.begin()
+    return answer.status, json.load(answer)["error"]["code"]

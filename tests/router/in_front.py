@@ -1,24 +1,27 @@
 """A pytest plugin that runs the HTTP tests through a router, to show what that router lets pass.
 
-    python -m pytest -p tests.router.in_front --router haproxy tests/spark/http
+    python -m pytest -p tests.router.in_front tests/spark/http
 
-`smg` and `vllm-router` must be on the PATH to be chosen. Whatever the router, metrics are read from the replica itself.
+dspark's router gets the test's keys and limits, as its replica does.
 
-The release check `http-through-router` uses HAProxy. For another router on your PATH, add its `--router` to that
-check's command, which `python -m tests.release --list` prints. The routers get no API key, so smg fails the tests that
-have one, and some other failures are only differently worded errors. Both fail on compressed bodies. vllm-router also
-fails on `x-api-key`, some image parts and values that its schema refuses. smg fails on coding agents' requests, tools'
-images, dspark's errors and its header of ignored fields.
+`--router smg` and `--router vllm-router` take those programs from the PATH instead. They get no API key, so smg fails
+the tests that have one, and some other failures are only differently worded errors. Both fail on compressed bodies.
+vllm-router also fails on `x-api-key`, some image parts and values that its schema refuses. smg fails on coding agents'
+requests, tools' images, dspark's errors and its header of ignored fields.
 """
 
-import tempfile
 from contextlib import contextmanager
+from dataclasses import replace
 
 import httpx
 import pytest
 
-from tests.router.routers import free_port, haproxy_command, private_network, running_router
+from tests.router.routers import SECRET, free_port, private_network, router_in_thread, running_router
+from tests.spark.http.conftest import serve_in_thread
 from tests.spark.http.interposing import replace_in_conftest
+
+NOT_APPLICABLE = {}
+"""The tests that cannot hold behind dspark's router, each with its reason."""
 
 OTHER_ROUTERS = {
     "smg": "smg launch --history-backend none --disable-tokenizer-autoload --disable-load-monitoring",
@@ -39,7 +42,7 @@ class ClientThatNamesTheModel(httpx.Client):
 
 
 def pytest_addoption(parser):
-    parser.addoption("--router", choices=["haproxy", *OTHER_ROUTERS], default="haproxy")
+    parser.addoption("--router", choices=["dspark", *OTHER_ROUTERS], default="dspark")
 
 
 @contextmanager
@@ -49,19 +52,35 @@ def _client_through(router, replica_url):
             request.url = httpx.URL(f"{replica_url}/metrics")
 
     port = free_port()
-    with tempfile.TemporaryDirectory() as folder:
-        if router == "haproxy":
-            running = running_router(haproxy_command(folder, port, [replica_url]), port)
-        else:
-            places = f"--port {port} --prometheus-port {free_port()} --worker-urls {replica_url}"
-            running = running_router(f"{OTHER_ROUTERS[router]} {THEIR_OPTIONS} {places}".split(), port, "/readiness")
-        hooks = {"request": [skip_router_for_metrics]}
-        with running as url, ClientThatNamesTheModel(base_url=url, timeout=10, event_hooks=hooks) as client:
-            yield client
+    places = f"--port {port} --prometheus-port {free_port()} --worker-urls {replica_url}"
+    running = running_router(f"{OTHER_ROUTERS[router]} {THEIR_OPTIONS} {places}".split(), port, "/readiness")
+    hooks = {"request": [skip_router_for_metrics]}
+    with running as (url, _), ClientThatNamesTheModel(base_url=url, timeout=10, event_hooks=hooks) as client:
+        yield client
+
+
+@contextmanager
+def _start_with_router(build_model_app, settings, limits):
+    app = build_model_app(replace(settings, router_secret=SECRET))
+    with (
+        serve_in_thread(app, router_secret=SECRET) as (replica_port, _),
+        router_in_thread([f"dspark://127.0.0.1:{replica_port}"], settings, limits) as (port, server, _),
+    ):
+        yield port, server
 
 
 @pytest.fixture(scope="session", autouse=True)
 def router_in_front(pytestconfig):
     router = pytestconfig.getoption("router")
+    if router == "dspark":
+        with replace_in_conftest(pytestconfig, "start_server", _start_with_router):
+            yield
+        return
     with private_network(), replace_in_conftest(pytestconfig, "open_client", lambda url: _client_through(router, url)):
         yield
+
+
+def pytest_collection_modifyitems(config, items):
+    left_out = [item for item in items if item.originalname in NOT_APPLICABLE]
+    config.hook.pytest_deselected(items=left_out)
+    items[:] = [item for item in items if item not in left_out]

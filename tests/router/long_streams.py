@@ -43,7 +43,7 @@ def stream_completion(client, max_tokens, **fields):
 
 def count_moves(client):
     """Return the number of moves so far, by their cause."""
-    lines = client.get(f"http://127.0.0.1:{METRICS_PORT}/metrics/relay").raise_for_status().text.splitlines()
+    lines = client.get(f"http://127.0.0.1:{METRICS_PORT}/metrics").raise_for_status().text.splitlines()
     moves = [line for line in lines if line.startswith("dspark:router_streams_moved_total")]
     return {line.split('"')[1]: round(float(line.split()[-1])) for line in moves}
 

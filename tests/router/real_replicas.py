@@ -1,21 +1,18 @@
 """Two real replicas on two hosts behind real routers, without a supervisor, so that a test decides when they return."""
 
 import os
-import secrets
 import subprocess
 import sys
 from contextlib import suppress
-from dataclasses import replace
 
 import httpx
 import psutil
-from dspark.app.router.settings import DEFAULT_SETTINGS
 
 from dspark.app.router import control
 from dspark_spark.requests.router_protocol import SECRET_VARIABLE
 from tests.lab.two_hosts import TwoHosts
 from tests.launcher.conftest import PATIENCE_S
-from tests.router.routers import free_port, haproxy_command
+from tests.router.routers import SECRET, free_port, router_command
 from tests.support.processes import wait_until
 
 
@@ -29,9 +26,10 @@ class RealReplicas:
         stack.enter_context(self.hosts.first.enter())
         self.machines = (self.hosts.first, self.hosts.second)
         self.urls = [f"http://{machine.address}:8000" for machine in self.machines]
+        self.routed_urls = list(map(control.as_dspark_url, self.urls))
         self.client = stack.enter_context(httpx.Client(timeout=120, trust_env=False))
         self._arguments = arguments
-        self._environment = os.environ | {SECRET_VARIABLE: secrets.token_hex(), "XDG_STATE_HOME": str(folder)}
+        self._environment = os.environ | {SECRET_VARIABLE: SECRET, "XDG_STATE_HOME": str(folder)}
         self.replicas = {}
         for number in (0, 1):
             self.start_replica(number)
@@ -46,17 +44,16 @@ class RealReplicas:
                 [sys.executable, "-m", "dspark.cli", "serve", *options], f"{number}.log"
             )
 
-    def start_router(self, name="router", has_relay=True, urls=None):
+    def start_router(self, name="router", urls=None, command=router_command):
         """Start a router whose files and log have this name, and return its URL and its process."""
         (self.folder / name).mkdir()
         port = free_port()
-        settings = replace(DEFAULT_SETTINGS, has_relay=has_relay)
-        router = self._start(haproxy_command(self.folder / name, port, urls or self.urls, settings), f"{name}.log")
+        router = self._start(command(self.folder / name, port, urls or self.routed_urls), f"{name}.log")
         wait_until(lambda: self._is_healthy(f"http://127.0.0.1:{port}"), PATIENCE_S)
         return f"http://127.0.0.1:{port}", router
 
     def read_seats(self, name="router"):
-        return control.set_replicas(str(self.folder / name), enumerate(self.urls))
+        return control.set_replicas(str(self.folder / name), enumerate(self.routed_urls))["seats"]
 
     def await_both(self):
         wait_until(
@@ -81,13 +78,6 @@ class RealReplicas:
             process = psutil.Popen(command, env=self._environment, stdout=log, stderr=subprocess.STDOUT)
         self.stack.callback(_end, process)
         return process
-
-
-def find_relay(router):
-    """Return the relay's process of a router, or None between two."""
-    with suppress(psutil.Error):
-        return next((one for one in router.children(recursive=True) if "relay.server" in str(one.cmdline())), None)
-    return None
 
 
 def _end(process):

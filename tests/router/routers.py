@@ -1,50 +1,37 @@
-"""Runs routers for tests, always in a network namespace that has nothing but loopback.
+"""Runs routers for tests: as a process, or in a thread."""
 
-The environment variable DSPARK_TEST_HAPROXY chooses another HAProxy than the installed one, by the path of its program.
-"""
-
-import csv
+import asyncio
 import os
+import queue
 import socket
 import subprocess
 import sys
-import tempfile
+import threading
 import time
 from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
 
 import httpx
 import pytest
 
-from dspark.app.router import control, program
-from dspark.app.router.settings import DEFAULT_SETTINGS
-from dspark.errors import UserError
+from dspark.app.router import control, routes
+from dspark.app.router.fleet import Fleet
+from dspark_spark.http import make_server
+from dspark_spark.requests.router_protocol import SECRET_VARIABLE
 from tests.lab.two_hosts import Machine
-from tests.support.processes import wait_until
 
-
-@contextmanager
-def chosen_haproxy():
-    """Put the HAProxy that DSPARK_TEST_HAPROXY names first on the PATH for the block."""
-    with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
-        if chosen := os.environ.get("DSPARK_TEST_HAPROXY"):
-            assert os.access(chosen, os.X_OK), f"DSPARK_TEST_HAPROXY: {chosen} is no program"
-            Path(folder, "haproxy").symlink_to(Path(chosen).absolute())
-            patch.setenv("PATH", folder, prepend=os.pathsep)
-        yield
+SECRET = "the secret of the tests' routers"
+ENVIRONMENT = {SECRET_VARIABLE: SECRET}
 
 
 @contextmanager
 def private_network():
     """Move this thread, and the threads and processes that it starts, into a new namespace for the block."""
     with ExitStack() as stack:
-        stack.enter_context(chosen_haproxy())
         try:
-            program.find()
             machine = Machine("127.0.0.1", stack)
             machine.run("ip link set dev lo up")
-        except (UserError, OSError) as error:
-            pytest.skip(f"needs a router, and root and iproute2 for its network namespace: {error}")
+        except OSError as error:
+            pytest.skip(f"needs root and iproute2 for its network namespace: {error}")
         with machine.enter():
             yield machine
 
@@ -54,17 +41,16 @@ def free_port():
         return listener.getsockname()[1]
 
 
-def haproxy_command(folder, port, urls, settings=DEFAULT_SETTINGS):
-    arguments = program.arguments(str(folder), "127.0.0.1", port, dict(enumerate(urls)), settings=settings)
-    return [sys.executable, "-m", *arguments]
+def router_command(folder, port, urls, *options):
+    return [sys.executable, "-m", *control.arguments(str(folder), "127.0.0.1", port, dict(enumerate(urls))), *options]
 
 
 @contextmanager
-def running_router(command, port, ready_route="/health", host="127.0.0.1", stdout=None):
-    """Run a router's command, and yield its URL once `ready_route` answers."""
-    url = f"http://{host}:{port}"
+def running_router(command, port, ready_route="/health"):
+    """Run a router's command, and yield its URL and its process once `ready_route` answers."""
+    url = f"http://127.0.0.1:{port}"
     deadline = time.monotonic() + 180
-    with subprocess.Popen(command, stdout=stdout) as router, httpx.Client(trust_env=False) as client:
+    with subprocess.Popen(command, env=os.environ | ENVIRONMENT) as router, httpx.Client(trust_env=False) as client:
         try:
             while True:
                 assert router.poll() is None, "the router has ended"
@@ -73,20 +59,38 @@ def running_router(command, port, ready_route="/health", host="127.0.0.1", stdou
                     if client.get(url + ready_route).is_success:
                         break
                 time.sleep(0.05)
-            yield url
+            yield url, router
         finally:
             router.kill()
 
 
-def await_relay(folder):
-    """Wait until streams pass the relay. On a busy machine, a router opens its port before that has started."""
+@contextmanager
+def router_in_thread(urls, settings, limits=None, **options):
+    """Run a router whose `Fleet` has these `options`, and yield its port, its server and that fleet."""
+    started = queue.Queue()
 
-    def is_up():
-        rows = csv.DictReader(control.ask(str(folder), "show stat").splitlines())
-        relay = next(row for row in rows if (row["# pxname"], row["svname"]) == ("streams", "relay"))
-        return relay["status"] == "UP" and relay["check_status"].endswith("L7OK")
+    async def serve():
+        fleet = Fleet(SECRET, **options)
+        fleet.set_replicas(enumerate(urls))
+        await fleet.wait_for_reports()
 
-    wait_until(is_up, 180)
+        def on_listening(port):
+            started.put((port, server, fleet))
+
+        app = routes.build_app(fleet, settings)
+        server = make_server(app, "127.0.0.1", 0, on_listening=on_listening, drain_s=2, limits=limits)
+        await server.serve()
+        fleet.set_replicas([])
+        await asyncio.sleep(0)  # the links close
+
+    thread = threading.Thread(target=lambda: asyncio.run(serve()), daemon=True)
+    thread.start()
+    port, server, fleet = started.get(timeout=60)
+    try:
+        yield port, server, fleet
+    finally:
+        server.should_exit = True
+        thread.join(10)
 
 
 def write_pair(folder):

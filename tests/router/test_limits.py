@@ -1,155 +1,105 @@
-"""What clients without a key can cost the router, and the errors that HAProxy itself makes."""
+"""What clients can cost the router, under a limit of 1,024 open files."""
 
-import csv
-import http.client
+import asyncio
 import json
-import re
-import resource
-import socket
-from contextlib import ExitStack, closing
+import ssl
 
 import httpx
+import psutil
 import pytest
 
-from dspark.app.router import config, control, limits, program
-from dspark.app.router.settings import RouterSettings
-from tests.router.fleet import CHAT, SILENT, Fleet, chat
-from tests.router.routers import free_port, haproxy_command, running_router
+from dspark import system
+from tests.router.fleet import TEXT, Cluster, read_error
+from tests.router.routers import write_pair
+from tests.spark.http.conftest import EOS
 from tests.support.processes import wait_until
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.skipif(not system.IS_LINUX, reason="needs prlimit")]
 
-OPEN_FILES = 1024
-MAX_CONNECTIONS = limits.connections_for(OPEN_FILES)
-
-
-@pytest.fixture
-def fleet(tmp_path):
-    with ExitStack() as stack:
-        yield Fleet(tmp_path, stack)
-
-
-@pytest.fixture
-def small_router_port(fleet, tmp_path_factory):
-    port = free_port()
-    command = haproxy_command(tmp_path_factory.mktemp("small"), port, fleet.urls)
-    with running_router(["prlimit", f"--nofile={OPEN_FILES}", *command], port):
-        yield port
-
-
-def read_error(connection):
-    answer = http.client.HTTPResponse(connection)
-    answer.begin()
-    assert answer.headers["Content-Type"] == "application/json"
-    return answer.status, json.load(answer)["error"]["code"]
-
-
-def replaces_parser_errors():
-    _, version = program.find()
-    return tuple(map(int, version.split(".")[:2])) >= (3, 3)
+FEW_FILES = ("prlimit", "--nofile=1024")
+MAX_CONNECTIONS = 384
 
 
 def upload_head(length):
-    return f"POST {CHAT} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n".encode()
+    return f"POST {TEXT} HTTP/1.1\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\r\n".encode()
 
 
-@pytest.mark.parametrize(("open_files", "connections"), [(1024, 142), (4096, 824), (16384, 3555)])
-def test_a_low_limit_on_files_allows_the_clients_of_release_0_8_without_an_alert(
-    fleet, tmp_path_factory, capfd, open_files, connections
-):
-    if resource.getrlimit(resource.RLIMIT_NOFILE)[1] < open_files:
-        pytest.skip("the hard limit on open files is lower")
-    folder = tmp_path_factory.mktemp("limited")
-    port = free_port()
-    command = haproxy_command(folder, port, fleet.urls, RouterSettings(metrics_port=free_port()))
-    with running_router(["prlimit", f"--nofile={open_files}", *command], port):
-        rows = csv.DictReader(control.ask(str(folder), "show stat").splitlines())
-        assert next(int(row["slim"]) for row in rows if row["# pxname"] == "endpoint") == connections
-        assert int(re.search(r"Maxsock: (\d+)", control.ask(str(folder), "show info"))[1]) <= open_files
-    assert "FD limit" not in capfd.readouterr().err
+@pytest.fixture(autouse=True)
+def files_for_the_clients():
+    system.raise_max_open_files(8192)
 
 
-@pytest.mark.expensive
-def test_idle_connections_lock_nobody_out(fleet, small_router_port):
-    for _ in range(MAX_CONNECTIONS + 20):
-        connection = fleet.stack.enter_context(closing(http.client.HTTPConnection("127.0.0.1", small_router_port, 10)))
-        connection.request("GET", "/health")
-        assert connection.getresponse().read() == b"ok"
+def test_heads_and_bodies_are_bounded_in_size_and_time(cluster):
+    cluster.start("--client-timeout=2", prefix=FEW_FILES)
+    for data, error in (
+        (b"GET / HTTP/1.1\r\nx: " + b"x" * 65_600, (431, "headers_too_large")),
+        (b"no HTTP\r\n\r\n", (400, "invalid_http")),
+        (upload_head(1 << 30), (413, "body_too_large")),
+        (b"GET / HTTP/1.1\r\n", (408, "request_timeout")),
+        (upload_head(9) + b"{", (408, "request_timeout")),
+    ):
+        assert read_error(cluster.connect(data)) == error
+    assert not any(replica.posts for replica in cluster.replicas)
 
 
-def test_an_address_with_silent_connections_leaves_room_for_others(fleet, small_router_port):
-    for _ in range(MAX_CONNECTIONS + 20):
-        silent = fleet.stack.enter_context(socket.socket())
-        silent.connect_ex(("127.0.0.1", small_router_port))
-    with httpx.Client(transport=httpx.HTTPTransport(local_address="127.0.0.2"), timeout=10) as other:
-        assert other.get(f"http://127.0.0.1:{small_router_port}/health").is_success
+@pytest.mark.parametrize("data", [b"", b"GET / HT", upload_head(9)], ids=["silent", "in its head", "in its body"])
+def test_stalled_connections_lock_nobody_out(cluster, data):
+    router = psutil.Process(cluster.start("--client-timeout=600", prefix=FEW_FILES).pid)
+    (held,) = cluster.hold()
+    for _ in range(1100):
+        cluster.connect(data)
+
+    def is_answered():
+        try:
+            return cluster.client.post(TEXT, json={"prompt": "a"}).is_success
+        except httpx.TransportError:
+            return False
+
+    wait_until(is_answered)
+    wait_until(lambda: router.num_fds() < MAX_CONNECTIONS + 60)
+    cluster.released.set()
+    assert held.read().endswith(b"[DONE]\n\n")
 
 
-def test_uploads_beyond_the_limit_are_not_held_and_not_refused(fleet):
-    def open_at_replicas():
-        return sum(seat["open_requests"] for seat in fleet.use(0, 1))
-
-    def begin_uploads():
-        return [fleet.send(upload_head(4) + b"{ ") for _ in range(limits.MAX_AWAITED_BODIES + 3)]
-
-    for _ in range(2):  # uploads that were given up must not count in the second round
-        uploads = begin_uploads()
-        wait_until(lambda: open_at_replicas() == 3, 20)
-        assert fleet.route(*chat("Hi", 0)) in (0, 1)
-        for upload in (uploads[0], uploads[-1]):
-            upload.sendall(b" }")
-            assert upload.recv(12).endswith(b" 200")
-        for upload in uploads:
-            upload.close()
-        wait_until(lambda: control.ask(str(fleet.folder), "show sess").count(" fe=endpoint ") == 0, 20)
+def test_unfinished_handshakes_lock_nobody_out(cluster):
+    certificate, key = write_pair(cluster.folder / "tls")
+    cluster.start(f"--tls-certificate={certificate}", f"--tls-key={key}", "--client-timeout=600", prefix=FEW_FILES)
+    for _ in range(1100):
+        cluster.connect()
+    with httpx.Client(verify=ssl.create_default_context(cafile=certificate), timeout=30, trust_env=False) as client:
+        assert client.post(f"https://127.0.0.1:{cluster.port}{TEXT}", json={"prompt": "a"}).is_success
+    with pytest.raises(httpx.TransportError):
+        cluster.client.get("/health")
+    assert "Traceback" not in cluster.log
 
 
-def test_the_routers_own_errors_are_json(fleet):
-    if replaces_parser_errors():
-        assert read_error(fleet.send(b"no\x01 request\r\n\r\n")) == (400, "invalid_http")
-    large_head = b"GET / HTTP/1.1\r\nHost: localhost\r\nX-Large: " + b"a" * limits.MAX_HEAD_BYTES + b"\r\n\r\n"
-    assert read_error(fleet.send(large_head)) == (431, "headers_too_large")
+def test_a_client_that_does_not_read_costs_only_itself(tmp_path, stack):
+    cluster = Cluster(tmp_path, stack, slots=1)
+    cluster.urls.pop()
+    cluster.replicas[0].engine.scripts["flood"] = [*[b"x" * 150, 0.0] * 100_000, (EOS,)]
+    cluster.replicas[0].engine.max_context = 10**8
+    cluster.start("--client-timeout=2", prefix=FEW_FILES)
+    stalled = cluster.send(prompt="flood", stream=True, max_tokens=10**7).getresponse()
+    assert stalled.status == 200
+    assert cluster.ask() == 0
+    assert cluster.replicas[0].engine.aborted
 
 
-@pytest.mark.slow
-def test_a_stalled_request_gets_the_error_that_a_replica_would_give(fleet):
-    assert read_error(fleet.send(upload_head(4) + b"{")) == (408, "request_timeout")
+def test_300_streams_at_once_all_finish(tmp_path, stack):
+    cluster = Cluster(tmp_path, stack, slots=16)
+    for replica in cluster.replicas:
+        replica.engine.scripts = {f"{number}.": [b"is ", 0.05, b"%d" % number, (EOS,)] for number in range(300)}
+    cluster.start(prefix=FEW_FILES)
 
+    async def read_text(number):
+        reader, writer = await asyncio.open_connection("127.0.0.1", cluster.port)
+        body = json.dumps({"prompt": f"{number}.", "stream": True}).encode()
+        writer.write(upload_head(len(body)).replace(b"1.1", b"1.0") + body)
+        events = [json.loads(line[6:]) for line in (await reader.read()).splitlines() if line.startswith(b"data: {")]
+        writer.close()
+        return "".join(event["choices"][0]["text"] for event in events)
 
-def test_chunked_bodies_keep_their_conversation(fleet):
-    home = fleet.route(*chat("Hi", 0))
-    body = json.dumps(chat("Hi", 1)[1]).encode()
-    with fleet.busy(home):
-        answer = fleet.client.post(CHAT, content=iter([body[:100], body[100:]]))
-    assert int(answer.headers["X-Replica"]) == home
+    async def read_all():
+        return await asyncio.wait_for(asyncio.gather(*map(read_text, range(300))), 300)
 
-
-def test_no_exponent_reaches_the_json_parser(fleet):
-    """A HAProxy without the fix for CVE-2025-11230 would need minutes for each of these, and end itself."""
-    for number in ("1e2000000000", "1.E-2000000000", "-.e-+2000000000", "1e1-2000000000", "1e1e2000000000"):
-        body = f'{{"a": [{", ".join([number] * 100)}], "messages": []}}'.encode()
-        answer = fleet.client.post(CHAT, content=body).raise_for_status()
-        assert fleet.replicas[int(answer.headers["X-Replica"])].received[1] == body
-    # Any HAProxy shows that exponents are dropped: these two openings become one conversation.
-    home = fleet.route(*chat("Is 1e10 large?", 0))
-    with fleet.busy(home):
-        assert fleet.route(*chat("Is 1e20 large?", 1)) == home
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("is_acknowledged", [True, False], ids=["while it waits", "while it is sent"])
-def test_a_request_on_a_host_without_power_moves_or_ends(fleet, is_acknowledged):
-    lost = fleet.start_replica(4, "127.0.0.9")
-    seats = [(0, fleet.urls[0]), (1, f"http://127.0.0.9:{lost.server_port}")]
-    wait_until(lambda: all(seat["is_up"] for seat in control.set_replicas(str(fleet.folder), seats)), 20)
-    lost.status = SILENT
-    with fleet.busy(0):
-        length = 2 if is_acknowledged else 2 * config.BUFFER_BYTES
-        request = fleet.send(upload_head(length) + b"{}".ljust(length * 3 // 4))
-        wait_until(lambda: lost.has_request, 20)
-    fleet.machine.run("ip route add blackhole 127.0.0.9/32 table local")
-    if is_acknowledged:
-        assert request.recv(12).endswith(b" 200")
-    else:
-        request.sendall(b" " * 1000)
-        assert request.recv(12) in (b"", b"HTTP/1.1 502")  # HAProxy may only close a connection in mid-upload
+    assert asyncio.run(read_all()) == [f"is {number}" for number in range(300)]

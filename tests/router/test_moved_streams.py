@@ -1,12 +1,10 @@
-"""The relay in front of real engines on a tiny model. A stand-in for the router chooses replicas, and breaks them."""
+"""The router in front of real engines on a tiny model. One server plays all replicas, and breaks them by a script."""
 
 import asyncio
 import copy
 import gzip
 import json
 import re
-import socket
-import threading
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -16,26 +14,24 @@ from itertools import count
 
 import httpx
 import pytest
-from dspark.app.router.relay import loss_guard
-from dspark.app.router.relay import server as relay_server
-from dspark.app.router.relay.outgoing_request import Relay
 
-from dspark.app.forwarding import exchange
-from dspark.app.options.settings import ModelOptions
+from dspark.app.router import loss_guard
+from dspark.app.router.fleet import Timing
 from dspark.app.serving import standalone
 from dspark.models.text import chat_template
 from dspark_spark.engine.api import EngineUnavailableError
 from dspark_spark.engine.async_engine import EngineBridge
 from dspark_spark.http import EndpointSettings, build_app, completions
 from dspark_spark.requests.defaults import SamplingDefaults
-from dspark_spark.requests.errors import ApiError, unavailable
-from dspark_spark.requests.router_protocol import CAPPED_HEADER, NOTICES_HEADER, WAITING, format_entry
+from dspark_spark.requests.errors import json_response, unavailable
+from dspark_spark.requests.router_protocol import WAITING, format_entry
+from tests.router.fleet import die
+from tests.router.routers import SECRET, router_in_thread
 from tests.spark.http.conftest import serve_in_thread
 from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system
 
-SECRET = "the relay's secret"
 CHAT = "/v1/chat/completions"
 MESSAGES = [{"role": "user", "content": "abc abc abc"}]
 SCHEMA = {
@@ -92,8 +88,8 @@ TEMPLATE = (
 NOW = datetime(2027, 1, 1, 12, 0, 1)
 SMALL_CONTEXT = 128
 UNDRAFTED = PLAIN | {"dspark_speculate": False}
-LOST_BEFORE_ANSWER = ApiError(502, "the replica was lost").response()
-NO_REPLICA = unavailable("busy", "no_replica", 1).response()
+REPLICA_COUNT = 4
+BUSY = unavailable("busy", "server_busy", 1).response()
 
 
 @dataclass
@@ -106,26 +102,22 @@ class Turn:
 
 
 class Rig:
-    """A client, the relay, and the stand-in for the router, which plays one `Turn` for each request."""
+    """A client, the router, and the replicas' server, which plays one `Turn` for each request."""
 
-    def __init__(self, spark, stack, **timeouts):
+    def __init__(self, spark, stack, moves_streams=True, **timeouts):
         self.spark = spark
         self.app = self.build_app()
         self.turns = deque()
         self.request_count = 0
         self.open_count = 0
-        port, _ = stack.enter_context(serve_in_thread(self.route))
+        port, _ = stack.enter_context(serve_in_thread(self.route, router_secret=SECRET))
         self.direct = stack.enter_context(httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60))
-        timeouts = {"max_silence_s": 5, "move_timeout_s": 2, "retry_interval_s": 0.01} | timeouts
-        self.relay = Relay(port, port, SECRET.encode(), **timeouts)
-        server = relay_server.make_server(self.relay)
-        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-        self.client = stack.enter_context(httpx.Client(base_url=url, timeout=60))
-        thread = threading.Thread(target=lambda: asyncio.run(server.serve([listener])), daemon=True)
-        thread.start()
-        stack.callback(thread.join, 10)
-        stack.callback(setattr, server, "should_exit", True)
+        timeouts = {"max_silence_s": 5, "move_timeout_s": 2, "retry_interval_s": 0.01, "no_replica_s": 5} | timeouts
+        self.timing = Timing(report_interval_s=0.01, **timeouts)
+        urls = [f"dspark://127.0.0.1:{port}/{number}" for number in range(REPLICA_COUNT)]
+        router = router_in_thread(urls, EndpointSettings(), timing=self.timing, moves_streams=moves_streams)
+        router_port, _, self.fleet = stack.enter_context(router)
+        self.client = stack.enter_context(httpx.Client(base_url=f"http://127.0.0.1:{router_port}", timeout=60))
 
     def build_app(self, facts=None, bridge=None, **settings):
         bridge = bridge or EngineBridge(self.spark.engine, "tiny", self.spark.facts | (facts or {}))
@@ -135,6 +127,9 @@ class Rig:
         )
 
     async def route(self, scope, receive, send):
+        if scope["path"] == "/ready":
+            await json_response({"engine": {}})(scope, receive, send)
+            return
         self.request_count += 1
         turn = self.turns.popleft() if self.turns else Turn(self.app)
         writes = count()
@@ -152,11 +147,11 @@ class Rig:
             await send(message)
 
         self.open_count += 1
-        answering = asyncio.create_task(turn.app(scope, receive, send_until_fault))
+        answering = asyncio.create_task(turn.app(scope, receive, send if turn.app is die else send_until_fault))
         breaking = asyncio.create_task(has_broken.wait())
         await asyncio.wait((answering, breaking), return_when=asyncio.FIRST_COMPLETED)
         if turn.fault == "freezes":
-            await answering  # until the relay hangs up
+            await answering  # until the router hangs up
         answering.cancel()
         breaking.cancel()
         await asyncio.gather(answering, breaking, return_exceptions=True)
@@ -168,12 +163,12 @@ class Rig:
         return self.client.post(path, json=body | {"stream": True}, **options).raise_for_status()
 
     def read_count(self, series):
-        page = self.client.get("/metrics/relay").raise_for_status().text
+        page = self.fleet.metrics.render().decode()
         return float(re.search(rf"^dspark:router_{re.escape(series)} (\S+)", page, re.MULTILINE)[1])
 
     @contextmanager
     def counting(self, series, growth=1):
-        """Check that the block adds `growth` to a series of the relay."""
+        """Check that the block adds `growth` to a series of the router."""
         before = self.read_count(series)
         yield
         assert self.read_count(series) - before == growth
@@ -227,21 +222,6 @@ def full(rig, small_spark, monkeypatch):
     wait_until(lambda: not replica.scheduler.waiting)
 
 
-def like_release_0_8(app):
-    """Return the app as a replica whose journal has no limits, and that knows no header which is newer."""
-
-    async def call(scope, receive, send):
-        async def send_without_limits(message):
-            if "body" in message:
-                message["body"] = re.sub(rb',"max_tokens":\[[\d,]+\]', b"", message["body"])
-            await send(message)
-
-        scope["headers"] = [(name, value) for name, value in scope["headers"] if name != NOTICES_HEADER]
-        await app(scope, receive, send_without_limits)
-
-    return call
-
-
 @pytest.fixture(autouse=True)
 def only_the_first_replica_has_the_same_time(monkeypatch, rig):
     class Clock(datetime):
@@ -252,7 +232,7 @@ def only_the_first_replica_has_the_same_time(monkeypatch, rig):
     monkeypatch.setattr(completions, "datetime", Clock)
     monkeypatch.setattr(chat_template, "datetime", Clock)
     yield
-    wait_until(lambda: rig.open_count == 0 and rig.relay.budget.used_bytes == 0)
+    wait_until(lambda: rig.open_count == 0 and rig.fleet.journal_budget.used_bytes == 0)
     rig.turns.clear()
 
 
@@ -315,7 +295,7 @@ def test_a_heartbeat_keeps_its_sequence_number(rig):
     assert rig.request_count == 2
 
 
-def test_progress_passes_the_relay_and_is_no_token(rig):
+def test_progress_passes_the_router_and_is_no_token(rig):
     app = rig.build_app(admission_grace_s=1e-6)
     prompt = {"messages": [{"role": "user", "content": "abc " * 400}], "return_progress": True}
     moved = rig.stream(CHAT, PLAIN | prompt | {"cache_salt": "one move"}, Turn(app, 2), Turn(app))
@@ -340,7 +320,7 @@ def test_a_stream_moves_at_most_twice_and_not_twice_without_a_token(rig):
     body = PLAIN | {"dspark_speculate": False}
     dies = Turn(rig.app, 3)
     assert assemble(rig.stream(CHAT, body, dies, dies)) == assemble(rig.stream(CHAT, body))
-    lost_before_answer = Turn(LOST_BEFORE_ANSWER)
+    lost_before_answer = Turn(die)
     for turns in ([dies] * 3, [dies, Turn(rig.app, 0)], [dies, lost_before_answer, Turn(rig.app, 0)]):
         with rig.counting('streams_lost_total{reason="suspected"}'):
             assert read_events(rig.stream(CHAT, body, *turns))[-1]["error"]["code"] == "replica_lost"
@@ -372,16 +352,15 @@ def test_replicas_that_die_before_a_stream_runs_there_do_not_count_against_it(ri
     expected = assemble(rig.stream(CHAT, UNDRAFTED))
     dies = Turn(rig.app, 3)
     limit = loss_guard.MAX_LOSSES_WITHOUT_TOKEN[loss_guard.Loss.WHILE_WAITING]
-    for bystander in (Turn(LOST_BEFORE_ANSWER), Turn(full.die_with_a_queue)):
+    for bystander in (Turn(die), Turn(full.die_with_a_queue)):
         assert assemble(rig.stream(CHAT, UNDRAFTED, dies, *[bystander] * limit, dies, bystander)) == expected
         assert "error" in read_events(rig.stream(CHAT, UNDRAFTED, dies, *[bystander] * 99))[-1]
         assert rig.request_count == limit + 2
 
 
-@pytest.mark.parametrize("wrap", [lambda app: app, like_release_0_8], ids=["today", "0.8.0"])
-def test_the_end_of_a_drain_does_not_count_against_a_stream(rig, wrap):
+def test_the_end_of_a_drain_does_not_count_against_a_stream(rig):
     body = UNDRAFTED | {"max_tokens": 600}
-    drains = [Turn(wrap(rig.app), 0, "fails")] * 4
+    drains = [Turn(rig.app, 0, "fails")] * 4
     with rig.counting('streams_moved_total{cause="handed_back"}', len(drains)):
         assert assemble(rig.stream(CHAT, body, Turn(rig.app, 3), *drains)) == assemble(rig.stream(CHAT, body))
 
@@ -395,10 +374,10 @@ def test_a_draining_replica_hands_its_queue_back_at_once(rig, full):
         assert assemble(answer.result()) == expected
 
 
-@pytest.mark.parametrize("others", ["none is ready", "all are full"])
+@pytest.mark.parametrize("others", ["all are busy", "all are silent"])
 def test_a_draining_replica_serves_its_queue_if_no_other_takes_it(rig, full, others):
     expected = assemble(rig.stream(CHAT, PLAIN))
-    other = Turn(NO_REPLICA if others == "none is ready" else wait_in_the_routers_queue)
+    other = Turn(BUSY if others == "all are busy" else never_answer)
     full.bridge.begin_drain()
     with ThreadPoolExecutor(1) as client, rig.counting('streams_moved_total{cause="handed_back"}', 0):
         rig.request_count = 0
@@ -408,12 +387,12 @@ def test_a_draining_replica_serves_its_queue_if_no_other_takes_it(rig, full, oth
         assert assemble(answer.result()) == expected
 
 
-async def wait_in_the_routers_queue(scope, receive, send):
+async def never_answer(scope, receive, send):
     while (await receive())["type"] != "http.disconnect":
         pass
 
 
-def test_a_wait_in_the_routers_queue_is_no_loss_and_keeps_the_client_alive(rig):
+def test_a_replica_that_is_slow_to_answer_a_moved_stream_is_left_and_the_client_kept_alive(rig):
     async def die_after_headers(scope, receive, send):
         async def send_head_and_origin(message):
             await send(message)
@@ -426,8 +405,8 @@ def test_a_wait_in_the_routers_queue_is_no_loss_and_keeps_the_client_alive(rig):
         await asyncio.wait([answering])
 
     with ExitStack() as stack:
-        hasty = Rig(rig.spark, stack, max_silence_s=0.01, move_timeout_s=5, keepalive_s=0.01)
-        answer = hasty.stream(CHAT, UNDRAFTED, Turn(die_after_headers), *[Turn(wait_in_the_routers_queue)] * 5)
+        hasty = Rig(rig.spark, stack, max_silence_s=0.5, move_timeout_s=5, keepalive_s=0.01)
+        answer = hasty.stream(CHAT, UNDRAFTED, Turn(die_after_headers), *[Turn(never_answer)] * 2)
     assert ": waiting for a replica\n\n" in answer.text
     assert '"finish_reason":"length"' in answer.text
 
@@ -442,9 +421,8 @@ def test_a_moved_stream_passes_a_replica_whose_engine_has_stopped(rig):
     assert assemble(rig.stream(CHAT, PLAIN, Turn(rig.app, 2), *[busy] * 9)) == assemble(rig.stream(CHAT, PLAIN))
 
 
-@pytest.mark.parametrize("wrap", [lambda app: app, like_release_0_8], ids=["today", "0.8.0"])
-def test_a_shorter_context_never_ends_an_answer_silently(rig, small_spark, wrap):
-    first = Turn(wrap(rig.app), 2)
+def test_a_shorter_context_never_ends_an_answer_silently(rig, small_spark):
+    first = Turn(rig.app, 2)
     small = Turn(rig.build_app(bridge=EngineBridge(small_spark.engine, "tiny", small_spark.facts)))
     long = UNDRAFTED | {"max_tokens": 2 * SMALL_CONTEXT, "n": 2}
     unlimited = {name: value for name, value in UNDRAFTED.items() if name != "max_tokens"}
@@ -457,7 +435,7 @@ def test_a_shorter_context_never_ends_an_answer_silently(rig, small_spark, wrap)
     assert assemble(rig.stream(CHAT, UNDRAFTED, first, *[small] * 9)) == assemble(rig.stream(CHAT, UNDRAFTED))
 
     capped = UNDRAFTED | {"max_tokens": 9999}
-    moved = rig.stream(CHAT, capped, Turn(wrap(small.app), 2), *[small] * 9)
+    moved = rig.stream(CHAT, capped, Turn(small.app, 2), *[small] * 9)
     assert assemble(moved) == assemble(rig.stream(CHAT, capped, small))
 
 
@@ -470,32 +448,11 @@ def test_a_moved_stream_keeps_the_limit_that_it_was_granted(rig, small_spark):
         assert assemble(rig.stream(CHAT, body, Turn(small, 2), Turn(other))) == expected
 
 
-def test_a_stream_leaves_out_a_replica_of_0_8_that_grants_fewer_tokens(rig):
-    async def grant_fewer(scope, receive, send):
-        async def send_with_cap(message):
-            if "headers" in message:
-                message["headers"] = [*message["headers"], (CAPPED_HEADER, b"9")]
-            await send(message)
-
-        await rig.app(scope, receive, send_with_cap)
-
-    rig.stream(CHAT, PLAIN, Turn(rig.app, 2), Turn(grant_fewer))
-    assert rig.request_count == 3
-
-
-def test_a_client_that_has_stalled_must_pass_its_limits_again(rig, monkeypatch):
-    monkeypatch.setattr(exchange, "_PIECE_BYTES", 256)  # so each frame fills the relay's buffer
-    limited = rig.build_app(requests_per_minute=1)
-    body = UNDRAFTED | {"logprobs": True, "top_logprobs": 20}
-    assert "error" not in read_events(rig.stream(CHAT, body, Turn(rig.app, 2), Turn(limited)))[-1]
-    with rig.counting('streams_lost_total{reason="slow_client"}'):
-        assert "error" in read_events(rig.stream(CHAT, body, Turn(rig.app, 2), *[Turn(limited)] * 9999))[-1]
-
-
-def test_the_relay_takes_a_request_without_a_host_header(rig):
-    with socket.create_connection(("127.0.0.1", rig.client.base_url.port), timeout=60) as connection:
-        connection.sendall(b"GET /health HTTP/1.1\r\n\r\n")
-        assert connection.recv(100).startswith(b"HTTP/1.1 200")
+def test_without_moves_a_stream_ends_with_an_error(rig):
+    with ExitStack() as stack:
+        plain = Rig(rig.spark, stack, moves_streams=False)
+        assert read_events(plain.stream(CHAT, UNDRAFTED, Turn(rig.app, 2)))[-1]["error"]["code"] == "replica_lost"
+        assert plain.request_count == 1
 
 
 def test_repeated_headers_pass_unchanged_in_both_directions(rig):
@@ -517,7 +474,7 @@ def test_repeated_headers_pass_unchanged_in_both_directions(rig):
 
 
 def test_a_stream_waits_for_a_replica_that_has_room(rig):
-    busy = Turn(NO_REPLICA)
+    busy = Turn(BUSY)
     assert assemble(rig.stream(CHAT, PLAIN, Turn(rig.app, 2), *[busy] * 9)) == assemble(rig.stream(CHAT, PLAIN))
     assert "error" in read_events(rig.stream(CHAT, PLAIN, Turn(rig.app, 2), *[busy] * 1000))[-1]
 
@@ -539,14 +496,14 @@ def test_a_stream_stays_with_a_silent_replica_if_the_others_die(rig):
 
         async def send_late(message):
             if next(writes) == 3:
-                await asyncio.sleep(4 * hasty.relay.max_silence_s)
+                await asyncio.sleep(4 * hasty.timing.max_silence_s)
             await send(message)
 
         await hasty.app(scope, receive, send_late)
 
     with ExitStack() as stack:
         hasty = Rig(rig.spark, stack, max_silence_s=0.5)
-        answer = hasty.stream(CHAT, PLAIN, Turn(pause_and_finish), *[Turn(LOST_BEFORE_ANSWER)] * 99)
+        answer = hasty.stream(CHAT, PLAIN, Turn(pause_and_finish), *[Turn(die)] * 99)
         assert hasty.request_count == 2 + loss_guard.MAX_LOSSES_WITHOUT_TOKEN[loss_guard.Loss.WHILE_WAITING]
     assert "error" not in read_events(answer)[-1]
 

@@ -1,4 +1,4 @@
-"""Streams across lost replicas and a lost relay, with the real router, a real model and the makers' own clients."""
+"""Streams across lost replicas, with the real router, a real model and the makers' own clients."""
 
 import json
 from contextlib import ExitStack
@@ -7,11 +7,8 @@ import anthropic
 import openai
 import pytest
 
-from tests.launcher.conftest import PATIENCE_S, gone
-from tests.router.real_replicas import RealReplicas, find_relay
+from tests.router.real_replicas import RealReplicas
 from tests.router.routers import private_network
-from tests.router.traffic import APIS, stream_chat
-from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +22,7 @@ def cluster(tmp_path_factory):
     with ExitStack() as stack:
         stack.enter_context(private_network())
         cluster = RealReplicas(tmp_path_factory.mktemp("real"), stack, ["embedded", "--drafter", "ngram"])
-        cluster.url, cluster.router = cluster.start_router()
+        cluster.url, _ = cluster.start_router()
         yield cluster
 
 
@@ -89,15 +86,3 @@ def test_a_client_completes_a_tool_call_across_a_killed_replica(cluster, call_to
     assert len(expected["numbers"]) == 30
     assert cluster.count_moves() == moves_before + 1
     cluster.start_replica(*killed)
-
-
-def test_a_dead_relay_is_bypassed_and_replaced_and_ends_with_its_router(cluster):
-    cluster.await_both()
-    relay = find_relay(cluster.router)
-    relay.kill()
-    assert all(stream_chat(cluster.client, cluster.url, api, MESSAGES, 4).is_complete for api in APIS)
-    wait_until(lambda: find_relay(cluster.router) not in (None, relay), PATIENCE_S)
-    descendants = cluster.router.children(recursive=True)
-    cluster.router.kill()
-    wait_until(lambda: gone(descendants), 30)
-    assert not list((cluster.folder / "router").glob("relay-*"))

@@ -1,188 +1,157 @@
-"""The routing policy, with the real HAProxy in front of mock replicas that answer with their number."""
+"""Requests through the router's process: its queue, its keys, its resends and its metrics."""
 
 import json
-import stat
-import sys
-from collections import Counter
-from contextlib import ExitStack
+import socket
+import threading
+from contextlib import suppress
 
 import httpx
 import pytest
 
-from dspark.app.router import config, program
-from dspark.errors import UserError
-from tests.launcher.conftest import PATIENCE_S
-from tests.router.fleet import CHAT, SYSTEM, Fleet, chat, turns
-from tests.router.routers import free_port, running_router
+from dspark_spark.requests.errors import unavailable
+from dspark_spark.requests.router_protocol import SECRET_VARIABLE
+from tests.router.fleet import CHAT, TEXT, Cluster, die
+from tests.router.routers import SECRET, free_port
 from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system
 
-
-@pytest.fixture
-def fleet(tmp_path):
-    folder = tmp_path / ("longer than a socket's address " * 4)
-    folder.mkdir()
-    with ExitStack() as stack:
-        yield Fleet(folder, stack)
+KEYS = {name: {"authorization": f"Bearer {name}-key"} for name in ("alice", "bob")}
 
 
-def anthropic_agent(question, turn):
-    """The cache marker moves to the newest message, and the first part is the same in every conversation."""
-    marker = {} if turn else {"cache_control": {"type": "ephemeral"}}
-    parts = [{"type": "text", "text": "<reminder/>"}, {"type": "text", "text": question} | marker]
-    return "/v1/messages?beta=true", {"system": SYSTEM["content"], "messages": turns(parts, turn)}
+def test_every_kind_of_request_waits_in_one_queue_and_an_invalid_one_does_not(cluster):
+    cluster.start()
+    held = cluster.hold(4)
+    messages = [{"role": "user", "content": "a"}]
+    waiting = [
+        cluster.send(prompt="a"),
+        cluster.send(prompt="a", priority=3),
+        cluster.send(prompt="a", user="x" * 2_000_000),
+        cluster.send("/v1/messages", messages=messages, max_tokens=5),
+    ]
+    stream = cluster.send(CHAT, messages=messages, stream=True, max_tokens=9999).getresponse()
+    assert (stream.status, stream.readline()) == (200, b": waiting for a replica\n")
+    assert stream.headers["x-dspark-max-tokens"]
+    assert stream.headers["x-request-id"]
+    too_long = cluster.client.post(TEXT, json={"prompt": "a" * 999, "stream": True})
+    assert (too_long.status_code, too_long.json()["error"]["code"]) == (400, "context_length_exceeded")
+    overflow = cluster.client.post("/v1/responses", json={"input": "a" * 999, "stream": True})
+    assert "response.failed" in overflow.text
+    assert cluster.client.post("/tokenize", json={"prompt": "a"}).is_success
+    wait_until(lambda: cluster.status["waiting_requests"] == 5)
+    assert [len(replica.engine.requests) for replica in cluster.replicas] == [2, 2]
+
+    cluster.send(prompt="a").close()
+    cluster.released.set()
+    assert all(connection.getresponse().status == 200 for connection in waiting)
+    assert all(answer.read().endswith(b"[DONE]\n\n") for answer in (stream, *held))
+    wait_until(lambda: not any(seat["open_requests"] for seat in cluster.status["seats"]))
 
 
-def responses(question, turn):
-    return "/v1/responses", {"instructions": SYSTEM["content"], "input": turns(question, turn) if turn else question}
+def test_a_conversation_stays_until_its_replica_is_withdrawn_which_finishes_its_streams(cluster):
+    cluster.start()
+    session = {"x-session-id": "1"}
+    (held,) = cluster.hold(headers=session)
+    assert [cluster.ask(), cluster.ask(headers=session)] == [1, 0]
+    assert cluster.use(1)["seats"][0] == {"seat": 0, "is_up": False, "open_requests": 1}
+    assert cluster.ask(headers=session) == 1
+    cluster.released.set()
+    assert held.read().endswith(b"[DONE]\n\n")
+    wait_until(lambda: len(cluster.status["seats"]) == 1)
+
+    cluster.use()
+    refusal = cluster.client.post(TEXT, json={"prompt": "a", "stream": True})
+    assert (refusal.status_code, refusal.json()["error"]["code"]) == (503, "no_replica")
 
 
-def responses_agent(question, turn):
-    calls = [{"type": "function_call", "name": "ls"}, {"type": "function_call_output", "output": "a"}]
-    opening = [SYSTEM, *turns("<environment/>", 0), *turns([{"type": "input_text", "text": question}], 0)]
-    return "/v1/responses", {"input": [*opening, *calls * turn]}
+def test_a_request_without_an_answer_is_sent_again_but_ends_only_two_replicas(cluster):
+    cluster.start()
+    first, second = cluster.replicas
+    for fault in (die, unavailable("busy", "server_busy", 1).response()):
+        first.fault = fault
+        wait_until(lambda: all(seat["is_up"] for seat in cluster.status["seats"]))
+        assert cluster.ask() == 1
+    assert (len(first.posts), len(second.posts)) == (2, 2)
+    first.fault = second.fault = die
+    lost = cluster.client.post(TEXT, json={"prompt": "a"})
+    assert (lost.status_code, lost.json()["error"]["code"]) == (502, "replica_lost")
+    assert (len(first.posts), len(second.posts)) == (3, 3)
 
 
-def large_image(question, turn):
-    image = {"type": "image_url", "image_url": {"url": question + "A" * config.BUFFER_BYTES}}
-    return chat([image, {"type": "text", "text": "What is this?"}], turn)
+def test_keys_and_limits_hold_at_the_router_and_replicas_get_the_cache_scope(tmp_path, stack):
+    keys = tmp_path / "keys"
+    keys.touch(0o600)
+    keys.write_text("alice-key\nbob-key\n")
+    cluster = Cluster(tmp_path, stack, slots=8, api_key_file=keys, max_requests_per_key=1)
+    cluster.start(f"--api-key-file={keys}", "--max-requests-per-key=3")
+    unsent_body = cluster.connect(b"POST /v1/completions HTTP/1.1\r\ncontent-length: 999\r\n\r\n")
+    assert unsent_body.recv(12) == b"HTTP/1.1 401"
+    assert cluster.client.get("/metrics").status_code == 401
+    assert [answer.status for answer in cluster.hold(4, headers=KEYS["alice"])] == [200, 200, 200, 429]
+    cluster.ask(headers=KEYS["bob"] | {"x-forwarded-for": "192.0.2.1", "x-dspark-relay-check": "1"})
+    requests = [request for replica in cluster.replicas for request in replica.engine.requests]
+    assert len(requests) == 4
+    assert len({request.cache_salt for request in requests}) == 2
+    direct = f"http://127.0.0.1:{cluster.replicas[0].port}{TEXT}"
+    assert cluster.client.post(direct, json={"prompt": "a"}).status_code == 401
 
 
-def after_many_tools(question, turn):
-    tools = [{"name": f"tool{number}", "description": "It does a thing. " * 60} for number in range(150)]
-    return CHAT, {"tools": tools} | chat(question, turn)[1]
+def test_metrics_cover_all_replicas_and_the_log_has_no_secret(cluster):
+    metrics_port = free_port()
+    cluster.start(f"--metrics-port={metrics_port}", "--access-log")
+    cluster.client.post(f"{TEXT}?key=hush", json={"prompt": "hush"}, headers={"authorization": "hush"})
+    page = cluster.client.get("/metrics").text
+    assert 'dspark:generation_tokens_total{replica="0"} 2.0' in page
+    assert 'dspark:generation_tokens_total{replica="1"} 0.0' in page
+    assert "dspark:generation_tokens_total 2.0" in cluster.client.get("/metrics?replica=0").text
+    assert cluster.client.get("/metrics?replica=2").status_code == 404
+    own_page = cluster.client.get(f"http://127.0.0.1:{metrics_port}/metrics").text
+    assert "dspark:router_replicas_ready 2.0" in page
+    assert 'dspark:router_responses_total{code="4xx"} 1.0' in own_page
+    assert "generation_tokens" not in own_page
+    assert cluster.client.get(f"http://127.0.0.1:{metrics_port}/v1/models").status_code == 404
+    wait_until(lambda: 'path="/v1/completions" replica=0 status=200' in cluster.log)
+    assert "hush" not in cluster.log
 
 
-def route_beside(fleet, busy_number, *request):
-    with fleet.busy(busy_number):
-        number = fleet.route(*request)
-    wait_until(lambda: not any(seat["open_requests"] for seat in fleet.use(0, 1)), 20)
-    return number
+def record_traffic(stack, port):
+    """Start a forwarder to a loopback port. Return its own port, and the bytes that it has passed on."""
+    listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    recorded = bytearray()
+
+    def copy(source, sink):
+        with suppress(OSError), source:
+            while data := source.recv(1 << 16):
+                recorded.extend(data)
+                sink.sendall(data)
+
+    def accept():
+        with suppress(OSError):
+            while True:
+                ends = listener.accept()[0], socket.create_connection(("127.0.0.1", port))
+                for source, sink in (ends, ends[::-1]):
+                    threading.Thread(target=copy, args=(source, sink), daemon=True).start()
+
+    threading.Thread(target=accept, daemon=True).start()
+    return listener.getsockname()[1], recorded
 
 
-@pytest.mark.expensive_except("kinds0")
-@pytest.mark.parametrize(
-    "kinds", [(chat, anthropic_agent, responses, responses_agent), (large_image, after_many_tools)]
-)
-def test_conversations_begin_on_the_idle_replica_and_stay_there(fleet, kinds):
-    for request in kinds:
-        questions = [f'{request.__name__} {number}: is "é" 😀 or 字/C:\\users?\n' for number in range(2)]
-        for turn in range(3):
-            for home, question in enumerate(questions):
-                busy_number = home if turn else 1 - home
-                assert route_beside(fleet, busy_number, *request(question, turn)) == home, (request.__name__, turn)
+@pytest.mark.parametrize("scheme", ["dspark", "http"])
+def test_a_forwarder_sees_no_prompt_or_key_unless_the_replica_is_foreign(cluster, scheme):
+    port, recorded = record_traffic(cluster.stack, cluster.replicas[0].port)
+    cluster.urls = [f"{scheme}://127.0.0.1:{port}"]
+    cluster.start()
+    answer = cluster.client.post(TEXT, json={"prompt": "a private prompt", "stream": True}, headers=KEYS["alice"])
+    assert answer.text.endswith("[DONE]\n\n")
+    for text in (b"a private prompt", b"alice-key", b"[DONE]"):
+        assert (text in recorded) == (scheme == "http")
+    assert SECRET.encode() not in recorded
 
 
-def test_equal_openings_of_different_keys_are_different_conversations(fleet):
-    homes = [({"Authorization": "Bearer a"}, 0), ({"Authorization": "Bearer b"}, 1), ({"x-api-key": "c"}, 0)]
-    for key, home in homes:
-        assert route_beside(fleet, 1 - home, *chat("Hi", 0), key) == home
-    for key, home in homes:
-        assert route_beside(fleet, home, *chat("Hi", 1), key) == home
-
-
-def test_a_session_header_keeps_plain_completions_together(fleet):
-    request = ("/v1/completions", {"prompt": "a"})
-    assert [route_beside(fleet, busy, *request) for busy in (0, 1)] == [1, 0]
-    assert [route_beside(fleet, busy, *request, {"X-Session-Id": "mine"}) for busy in (0, 1)] == [1, 1]
-
-
-@pytest.mark.parametrize(("turn", "max_share"), [(0, 10), (1, 14)], ids=["first turns", "few-shot examples"])
-def test_equal_requests_do_not_pile_up_on_one_replica(fleet, turn, max_share):
-    _, body = chat("The same.", turn)
-    shares = Counter(fleet.hold(body).headers["X-Replica"] for _ in range(20))
-    assert max(shares.values()) <= max_share
-
-
-def test_a_replica_that_leaves_finishes_its_streams_and_gets_no_later_turn(fleet):
-    stream = fleet.hold(chat("Hi", 0)[1])
-    leaving = int(stream.headers["X-Replica"])
-    wait_until(lambda: fleet.use(2)[-1]["is_up"], PATIENCE_S)
-    assert fleet.use(2)[0] == {"seat": leaving, "is_up": False, "open_requests": 1}
-    assert fleet.route(*chat("Hi", 1)) == 2
-    fleet.released.set()
-    assert stream.read() == b"ok"
-
-
-@pytest.mark.parametrize("fault", ["refuses", "dies", "is busy"])
-def test_a_request_without_a_byte_of_its_answer_moves_to_another_replica(fleet, fault):
-    faulty = fleet.replicas[fleet.route(*chat("Hi", 0))]
-    faulty.status = 503 if fault == "is busy" else None
-    if fault == "refuses":
-        faulty.shutdown()
-        faulty.server_close()
-    assert fleet.route(*chat("Hi", 1)) == 1 - faulty.number
-
-
-def test_a_deadly_request_ends_only_two_replicas(fleet):
-    fleet.use_all()
-    for replica in fleet.replicas:
-        replica.status = None
-    answer = httpx.post(fleet.url + CHAT, json=chat("Hi", 1)[1], trust_env=False)
-    assert (answer.status_code, answer.json()["error"]["code"]) == (502, "replica_lost")
-    assert sum(replica.posts for replica in fleet.replicas) == 2
-
-
-def test_refused_connections_do_not_use_up_the_one_resend(fleet):
-    fleet.use_all()
-    fleet.replicas[0].status = None
-    with fleet.busy(3):
-        for replica in fleet.replicas[1:3]:
-            replica.shutdown()
-            replica.server_close()
-        assert fleet.route(*chat("Hi", 0)) == 3
-
-
-def test_without_a_replica_the_error_is_json(fleet):
-    fleet.use()
-    answer = fleet.client.post(CHAT, json={})
-    assert answer.status_code == 503
-    assert answer.json()["error"]["code"] == "no_replica"
-
-
-def test_metrics_come_from_the_named_replica_or_not_at_all(fleet):
-    assert [fleet.client.get(f"/metrics?replica={seat}").headers["X-Replica"] for seat in "1100"] == list("1100")
-    assert {fleet.client.get(path).status_code for path in ("/metrics", "/metrics?replica=2")} == {404}
-
-
-def test_bodies_and_keys_arrive_unchanged_and_a_client_cannot_choose_its_address(fleet):
-    fleet.use(0)
-    fleet.machine.run("ip address add 10.77.0.9/32 dev lo")
-    remote = fleet.stack.enter_context(httpx.Client(transport=httpx.HTTPTransport(local_address="10.77.0.9")))
-    sent_headers = {
-        "x-api-key": "k",
-        "X-Forwarded-For": "192.0.2.1",
-        "Host": f"rebound.test:{httpx.URL(fleet.url).port}",
-    }
-    for client, address in ((fleet.client, None), (remote, ["10.77.0.9"])):
-        for body in (json.dumps({"cache_salt": "s", "messages": [7]}).encode(), b'{"messages": [\xff', b"[" * 9999):
-            client.post(fleet.url + CHAT, content=body, headers=sent_headers).raise_for_status()
-            headers, received_body = fleet.replicas[0].received
-            assert received_body == body
-            assert headers["x-api-key"] == "k"
-            assert headers.get_all("X-Forwarded-For") == address
-
-
-def test_only_its_owner_can_control_the_router(fleet):
-    assert stat.S_IMODE((fleet.folder / config.CONTROL_SOCKET).stat().st_mode) == 0o600
-    listeners = fleet.machine.run("ss --listening --tcp --udp --processes").splitlines()
-    assert len([line for line in listeners if "haproxy" in line]) == 1
-
-
-@pytest.mark.parametrize("banner", [None, "HA-Proxy version 2.2.9"])
-def test_a_missing_or_old_router_is_named_with_its_remedy(tmp_path, monkeypatch, banner):
-    monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setattr(program, "_SYSTEM_FOLDERS", ())
-    if banner:
-        (tmp_path / "haproxy").write_text(f"#!/bin/sh\necho {banner}\n")
-        (tmp_path / "haproxy").chmod(0o755)
-    with pytest.raises(UserError, match="apt install haproxy"):
-        program.find()
-
-
-def test_a_router_on_every_ipv6_address_takes_no_ipv4_client(fleet, tmp_path):
-    port = free_port()
-    command = [sys.executable, "-m", *program.arguments(str(tmp_path), "::", port, {0: fleet.urls[0]})]
-    with running_router(command, port, host="[::1]"), pytest.raises(httpx.ConnectError):
-        fleet.client.get(f"http://127.0.0.1:{port}/health")
+def test_a_replica_with_another_secret_gets_nothing_and_the_log_says_why(cluster):
+    cluster.start(**{SECRET_VARIABLE: "another secret"})
+    assert cluster.client.post(TEXT, json={"prompt": "a"}).status_code == 503
+    wait_until(lambda: f"it has another {SECRET_VARIABLE}" in cluster.log)
+    assert not any(replica.posts for replica in cluster.replicas)
+    direct = f"http://127.0.0.1:{cluster.replicas[0].port}{TEXT}"
+    assert json.loads(httpx.post(direct, json={"prompt": "a"}, trust_env=False).text)["choices"]

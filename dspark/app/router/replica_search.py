@@ -50,7 +50,8 @@ class Attempt:
 
     async def send(self, request: OutgoingRequest) -> None:
         """Send the request with any journal to the replica that it has got, and wait for an answer. Raises OSError."""
-        assert self._ticket is not None and self._ticket.replica is not None
+        assert self._ticket is not None
+        assert self._ticket.replica is not None
         self.replica = self._ticket.replica
         link = self.placement.result()
         journal = bytes(request.journal.lines)

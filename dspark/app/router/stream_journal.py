@@ -13,7 +13,7 @@ from dspark_spark.requests import router_protocol
 
 BUDGET_BYTES = 256 << 20
 SMALL_STREAM_BYTES = 1 << 20
-"""The size above which a stream may use only half of the budget, so that a few long journals leave room for the rest."""
+"""The size above which a stream may use only half of the budget, so that a few long ones leave room for the rest."""
 
 _ENTRY = re.compile(rb"^:(.*)\n", re.MULTILINE)
 

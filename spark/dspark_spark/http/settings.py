@@ -66,7 +66,7 @@ class EndpointSettings:
     is_loopback: bool = True
     """Whether the server listens only on a loopback address."""
     router_secret: str | None = field(default=None, repr=False)
-    """The secret by which a replica recognises its router, which has applied the callers' limits and gets the journals of streams."""
+    """The secret by which a replica recognises its router, which applies the callers' limits and keeps journals."""
     allowed_host: Sequence[str] | None = None
     allowed_origins: Sequence[str] | None = None
     max_requests: int = 1024

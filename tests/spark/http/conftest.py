@@ -166,10 +166,12 @@ def open_client(url: str) -> httpx.Client:
 
 
 @contextmanager
-def serve_in_thread(app, limits=None) -> Iterator[tuple[int, EndpointServer]]:
+def serve_in_thread(app, limits=None, router_secret=None) -> Iterator[tuple[int, EndpointServer]]:
     """Serve `app` on 127.0.0.1 during the block, and yield the port and the server."""
     ports: queue.Queue[int] = queue.Queue()
-    server = make_server(app, "127.0.0.1", 0, on_listening=ports.put, drain_s=2, limits=limits)
+    server = make_server(
+        app, "127.0.0.1", 0, on_listening=ports.put, drain_s=2, limits=limits, router_secret=router_secret
+    )
     thread = threading.Thread(target=server.run, daemon=True)
     thread.start()
     try:

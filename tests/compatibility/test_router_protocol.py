@@ -1,4 +1,4 @@
-"""The bytes that the relay and the replicas of the last release exchange. In a rollout, both meet those of today.
+"""The bytes that the router and the replicas of the last release exchange. In a rollout, both meet those of today.
 
 The values are written out, because tests that import them would follow any change.
 """
@@ -48,19 +48,18 @@ FULL_ENTRY = (
 
 def test_the_headers_stay():
     assert router_protocol.SECRET_HEADER == b"x-dspark-relay"
-    assert router_protocol.NO_SECRET == b"-"
     assert router_protocol.JOURNAL_HEADER == b"x-dspark-relay-journal"
     assert router_protocol.JOURNAL_BYTES_HEADER == b"x-dspark-relay-journal-bytes"
 
 
-def test_the_entries_that_the_relay_reads_stay():
+def test_the_entries_that_the_router_reads_stay():
     assert router_protocol.format_entry(router_protocol.PING) == b":\n"
     assert router_protocol.format_entry(router_protocol.END) == b":end\n"
     assert router_protocol.format_entry(router_protocol.FAILURE) == b":failure\n"
     assert router_protocol.DELTA_PREFIX == b"["
 
 
-def test_a_replica_pings_as_often_as_a_released_relay_expects():
+def test_a_replica_pings_as_often_as_a_released_router_expects():
     assert router_protocol.PING_INTERVAL_S <= 2
 
 
