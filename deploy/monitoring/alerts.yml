@@ -78,34 +78,28 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The router at {{ $labels.instance }} does not answer. See dspark logs router."
-      - alert: DsparkRelayDown
-        expr: up{job="dspark-relay"} == 0 unless on (instance) up{job="dspark-router"} == 0
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: "Streams behind {{ $labels.instance }} cannot move, because its relay is down. See dspark logs router."
       - alert: DsparkNoReplica
-        expr: haproxy_backend_active_servers{job="dspark-router", proxy="replicas"} == 0
+        expr: dspark:router_replicas_ready == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "The router at {{ $labels.instance }} has no replica that is ready. Run dspark status."
       - alert: DsparkRouterErrors
         expr: >-
-          sum by (job, instance) (rate(haproxy_frontend_http_responses_total{job="dspark-router", proxy="endpoint", code="5xx"}[5m]))
-          > 0.01 * sum by (job, instance) (rate(haproxy_frontend_http_responses_total{job="dspark-router", proxy="endpoint"}[5m]))
+          sum by (job, instance) (rate(dspark:router_responses_total{code="5xx"}[5m]))
+          > 0.01 * sum by (job, instance) (rate(dspark:router_responses_total[5m]))
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "The router at {{ $labels.instance }} answers over 1 % of its requests with a 5xx status. Run dspark status."
       - alert: DsparkRouterQueue
-        expr: haproxy_backend_current_queue{job="dspark-router", proxy="slots"} > 0
+        expr: dspark:router_requests_waiting > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "The router at {{ $labels.instance }} has had a queue for 10 minutes. Add replicas or slots."
       - alert: DsparkStreamsLost
-        expr: increase(dspark:router_streams_lost_total{reason!="slow_client"}[15m]) > 0
+        expr: increase(dspark:router_streams_lost_total[15m]) > 0
         labels: {severity: critical}
         annotations:
           summary: "A stream behind {{ $labels.instance }} was lost with its replica ({{ $labels.reason }}). See dspark logs router."

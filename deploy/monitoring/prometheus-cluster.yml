@@ -21,7 +21,3 @@ scrape_configs:
     http_sd_configs: *roles
     relabel_configs:
       - {action: keep, source_labels: [role], regex: router}
-  - job_name: dspark-relay
-    http_sd_configs: *roles
-    relabel_configs:
-      - {action: keep, source_labels: [role], regex: relay}

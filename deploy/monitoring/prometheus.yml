@@ -8,9 +8,7 @@ scrape_configs:
     # authorization: {credentials_file: /etc/prometheus/dspark.key}
     static_configs:
       - targets: ["127.0.0.1:8000"]
-      # With --data-parallel-size, that port is a router's. Replace the line above by one such entry for each replica:
-      # - targets: ["127.0.0.1:8000"]
-      #   labels: {__param_replica: "0", instance: replica-0}
+      # With --data-parallel-size, that port has the router's series, and those of all replicas with the label `replica`.
   - job_name: dspark-worker
     static_configs:
       - targets: ["127.0.0.1:7778"]

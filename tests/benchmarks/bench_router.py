@@ -1,10 +1,12 @@
-"""Measures what the relay saves and what it costs: `python -m tests.benchmarks.bench_relay [PART ...]`.
+"""Measures what the router saves and what it costs: `python -m tests.benchmarks.bench_router [PART ...]`.
 
 Each part runs real processes behind the real router in private network namespaces, and prints its rows of the table.
 
 - `losses` kills, freezes and cuts off replicas under load. It fails if a stream fails, is cut or is altered.
-- `cost` times a router with the relay against one without, in front of the same replicas. It needs an idle machine.
-- `capacity` sends streams of mock replicas through one relay, and reads that process's CPU time.
+- `delay` times the first token with the router and without. With `--before`, it also times that installation's router.
+- `capacity` sends streams of a mock replica through one router, and reads that process's CPU time.
+
+The last two need an idle machine.
 """
 
 import argparse
@@ -14,19 +16,21 @@ import random
 import statistics
 import tempfile
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import uvloop
 
 from dspark import system
-from dspark_spark.requests.router_protocol import END, JOURNAL_HEADER, format_entry
+from dspark_proto.transports.secret_keys import tls_context
+from dspark_spark.requests.router_protocol import END, JOURNAL_HEADER, TLS_ANSWER, format_entry
+from tests.benchmarks import earlier_router
 from tests.launcher.conftest import PATIENCE_S
-from tests.router.real_replicas import RealReplicas, find_relay
-from tests.router.routers import chosen_haproxy
-from tests.router.scenario import STREAMS, TOPICS, report, time_first_token, user_message
+from tests.router.real_replicas import RealReplicas
+from tests.router.routers import SECRET, router_command
+from tests.router.scenario import TOPICS, report, time_first_token, user_message
 from tests.router.traffic import APIS, repeating, stream_chat
 from tests.support.processes import wait_until
 
@@ -113,50 +117,32 @@ def disturb(cluster, number, fault):
     return fault_at
 
 
-def cost(cluster, options, rng):
-    urls = {has_relay: cluster.start_router(f"router-{has_relay}", has_relay)[0] for has_relay in (True, False)}
-    for replica, core in zip(cluster.replicas.values(), sorted(os.sched_getaffinity(0)), strict=False):
-        for thread in replica.threads():
-            os.sched_setaffinity(thread.id, {core})
-
-    def time_streams(url, chats):
-        began = time.monotonic()
-        with ThreadPoolExecutor(STREAMS) as clients:
-            outcomes = list(clients.map(lambda chat: stream_chat(cluster.client, url, APIS[0], chat, 32), chats))
-        assert all(outcome.is_complete for outcome in outcomes)
-        return time.monotonic() - began
-
-    ratios = []
-    for _ in range(options.rounds + 1):
-        topics = rng.choices(TOPICS, k=STREAMS)
-        seconds = {}
-        for has_relay in rng.sample(list(urls), 2):  # the numbers keep the prompts out of the prefix cache
-            chats = [[user_message(f"{rng.randrange(100, 1000)} facts on {topic}?")] for topic in topics]
-            seconds[has_relay] = time_streams(urls[has_relay], chats)
-        ratios.append(seconds[False] / seconds[True])
-    report(f"throughput at {STREAMS} streams with the relay, over without", describe_mean(ratios[1:]))
-
-    urls = {one: cluster.start_router(f"single-{one}", one, cluster.urls[:1])[0] for one in (True, False)}
-    added_ms = []
-    for _ in range(200):
-        seconds = {one: time_first_token(cluster.client, urls[one]) for one in rng.sample(list(urls), 2)}
-        added_ms.append(1000 * (seconds[True] - seconds[False]))
-    low, median, high = statistics.quantiles(added_ms)
-    report("TTFT that the relay adds, ms", f"{median:.2f} (quartiles {low:.2f} and {high:.2f})")
+def delay(cluster, options, rng):
+    urls = {"no": cluster.urls[0], "this": cluster.start_router("single", cluster.routed_urls[:1])[0]}
+    if options.before:
+        command = earlier_router.command_of(options.before)
+        urls["the other"] = cluster.start_router("before", cluster.routed_urls[:1], command)[0]
+    rounds = [
+        {arm: time_first_token(cluster.client, urls[arm]) for arm in rng.sample(list(urls), len(urls))}
+        for _ in range(options.rounds)
+    ]
+    for arm in list(urls)[1:]:
+        low, median, high = statistics.quantiles(1000 * (seconds[arm] - seconds["no"]) for seconds in rounds)
+        report(f"TTFT that {arm} router adds, ms", f"{median:.2f} (quartiles {low:.2f} and {high:.2f})")
 
 
-def describe_mean(values):
-    return f"{statistics.mean(values):.3f} ± {statistics.stdev(values) / len(values) ** 0.5:.3f}"
-
-
-async def answer_as_mock(reader, writer):
+async def answer_as_mock(tls, reader, writer):
     with suppress(OSError, asyncio.IncompleteReadError):
-        is_stream = (await reader.readuntil(b"\r\n\r\n")).startswith(b"POST")
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(TLS_ANSWER)
+        await writer.start_tls(tls)
+        while (await reader.readuntil(b"\r\n\r\n")).startswith(b"GET"):
+            writer.write(b'HTTP/1.1 200 OK\r\ncontent-length: 13\r\n\r\n{"engine":{}}')
         head = b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-type: text/event-stream\r\n%s: 1\r\n" % JOURNAL_HEADER
         writer.write(head + b"transfer-encoding: chunked\r\n\r\n")
         began = time.monotonic()
         record = MOCK_FRAME + format_entry(b'[0," word",[1234],[false]]')
-        for count in range(MOCK_S * MOCK_TOKENS_PER_S if is_stream else 0):
+        for count in range(MOCK_S * MOCK_TOKENS_PER_S):
             await asyncio.sleep(began + count / MOCK_TOKENS_PER_S - time.monotonic())
             writer.write(b"%x\r\n%s\r\n" % (len(record), record))
         writer.write(b"%x\r\n%s\r\n0\r\n\r\n" % (len(format_entry(END)), format_entry(END)))
@@ -170,40 +156,46 @@ async def read_mock_stream(port, delay_s):
     began = time.monotonic()
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     body = b'{"stream": true}'
-    writer.write(b"POST /v1/completions HTTP/1.0\r\ncontent-length: %d\r\n\r\n%s" % (len(body), body))
+    writer.write(b"POST /v1/completions HTTP/1.0\r\ncontent-type: application/json\r\n")
+    writer.write(b"content-length: %d\r\n\r\n%s" % (len(body), body))
     assert (await reader.read()).count(MOCK_FRAME) == MOCK_S * MOCK_TOKENS_PER_S
     writer.close()
     return time.monotonic() - began - MOCK_S
 
 
 def capacity(cluster, options, rng):
+    answer = partial(answer_as_mock, tls_context(SECRET.encode(), "tls router", is_server=True))
+
+    def command(*arguments):
+        return router_command(*arguments, f"--max-requests={options.mock_streams}")
+
     async def run():
-        async with await asyncio.start_server(answer_as_mock, "127.0.0.1", 8001, backlog=4096):
-            url, router = await asyncio.to_thread(cluster.start_router, "mock", True, ["http://127.0.0.1:8001"])
-            relay = find_relay(router)
-            cpu_s = -sum(relay.cpu_times()[:2])
+        async with await asyncio.start_server(answer, "127.0.0.1", 8001, backlog=4096):
+            url, router = await asyncio.to_thread(cluster.start_router, "mock", ["dspark://127.0.0.1:8001"], command)
+            cpu_s = -sum(router.cpu_times()[:2])
             streams = [read_mock_stream(urlsplit(url).port, 2 * rng.random()) for _ in range(options.mock_streams)]
-            return max(await asyncio.gather(*streams)), cpu_s + sum(relay.cpu_times()[:2])
+            return max(await asyncio.gather(*streams)), cpu_s + sum(router.cpu_times()[:2])
 
     system.raise_max_open_files(8 * options.mock_streams)
     late_s, cpu_s = uvloop.run(run())
     figures = f"{cpu_s / MOCK_S:.0%} of a core; the last ended {late_s:.2f} s late"
-    report(f"{options.mock_streams} streams of {MOCK_TOKENS_PER_S} tokens/s through one relay", figures)
+    report(f"{options.mock_streams} streams of {MOCK_TOKENS_PER_S} tokens/s through one router", figures)
 
 
 def main():
-    parts = {part.__name__: part for part in (losses, cost, capacity)}
+    parts = {part.__name__: part for part in (losses, delay, capacity)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", default=list(parts), metavar="PART")
     parser.add_argument("--target", default="embedded", help="a model that is on this machine already")
-    parser.add_argument("--rounds", type=int, default=30)
+    parser.add_argument("--before", metavar="PYTHON", help="the Python of another installation of dspark")
+    parser.add_argument("--rounds", type=int, default=200)
     parser.add_argument("--mock-streams", type=int, default=1000)
     options = parser.parse_args()
     if unknown := set(options.parts) - set(parts):
         parser.error(f"no part is named {unknown.pop()}")
     os.environ["HF_HUB_OFFLINE"] = "1"
     for name in options.parts:
-        with tempfile.TemporaryDirectory() as folder, chosen_haproxy(), ExitStack() as stack:
+        with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
             arguments = [options.target, "--drafter", "ngram", "--slots", "16", "--max-context", "1024"]
             parts[name](RealReplicas(Path(folder), stack, arguments), options, random.Random(0))
 

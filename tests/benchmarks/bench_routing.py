@@ -1,13 +1,13 @@
-"""What routing by load gains and costs. It needs root for its network namespace, and HAProxy.
+"""What routing by load gains and costs. It needs root for its network namespace.
 
-    python -m tests.benchmarks.bench_routing waits --before PYTHON
+    python -m tests.benchmarks.bench_routing waits
     python -m tests.benchmarks.bench_routing ttft --before PYTHON [--figures docs/images/routing.json]
     python -m tests.benchmarks.bench_routing throughput --target MODEL --before PYTHON
     python -m tests.benchmarks.bench_routing plot --figures docs/images/routing.json
 
-`--before` is the Python of an installation of 0.8.0.
+`--before` is the Python of another installation of dspark, with all that its router needs.
 
-`waits` and `ttft` are simulations: both routers stand in front of the same real replicas, whose passes only sleep.
+`waits` and `ttft` are simulations: each release's router stands in front of its own replicas, whose passes only sleep.
 `waits` times how long a request goes on waiting after a slot has become free for it. `ttft` sends requests of mixed
 sizes at random times, and gives both routers the same ones, in shuffled order.
 
@@ -31,17 +31,16 @@ from pathlib import Path
 from statistics import mean, median, quantiles
 
 import httpx
-from dspark_spark.requests.load_protocol import PROBE_HOLD_S
 
 from dspark.app.router import control
 from dspark.random_models.tiny_pair import write_target
 from dspark_spark.requests.router_protocol import SECRET_VARIABLE
-from tests.benchmarks import sleeping_replica
-from tests.router.routers import await_relay, free_port, haproxy_command, private_network
+from tests.benchmarks import earlier_router, sleeping_replica
+from tests.router.routers import free_port, private_network, router_command
 from tests.support.processes import wait_until
 
-NOW = "by load"
-BEFORE = "by open requests (0.8.0)"
+NOW = "this checkout"
+BEFORE = "the other installation"
 PATIENCE_S = 600
 LOAD = 0.85
 STREAMS = 16
@@ -93,29 +92,21 @@ class Testbed:
 
         assert wait_until(lambda: all(map(is_ready, ports)), PATIENCE_S)
 
-    def start_replicas(self, machines):
-        """Start a sleeping replica for each machine, and return their ports."""
-        target = write_target(self.folder / "target", head_dim=32, max_position_embeddings=2048)
-        ports = [8101 + number for number in range(len(machines))]
+    def start_cluster(self, machines, python=sys.executable):
+        """Start a sleeping replica for each machine, and a router. Return its port, its folder and their ports."""
+        folder = Path(tempfile.mkdtemp(dir=self.folder))
+        target = write_target(folder / "target", head_dim=32, max_position_embeddings=2048)
+        ports = [8101 + len(self.processes) + number for number in range(len(machines))]
         for port, machine in zip(ports, machines, strict=True):
-            command = [sys.executable, "-m", sleeping_replica.__name__, "serve", target, "--slots", machine.slots]
+            command = [python, "-P", sleeping_replica.__file__, "serve", target, "--slots", machine.slots]
             speed = {sleeping_replica.SPEED_VARIABLE: f"{machine.pass_s} {machine.token_s}"}
             self.start([*command, *serving_options(port), "--threads", 1, "--join-listen", "off"], **speed)
         self.await_ports(ports)
-        return ports
-
-    def start_routers(self, replica_ports):
-        """Start both routers, and return the port and the folder of each."""
-        routers = {}
-        for arm in (NOW, BEFORE):
-            port = free_port()
-            folder = Path(tempfile.mkdtemp(dir=self.folder))
-            python, *words = haproxy_command(folder, port, [f"http://127.0.0.1:{one}" for one in replica_ports])
-            self.start([self.before if arm == BEFORE else python, "-P", *words])
-            self.await_ports([port])
-            await_relay(folder)
-            routers[arm] = (port, folder)
-        return routers
+        router_port = free_port()
+        command_for = router_command if python == sys.executable else earlier_router.command_of(python)
+        self.start(command_for(folder, router_port, [f"dspark://127.0.0.1:{port}" for port in ports]))
+        self.await_ports([router_port])
+        return router_port, folder, ports
 
 
 def serving_options(port):
@@ -155,10 +146,9 @@ class Stream:
             writer.close()
 
 
-async def time_waits(router, replica_ports):
+async def time_waits(port, folder, replica_ports):
     """Return, for three events, the time from a slot's becoming free until a waiting request's first token."""
-    port, folder = router
-    seats = [(seat, f"http://127.0.0.1:{one}") for seat, one in enumerate(replica_ports)]
+    seats = [(seat, f"dspark://127.0.0.1:{one}") for seat, one in enumerate(replica_ports)]
     slots = EQUAL[0].slots
     streams = []
 
@@ -201,19 +191,17 @@ async def time_waits(router, replica_ports):
     await fill(slots)
     waiting = await send_and_settle()
     waits_s["a replica joins"] = await time_start([waiting], lambda: control.set_replicas(str(folder), seats))
-    await asyncio.sleep(PROBE_HOLD_S)  # that replica reports its slots before the next round
     return waits_s
 
 
 def waits(testbed, options):
-    replica_ports = testbed.start_replicas(EQUAL)
-    for arm, router in testbed.start_routers(replica_ports).items():
-        rounds = [asyncio.run(time_waits(router, replica_ports)) for _ in range(options.rounds)]
-        for event in rounds[0]:
-            times_s = [one[event] for one in rounds]
-            stuck_count = sum(time_s >= GIVE_UP_S for time_s in times_s)
-            figures = f"median {median(times_s):.3f} s, longest {max(times_s):.3f} s, {stuck_count} of {len(times_s)}"
-            print(f"{arm}; {event}: {figures} stuck", flush=True)
+    cluster = testbed.start_cluster(EQUAL)
+    rounds = [asyncio.run(time_waits(*cluster)) for _ in range(options.rounds)]
+    for event in rounds[0]:
+        times_s = [one[event] for one in rounds]
+        stuck_count = sum(time_s >= GIVE_UP_S for time_s in times_s)
+        figures = f"median {median(times_s):.3f} s, longest {max(times_s):.3f} s, {stuck_count} of {len(times_s)}"
+        print(f"{event}: {figures} stuck", flush=True)
 
 
 async def measure_capacity(replica_ports, duration_s):
@@ -253,9 +241,9 @@ async def send_arrivals(port, requests_per_s, duration_s, seed):
 
 
 def ttft(testbed, options):
-    replica_ports = testbed.start_replicas(UNEQUAL)
-    capacity = asyncio.run(measure_capacity(replica_ports, options.seconds * 0.6))
-    routers = testbed.start_routers(replica_ports)
+    routers = {NOW: testbed.start_cluster(UNEQUAL), BEFORE: testbed.start_cluster(UNEQUAL, testbed.before)}
+    capacity = asyncio.run(measure_capacity(routers[NOW][2], options.seconds * 0.6))
+    asyncio.run(measure_capacity(routers[BEFORE][2], options.seconds * 0.1))  # its replicas touch their memory too
     times_s = {arm: [] for arm in routers}
     for seed in range(options.rounds):
         for arm in random.sample(list(routers), len(routers)):
@@ -286,8 +274,8 @@ def draw(figures, file):
 
     figure = plots.new_figure(7.5, 3.6)
     axes = figure.subplots()
-    for arm, colour in ((BEFORE, plots.RED), (NOW, plots.BLUE)):
-        percentiles_s = figures["ttft_percentiles_s"][arm]
+    arms = figures["ttft_percentiles_s"].items()
+    for (arm, percentiles_s), colour in reversed(list(zip(arms, (plots.BLUE, plots.RED), strict=True))):
         axes.plot(range(1, 100), percentiles_s, color=colour, label=arm)
         axes.plot(95, percentiles_s[94], "o", color=colour)
         label = f"{percentiles_s[94]:.2f} s"
@@ -339,7 +327,7 @@ def main():
     if options.part == "plot":
         draw(json.loads(options.figures.read_text()), options.figures.with_suffix(".svg"))
         return
-    if options.before is None:
+    if options.before is None and options.part != "waits":
         parser.error("--before is needed")
     with private_network(), tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         parts[options.part](Testbed(Path(folder), stack, options.before), options)

@@ -189,10 +189,10 @@ def test_prefill_chunks(packed_pair):
         assert min(read_figures(output, f"^chunks of {chunk_tokens}: # tokens/s")) > 0
 
 
-def test_relay(run_here, packed_pair):
+def test_router(run_here, packed_pair):
     with private_network():
-        output = run_here("relay", "capacity", "--target", packed_pair.target, "--mock-streams=2", MOCK_S=1)
-    assert read_figures(output, r"2 streams of 20 tokens/s through one relay \| #% of a core; the last ended # s late")
+        output = run_here("router", "capacity", "--target", packed_pair.target, "--mock-streams=2", MOCK_S=1)
+    assert read_figures(output, r"2 streams of 20 tokens/s through one router \| #% of a core; the last ended # s late")
 
 
 @pytest.mark.slow

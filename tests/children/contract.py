@@ -4,7 +4,7 @@
 
 prints that table with the default deadlines, for this build or for the one that PYTHON runs. After a freeze, it adds
 the time until the client had its error, or the longest pause of an answer that went on.
-`--parents` also takes the set-ups of split models. It needs root and HAProxy.
+`--parents` also takes the set-ups of split models. It needs root.
 """
 
 import argparse

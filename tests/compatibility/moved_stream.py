@@ -1,4 +1,4 @@
-"""A stream that one release has begun and another continues, as in a rollout. This module plays the relay."""
+"""A stream that one release has begun and another continues, as in a rollout. This module plays the router."""
 
 import json
 import os

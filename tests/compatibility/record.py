@@ -2,7 +2,7 @@
 
 Run it at the commit of a release, and never edit what it wrote. Before that, add what the release has brought.
 It writes `tests/compatibility/COMMIT`, and adds the commit to `releases.txt`. A FOLDER gets a trial instead.
-It needs llama.cpp from `make optional`, HAProxy, and root for the router's network namespace.
+It needs llama.cpp from `make optional`, and root for the router's network namespace.
 No program writes cluster files and `--config` files: for these it records what the release read from them.
 """
 
@@ -296,8 +296,7 @@ def launched():
         for role, address, routes in (("spark", url, ROUTES), ("worker", worker, WORKER_ROUTES)):
             found[role] = answered(address, routes, has_remote_worker=role == "spark")
         found["router"] = router_metrics.describe()
-        # The router's configuration is large, and only HAProxy reads it.
-        shutil.copytree("live", "state", ignore=shutil.ignore_patterns("router.cfg", "*.sock", "router-*", ".*.new"))
+        shutil.copytree("live", "state", ignore=shutil.ignore_patterns("*.sock", "router-*", ".*.new"))
         found["launcher"] = meanings.launcher_view(Path("state").absolute())
     finally:
         dspark("stop")

@@ -6,11 +6,11 @@ from tests.compatibility import meanings
 from tests.support.processes import wait_until
 
 PORT = 8404
-ROLES = {"router", "relay", "verifier", "worker"}
+ROLES = {"router", "verifier", "worker"}
 
 
 def describe():
-    """Return the relay's metrics, and the labels of each role in the list of scrape targets."""
+    """Return the router's metrics, and the labels of each role in the list of scrape targets."""
     with httpx.Client(base_url=f"http://127.0.0.1:{PORT}", timeout=120, trust_env=False) as client:
 
         def list_labels_of_all_roles():
@@ -21,5 +21,5 @@ def describe():
             return labels_by_role if labels_by_role.keys() >= ROLES else None
 
         labels_by_role = wait_until(list_labels_of_all_roles)
-        relay_metrics = meanings.metrics(client.get("/metrics/relay").raise_for_status().text)
-    return {"relay_metrics": relay_metrics, "labels_by_role": labels_by_role}
+        own_metrics = meanings.metrics(client.get("/metrics").raise_for_status().text)
+    return {"relay_metrics": own_metrics, "labels_by_role": labels_by_role}

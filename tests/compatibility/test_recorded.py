@@ -480,4 +480,5 @@ class TestAfterC302d9f0:
         released = recorded.offered["router"]
         assert released["relay_metrics"]
         assert set(released["relay_metrics"]) - set(today["relay_metrics"]) == set()
-        assert known_part(today["labels_by_role"], released["labels_by_role"]) == released["labels_by_role"]
+        labels = {role: released["labels_by_role"][role] for role in router_metrics.ROLES}
+        assert known_part(today["labels_by_role"], labels) == labels

@@ -1,25 +1,48 @@
 """The replicas of one server get one context, although their GPUs differ. Replicas and their facts are mocks."""
 
-from types import SimpleNamespace
+import asyncio
 from unittest.mock import Mock
 
-from dspark.app.data_parallel import supervisor
+import pytest
+
+from dspark.app.data_parallel import local_cluster, supervisor
 from dspark.app.diagnostics import replica_status
+from dspark.app.launcher.replica_runner import ReplicaRunner
+from dspark.app.options.settings import Http, Logs
 from dspark.app.serving.common_kv import Advice, KvSettings
 
+TEMPLATE = {"template_digest": "template"}
 FACTS = {
     name: {"ready": True, "url": name, "weights_digest": "weights", "max_context": tokens, "kv_cache_dtype": "auto"}
     for name, tokens in (("large", 65536), ("small", 16384))
 }
 
 
-def test_only_the_larger_replica_starts_again_and_both_keep_the_common_context(monkeypatch):
-    monkeypatch.setattr(replica_status, "fetch_facts", FACTS.get)
-    large, small = replicas = [Mock(url=name) for name in FACTS]
-    server = SimpleNamespace(_replicas=replicas, _wait_for_start=Mock())
-    supervisor.ReplicaServer._align_replicas(server)
-    assert (large.start.call_count, small.start.call_count) == (1, 0)
-    assert large.advice == small.advice == Advice(KvSettings(16384, is_int8=False), binding_for="weights")
+def test_only_the_larger_replica_starts_again_and_other_weights_get_no_requests(monkeypatch, caplog, tmp_path):
+    advised = []
+
+    async def start(replica, advice=None):
+        advised.append((replica.name, advice))
+        replica.state = "running"
+        replica.engine = FACTS["large" if replica.name == "replica 0" and not advice else "small"] | TEMPLATE
+
+    async def open_endpoint(server):
+        first, second = server._replicas
+        assert first.is_routed
+        await first.stop()
+        await first.start(Advice())
+        first.engine["weights_digest"] = "other weights"
+        server._follow_replicas()
+        assert (first.is_routed, second.is_routed) == (False, True)
+        raise EOFError
+
+    monkeypatch.setattr(ReplicaRunner, "start", start)
+    monkeypatch.setattr(supervisor.ReplicaServer, "_open_endpoint", open_endpoint)
+    layout = local_cluster.lay_out("embedded", [Mock(), Mock()], [1, 2], Http(), Logs(), tmp_path)
+    with pytest.raises(EOFError):
+        asyncio.run(supervisor.ReplicaServer(layout, Mock(), Mock())._work())
+    assert advised[2:-1] == [("replica 0", Advice(KvSettings(16384, is_int8=False)))]
+    assert "its weights differ from those of replica 1: restart the server" in caplog.text
 
 
 def test_status_fails_for_replicas_with_different_contexts():

@@ -83,7 +83,8 @@ def test_replicas_serve_at_one_url_come_back_with_their_settings_and_end_with_th
     assert "CACHE HITS" in dspark("status", port).stdout
 
     family = parent.children(recursive=True)
-    (router,) = children_with("router.cfg", parent)
+    (router,) = children_with(control.MODULE, parent)
+    assert "hush" not in str(router.cmdline())
     parent.suspend()  # so that the replica stays down for the next checks
     first.kill()
     assert [ask(), ask()] == [answer, answer]
@@ -128,11 +129,6 @@ def test_ctrl_c_closes_the_port_and_drains_and_a_second_one_ends_the_streams(pac
         wait_until(lambda: not survivors(family))
 
 
-def count_queued(folder):
-    _, server = control.read_servers(str(folder))[0]
-    return int(server["backend_qcur"])
-
-
 @pytest.mark.expensive
 @pytest.mark.parametrize("signals_all", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_a_stop_answers_the_requests_in_the_routers_queue(packed_pair, signals_all):
@@ -150,18 +146,12 @@ def test_a_stop_answers_the_requests_in_the_routers_queue(packed_pair, signals_a
             connection.request("POST", "/v1/completions", body, {"Content-Type": "application/json"})
             return connection
 
-        def are_slots_known():
-            servers = control.read_servers(str(instance.folder))
-            commands = [f"get weight slots/{servers[seat][1]['svname']}" for seat in (0, 1)]
-            return all(control.ask(str(instance.folder), command).startswith("1 ") for command in commands)
-
-        wait_until(are_slots_known)
         running = []
         for _ in replica_ports:
             running.append(send(max_tokens=2000, n=64, stream=True))
             stack.enter_context(running[-1].getresponse())
         queued = [send(max_tokens=4, stream=is_stream) for is_stream in (False, True, False, True)]
-        wait_until(lambda: count_queued(instance.folder) == len(queued))
+        wait_until(lambda: control.read_status(str(instance.folder))["waiting_requests"] == len(queued))
         for process in psutil.Process(server.process.pid).children(recursive=True) if signals_all else ():
             process.terminate()  # as systemd does by default
         server.process.terminate()
@@ -198,8 +188,8 @@ def test_a_failed_start_gives_its_cause_and_status(packed_pair, tmp_path, option
 def test_the_router_outlasts_the_removal_of_its_folder_and_can_restart(packed_pair):
     with child(*SERVE, str(packed_pair.target), NO_DRAFTER, "--progress-deadline-s=3") as server:
         url = server.wait_for(r"^ready: (\S+)")
-        (router,) = children_with("router.cfg", psutil.Process(server.process.pid))
-        shutil.rmtree(router.cwd())
+        (router,) = children_with(control.MODULE, psutil.Process(server.process.pid))
+        shutil.rmtree(router.cmdline()[router.cmdline().index("--folder") + 1])
         time.sleep(8)
         assert survivors([router])
         router.kill()

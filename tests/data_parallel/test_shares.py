@@ -129,9 +129,7 @@ def test_an_option_that_replicas_cannot_share_is_refused_by_name(words):
     assert refusal(*words.split()).startswith(f"--data-parallel-size 2 does not work with {words.split()[0]}")
 
 
-def test_the_python_api_a_missing_router_and_windows_are_refused(monkeypatch):
+def test_the_python_api_and_windows_are_refused(monkeypatch):
     assert refusal(obj=lambda *transport: None).startswith("--data-parallel-size 2 does not work with an LLM")
-    monkeypatch.setattr("shutil.which", lambda *_, **__: None)
-    assert "apt install haproxy" in refusal()
     monkeypatch.setattr(system, "IS_POSIX", False)
     assert refusal().startswith("--data-parallel-size 2 does not run on Windows")

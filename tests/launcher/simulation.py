@@ -50,7 +50,6 @@ class Role:
     env: dict
     is_alive: bool = True
     is_listening: bool = True
-    has_released_queue: bool = False
     stop_graces_s: list = field(default_factory=list)
 
     def values(self, flag):
@@ -70,7 +69,7 @@ class Host:
     """An agent and its channel. While `drained` or `loaded` is clear, its groups do not end or do not become ready.
 
     While `router_drained` is clear, a router that has closed its port does not end.
-    The `stalled_call` never succeeds, as when preflight downloads a model or a new router hangs.
+    The `stalled_call` never succeeds, as when preflight downloads a model.
     """
 
     def __init__(self, folder, number):
@@ -84,11 +83,11 @@ class Host:
         self.roles = []
         self.seats = {}
         self.seat_history = []
-        self.conversation_moves = []
         self.drained = set_event()
         self.loaded = set_event()
         self.router_drained = set_event()
         self.fails_takeovers = False
+        self.stalls_takeovers = False
         self._ports = itertools.count(20000)
         self._outbox = asyncio.Queue()
         self._answering = set()
@@ -128,8 +127,6 @@ class Host:
     async def _answer(self, call):
         if call["call"] == self.stalled_call:
             self.has_stalled = True
-            if self.stalled_call == "hand_over_router":  # it is polled
-                self.send(id=call["id"], result=False)
         elif call["call"] == "reach" and self._refuses(**call["with"]):
             self.send(id=call["id"], error="Connection refused")
         else:
@@ -139,17 +136,12 @@ class Host:
         return address == self.address and not self.role_at(port)
 
     async def _find_router(self, folder):
-        return next((1000 + role.number for role in self.routers if role.is_alive and role.is_listening), None)
-
-    async def _hand_over_router(self, folder, old_pid):
-        return self.routers[-1].is_alive
-
-    async def _release_queue(self, folder, pid):
-        router = next(role for role in self.routers if 1000 + role.number == pid)
-        router.has_released_queue = router.is_listening
-
-    async def _move_conversations(self, folder, old_seat, new_seat):
-        self.conversation_moves.append((old_seat, new_seat))
+        """Name the youngest router that answers."""
+        routers = [role for role in self.routers if role.is_alive and role.is_listening]
+        if self.stalls_takeovers and len(routers) > 1:
+            self.has_stalled = True
+            routers.pop()
+        return 1000 + routers[-1].number if routers else None
 
     async def _write_key(self, path, text):
         secret_files.replace(Path(path), text)
@@ -173,7 +165,7 @@ class Host:
         service = {"target": {"digest": self.weights, "name": self.model_name}, "drafters": {}, "keys": {}}
         return {
             "versions": {"dspark": "0.9.0"},
-            "router": {"version": "2.6"},
+            "router": {},
             "interfaces": {self.address: "lan", "127.0.0.1": "lo"},
             "reached_at": [self.address],
             **{"memory": 1 << 30, "shared_memory": None, "memlock": -1, "cores": 2, "gpus": 0},
@@ -189,12 +181,12 @@ class Host:
             role.end()
         return 1000 + number
 
-    async def _stop(self, number, grace_s, signal_name=None):
+    async def _stop(self, number, grace_s):
         role = next(role for role in self.roles if role.number == number)
         role.stop_graces_s.append(grace_s)
         if grace_s and "spark" in role.words:
             await self.drained.wait()
-        if signal_name == "SIGUSR1":
+        if role in self.routers:
             role.is_listening = False
             await self.router_drained.wait()
         role.end()
@@ -213,7 +205,8 @@ class Host:
     async def _route(self, folder, replicas):
         self.seats = dict(replicas)
         self.seat_history.append(self.seats)
-        return [{"seat": seat, "is_up": True, "open_requests": 0} for seat in self.seats]
+        seats = [{"seat": seat, "is_up": True, "open_requests": 0} for seat in self.seats]
+        return {"seats": seats, "waiting_requests": 0}
 
 
 class Simulation:

@@ -242,9 +242,9 @@ def test_routers_scale_and_roll_out_and_their_secret_is_made_once(operator):
         return [name for name in names if "router" in name]
 
     operator.fields["router"] = {"port": 8000, "replicas": 3}
-    assert "created Secret/chat-router" in operator.launch()
+    operator.launch()
     first_secret = secret()
-    assert "relay-secret" in first_secret
+    assert "router-secret" in first_secret
     assert "nothing to change" in operator.apply()
     operator.fields["router"] |= {"replicas": 2, "access_log": True}
     operator.apply()
@@ -489,20 +489,16 @@ def test_leader_worker_sets(operator):
     assert not operator.get("leaderworkersets")
 
 
-def test_a_namesake_file_or_secret_is_noticed_in_the_launching_home_too(operator):
+def test_a_namesake_file_is_noticed_in_the_launching_home_too(operator):
     operator.groups["main"]["replicas"] = 1
     operator.fields["router"] = {"port": 8000}
-    operator.host.sh("kubectl create secret generic chat-router --from-literal=tls.crt=theirs")
-    try:
-        assert "Secret/chat-router has no key relay-secret" in operator.run("launch", operator.write(), "--detach")
-        namesake = operator.user.home / "elsewhere" / "chat.yaml"
-        namesake.parent.mkdir()
-        namesake.write_text(operator.write().read_text())
-        with pytest.raises(UserError, match="add `name: chat`"):
-            operator.run("launch", namesake, "--detach")
-        # As if a colleague had stopped the cluster, and launched their own file. This home's record is then outdated.
-        operator.host.sh(f"kubectl annotate --overwrite services --all dspark/file={namesake}")
-        with pytest.raises(UserError, match="add `name: chat`"):
-            operator.run("stop", operator.write())
-    finally:
-        operator.host.sh("kubectl delete secret chat-router")
+    operator.run("launch", operator.write(), "--detach")
+    namesake = operator.user.home / "elsewhere" / "chat.yaml"
+    namesake.parent.mkdir()
+    namesake.write_text(operator.write().read_text())
+    with pytest.raises(UserError, match="add `name: chat`"):
+        operator.run("launch", namesake, "--detach")
+    # As if a colleague had stopped the cluster, and launched their own file. This home's record is then outdated.
+    operator.host.sh(f"kubectl annotate --overwrite services --all dspark/file={namesake}")
+    with pytest.raises(UserError, match="add `name: chat`"):
+        operator.run("stop", operator.write())

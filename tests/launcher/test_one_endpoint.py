@@ -7,7 +7,7 @@ import pytest
 
 from dspark.app.launcher import systemd
 from dspark.app.launcher.kubernetes import manifests
-from dspark.app.router.relay.metrics_paths import TARGETS_FILE
+from dspark.app.router.control import TARGETS_FILE
 from dspark.app.serving.common_kv import VARIABLE, Advice, KvSettings
 from tests.launcher.conftest import PATIENT, read
 from tests.launcher.simulation import TWO_HOSTS, simulated
@@ -244,9 +244,8 @@ async def test_a_successor_ends_in_its_predecessors_seat_and_is_never_without_on
     assert "stops before its successor starts" not in cluster.log
     assert [replicas[f"main-{number}"]["seat"] for number in (0, 1)] == [0, 1]
     successors = machines[0].verifiers[2:]
-    assert cluster.a.seats == {seat: f"http://127.0.0.1:{role.port}" for seat, role in enumerate(successors)}
+    assert cluster.a.seats == {seat: f"dspark://127.0.0.1:{role.port}" for seat, role in enumerate(successors)}
     assert min(len(set(seats.values())) for seats in cluster.a.seat_history) == 2
-    assert cluster.a.conversation_moves == [(2, 0), (2, 1)]
 
 
 @pytest.mark.parametrize("port", [{}, {"port": 0}], ids=["no port", "port 0"])

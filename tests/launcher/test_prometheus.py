@@ -14,8 +14,8 @@ import httpx
 import pytest
 
 from dspark.app.launcher import state
-from dspark.app.router.relay.loss_guard import MAX_CRASHES
-from dspark.app.router.relay.metrics_paths import TARGETS_FILE
+from dspark.app.router.control import TARGETS_FILE
+from dspark.app.router.loss_guard import MAX_CRASHES
 from tests.launcher.conftest import PATIENCE_S
 from tests.router.long_streams import METRICS_PORT, count_moves, list_busy_replicas, stream_completion
 from tests.router.routers import private_network
@@ -70,7 +70,7 @@ def list_expected_targets(user):
     jobs = {"main": "dspark", "pool": "dspark-worker"}
     replicas = [one for one in user.record()["replicas"].values() if one["service"] in jobs]
     roles = {(jobs[one["service"]], urlsplit(one["url"]).netloc, "up") for one in replicas}
-    return roles | {(job, f"127.0.0.1:{METRICS_PORT}", "up") for job in ("dspark-router", "dspark-relay")}
+    return roles | {("dspark-router", f"127.0.0.1:{METRICS_PORT}", "up")}
 
 
 def list_dashboard_queries():
@@ -87,12 +87,12 @@ def list_rule_selectors(prometheus):
     """Return the series that the rules read, with their conditions on labels."""
     rules = [rule for group in prometheus.get("rules")["data"]["groups"] for rule in group["rules"]]
     assert [rule for rule in rules if rule["health"] != "ok"] == []
-    selector = re.compile(r"(?:dspark:\w+|haproxy_\w+|\bup\b)(?:\{[^}]*\})?")
+    selector = re.compile(r"(?:dspark:\w+|\bup\b)(?:\{[^}]*\})?")
     return [found for rule in rules for found in selector.findall(rule["query"])]
 
 
 def lose_a_stream(user, client):
-    """Kill every replica that runs one stream, until the relay takes that stream for the cause."""
+    """Kill every replica that runs one stream, until the router takes that stream for the cause."""
     with ThreadPoolExecutor(1) as thread:
         stream = thread.submit(stream_completion, client, 8000, n=64, dspark_speculate=False)
         for crash_count in range(MAX_CRASHES + 1):
@@ -115,7 +115,7 @@ def test_prometheus_follows_a_cluster_and_alerts_of_a_lost_stream(user, tmp_path
         file = user.write(groups={"main": {"replicas": 2}}, **CLUSTER)
         subprocess.run([sys.executable, "-m", "dspark.cli", "apply", file], check=True)
         wait_until(lambda: prometheus.list_targets() == list_expected_targets(user), PATIENCE_S)
-        assert len(prometheus.list_targets()) == 5
+        assert len(prometheus.list_targets()) == 4
 
         assert stream_completion(client, 100).error is None
         queries = [*list_dashboard_queries(), *list_rule_selectors(prometheus)]

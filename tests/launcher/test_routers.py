@@ -1,4 +1,4 @@
-"""The router's keys in a cluster file, its replacement, and the relay's secret. The hosts are simulated."""
+"""The router's keys in a cluster file, its replacement, and its secret. The hosts are simulated."""
 
 import stat
 
@@ -7,7 +7,6 @@ import pytest
 from dspark.app.launcher import inspection, offers, starting, systemd
 from dspark.app.launcher.kubernetes import manifests
 from dspark.app.launcher.kubernetes import plan as kubernetes_plan
-from dspark.app.router import takeover
 from dspark.errors import UserError
 from dspark_spark.requests import router_protocol
 from tests.launcher.conftest import read
@@ -48,14 +47,45 @@ def test_wrong_keys_are_refused(user, router, said):
 
 
 def test_only_the_keys_that_are_set_reach_the_command(user):
-    assert starting.dry_run(read(user.write(router={}))).split()[-1].startswith("--replica=0=")
+    assert starting.dry_run(read(user.write(router={}))).split()[-1] == "--shutdown-timeout=35"
     router = TLS | {"metrics_port": 9100, "access_log": True, "move_streams": False}
     words = starting.dry_run(read(user.write(router=router))).split()
-    assert {"--tls-key=/tls/key.pem", "--metrics-port=9100", "--access-log", "--no-relay"} <= set(words)
+    assert {"--tls-key=/tls/key.pem", "--metrics-port=9100", "--access-log", "--no-move-streams"} <= set(words)
 
 
 def test_preflight_names_a_missing_certificate():
-    assert "cannot read its TLS file /tls/chain.pem" in inspection.inspect({}, "", False, TLS)["router"]["error"]
+    files = {"--tls-certificate": "/tls/chain.pem", "--tls-key": "/tls/key.pem"}
+    assert "cannot read its TLS file /tls/chain.pem" in inspection.inspect({}, "", False, files)["router"]["error"]
+    assert "no such file" in inspection.inspect({}, "", False, {"--api-key-file": "/keys"})["router"]["error"]
+
+
+def test_the_router_gets_the_widest_access_rules_of_its_groups(user):
+    groups = {
+        "one": {"max_requests": 64, "requests_per_minute": 9, "allowed_host": "a.test", "public_metrics": True},
+        "two": {"max_requests": 200, "allowed_host": "b.test"},
+    }
+    assert read(user.write(router={}, groups=groups)).router.options == {
+        "--allowed-host": ("a.test", "b.test"),
+        "--public-metrics": (),
+        "--max-requests": ("200",),
+        "--requests-per-minute": ("9",),
+    }
+
+
+def test_vllm_on_another_host_than_its_router_needs_a_private_network(user):
+    fields = {"backend": "ssh", "router": {"node": "b"}, "groups": {"main": {"engine": "vllm", "ranks": ["a"]}}}
+    with pytest.raises(UserError, match="link to vLLM cannot be encrypted"):
+        read(user.write(**fields))
+    assert read(user.write(**fields, private_network=True)).router
+
+
+@simulated
+async def test_a_router_on_a_host_of_its_own_gets_the_generated_key(cluster):
+    await cluster.launch(secrets=None, router={"node": "c"})
+    (router,) = cluster.c.routers
+    key_file = cluster.c.folder / "generated" / "api-key"
+    assert f"--api-key-file={key_file}" in router.words
+    assert key_file.read_text() == (cluster.a.folder / "generated" / "api-key").read_text()
 
 
 @simulated
@@ -106,13 +136,12 @@ async def test_a_later_router_shares_the_secret_of_running_replicas_and_nothing_
 
 
 @simulated
-async def test_replicas_get_no_secret_until_streams_may_move(cluster):
+async def test_turning_moves_on_replaces_only_the_router(cluster):
     await cluster.launch(router={"move_streams": False})
-    assert not any(map(secret_of, cluster.a.roles))
-    assert await cluster.apply() == ""
-    assert "replace two (move_streams)" in cluster.log
     assert secret_of(cluster.b.group)
-    assert secret_of(cluster.b.group) == secret_of(cluster.a.routers[-1])
+    assert await cluster.apply() == ""
+    assert "replace router (move_streams)" in cluster.log
+    assert len(cluster.b.roles) == 1
 
 
 def test_units_read_a_private_secret_that_a_second_generation_keeps(user, tmp_path):
@@ -125,14 +154,12 @@ def test_units_read_a_private_secret_that_a_second_generation_keeps(user, tmp_pa
         secrets.append(secret_file.read_text())
     assert secrets[0] == secrets[1]
     units = "".join(systemd.files(read(file)).values())
-    assert units.count("EnvironmentFile=-/etc/dspark/test/relay.env") == 2
+    assert units.count("EnvironmentFile=/etc/dspark/test/relay.env") == 2
     assert "--tls-key=/run/dspark-test-router/tls-key" in units
-    (stop,) = [line for line in units.splitlines() if line.startswith("ExecStop=-")]
-    assert stop.endswith(f" -m {takeover.MODULE} /run/dspark-test-router")
     assert router_protocol.SECRET_VARIABLE not in units
 
 
-def test_routers_on_kubernetes_have_a_budget_their_tls_files_and_an_optional_secret(user):
+def test_routers_on_kubernetes_have_a_budget_their_tls_files_and_the_keys(user):
     found = objects_of(read_for_kubernetes(user, router=TLS | {"replicas": 3, "metrics_port": 9100}))
     deployment = found["Deployment/test-router"]["spec"]
     assert deployment["replicas"] == 3
@@ -141,30 +168,19 @@ def test_routers_on_kubernetes_have_a_budget_their_tls_files_and_an_optional_sec
     (router,) = deployment["template"]["spec"]["containers"]
     assert f"--tls-key={manifests.SECRET}/key.pem" in router["command"]
     assert router["startupProbe"]["httpGet"]["scheme"] == "HTTPS"
-    before_signal, _ = router["lifecycle"]["preStop"]["exec"]["command"][-1].split("kill -USR1")
-    assert f" -m {takeover.MODULE} {manifests.ROUTER_FOLDER};" in before_signal
+    assert f"--api-key-file={manifests.GENERATED_SECRET}/api-key" in router["command"]
+    assert {manifests.SECRET, manifests.GENERATED_SECRET} < {mount["mountPath"] for mount in router["volumeMounts"]}
     assert {"name": "metrics", "containerPort": 9100} in router["ports"]
     (reference,) = router["env"]
-    assert reference["valueFrom"]["secretKeyRef"] == {"name": "test-router", "key": "relay-secret", "optional": True}
+    assert reference["valueFrom"]["secretKeyRef"] == {"name": "test-generated-keys", "key": "router-secret"}
     assert reference in found["StatefulSet/test-main"]["spec"]["template"]["spec"]["containers"][0]["env"]
-    assert router_protocol.SECRET_VARIABLE not in manifests.text(
-        read_for_kubernetes(user, router={"move_streams": False})
-    )
 
 
 @pytest.mark.parametrize("engine", ["dspark", "vllm"])
 @pytest.mark.parametrize("names", [{}, {"served_model_name": ["a$b", "second"]}])
 def test_the_pods_commands_tell_what_the_file_has_offered(user, engine, names):
     groups = {"main": {"replicas": 2, "engine": engine} | names, "apart": {}}
-    described = read_for_kubernetes(user, router={"groups": ["main"]}, groups=groups, no_api_key=True)
+    described = read_for_kubernetes(
+        user, router={"groups": ["main"]}, groups=groups, no_api_key=True, private_network=True
+    )
     assert kubernetes_plan.routed_offers(objects_of(described)) == offers.routed_offers(described)
-
-
-@pytest.mark.parametrize("port", [8000, 8001], ids=["takeover", "another port"])
-@simulated
-async def test_a_replaced_router_gives_its_queue_to_the_replicas_before_it_stops(cluster, port):
-    await cluster.launch()
-    assert await cluster.apply(router={"port": port, "access_log": True}) == ""
-    old, new = cluster.a.routers
-    await cluster.until(lambda: not old.is_alive)
-    assert (old.has_released_queue, new.has_released_queue) == (True, False)

@@ -44,7 +44,7 @@ def serves_and_recovers(user, host, **fields):
 
 
 def test_slurm(user, network, monkeypatch):
-    need("haproxy", "slurmctld", "slurmd", "sbatch", "munged")
+    need("slurmctld", "slurmd", "sbatch", "munged")
     home, a, b = user.home, network.add("a"), network.add("b")
     settings = [
         "ClusterName=test",
@@ -73,7 +73,6 @@ def test_slurm(user, network, monkeypatch):
 
 @pytest.mark.skipif(not importlib.util.find_spec("ray"), reason="needs ray")
 def test_ray(user, network, monkeypatch):
-    need("haproxy")
     host = network.add("a")
     # Without this file Ray asks the clouds' metadata services where it runs, even with usage statistics off.
     (user.home / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")

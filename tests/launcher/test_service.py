@@ -153,7 +153,7 @@ def test_the_router_is_replaced_under_load_without_a_failed_request(user):
             assert stream.status_code == 200
             assert not gone([first])
             assert "client left" not in user.run("logs", "main").stdout, "the first router must keep its stream"
-        assert "haproxy_" in client.get("http://127.0.0.1:9100/metrics").text
+        assert "dspark:router_replicas_ready" in client.get("http://127.0.0.1:9100/metrics").text
         wait_until(lambda: gone([first]), 60)
     assert set(statuses) == {200}
     assert 'path="/v1/models"' in user.run("logs", "router").stdout

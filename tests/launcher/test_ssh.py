@@ -182,7 +182,6 @@ def test_apply_moves_replicas_between_hosts_behind_one_url(user, network, cluste
     def ask():
         return network.hosts[2].submit(complete, "http://10.77.0.1:8000").result()
 
-    need("haproxy")
     user.launch(**on_hosts("b"), access_log=True)
     text = ask()
     user.run("apply", user.write(**on_hosts("b", "c"), access_log=True))

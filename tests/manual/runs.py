@@ -40,7 +40,7 @@ NOT_RUN = {
     r"dspark (serve -d|logs --tail|stop$)": "they depend on each other; tests/e2e/test_everyday.py runs them in order",
     r"dspark serve --all-models": "it needs downloaded models; tests/benchmarks/bench_switching.py runs it",
     r"export ENABLE_OLLAMA_API": "it sets up Open WebUI; tests/clients/test_open_webui.py runs that with these values",
-    r"dspark restart router": "it needs HAProxy; tests/launcher/test_routers.py restarts a router",
+    r"dspark restart router": "it needs a running cluster; tests/launcher/test_service.py restarts a router",
     r"curl \S+/v1/embeddings": "it needs Ollama's model; tests/embeddings/test_servers.py asks a tiny one",
     r"dspark stop coder": "it needs a server of several models; tests/multi_model/test_gateway.py runs it",
     r"dspark (pull|rm) ": "it changes the cache of models; tests/hub/test_storage.py runs it with a mock hub",

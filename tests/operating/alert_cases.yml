@@ -1,5 +1,4 @@
 # For `promtool test rules`: every alert fires for the instance "ill", and none for "well".
-# The alert of a dead relay is the exception: it fires only beside a router that is up, as at "relayless".
 rule_files: [../../deploy/monitoring/alerts.yml]
 tests:
   - interval: 1m
@@ -34,23 +33,17 @@ tests:
       - {series: 'dspark:worker_refusals_total{cause="tls",job="dspark-worker",instance="ill"}', values: 0+9x60}
       - {series: 'up{job="dspark-router",instance="well"}', values: 1x60}
       - {series: 'up{job="dspark-router",instance="ill"}', values: 0x60}
-      - {series: 'haproxy_backend_active_servers{proxy="replicas",job="dspark-router",instance="well"}', values: 2x60}
-      - {series: 'haproxy_backend_active_servers{proxy="replicas",job="dspark-router",instance="ill"}', values: 0x60}
-      - {series: 'haproxy_frontend_http_responses_total{proxy="endpoint",code="5xx",job="dspark-router",instance="well"}', values: 0+1x60}
-      - {series: 'haproxy_frontend_http_responses_total{proxy="endpoint",code="5xx",job="dspark-router",instance="ill"}', values: 0+50x60}
-      - {series: 'haproxy_frontend_http_responses_total{proxy="endpoint",code="2xx",job="dspark-router",instance="well"}', values: 0+999x60}
-      - {series: 'haproxy_frontend_http_responses_total{proxy="endpoint",code="2xx",job="dspark-router",instance="ill"}', values: 0+999x60}
-      - {series: 'haproxy_backend_current_queue{proxy="slots",job="dspark-router",instance="well"}', values: 0x25 3x30}
-      - {series: 'haproxy_backend_current_queue{proxy="slots",job="dspark-router",instance="ill"}', values: 3x60}
-      - {series: 'dspark:router_streams_lost_total{reason="slow_client",job="dspark-relay",instance="well"}', values: 0+1x60}
-      - {series: 'dspark:router_streams_lost_total{reason="slow_client",job="dspark-relay",instance="ill"}', values: 0x60}
-      - {series: 'dspark:router_streams_lost_total{reason="no_replica",job="dspark-relay",instance="well"}', values: 0x60}
-      - {series: 'dspark:router_streams_lost_total{reason="no_replica",job="dspark-relay",instance="ill"}', values: 0x25 1x30}
-      - {series: 'up{job="dspark-relay",instance="well"}', values: 1x60}
-      - {series: 'up{job="dspark-relay",instance="ill"}', values: 0x60}
-      - {series: 'up{job="dspark-router",instance="relayless"}', values: 1x60}
-      - {series: 'up{job="dspark-relay",instance="relayless"}', values: 0x60}
+      - {series: 'dspark:router_replicas_ready{job="dspark-router",instance="well"}', values: 2x60}
+      - {series: 'dspark:router_replicas_ready{job="dspark-router",instance="ill"}', values: 0x60}
+      - {series: 'dspark:router_responses_total{code="5xx",job="dspark-router",instance="well"}', values: 0+1x60}
+      - {series: 'dspark:router_responses_total{code="5xx",job="dspark-router",instance="ill"}', values: 0+50x60}
+      - {series: 'dspark:router_responses_total{code="2xx",job="dspark-router",instance="well"}', values: 0+999x60}
+      - {series: 'dspark:router_responses_total{code="2xx",job="dspark-router",instance="ill"}', values: 0+999x60}
+      - {series: 'dspark:router_requests_waiting{job="dspark-router",instance="well"}', values: 0x25 3x30}
+      - {series: 'dspark:router_requests_waiting{job="dspark-router",instance="ill"}', values: 3x60}
+      - {series: 'dspark:router_streams_lost_total{reason="no_replica",job="dspark-router",instance="well"}', values: 0x60}
+      - {series: 'dspark:router_streams_lost_total{reason="no_replica",job="dspark-router",instance="ill"}', values: 0x25 1x30}
     promql_expr_test:
       - expr: count by (instance) (count by (instance, alertname) (ALERTS{alertstate="firing"}))
         eval_time: 30m
-        exp_samples: [{labels: '{instance="ill"}', value: 16}, {labels: '{instance="relayless"}', value: 1}]
+        exp_samples: [{labels: '{instance="ill"}', value: 16}]

@@ -24,7 +24,6 @@ from dspark_workers.server import WorkerSettings, build
 from tests.conftest import TinyPair
 from tests.drafters.deepseek_v4.checkpoints import CODED, write_model
 from tests.lab.proof.chi_square import chi_square
-from tests.launcher.hosts import need
 from tests.plugin.real_vllm import (
     ACCEPTED,
     NEEDS_RIG,
@@ -229,7 +228,6 @@ def test_q_rows_keep_the_targets_law_in_a_group_that_the_launcher_starts(pair, t
 
 
 def test_vllm_serves_behind_the_router_and_finishes_its_stream_at_a_stop(pair, tmp_path, monkeypatch):
-    need("haproxy")
     port = free_port()
     file = tmp_path / "cluster.yaml"
     group = {"engine": "vllm", "args": SMALL, "served_model_name": "tiny"}

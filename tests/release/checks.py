@@ -24,7 +24,7 @@ def chaos(name: str, options: str, minutes: float, *more_needs: Need, in_backgro
 def soak(part: str, fault_every_s: int) -> Check:
     """Make a check of `tests.soak`, which enters a network namespace by itself."""
     command = f'{PYTHON} -m tests.soak {part} --minutes 120 --fault-every {fault_every_s} --report "$OUT"'
-    return Check(f"soak-{part}", command, 122, ROUTER, in_background=True)
+    return Check(f"soak-{part}", command, 122, NAMESPACES, in_background=True)
 
 
 def fuzzer(name: str, module_and_options: str, minutes: float, *its_needs: Need) -> Check:
@@ -51,8 +51,7 @@ LLAMA_PEER = (
 TEMPLATES = needs.variable("DSPARK_TEST_TEMPLATES", "a folder of chat templates")
 VLLM_RIG = needs.variable("DSPARK_VLLM_RIG", "the folder that `tests/plugin/vllm-cpu-rig.sh` has made")
 NAMESPACES = (needs.root, needs.network_namespaces)
-ROUTER = (needs.programs("haproxy"), *NAMESPACES)
-SEVERAL_HOSTS = (*ROUTER, needs.programs("nsenter"))
+SEVERAL_HOSTS = (*NAMESPACES, needs.programs("nsenter"))
 SSH = needs.programs("ssh", "sshd", "ssh-keygen")
 SLURM = needs.programs("slurmctld", "slurmd", "sbatch", "squeue", "munged", "mungekey")
 RAY = needs.package("ray", "pip install -e .[ray]")
@@ -65,7 +64,6 @@ ARM_EMULATION = (
     needs.file("/usr/aarch64-linux-gnu/lib/libc.a", "Debian's `libc6-dev-arm64-cross`"),
 )
 EMBEDDING_GGUF = needs.variable("DSPARK_TEST_EMBEDDING_GGUF", "a GGUF of all-MiniLM-L6-v2")
-HAPROXY_3 = needs.variable("DSPARK_TEST_HAPROXY_3", "the program of a HAProxy 3")
 OPEN_WEBUI = (
     needs.variable("DSPARK_TEST_OPEN_WEBUI", "the program `open-webui`"),
     EMBEDDING_GGUF,
@@ -131,9 +129,9 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         chaos("chaos-compute", "--scenario compute --pair tiny --concurrency 4 --fault-every 5", 2),
         chaos("chaos-stages", "--scenario stages --pair tiny --concurrency 4 --fault-every 5", 3),
         # This one also upgrades and scales with `dspark apply`, under load.
-        Check("chaos-cluster", f"{PYTHON} -m tests.router.scenario chaos", 10, ROUTER),
-        Tests("chaos-full-cluster", "tests/launcher/test_full_cluster.py", 4, ROUTER),
-        Check("chaos-streams", f"{PYTHON} -m tests.benchmarks.bench_relay losses", 6, ROUTER),
+        Check("chaos-cluster", f"{PYTHON} -m tests.router.scenario chaos", 10, NAMESPACES),
+        Tests("chaos-full-cluster", "tests/launcher/test_full_cluster.py", 4, NAMESPACES),
+        Check("chaos-streams", f"{PYTHON} -m tests.benchmarks.bench_router losses", 6, NAMESPACES),
     ],
     "Fuzzing": [
         Check("fuzz-wire", f'{DSPARK} fuzz --frames 1000000 --out "$OUT"', 2),
@@ -145,7 +143,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
     "Earlier releases": [
         # Wire versions are negotiated, and what a release has stored opens whole.
         Tests("compatibility-wire", "tests/compatibility/test_released_wire.py", 12, markers=EVERY_TEST),
-        Tests("compatibility-stored", "tests/compatibility", 8, (LLAMA_CPP, *ROUTER), markers=EVERY_TEST),
+        Tests("compatibility-stored", "tests/compatibility", 8, (LLAMA_CPP, *NAMESPACES), markers=EVERY_TEST),
     ],
     "Serving": [
         Tests("slow-verifier", "tests/spark", 10),
@@ -179,12 +177,12 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Tests("peer-companion", "tests/e2e/test_gguf_companion.py", 4, LLAMA_PEER),
     ],
     "Embeddings": [
-        Tests("embeddings", "tests/embeddings", 2, (LLAMA_CPP, *ROUTER), markers=EVERY_TEST),
+        Tests("embeddings", "tests/embeddings", 2, (LLAMA_CPP, *NAMESPACES), markers=EVERY_TEST),
         Check(
             "embeddings-accuracy",
             f'{DOWNLOAD_MINILM} && {PYTHON} -m tests.benchmarks.bench_minilm accuracy "$DSPARK_TEST_EMBEDDING_GGUF"',
             1,
-            (EMBEDDING_GGUF, LLAMA_CPP, *ROUTER),
+            (EMBEDDING_GGUF, LLAMA_CPP, *NAMESPACES),
         ),
     ],
     "Ranks and pipeline stages": [
@@ -194,7 +192,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Tests("stages-evening", "tests/e2e/test_evening.py", 8, NAMESPACES),
     ],
     "Child servers and several models": [
-        Tests("child-servers", "tests/children", 12, ROUTER, markers=EVERY_TEST),
+        Tests("child-servers", "tests/children", 12, NAMESPACES, markers=EVERY_TEST),
         Tests("several-models", "tests/multi_model", 1, markers=EVERY_TEST),
         Check(
             "several-models-real",
@@ -211,29 +209,22 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         ),
     ],
     "The router and moved streams": [
-        Tests("router", "tests/router", 6, ROUTER, markers=EVERY_TEST),
-        Check(
-            "router-haproxy-3",
-            f'DSPARK_TEST_HAPROXY="$DSPARK_TEST_HAPROXY_3" {PYTHON} -m pytest -ra -m "{EVERY_TEST}" tests/router',
-            6,
-            (*ROUTER, HAPROXY_3),
-            runs_pytest=True,
-        ),
-        Tests("router-data-parallel", "tests/data_parallel", 1, ROUTER, markers=EVERY_TEST),
+        Tests("router", "tests/router", 6, NAMESPACES, markers=EVERY_TEST),
+        Tests("router-data-parallel", "tests/data_parallel", 1, NAMESPACES, markers=EVERY_TEST),
         Check(
             "http-through-router",
             f"{PYTHON} -m pytest -p tests.router.in_front {HTTP_TESTS}",
             1,
-            ROUTER,
+            NAMESPACES,
             runs_pytest=True,
         ),
-        Tests("moved-streams", "tests/router/test_real_moves.py", 3, ROUTER, markers=EVERY_TEST),
+        Tests("moved-streams", "tests/router/test_real_moves.py", 3, NAMESPACES, markers=EVERY_TEST),
     ],
     "The launcher": [
-        Tests("slow-launcher", "tests/launcher", 3, ROUTER),
+        Tests("slow-launcher", "tests/launcher", 3, NAMESPACES),
         Tests("deepseek-cluster", "tests/launcher/test_deepseek_v4.py", 3, (LLAMA_CPP, UCXX)),
-        Tests("router-apply", "tests/launcher/test_service.py", 1, ROUTER, markers=EVERY_TEST),
-        Tests("prometheus", "tests/launcher/test_prometheus.py", 2, (*ROUTER, needs.programs("prometheus"))),
+        Tests("router-apply", "tests/launcher/test_service.py", 1, NAMESPACES, markers=EVERY_TEST),
+        Tests("prometheus", "tests/launcher/test_prometheus.py", 2, (*NAMESPACES, needs.programs("prometheus"))),
         Tests("slow-ssh", "tests/launcher/test_ssh.py", 2, (*SEVERAL_HOSTS, SSH)),
         Tests("slow-schedulers", "tests/launcher/test_schedulers.py", 3, (*SEVERAL_HOSTS, SLURM, RAY)),
         Tests("slow-kubernetes", "tests/launcher/test_kubernetes.py", 10, (*SEVERAL_HOSTS, *KUBERNETES)),
@@ -319,7 +310,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
     "Tools and remaining tests": [
         Tests("slow-operating", "tests/operating", 2, (needs.programs("promtool"),)),
         Tests("slow-training", "tests/training", 10),
-        Tests("slow-benchmark-scripts", "tests/benchmarks", 8, ROUTER),
+        Tests("slow-benchmark-scripts", "tests/benchmarks", 8, NAMESPACES),
         Tests("slow-bench", "tests/bench", 4),
         Tests("slow-lab", "tests/lab", 8, is_isolated=True),
         # This one takes every marked test that no other line names.

@@ -80,18 +80,16 @@ Some checks need what `make optional` does not install, and `--list` shows what 
   `browser`
 - `client-opencode`: the program of the npm package `opencode-ai` in `DSPARK_TEST_OPENCODE`
 - `slow-page`: Chromium, and the extra `browser`
-- `embeddings-accuracy`: root, HAProxy, and all-MiniLM-L6-v2 as a GGUF in F16 in `DSPARK_TEST_EMBEDDING_GGUF`
+- `embeddings-accuracy`: root, and all-MiniLM-L6-v2 as a GGUF in F16 in `DSPARK_TEST_EMBEDDING_GGUF`
 - `slow-operating`: Prometheus's `promtool`
-- `prometheus`: root, HAProxy, and the program `prometheus`
-- `slow-ssh`: root, HAProxy, and OpenSSH's client and server
-- `slow-schedulers`: root, HAProxy, Slurm with MUNGE, and the extra `ray`
-- `slow-kubernetes`: root, HAProxy, conda-forge's `kubernetes-server`, `kubernetes-client` and `etcd`, and the
+- `prometheus`: root, and the program `prometheus`
+- `slow-ssh`: root, and OpenSSH's client and server
+- `slow-schedulers`: root, Slurm with MUNGE, and the extra `ray`
+- `slow-kubernetes`: root, conda-forge's `kubernetes-server`, `kubernetes-client` and `etcd`, and the
   LeaderWorkerSet's CustomResourceDefinition in `LWS_CRD`
 - `quantised-checkpoints`: the packages `compressed-tensors` and `nvidia-modelopt`
-- `router-haproxy-3`: the program of a HAProxy 3, built with `USE_PCRE2=1` and `USE_PROMEX=1`, in
-  `DSPARK_TEST_HAPROXY_3`
 - `chaos-cluster`, `chaos-full-cluster`, `chaos-streams`, `child-servers`, `compatibility-stored`, `embeddings`,
-  `http-through-router`, `moved-streams`, `router*`, `slow-launcher`: root and HAProxy
+  `http-through-router`, `moved-streams`, `router*`, `slow-launcher`: root
 - `stages-paired`, some of `slow-e2e`: root
 - `slow-native`: `gcc` and `clang`
 - `several-models-real`: 5 GB of downloads, and 10 GB of memory
@@ -100,7 +98,7 @@ Some checks need what `make optional` does not install, and `--list` shows what 
 - `installed-debian`: root and `debootstrap`; `installed-image` also needs `buildah`
 - `windows`, `rdma-*`: Debian 12 on x86-64, and `micromamba`
 
-Wine, Chromium, vLLM, HAProxy and the chaos runs get a network namespace that has only loopback, and QEMU gets no
+Wine, Chromium, vLLM and the chaos runs get a network namespace that has only loopback, and QEMU gets no
 network card.
 
 ADD A CHECK

@@ -34,7 +34,7 @@ class Replica:
         self.fault = None
         self.posts = []
         settings = EndpointSettings(router_secret=SECRET, **settings)
-        self._app = build_app(self.engine, ByteChatTokenizer(), Metrics(), settings)
+        self._app = build_app(self.engine, ByteChatTokenizer(), Metrics(3), settings)
         self.port, self.server = stack.enter_context(serve_in_thread(self._answer, router_secret=SECRET))
         self.url = f"dspark://127.0.0.1:{self.port}"
 

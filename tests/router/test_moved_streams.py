@@ -15,6 +15,7 @@ from itertools import count
 import httpx
 import pytest
 
+from dspark.app.options.settings import ModelOptions
 from dspark.app.router import loss_guard
 from dspark.app.router.fleet import Timing
 from dspark.app.serving import standalone

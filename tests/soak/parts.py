@@ -6,7 +6,7 @@ end and not grow:
 - `stages`: one of two paired stages, as in `--scenario stages`; the server, and the other stage's `dspark join`, which
   is named `third`
 - `replicas`: one of two replicas that `dspark launch` runs behind the router; the other replica, which is named
-  `endpoint`, their shared worker, HAProxy, the relay and its keeper, the launcher and its agent
+  `endpoint`, their shared worker, the router, the launcher and its agent
 
 In `stages`, a fault is verified once the group has ended, and all three machines have then computed 500 tokens in a new
 one. The process that holds a guest's layers ends with each group, and the server stops its local worker whenever a

@@ -1,6 +1,6 @@
 """The processes of the soak's part `replicas`, which are a cluster that `dspark launch` runs.
 
-client --> HAProxy <--> relay
+client --> router
               |--> the endpoint, a replica that lives to the end --> worker 0
               '--> the lost replica, which the faults hit        --> worker 0
 """
@@ -33,8 +33,8 @@ HEALTH_DEADLINE_S = 45
 """After this time the launcher kills a frozen replica. With the default, a busy machine could cost the other one."""
 DRAIN_S = 3
 HOOKS = Path(__file__).with_name("hooks")
-SURVIVORS = {ENDPOINT: 1, "worker 0": 0, "HAProxy": 4, "relay": 2, "relay's keeper": 0, "launcher": 0, "agent": 0}
-"""The open files that a client costs each process. A stream passes HAProxy twice, and the relay in between."""
+SURVIVORS = {ENDPOINT: 1, "worker 0": 0, "router": 2, "launcher": 0, "agent": 0}
+"""The open files that a client costs each process."""
 
 
 def read_replica(role):
@@ -137,16 +137,11 @@ def _describe_cluster(pair, slots):
 
 
 def _find_survivors(launcher):
-    haproxy = psutil.Process(read_pid("router"))
-    (keeper,) = haproxy.children()
-    (relay,) = keeper.children()
     (agent,) = (child for child in psutil.Process(launcher.pid).children() if AGENT_MODULE in child.cmdline())
     return {
         ENDPOINT: read_pid(SURVIVING_ROLE),
         "worker 0": read_pid("pool-0"),
-        "HAProxy": haproxy.pid,
-        "relay": relay.pid,
-        "relay's keeper": keeper.pid,
+        "router": read_pid("router"),
         "launcher": launcher.pid,
         "agent": agent.pid,
     }

@@ -1,17 +1,17 @@
 """The faults of the soak's part `replicas`.
 
-Each one first has the replica stall a stream. It is verified only if the relay has then moved every stalled stream for
+Each one first has the replica stall a stream. It is verified only if the router has then moved every stalled stream for
 the expected reason, and healed only once that replica answers requests again.
 
 The stall comes after a few tokens, because a tiny model's streams are too short to be hit otherwise.
 
-- `kill_replica` sends SIGKILL. The relay's reason is "has gone".
+- `kill_replica` sends SIGKILL. The router's reason is "has gone".
 - `drain_replica` sends SIGTERM, and the drain runs out. The reason is "has handed it back".
 - `freeze_replica` sends SIGSTOP, and the launcher kills the replica after 45 s. The reason is "is silent".
 - `pause_replica` sends SIGSTOP, and SIGCONT after the streams have moved. The reason is "is silent".
 
-A stream passes HAProxy twice, so its open files may rise by four for each client, and the relay's by two. A fault moves
-only about one stream. So the run finds a connection or a thread that each move leaks, but not a few kilobytes.
+The router's open files may rise by two for each client. A fault moves only about one stream. So the run finds a
+connection or a thread that each move leaks, but not a few kilobytes.
 """
 
 import os

@@ -20,8 +20,6 @@ UNAVOIDABLE_SKIPS = (
     # The test is for Windows.
     r"only Windows needs it",
     r"`make test-windows` builds them",
-    # Distributions build HAProxy with different parts.
-    r".* was built without .*, such as Debian's package",
     # The test cannot force ZeroMQ into the state that it is about.
     r"the library did not notice the cut inside the message",
 )

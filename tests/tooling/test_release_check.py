@@ -516,7 +516,7 @@ def test_each_subject_has_a_table(project):
 @pytest.mark.parametrize(
     ("name", "lacks"),
     [
-        ("slow-ssh", ["needs root", "`sshd`", "`haproxy`"]),
+        ("slow-ssh", ["needs root", "`sshd`"]),
         ("slow-schedulers", ["`slurmctld`", "`munged`", "`ray`"]),
         ("slow-kubernetes", ["`kube-apiserver`", "`etcd`", "`LWS_CRD`"]),
         ("installed-debian", ["needs root", "`debootstrap`"]),

@@ -118,6 +118,7 @@ class Fleet:
     async def _watch(self, replica: ReplicaState) -> None:
         link = self._links[replica.url]
         logged_problem = None
+        report: LoadReport | None
         while True:
             try:
                 report = await self._fetch_report(link)

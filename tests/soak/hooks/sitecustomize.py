@@ -4,7 +4,7 @@
 - While the folder `SOAK_FOLDER/stall-PID` exists, that replica stalls streams after their first tokens, and creates a
   file there for each. A tiny model answers within milliseconds, so a fault would otherwise hit a stream only by luck.
 
-A stalled stream keeps pinging the relay, as during a long prefill. It never goes on, unless it moves.
+A stalled stream keeps pinging the router, as during a long prefill. It never goes on, unless it moves.
 """
 
 import os

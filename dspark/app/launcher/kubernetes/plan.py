@@ -87,7 +87,7 @@ def make(objects: ClusterObjects, cluster: Cluster, live: dict[str, Object]) -> 
             print(f"{running.name} has an autoscaler, so the file's `replicas` does not apply", flush=True)
             workload = workload.with_spec(replicas=running.spec["replicas"])
         wanted[running.name] = workload.body
-    # The relay's Secret is never among the manifests, and stays until the cluster is stopped.
+    # A Secret is never among the manifests, and no rollout removes one.
     removed = [name for name, one in live.items() if name not in wanted and one["kind"] != "Secret"]
     plan = Plan(list(wanted.values()), removed, list(dict.fromkeys(_obstacles(wanted, live))))
     if not live or plan.obstacles:
