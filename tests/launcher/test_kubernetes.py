@@ -236,7 +236,7 @@ def test_an_operator_with_another_home_changes_the_cluster_by_a_rollout(operator
 
 def test_routers_scale_and_roll_out_and_their_secret_is_made_once(operator):
     def secret():
-        return operator.host.sh("kubectl get secret chat-router --ignore-not-found --output=jsonpath={.data}")
+        return operator.host.sh("kubectl get secret chat-generated-keys --ignore-not-found --output=jsonpath={.data}")
 
     def routers(names):
         return [name for name in names if "router" in name]

@@ -268,7 +268,7 @@ async def test_a_rollout_warns_if_the_other_replica_will_not_come_back(cluster):
 
 @pytest.mark.parametrize(
     ("call", "fields"),
-    [("inspect", {"slots": 5}), ("hand_over_router", {"router": {"access_log": True}})],
+    [("inspect", {"slots": 5}), ("takeover", {"router": {"access_log": True}})],
     ids=["preflight", "takeover"],
 )
 @simulated
@@ -276,6 +276,7 @@ async def test_an_abort_does_not_wait_for_a_download_or_a_router_that_hangs(clus
     await cluster.launch()
     serving = [*cluster.a.roles, *cluster.b.roles]
     cluster.a.stalled_call = call
+    cluster.a.stalls_takeovers = call == "takeover"
     applying = cluster.apply(**fields)
     await cluster.until(lambda: cluster.a.has_stalled)
     await cluster.begin("abort")

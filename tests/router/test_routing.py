@@ -39,6 +39,7 @@ def test_every_kind_of_request_waits_in_one_queue_and_an_invalid_one_does_not(cl
     assert "response.failed" in overflow.text
     assert cluster.client.post("/tokenize", json={"prompt": "a"}).is_success
     wait_until(lambda: cluster.status["waiting_requests"] == 5)
+    wait_until(lambda: 'dspark:num_requests_waiting{replica="1"} 2.5' in cluster.client.get("/metrics").text)
     assert [len(replica.engine.requests) for replica in cluster.replicas] == [2, 2]
 
     cluster.send(prompt="a").close()

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -14,6 +15,7 @@ from dspark.app.router.replica_link import ReplicaLink
 from dspark.app.router.scheduler import LoadReport, ReplicaState, Scheduler, Ticket
 from dspark.app.router.stream_journal import JournalBudget
 from dspark_proto.transports.secret_keys import tls_context
+from dspark_spark.requests import router_protocol
 
 logger = logging.getLogger(__name__)
 
@@ -58,6 +60,7 @@ class Fleet:
         self.scheduler = Scheduler(self._wake)
         self.metrics = RouterMetrics(self.scheduler)
         self.journal_budget = JournalBudget()
+        self._id = secrets.token_hex(8)
         self._secret = secret
         self._tls = tls_context(secret.encode(), "tls router", is_server=False)
         self._links: dict[str, ReplicaLink] = {}
@@ -138,7 +141,9 @@ class Fleet:
 
     async def _fetch_report(self, link: ReplicaLink) -> LoadReport:
         route = "/ready" if link.is_dspark else "/health"
-        status, body = await link.fetch(route.encode(), (), self.timing.report_timeout_s)
+        share = len(self.scheduler.queue) / max(1, self.scheduler.count_ready_replicas())
+        headers = [(router_protocol.QUEUE_HEADER, f"{self._id} {share}".encode())]
+        status, body = await link.fetch(route.encode(), headers, self.timing.report_timeout_s)
         if status != 200:
             raise ConnectionError(f"it answers {route} with status {status}")
         return msgspec.json.decode(body, type=_ReadyAnswer).engine.load if link.is_dspark else LoadReport()

@@ -45,7 +45,7 @@ class RouterMetrics:
     def __init__(self, scheduler: Scheduler) -> None:
         self._registry = CollectorRegistry()
         ready = Gauge(f"{_PREFIX}replicas_ready", "Replicas that get requests", registry=self._registry)
-        ready.set_function(lambda: sum(replica.is_up for replica in scheduler.replicas.values()))
+        ready.set_function(scheduler.count_ready_replicas)
         waiting = Gauge(f"{_PREFIX}requests_waiting", "Requests in the router's queue", registry=self._registry)
         waiting.set_function(lambda: len(scheduler.queue))
         self._responses = self._count("responses", "Answers by their class of status", "code", ("2xx", "4xx", "5xx"))

@@ -158,6 +158,9 @@ class Scheduler:
         self.is_stopping = True
         self._dispatch()
 
+    def count_ready_replicas(self) -> int:
+        return sum(replica.is_up for replica in self.replicas.values())
+
     def has_candidate(self, ticket: Ticket) -> bool:
         """Return whether any replica that is up may take the ticket, now or later."""
         return any(replica.is_up and url not in ticket.excluded_urls for url, replica in self.replicas.items())

@@ -19,7 +19,7 @@ class RestartPolicy:
 
 
 QUICK_RESTARTS = RestartPolicy(delays_s=(0.5, 1, 2, 4, 8, 10), stable_after_s=30)
-"""The policy for a child whose start costs no other one anything: a local worker, a replica or its router."""
+"""The policy for a child whose start costs no other one anything, such as a local worker."""
 
 
 class FailureHistory:

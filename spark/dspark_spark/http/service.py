@@ -20,10 +20,11 @@ from dspark_spark.http import refusals
 from dspark_spark.http.admission import EMBEDDINGS_PATH, checked_model, explain_wrong_route, model_names, require_engine
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.image_intake import ImageIntake
+from dspark_spark.http.journal import find_journal
 from dspark_spark.http.settings import ChatAdvice, EndpointSettings
 from dspark_spark.monitoring import vllm_names
 from dspark_spark.monitoring.metrics import CONTENT_TYPE, Metrics
-from dspark_spark.requests import preparation
+from dspark_spark.requests import preparation, router_protocol
 from dspark_spark.requests.defaults import NAMES
 from dspark_spark.requests.errors import ApiError, bad_request, json_response, unavailable
 from dspark_spark.requests.prompts import Ids, check_ids, text_prompt
@@ -149,6 +150,9 @@ class StatusRoutes(ABC):
 
     async def ready(self, request: Request) -> Response:
         """200 when a request would be served now; both answers describe the engine."""
+        if find_journal(request.scope) and (queue := request.headers.get(router_protocol.QUEUE_HEADER.decode())):
+            router_id, share = queue.split()
+            self.metrics.set_router_queue(router_id, float(share))
         facts = self.engine.describe()
         try:
             require_engine(self.engine, self.settings)

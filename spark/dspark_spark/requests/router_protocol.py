@@ -3,7 +3,7 @@
 **Encryption.** The router opens each connection with `TLS_REQUEST`. After `TLS_ANSWER`, both ends start TLS with keys
 that they derive from the secret. So a replica needs no second port, and direct clients still speak plain HTTP.
 
-**Load.** The router reads `engine.load` in the replica's /ready.
+**Load.** The router reads `engine.load` in the replica's /ready, and sends `QUEUE_HEADER` with that request.
 
 **Journals.** The router adds `SECRET_HEADER` to each request. The replica then answers a stream with `JOURNAL_HEADER`,
 and ends each of its frames with one *entry*: a line that begins with a colon, like a comment of server-sent events.
@@ -29,6 +29,8 @@ HEADER_PREFIX = b"x-dspark-relay"
 SECRET_HEADER = HEADER_PREFIX
 JOURNAL_HEADER = HEADER_PREFIX + b"-journal"
 JOURNAL_BYTES_HEADER = HEADER_PREFIX + b"-journal-bytes"
+QUEUE_HEADER = HEADER_PREFIX + b"-queue"
+"""Has the router's random id, and this replica's share of its queue. Autoscalers read only the replicas' metrics."""
 CHECK_HEADER = HEADER_PREFIX + b"-check"
 """Asks a replica only to validate a request, which waits in the router's queue."""
 
