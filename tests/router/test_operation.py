@@ -45,6 +45,13 @@ def test_a_takeover_under_load_fails_no_request_and_keeps_streams_and_conversati
     assert cluster.client.get(f"http://127.0.0.1:{metrics_port}/metrics").is_success
 
 
+def test_a_router_takes_its_socket_back_from_a_successor_that_dies(cluster):
+    old = cluster.start()
+    cluster.start("--take-over").kill()
+    wait_until(lambda: control.find_pid(str(cluster.folder)) == old.pid)
+    assert cluster.ask() == 0
+
+
 def test_a_router_that_cannot_start_says_why_and_leaves_the_running_one(cluster):
     assert cluster.spawn("--take-over").wait(120) == 1
     cluster.start()

@@ -10,13 +10,12 @@ import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import Any
 
 from dspark.app import console
 from dspark.app.launcher import probes
 from dspark.app.launcher.backends import Backend
-from dspark.app.launcher.cluster import ROUTER, Cluster
+from dspark.app.launcher.cluster import Cluster
 from dspark.app.launcher.host_link import HostLink, Process
 from dspark.app.launcher.role_commands import Command
 from dspark.app.router import control
@@ -48,7 +47,6 @@ class ChildLink(HostLink):
         self._files = files
         self._cpus = cpus
         self._load_deadline_s = load_deadline_s
-        self._router_status: control.RouterStatus | None = None
 
     async def connect(self) -> None:
         """Do nothing, since this process is always there."""
@@ -95,20 +93,11 @@ class ChildLink(HostLink):
         elif name == "look":
             return await asyncio.to_thread(probes.http_get, **arguments)
         elif name == "route":
-            return await asyncio.to_thread(self._set_replicas, **arguments)
-        elif name == "make_folder":
-            with suppress(OSError):  # the router explains the failure
-                Path(arguments["path"]).mkdir(0o700, parents=True, exist_ok=True)
-        return True if name == "token" else None
-
-    def _set_replicas(self, folder: str, replicas: list[tuple[int, str]]) -> control.RouterStatus:
-        try:
-            self._router_status = control.set_replicas(folder, replicas)
-        except OSError as error:
-            # A cleaner of temporary files may have removed the socket of a router that still serves.
-            if self._router_status is None or not self.children[ROUTER].is_serving:
+            try:
+                return await asyncio.to_thread(control.set_replicas, **arguments)
+            except OSError as error:
                 raise UserError(f"the router does not answer: {error}") from None
-        return self._router_status
+        return True if name == "token" else None
 
 
 @contextmanager

@@ -1,19 +1,25 @@
 """The router's end of its control socket. `control.py` describes the calls."""
 
 import asyncio
+import errno
 import json
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
 from dspark.app.router import control
 from dspark.app.router.fleet import Fleet
 
+CHECK_INTERVAL_S = 1.0
 
-async def listen(folder: str, fleet: Fleet, listeners: Sequence[socket.socket]) -> asyncio.Server:
-    """Answer on the control socket in `folder`, in place of any earlier router. A successor gets the `listeners`."""
+
+async def serve(folder: str, fleet: Fleet, listeners: Sequence[socket.socket]) -> asyncio.Task[None]:
+    """Take the control socket in `folder` from any earlier router, and answer until the returned task is cancelled.
+
+    A successor gets the `listeners`. Raises OSError.
+    """
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError, ValueError):  # the caller has left
@@ -29,6 +35,29 @@ async def listen(folder: str, fleet: Fleet, listeners: Sequence[socket.socket]) 
             writer.write(json.dumps(result).encode())
             await writer.drain()
 
+    async def keep_reachable(server: asyncio.Server) -> None:
+        """Take the socket again if a successor has failed, or a cleaner of temporary files has removed it."""
+        try:
+            while True:
+                await asyncio.sleep(CHECK_INTERVAL_S)
+                with suppress(OSError):
+                    if _is_abandoned(folder):
+                        server.close()
+                        server = await _listen(folder, answer)
+        finally:
+            server.close()
+
+    return asyncio.create_task(keep_reachable(await _listen(folder, answer)))
+
+
+def _is_abandoned(folder: str) -> bool:
+    with socket.socket(socket.AF_UNIX) as probe, control.socket_path(folder) as path:
+        probe.setblocking(False)
+        return probe.connect_ex(path) in (errno.ENOENT, errno.ECONNREFUSED)
+
+
+async def _listen(folder: str, answer: Callable[..., Awaitable[None]]) -> asyncio.Server:
+    Path(folder).mkdir(0o700, parents=True, exist_ok=True)
     # The socket gets its name only when it is private and listens, so a caller always reaches one of the two routers.
     own_path = Path(folder, f"router-{os.getpid()}.sock")
     own_path.unlink(missing_ok=True)

@@ -89,7 +89,8 @@ class JournaledAnswer:
         """Move the stream, and return what has been read from its next replica, or why it has none."""
         journal = self._journal
         lost_replica = self._attempt.replica
-        self._fleet.suspend(lost_replica)
+        if journal.failure is None:
+            self._fleet.suspend(lost_replica)
         self._attempt.close()
         if journal.is_handed_back:
             cause = MoveCause.HANDED_BACK

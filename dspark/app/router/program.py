@@ -123,7 +123,7 @@ async def _serve(given: argparse.Namespace, secret: str) -> None:
             until_signal.callback((await loop.create_server(metrics_server.make_connection, sock=listener)).close)
         for listener in listeners:  # a supervisor announces the endpoint as soon as the control socket answers
             listener.listen(server.config.backlog)
-        until_signal.callback((await control_server.listen(given.folder, fleet, listeners + metrics_listeners)).close)
+        until_signal.callback((await control_server.serve(given.folder, fleet, listeners + metrics_listeners)).cancel)
         until_signal.callback(fleet.scheduler.stop_queueing)
 
         def begin_drain() -> None:
