@@ -11,7 +11,7 @@ import ssl
 from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
-from typing import Any, cast
+from typing import Any
 
 import httptools
 import msgspec
@@ -130,7 +130,7 @@ class LimitedConnection(OptionalHostConnection):
             self.transport.abort()
             self.connection_lost(None)  # the event loop does not report a failed handshake
             return
-        self.transport = cast(asyncio.Transport, transport)
+        self.transport = transport
         self.flow = FlowControl(self.transport)
         self.scheme = "https"
         self.data_received(self._early_data)
