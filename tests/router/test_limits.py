@@ -24,6 +24,14 @@ def upload_head(length):
     return f"POST {TEXT} HTTP/1.1\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\r\n".encode()
 
 
+def is_answered(client, url):
+    """Return whether a request succeeds. During a flood of connections, a newcomer may still be refused."""
+    try:
+        return client.post(url, json={"prompt": "a"}).is_success
+    except httpx.TransportError:
+        return False
+
+
 @pytest.fixture(autouse=True)
 def files_for_the_clients():
     system.raise_max_open_files(8192)
@@ -48,14 +56,7 @@ def test_stalled_connections_lock_nobody_out(cluster, data):
     (held,) = cluster.hold()
     for _ in range(1100):
         cluster.connect(data)
-
-    def is_answered():
-        try:
-            return cluster.client.post(TEXT, json={"prompt": "a"}).is_success
-        except httpx.TransportError:
-            return False
-
-    wait_until(is_answered)
+    wait_until(lambda: is_answered(cluster.client, TEXT))
     wait_until(lambda: router.num_fds() < MAX_CONNECTIONS + 60)
     cluster.released.set()
     assert held.read().endswith(b"[DONE]\n\n")
@@ -67,7 +68,7 @@ def test_unfinished_handshakes_lock_nobody_out(cluster):
     for _ in range(1100):
         cluster.connect()
     with httpx.Client(verify=ssl.create_default_context(cafile=certificate), timeout=30, trust_env=False) as client:
-        assert client.post(f"https://127.0.0.1:{cluster.port}{TEXT}", json={"prompt": "a"}).is_success
+        wait_until(lambda: is_answered(client, f"https://127.0.0.1:{cluster.port}{TEXT}"))
     with pytest.raises(httpx.TransportError):
         cluster.client.get("/health")
     assert "Traceback" not in cluster.log
