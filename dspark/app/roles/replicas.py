@@ -1,7 +1,6 @@
 """The role of `dspark serve --data-parallel-size`, which starts this command again for each replica."""
 
 from dspark.app import systems
-from dspark.app.data_parallel import preparation, supervisor
 from dspark.app.options.settings import Http, ModelOptions
 from dspark.app.roles import public, single
 from dspark.app.roles.request import ServeRequest
@@ -11,6 +10,8 @@ from dspark.app.serving import default_pair
 def run(request: ServeRequest) -> None:
     replica_count = request.options.data_parallel_size
     systems.need_posix(f"--data-parallel-size {replica_count}")
+    from dspark.app.data_parallel import preparation, supervisor  # Windows cannot import the launcher
+
     public.warn_of_unused_pairings(request, "with --data-parallel-size")
     start = single.Start(request, request.options.http, lets_machines_join=False)
     start.choose_model()
