@@ -2,6 +2,8 @@
 
 import asyncio
 import logging
+import math
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from dspark.app.forwarding.exchange import LOCAL_SHORTAGES, Exchange, Headers
@@ -91,6 +93,7 @@ class ReplicaSearch:
         self._excluded_urls = set(self._avoided_urls) if may_leave else set()
         self._reason = LossReason.NO_REPLICA
         self._busy_count = 0
+        self._first_busy_s = math.inf
 
     async def run(self) -> Attempt | LossReason:
         """Return the attempt whose answer the client gets, or why there is none."""
@@ -112,7 +115,8 @@ class ReplicaSearch:
                 async with asyncio.timeout(answer_timeout_s):
                     await attempt.send(self._request)
                     if self._is_move:
-                        attempt.first_data = await attempt.exchange.read()
+                        with suppress(OSError):  # its headers show that the stream has reached the engine
+                            attempt.first_data = await attempt.exchange.read()
                 outcome = self._judge_answer(attempt)
             except OSError as error:
                 if answer_timeout_s and isinstance(error, TimeoutError):
@@ -179,5 +183,7 @@ class ReplicaSearch:
 
     def _count_busy(self) -> LossReason | None:
         self._busy_count += 1
-        has_tried_enough = self._busy_count * self._timing.retry_interval_s > self._timing.move_timeout_s
-        return LossReason.NO_REPLICA if has_tried_enough else None
+        now_s = self._fleet.scheduler.clock()
+        self._first_busy_s = min(self._first_busy_s, now_s)
+        is_overdue = now_s - self._first_busy_s > self._timing.move_timeout_s
+        return LossReason.NO_REPLICA if is_overdue and self._busy_count > MAX_REFUSALS else None

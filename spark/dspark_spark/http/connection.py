@@ -115,8 +115,8 @@ class LimitedConnection(OptionalHostConnection):
         return is_open and self._receiving and not self._is_pipelined and self._request_began_s < since_s
 
     def _start_tls(self, context: ssl.SSLContext) -> None:
-        self.transport.pause_reading()
-        self._handshake = self.loop.create_task(self._shake_hands(context))
+        # The task starts at once, or else the client's first bytes could still reach this protocol.
+        self._handshake = asyncio.Task(self._shake_hands(context), loop=self.loop, eager_start=True)
 
     async def _shake_hands(self, context: ssl.SSLContext) -> None:
         transport = None
@@ -162,8 +162,8 @@ class LimitedConnection(OptionalHostConnection):
             return
         router_tls, self._router_tls = self._router_tls, None
         if router_tls is not None and data == router_protocol.TLS_REQUEST:
-            self._start_tls(router_tls)
             self.transport.write(router_protocol.TLS_ANSWER)
+            self._start_tls(router_tls)
             return
         while data and not self.transport.is_closing():
             size = len(data)
