@@ -54,7 +54,10 @@ def plan(user, before, **changed):
         ({"drafter": "another"}, [f"replace pool-{index} (drafter)" for index in range(3)]),
         ({"groups": {"main": {"ranks": ["a"], "slots": 2, "port": 9000}}}, ["replace main (slots, port)"]),
         ({"groups": {"main": {"ranks": ["a", "b"]}}}, ["add main (on a, b)", "drain and remove main (on a)"]),
-        ({"python": "new/python"}, [f"replace {name} (python)" for name in ("main", "pool-0", "pool-1", "pool-2")]),
+        (
+            {"python": "new/python"},
+            [f"replace {name} (python)" for name in ("main", "pool-0", "pool-1", "pool-2", "router")],
+        ),
     ],
 )
 def test_only_what_the_file_changes_is_touched(user, changed, lines):
@@ -101,7 +104,6 @@ def test_a_new_replica_gets_a_gpu_that_no_running_one_has(user):
         ({"router": {"prot": 1}}, "no such key"),
         ({"groups": {"router": {}}}, "the router has this name"),
         ({"groups": {"main": {"port": 8000}}}, "main has 8000"),
-        ({"groups": {"main": {"replicas": 257}}}, "at most 256"),
         ({"groups": {"a": {}, "b": {"target": "other"}}}, "serve different models"),
         ({"groups": {"a": {}, "b": {"api_key_file": "keys"}}}, "take different API keys"),
     ],
@@ -120,7 +122,9 @@ def test_without_a_router_a_group_may_have_its_name_and_keeps_port_8000(user):
 def test_systemd_gets_a_router_with_all_replicas_and_groups_that_drain_for_stop_s(user):
     file = user.write(router={}, groups={"main": {"replicas": 2}}, deadlines=PATIENT | {"stop_s": 600})
     units = {path.rpartition("test-")[2]: text for path, text in systemd.files(read(file)).items()}
-    assert "--port 8000 --replica=0=http://127.0.0.1:8001 --replica=1=http://127.0.0.1:8002" in units["router.service"]
+    assert (
+        "--port 8000 --replica=0=dspark://127.0.0.1:8001 --replica=1=dspark://127.0.0.1:8002" in units["router.service"]
+    )
     assert "DSPARK_SHUTDOWN_TIMEOUT=600\n" in units["main-0.service"]
     assert "TimeoutStopSec=605\n" in units["main-0.service"]
 

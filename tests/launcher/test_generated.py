@@ -122,15 +122,9 @@ def test_the_grace_period_covers_the_delay_and_the_drain(user):
     assert found["test-vllm"]["terminationGracePeriodSeconds"] == 615
 
 
-@pytest.mark.parametrize(
-    ("groups", "message"),
-    [
-        ({"main": {}, "main-ready": {}}, "both make Service/test-main-ready"),
-        ({"main": {"replicas": 129}, "other": {}}, "at most 128 replicas"),
-    ],
-)
-def test_replicas_that_the_router_would_not_find_are_refused(user, groups, message):
-    with pytest.raises(UserError, match=message):
+def test_replicas_that_the_router_would_not_find_are_refused(user):
+    groups = {"main": {}, "main-ready": {}}
+    with pytest.raises(UserError, match="both make Service/test-main-ready"):
         pods(user, groups=groups, router={"port": 8000})
 
 

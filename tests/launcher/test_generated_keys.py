@@ -42,7 +42,7 @@ def parse(tmp_path, monkeypatch):
         (SSH + ROLES + "no_api_key: true", {"g": ["link-secret"], "p": ["link-secret"]}),
         (SSH + "groups: {g: {ranks: [a], host: 127.0.0.1}, h: {ranks: [b], engine: vllm}}", {"h": ["api-key"]}),
         ("network: 10.9.0.0/24\ngroups: {g: {}}\nworkers: {p: {}}", {"g": BOTH, "p": ["link-secret"]}),
-        ("router: {host: 0.0.0.0}\ngroups: {g: {}, h: {}}", {"g": ["api-key"], "h": ["api-key"]}),
+        ("router: {host: 0.0.0.0}\ngroups: {g: {}, h: {}}", {name: ["api-key"] for name in ("g", "h", "router")}),
         ("groups: {g: {lenders: 1}}", {"g": ["link-secret"], "g-lender": ["link-secret"]}),
         ("backend: kubernetes\nkubernetes: {image: i}\ngroups: {g: {host: 127.0.0.1}}", {"g": ["api-key"]}),
     ],

@@ -7,7 +7,7 @@ import pytest
 
 from dspark.app.launcher import systemd
 from dspark.app.launcher.kubernetes import manifests
-from dspark.app.router.control import TARGETS_FILE
+from dspark.app.router.control import TARGETS_FILE, as_dspark_url
 from dspark.app.serving.common_kv import VARIABLE, Advice, KvSettings
 from tests.launcher.conftest import PATIENT, read
 from tests.launcher.simulation import TWO_HOSTS, simulated
@@ -210,7 +210,7 @@ async def test_a_successor_serves_before_the_only_replica_stops(cluster, machine
     applying = cluster.apply(groups=ONE_GROUP, slots=5)
     await cluster.until(lambda: old.stop_graces_s)
     new = a.verifiers[1]
-    assert list(cluster.a.seats.values()) == [f"http://127.0.0.1:{new.port}"]
+    assert list(cluster.a.seats.values()) == [f"dspark://127.0.0.1:{new.port}"]
     assert new.values("--workers-file") != old.values("--workers-file")
     assert Advice.read(new.env).predecessor_ram_bytes == 2 * GIB
     await asyncio.sleep(1.01)  # the drain outlasts stop_s
@@ -265,7 +265,7 @@ async def test_a_replica_keeps_its_port_through_successors_and_crashes(cluster, 
     assert await cluster.begin("plan") == ""
     assert "plan: nothing to change" in cluster.log
     cluster.a.group.end()
-    await cluster.until(lambda: cluster.a.seats == {0: address})
+    await cluster.until(lambda: cluster.a.seats == {0: as_dspark_url(address)})
     assert (len(a.verifiers), a.verifiers[-1].port) == (4, first_port)
 
 

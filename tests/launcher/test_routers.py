@@ -3,8 +3,10 @@
 import stat
 
 import pytest
+import typer
 
-from dspark.app.launcher import inspection, offers, starting, systemd
+from dspark.app.cli import app
+from dspark.app.launcher import cluster_file, inspection, offers, starting, systemd
 from dspark.app.launcher.kubernetes import manifests
 from dspark.app.launcher.kubernetes import plan as kubernetes_plan
 from dspark.errors import UserError
@@ -74,9 +76,10 @@ def test_the_router_gets_the_widest_access_rules_of_its_groups(user):
 
 def test_vllm_on_another_host_than_its_router_needs_a_private_network(user):
     fields = {"backend": "ssh", "router": {"node": "b"}, "groups": {"main": {"engine": "vllm", "ranks": ["a"]}}}
+    context = typer.Context(typer.main.get_command(app))
     with pytest.raises(UserError, match="link to vLLM cannot be encrypted"):
-        read(user.write(**fields))
-    assert read(user.write(**fields, private_network=True)).router
+        cluster_file.read_to_run(context, user.write(**fields))
+    assert cluster_file.read_to_run(context, user.write(**fields, private_network=True)).router
 
 
 @simulated
