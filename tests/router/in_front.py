@@ -2,7 +2,8 @@
 
     python -m pytest -p tests.router.in_front tests/spark/http
 
-dspark's router gets the test's keys and limits, as its replica does.
+dspark's router gets the test's keys and limits, as its replica does. It moves no stream, since a scripted engine
+cannot continue one, and /metrics is that of the one replica.
 
 `--router smg` and `--router vllm-router` take those programs from the PATH instead. They get no API key, so smg fails
 the tests that have one, and some other failures are only differently worded errors. Both fail on compressed bodies.
@@ -20,7 +21,9 @@ from tests.router.routers import SECRET, free_port, private_network, router_in_t
 from tests.spark.http.conftest import serve_in_thread
 from tests.spark.http.interposing import replace_in_conftest
 
-NOT_APPLICABLE = {}
+NOT_APPLICABLE = {
+    "test_a_body_is_held_once_and_freed_with_its_answer": "it measures the process, which here holds both servers",
+}
 """The tests that cannot hold behind dspark's router, each with its reason."""
 
 OTHER_ROUTERS = {
@@ -64,16 +67,31 @@ def _start_with_router(build_model_app, settings, limits):
     app = build_model_app(replace(settings, router_secret=SECRET))
     with (
         serve_in_thread(app, router_secret=SECRET) as (replica_port, _),
-        router_in_thread([f"dspark://127.0.0.1:{replica_port}"], settings, limits) as (port, server, _),
+        router_in_thread([f"dspark://127.0.0.1:{replica_port}"], settings, limits, moves_streams=False) as (
+            port,
+            server,
+            _,
+        ),
     ):
         yield port, server
+
+
+def _open_client(url):
+    def name_the_replica(request):
+        if request.url.path == "/metrics":
+            request.url = request.url.copy_add_param("replica", 0)
+
+    return httpx.Client(base_url=url, timeout=60, trust_env=False, event_hooks={"request": [name_the_replica]})
 
 
 @pytest.fixture(scope="session", autouse=True)
 def router_in_front(pytestconfig):
     router = pytestconfig.getoption("router")
     if router == "dspark":
-        with replace_in_conftest(pytestconfig, "start_server", _start_with_router):
+        with (
+            replace_in_conftest(pytestconfig, "start_server", _start_with_router),
+            replace_in_conftest(pytestconfig, "open_client", _open_client),
+        ):
             yield
         return
     with private_network(), replace_in_conftest(pytestconfig, "open_client", lambda url: _client_through(router, url)):

@@ -26,7 +26,7 @@ from dspark.process.api_keys import read_key_variable
 LINK_SECRET = "link-secret"
 API_KEY = "api-key"
 ROUTER_SECRET = "router-secret"
-"""Only on Kubernetes is this secret beside the other two. It reaches the roles in a variable."""
+"""The secret of the router's link, which only Kubernetes keeps beside the other two."""
 _FILE_NAMES = {"--secret-file": LINK_SECRET, "--api-key-file": API_KEY}
 
 

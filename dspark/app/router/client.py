@@ -12,7 +12,7 @@ from dspark.app.router.replica_search import Attempt, ReplicaSearch
 from dspark_spark.requests.errors import ApiError
 
 KEEPALIVE_COMMENT = b": waiting for a replica\n\n"
-"""Only a replica can number an event, so the router sends none."""
+"""The router sends comments and no events, since only a replica can number an event."""
 
 
 class Client:

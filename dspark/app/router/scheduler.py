@@ -69,7 +69,7 @@ class ReplicaState:
     is_listed: bool = True
     """False once it has been withdrawn, and only finishes its requests."""
     report: LoadReport | None = None
-    """Its latest report, or None while it is down."""
+    """The latest report, or None while it is down."""
     open_requests: int = 0
     slots_by_priority: Counter[int] = field(default_factory=Counter)
     """The slots that this router has given out."""
@@ -102,7 +102,7 @@ class Scheduler:
 
     def __init__(self, on_placed: Callable[[Ticket], None], clock: Callable[[], float] = time.monotonic) -> None:
         self.replicas: dict[str, ReplicaState] = {}
-        """By URL. A withdrawn replica stays until its last request has ended."""
+        """The replicas by their URLs. A withdrawn replica stays until its last request has ended."""
         self.queue: list[Ticket] = []
         self.homes: OrderedDict[int, str] = OrderedDict()
         """The URL of each conversation's replica, the least recently used first."""

@@ -152,7 +152,7 @@ class StatusRoutes(ABC):
         """200 when a request would be served now; both answers describe the engine."""
         if find_journal(request.scope) and (queue := request.headers.get(router_protocol.QUEUE_HEADER.decode())):
             router_id, share = queue.split()
-            self.metrics.set_router_queue(router_id, float(share))
+            self.metrics.waiting.set_router_share(router_id, float(share))
         facts = self.engine.describe()
         try:
             require_engine(self.engine, self.settings)

@@ -31,12 +31,11 @@ from dspark_spark.drafting.decode_time import NO_DECODE_TIME, DecodeTime
 from dspark_spark.drafting.leases import WorkerState, WorkerStatus
 from dspark_spark.monitoring.alarm import AlarmRules
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR, FINISH_LENGTH, FINISH_STOP
+from dspark_spark.monitoring.waiting_requests import WaitingRequests
 
 # A `_created` series beside every counter would double the page and tell when the process started.
 disable_created_metrics()  # type: ignore[no-untyped-call]
 
-ROUTER_SILENCE_S = 3.0
-"""The time without a word from a router after which it counts as gone."""
 CONTENT_TYPE = CONTENT_TYPE_LATEST
 
 PREFIX = "dspark:"
@@ -217,18 +216,8 @@ class Metrics:
     def set_load(self, running: int, waiting: int, kv_cache_usage: float = 0.0) -> None:
         """Set the requests in the decode batch and in the queue, and the fraction of the KV cache that they hold."""
         self._running.set(running)
-        self._waiting_in_engine = waiting
+        self.waiting.in_engine = waiting
         self._kv_cache_usage.set(kv_cache_usage)
-
-    def set_router_queue(self, router_id: str, share: float) -> None:
-        """Count this replica's share of a router's queue as waiting, for as long as that router repeats it."""
-        now_s = time.monotonic()
-        queues = {name: queue for name, queue in self._router_queues.items() if queue[1] > now_s}
-        self._router_queues = queues | {router_id: (share, now_s + ROUTER_SILENCE_S)}
-
-    def _count_waiting(self) -> float:
-        shares = (share for share, expires_s in self._router_queues.values() if expires_s > time.monotonic())
-        return self._waiting_in_engine + sum(shares)
 
     def set_prefixes(self, counts: PrefixCounts) -> None:
         before = self._prefixes
@@ -304,12 +293,13 @@ class Metrics:
         Anybody may read them without a key, so they are too coarse to tell the exact length of a prompt.
         """
         computed_tokens = _value(self._prefix_queries) - _value(self._prefix_hits)
+        prefill_s_per_token = self._first_token_sum_s / computed_tokens if computed_tokens > 0 else 0
         return {
             "running": int(_value(self._running)),
-            "waiting": self._waiting_in_engine,
+            "waiting": self.waiting.in_engine,
             "kv_cache_usage": round(_value(self._kv_cache_usage), 2),
             "prefix_cache_hit_rate": round(_value(self._prefix_hits) / max(1, _value(self._prefix_queries)), 2),
-            "prefill_s_per_token": float(f"{self._first_token_sum_s / max(1, computed_tokens):.1g}"),
+            "prefill_s_per_token": float(f"{prefill_s_per_token:.1g}"),
         }
 
     def collect(self) -> Iterable[Metric]:
@@ -324,10 +314,8 @@ class Metrics:
 
     def _make_request_series(self) -> None:
         self._running = self._gauge("num_requests_running", "Requests in the decode batch")
-        self._waiting = self._gauge("num_requests_waiting", "Requests waiting for a slot")
-        self._waiting_in_engine = 0
-        self._router_queues: dict[str, tuple[float, float]] = {}
-        self._waiting.set_function(self._count_waiting)
+        self.waiting = WaitingRequests()
+        self._gauge("num_requests_waiting", "Requests waiting for a slot").set_function(self.waiting.count)
         self._first_token_sum_s = 0.0
         self._kv_cache_usage = self._gauge("kv_cache_usage_perc", "KV cache held by running requests; 1 is all of it")
         self._prompt_tokens = self._counter("prompt_tokens", "Prompt tokens handed to the engine")

@@ -1,0 +1,24 @@
+"""Counts the requests that wait for a slot of one replica: in its engine, and in the queues of its routers."""
+
+import time
+
+ROUTER_SILENCE_S = 3.0
+"""The time without a word from a router after which it counts as gone."""
+
+
+class WaitingRequests:
+    """The value of a replica's gauge. Any thread may read it."""
+
+    def __init__(self) -> None:
+        self.in_engine = 0
+        self._shares: dict[str, tuple[float, float]] = {}
+        """By each router's id: this replica's share of its queue, and the time at which that expires."""
+
+    def set_router_share(self, router_id: str, share: float) -> None:
+        now_s = time.monotonic()
+        shares = {name: (count, expires_s) for name, (count, expires_s) in self._shares.items() if expires_s > now_s}
+        self._shares = shares | {router_id: (share, now_s + ROUTER_SILENCE_S)}
+
+    def count(self) -> float:
+        now_s = time.monotonic()
+        return self.in_engine + sum(share for share, expires_s in self._shares.values() if expires_s > now_s)
