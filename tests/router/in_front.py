@@ -23,6 +23,8 @@ from tests.spark.http.interposing import replace_in_conftest
 
 NOT_APPLICABLE = {
     "test_a_body_is_held_once_and_freed_with_its_answer": "it measures the process, which here holds both servers",
+    "test_engine_that_is_dead": "the router takes that replica out, and its 503 has the code `no_replica`",
+    "test_requests_that_outlast_the_drain_get_their_apis_error": "the router ends Responses with `event: error`",
 }
 """The tests that cannot hold behind dspark's router, each with its reason."""
 

@@ -45,7 +45,7 @@ from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_digests import digest_weights
 from dspark.models.files.weight_files import has_drafter, text_weight_files, weight_files
 from dspark.process import nvidia
-from dspark.process.api_keys import read_api_keys, read_key_digests
+from dspark.process.api_keys import read_api_keys
 from dspark.process.host_memory import free_bytes, memory_limits
 from dspark.startup import admission, memory, steps
 from dspark.startup.drafter_choice import default_drafter
@@ -153,7 +153,7 @@ def _router(files: Facts) -> Facts:
     if "--tls-certificate" in files:
         tls.load_context(files["--tls-certificate"], files["--tls-key"])
     if "--api-key-file" in files:
-        read_key_digests(Path(files["--api-key-file"]))
+        read_api_keys(Path(files["--api-key-file"]))
     return {}
 
 

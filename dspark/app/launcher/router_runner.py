@@ -150,8 +150,8 @@ class RouterRunner(ReplicaRunner):
             await asyncio.wait([self._keeper])
 
     def record(self) -> dict[str, object]:
-        load = {"seats": list(self.seats.statuses.values()), "waiting_requests": self.seats.waiting_requests}
-        return super().record() | (load if self.is_serving else {"seats": []})
+        seats = list(self.seats.statuses.values()) if self.is_serving else []
+        return super().record() | {"seats": seats, "waiting_requests": self.seats.waiting_requests if seats else 0}
 
     async def wait_until_used(self, group: ReplicaRunner) -> None:
         """Return when the router sends requests to a listed group, and finds it healthy. Raises UserError."""
