@@ -21,9 +21,11 @@ from tests.router.routers import SECRET, free_port, private_network, router_in_t
 from tests.spark.http.conftest import serve_in_thread
 from tests.spark.http.interposing import replace_in_conftest
 
+_NO_REPLICA = "the router takes that replica out, and its 503 has the code `no_replica`"
 NOT_APPLICABLE = {
     "test_a_body_is_held_once_and_freed_with_its_answer": "it measures the process, which here holds both servers",
-    "test_engine_that_is_dead": "the router takes that replica out, and its 503 has the code `no_replica`",
+    "test_engine_that_is_dead": _NO_REPLICA,
+    "test_health_and_ready_fail_once_the_engine_has_stopped": _NO_REPLICA,
     "test_requests_that_outlast_the_drain_get_their_apis_error": "the router ends Responses with `event: error`",
 }
 """The tests that cannot hold behind dspark's router, each with its reason."""

@@ -53,6 +53,13 @@ def test_a_larger_replica_gets_more_and_the_first_free_slot_takes_the_queue_in_o
     assert (url_of(first), second.replica) == (url_of(running[0]), None)
 
 
+def test_idle_replicas_take_turns():
+    rig = Rig(a=4, b=4)
+    for _ in range(4):
+        rig.scheduler.release(rig.submit())
+    assert list(map(url_of, rig.placed)) == ["a", "b", "a", "b"]
+
+
 def test_each_choice_takes_a_slot_and_a_request_that_generates_nothing_never_waits():
     rig = Rig(a=4)
     assert url_of(rig.submit(slots=4)) == "a"
@@ -100,7 +107,7 @@ def test_a_request_takes_the_slot_of_a_lower_priority_only_if_none_is_empty():
 def test_a_later_turn_follows_its_conversation_and_a_first_turn_the_load():
     rig = Rig(a=4, b=4)
     rig.scheduler.release(rig.submit(conversation=1))
-    rig.submit(conversation=2)
+    rig.submit(conversation=2, excluded_urls={"b"})
     turn = rig.submit(conversation=1, is_later_turn=True)
     assert url_of(turn) == "a"
     assert url_of(rig.submit(conversation=1)) == "b"

@@ -73,6 +73,8 @@ class ReplicaState:
     open_requests: int = 0
     slots_by_priority: Counter[int] = field(default_factory=Counter)
     """The slots that this router has given out."""
+    last_used_s: float = -math.inf
+    """When it last got a request that generates. Equal replicas take turns, so that all prefix caches fill."""
     foreign_slots: int = 0
     """The slots that direct clients and other routers use."""
     peak_slots: deque[int] = field(default_factory=lambda: deque([0], maxlen=2))
@@ -230,6 +232,8 @@ class Scheduler:
     def _place(self, ticket: Ticket, replica: ReplicaState) -> None:
         ticket.replica = replica
         replica.open_requests += 1
+        if ticket.slots:
+            replica.last_used_s = self.clock()
         replica.slots_by_priority[ticket.priority] += ticket.slots
         replica.peak_slots[-1] = max(replica.peak_slots[-1], replica.slots_by_priority.total())
         self._open_conversations[ticket.conversation] += 1
@@ -244,11 +248,10 @@ class Scheduler:
 def _find_least_loaded(replicas: list[ReplicaState], ticket: Ticket) -> ReplicaState:
     """Return the replica with the smallest share of its slots in use, or else with the fewest open requests."""
     slots = {replica: replica.report.slots for replica in replicas if replica.report and replica.report.slots}
-    if not ticket.slots or len(slots) < len(replicas):
-        return min(replicas, key=lambda replica: (replica.url in ticket.avoided_urls, replica.open_requests))
+    is_by_slots = ticket.slots > 0 and len(slots) == len(replicas)
 
-    def rank(replica: ReplicaState) -> tuple[bool, bool, float]:
-        share = (replica.count_used_slots() + 1) / slots[replica]
-        return replica.url in ticket.avoided_urls, replica.is_kv_cache_full, share
+    def rank(replica: ReplicaState) -> tuple[bool, bool, float, float]:
+        load = (replica.count_used_slots() + 1) / slots[replica] if is_by_slots else replica.open_requests
+        return replica.url in ticket.avoided_urls, replica.is_kv_cache_full, load, replica.last_used_s
 
     return min(replicas, key=rank)

@@ -43,7 +43,8 @@ class OriginHeaders:
             if message["type"] == "http.response.start":
                 headers = MutableHeaders(scope=message)
                 origin = Headers(scope=scope).get("origin", "")
-                headers.add_vary_header("Origin")
+                if "Origin" not in headers.get("vary", ""):  # behind a router, the replica has said so
+                    headers.add_vary_header("Origin")
                 if self._origins.fullmatch(origin):
                     headers.update({"access-control-allow-origin": origin, "access-control-expose-headers": "*"})
             await send(message)

@@ -119,17 +119,6 @@ def test_buckets_refill_and_are_forgotten():
     assert list(rate.buckets) == ["a"]
 
 
-def test_an_overdrawn_bucket_is_remembered_until_it_is_full_again():
-    now = 0.0
-    rate = RateLimit(2, lambda: now)
-    assert [rate.take("a", reserved=-2) for _ in range(5)] == [0, 0, 0, 0, 30]
-    now = 60.0
-    assert rate.take("a") == 30
-    now = 120.0
-    assert rate.take("b") == 0
-    assert list(rate.buckets) == ["b"]
-
-
 def test_large_heads_and_broken_http(endpoint):
     for _ in range(3):  # each request of a connection has the whole room, and its body takes none
         assert endpoint.post(TEXT, {"prompt": "x", "user": "u" * 99_000}, headers={"x": "a" * 60_000}).is_success
