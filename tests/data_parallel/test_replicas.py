@@ -193,7 +193,7 @@ def test_the_router_outlasts_the_removal_of_its_folder_and_can_restart(packed_pa
         time.sleep(8)
         assert survivors([router])
         router.kill()
-        wait_until(lambda: not survivors([router]))
+        wait_until(lambda: not router.is_running())  # the threads of a zombie may still hold its port
         wait_until(lambda: not is_refused(httpx.URL(url).port))
         assert httpx.get(f"{url}/v1/models", trust_env=False, timeout=60).is_success
 
