@@ -174,7 +174,10 @@ def capacity(cluster, options, rng):
             url, router = await asyncio.to_thread(cluster.start_router, "mock", ["dspark://127.0.0.1:8001"], command)
             cpu_s = -sum(router.cpu_times()[:2])
             streams = [read_mock_stream(urlsplit(url).port, 2 * rng.random()) for _ in range(options.mock_streams)]
-            return max(await asyncio.gather(*streams)), cpu_s + sum(router.cpu_times()[:2])
+            late_s = max(await asyncio.gather(*streams))
+            cpu_s += sum(router.cpu_times()[:2])
+            router.kill()  # the mock waits for its connections to close
+            return late_s, cpu_s
 
     system.raise_max_open_files(8 * options.mock_streams)
     late_s, cpu_s = uvloop.run(run())
