@@ -67,7 +67,7 @@ class ReplicaState:
     seat: int
     """The replica's number in metrics, logs and `dspark status`."""
     is_listed: bool = True
-    """False once it has been withdrawn, and only finishes its requests."""
+    """Whether it gets new requests. A withdrawn replica only finishes those that it has."""
     report: LoadReport | None = None
     """The latest report, or None while it is down."""
     open_requests: int = 0

@@ -12,7 +12,7 @@ class WaitingRequests:
     def __init__(self) -> None:
         self.in_engine = 0
         self._shares: dict[str, tuple[float, float]] = {}
-        """By each router's id: this replica's share of its queue, and the time at which that expires."""
+        """This replica's share of each router's queue and the time at which that expires, by the router's id."""
 
     def set_router_share(self, router_id: str, share: float) -> None:
         now_s = time.monotonic()
