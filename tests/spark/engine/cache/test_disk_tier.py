@@ -390,7 +390,7 @@ DYING = """
 import os, pathlib, signal, sys, numpy
 from dspark_spark.engine.cache import prefix_files
 def dying(arrays):
-    yield memoryview(bytes(100_000))
+    yield memoryview(bytes(1_000_000))  # more than a file buffers
     os.kill(os.getpid(), signal.SIGKILL)
 prefix_files.encode = dying
 prefix_files.PrefixFiles(pathlib.Path(sys.argv[1]), 1 << 30, "").write(sys.argv[2], b"keys", [], 0).result()
@@ -403,7 +403,7 @@ def test_a_kill_during_a_save_leaves_the_rest_of_use(tmp_path):
     last = stored(tmp_path)[-1]
     last.unlink()
     killed = subprocess.run([sys.executable, "-c", DYING, tmp_path, last.name], timeout=120, check=False)
-    assert (killed.returncode, (tmp_path / "unfinished.dspark").stat().st_size) == (-signal.SIGKILL, 100_000)
+    assert (killed.returncode, (tmp_path / "unfinished.dspark").stat().st_size) == (-signal.SIGKILL, 1_000_000)
     assert [hit(tmp_path) for _ in range(2)] == [768, HIT]
     assert not (tmp_path / "unfinished.dspark").exists()
 
