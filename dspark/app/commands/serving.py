@@ -62,8 +62,9 @@ def register(app: typer.Typer) -> None:
     """Add the commands."""
     worker_only = ["draft_reach", "curve_clients"]
     app.command()(binding.command(serve, defaults={"target": default_pair.TARGET}, without=worker_only))
-    app.command()(binding.command(spark, without=["curve_clients", "invite", "compute", *ModelOptions.DRAFT_ONLY]))
-    verifier_only = ["curve_server_key", "access_log", *ModelOptions.TARGET_ONLY, *Ranks.SPARK_ONLY]
+    not_of_spark = ["curve_clients", "invite", "compute", "headless", *ModelOptions.DRAFT_ONLY]
+    app.command()(binding.command(spark, without=not_of_spark))
+    verifier_only = ["curve_server_key", "access_log", "headless", *ModelOptions.TARGET_ONLY, *Ranks.SPARK_ONLY]
     app.command()(binding.command(worker, without=verifier_only))
 
 
