@@ -1,9 +1,8 @@
 """What routing by load gains and costs. It needs root for its network namespace.
 
     python -m tests.benchmarks.bench_routing waits
-    python -m tests.benchmarks.bench_routing ttft --before PYTHON [--figures docs/images/routing.json]
+    python -m tests.benchmarks.bench_routing ttft --before PYTHON
     python -m tests.benchmarks.bench_routing throughput --target MODEL --before PYTHON
-    python -m tests.benchmarks.bench_routing plot --figures docs/images/routing.json
 
 `--before` is the Python of another installation of dspark, with all that its router needs.
 
@@ -12,8 +11,6 @@
 sizes at random times, and gives both routers the same ones, in shuffled order.
 
 `throughput` runs `dspark serve --data-parallel-size 2` of both releases with a real model.
-
-With `--figures`, the picture is drawn beside that file.
 """
 
 import argparse
@@ -26,7 +23,7 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from statistics import mean, median, quantiles
 
@@ -248,48 +245,11 @@ def ttft(testbed, options):
     for seed in range(options.rounds):
         for arm in random.sample(list(routers), len(routers)):
             times_s[arm] += asyncio.run(send_arrivals(routers[arm][0], LOAD * capacity, options.seconds, seed))
-    figures = {
-        "machines": [asdict(machine) for machine in UNEQUAL],
-        "load": LOAD,
-        "requests_per_s": round(LOAD * capacity, 1),
-        "requests": len(times_s[NOW]),
-        "ttft_percentiles_s": {
-            arm: [round(one, 3) for one in quantiles(times, n=100, method="inclusive")]
-            for arm, times in times_s.items()
-        },
-    }
-    percentiles = figures["ttft_percentiles_s"]
-    print(f"{figures['requests']} requests for each router, at {figures['requests_per_s']} a second")
+    percentiles_s = {arm: quantiles(times, n=100, method="inclusive") for arm, times in times_s.items()}
+    print(f"{len(times_s[NOW])} requests for each router, at {LOAD * capacity:.1f} a second")
     for percent in (50, 95, 99):
-        now_s, before_s = (percentiles[arm][percent - 1] for arm in (NOW, BEFORE))
+        now_s, before_s = (percentiles_s[arm][percent - 1] for arm in (NOW, BEFORE))
         print(f"percentile {percent} of TTFT: {now_s:.3f} s over {before_s:.3f} s is {now_s / before_s:.2f}")
-    if options.figures:
-        options.figures.write_text(json.dumps(figures) + "\n")
-        draw(figures, options.figures.with_suffix(".svg"))
-
-
-def draw(figures, file):
-    """Draw TTFT by percentile for both routers."""
-    from dspark.reports import plots
-
-    figure = plots.new_figure(7.5, 3.6)
-    axes = figure.subplots()
-    arms = figures["ttft_percentiles_s"].items()
-    for (arm, percentiles_s), colour in reversed(list(zip(arms, (plots.BLUE, plots.RED), strict=True))):
-        axes.plot(range(1, 100), percentiles_s, color=colour, label=arm)
-        axes.plot(95, percentiles_s[94], "o", color=colour)
-        label = f"{percentiles_s[94]:.2f} s"
-        axes.annotate(label, (95, percentiles_s[94]), (-6, 4), textcoords="offset points", ha="right", color=colour)
-    axes.set(xlabel="percentile of the requests", ylabel="TTFT, seconds", xlim=(0, 100), ylim=(0, None))
-    axes.set_xticks([0, 25, 50, 75, 95])
-    axes.set_title(f"Four unequal replicas at {figures['load']:.0%} of their capacity", loc="left", fontweight="bold")
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(frameon=False, loc="upper left")
-    slots = ", ".join(str(machine["slots"]) for machine in figures["machines"])
-    method = f"A simulation: real routers and engines with {slots} slots, whose passes only sleep."
-    method += f" Each router got the same {figures['requests']:,} requests."
-    figure.supxlabel(method, x=0.01, ha="left", fontsize=8)
-    plots.save(figure, file)
 
 
 async def time_streams(port):
@@ -317,16 +277,12 @@ def throughput(testbed, options):
 def main():
     parts = {part.__name__: part for part in (waits, ttft, throughput)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("part", choices=[*parts, "plot"])
+    parser.add_argument("part", choices=parts)
     parser.add_argument("--before", metavar="PYTHON")
     parser.add_argument("--target", default="embedded", help="a model that is on this machine already")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=25, help="the length of a round of `ttft`")
-    parser.add_argument("--figures", type=Path)
     options = parser.parse_args()
-    if options.part == "plot":
-        draw(json.loads(options.figures.read_text()), options.figures.with_suffix(".svg"))
-        return
     if options.before is None and options.part != "waits":
         parser.error("--before is needed")
     with private_network(), tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
