@@ -164,6 +164,7 @@ def test_takeovers_and_recoveries_are_published_once() -> None:
 def test_version_names_every_worker() -> None:
     engine = SimpleNamespace(link=DraftPool([]), core=SimpleNamespace(max_context=8, drafter=None), on_delivered=[])
     engine.on_hang = []
+    engine.settings = SimpleNamespace(slots=4)
     engine.outage = None
     engine.slow_prefills = []
     engine.link.shown = (WorkerStatus("tcp://a:1", "up", 3, None), WorkerStatus("tcp://b:2", "late", 1, "slow"))
@@ -175,6 +176,7 @@ def test_version_names_every_worker() -> None:
     engine.link.trouble = "--workers-file x: line 2"
     facts = EngineBridge(engine, "target", {"dtype": "fp32"}).describe()  # type: ignore[arg-type]
     idle = {"running": 0, "waiting": 0, "kv_cache_usage": 0.0, "prefix_cache_hit_rate": 0.0}
+    idle |= {"slots": 4, "prefill_s_per_token": 0.0}
     assert facts == {
         "dtype": "fp32",
         "max_context": 8,
