@@ -79,6 +79,7 @@ class LimitedConnection(OptionalHostConnection):
         self._request_began_s = 0.0
         self._limits = limits
         self._head_bytes_left: int | None = limits.max_head_bytes  # None while a body comes
+        self._trailer_bytes = 0  # what has arrived of a chunked request since the last byte of its body
         self._receiving = False
         self._head_without_offer = b""
         self._read_timer: asyncio.TimerHandle | None = None
@@ -168,13 +169,20 @@ class LimitedConnection(OptionalHostConnection):
         while data and not self.transport.is_closing():
             size = len(data)
             if self._head_bytes_left == 0:
-                message = f"the request line and headers are larger than {self._limits.max_head_bytes} bytes; send less"
-                self._refuse(ApiError(431, message, code="headers_too_large"))
+                self._refuse_as_large("request line and headers")
                 return
-            if self._head_bytes_left is not None:
+            if self._head_bytes_left is None:
+                self._trailer_bytes += size
+            else:
                 size = min(size, self._head_bytes_left)
                 self._head_bytes_left -= size
             data = self._parse(data[:size]) + data[size:]
+            if self._trailer_bytes > self._limits.max_head_bytes:
+                self._refuse_as_large("trailers")
+
+    def _refuse_as_large(self, part: str) -> None:
+        message = f"the {part} are larger than {self._limits.max_head_bytes} bytes; send less"
+        self._refuse(ApiError(431, message, code="headers_too_large"))
 
     def _parse(self, data: bytes) -> bytes:
         """Feed `data` to the parser, and return the bytes that it must get next.
@@ -217,10 +225,15 @@ class LimitedConnection(OptionalHostConnection):
             self.cycle.keep_alive = False
         self._head_bytes_left = None
 
+    def on_body(self, body: bytes) -> None:
+        super().on_body(body)
+        self._trailer_bytes = 0
+
     def on_message_complete(self) -> None:
         if self._head_without_offer:
             return
         super().on_message_complete()
+        self._trailer_bytes = 0
         self._receiving = False
         self._head_bytes_left = self._limits.max_head_bytes
         _cancel(self._read_timer)
