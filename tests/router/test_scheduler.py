@@ -240,3 +240,8 @@ def test_a_session_header_names_the_conversation_of_a_plain_completion():
 )
 def test_any_body_gets_a_ticket(fields, slots):
     assert (read(fields).slots, read(fields).priority) == (slots, 0)
+
+
+def test_whole_floats_count_as_a_replica_counts_them():
+    ticket = read({"prompt": [1.0, 2.0, 3.0], "n": 2.0, "priority": -1.0})
+    assert (ticket.slots, ticket.priority) == (2, -1)

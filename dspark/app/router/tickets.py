@@ -28,10 +28,9 @@ def read_ticket(headers: Headers, fields: Mapping[str, object], body_bytes: int)
         opening, is_later_turn = _read_opening(fields.get("messages") or fields.get("input"))
     keys = [headers.get("authorization", ""), headers.get("x-api-key", "")]
     digest = hashlib.blake2b("\0".join([*keys, *opening]).encode(errors="replace"), digest_size=8).digest()
-    priority = fields.get("priority")
     return Ticket(
         slots=_count_slots(fields),
-        priority=priority if isinstance(priority, int) else 0,
+        priority=_read_integer(fields.get("priority")),
         conversation=int.from_bytes(digest) if opening else None,
         is_later_turn=is_later_turn,
         prompt_tokens=body_bytes // _BYTES_PER_TOKEN,
@@ -40,9 +39,13 @@ def read_ticket(headers: Headers, fields: Mapping[str, object], body_bytes: int)
 
 def _count_slots(fields: Mapping[str, object]) -> int:
     prompt = fields.get("prompt")
-    prompt_count = len(prompt) if isinstance(prompt, list) and prompt and not isinstance(prompt[0], int) else 1
-    choice_count = fields.get("n")
-    return min(CHOICES_AT_ONCE, prompt_count * max(1, choice_count if isinstance(choice_count, int) else 1))
+    prompt_count = len(prompt) if isinstance(prompt, list) and prompt and isinstance(prompt[0], str | list) else 1
+    return min(CHOICES_AT_ONCE, prompt_count * max(1, _read_integer(fields.get("n"))))
+
+
+def _read_integer(value: object) -> int:
+    """Return the value of a field, or 0 if it is no number. Replicas take 2.0 as 2."""
+    return int(value) if isinstance(value, int | float) else 0
 
 
 def _read_opening(messages: object) -> tuple[list[str], bool]:
