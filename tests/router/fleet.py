@@ -1,5 +1,6 @@
 """Real HTTP servers of replicas, with scripted engines that have slots, behind the router's own process."""
 
+import asyncio
 import http.client
 import json
 import os
@@ -30,8 +31,10 @@ class Replica:
         self.engine = ScriptedEngine()
         self.engine.script = [b"%d" % number, (EOS,)]
         self.engine.scripts = {HELD: [b"%d" % number, released, (EOS,)]}
-        self.engine.describe = lambda: {"load": {"slots": slots, "running": self.engine.running}}
+        self.facts = {}
+        self.engine.describe = lambda: {"load": {"slots": slots, "running": self.engine.running}, **self.facts}
         self.fault = None
+        self.is_frozen = False
         self.posts = []
         settings = EndpointSettings(router_secret=SECRET, **settings)
         self._app = build_app(self.engine, ByteChatTokenizer(), Metrics(3), settings)
@@ -39,6 +42,8 @@ class Replica:
         self.url = f"dspark://127.0.0.1:{self.port}"
 
     async def _answer(self, scope, receive, send):
+        while self.is_frozen:
+            await asyncio.sleep(0.01)
         is_post = scope["method"] == "POST"
         if is_post:
             self.posts.append(dict(scope["headers"]))

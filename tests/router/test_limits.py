@@ -9,6 +9,7 @@ import psutil
 import pytest
 
 from dspark import system
+from dspark_spark.engine.api import Delta
 from tests.router.fleet import TEXT, Cluster, read_error
 from tests.router.routers import write_pair
 from tests.spark.http.conftest import EOS
@@ -18,6 +19,7 @@ pytestmark = [pytest.mark.system, pytest.mark.skipif(not system.IS_LINUX, reason
 
 FEW_FILES = ("prlimit", "--nofile=1024")
 MAX_CONNECTIONS = 384
+CHUNKED_HEAD = f"POST {TEXT} HTTP/1.1\r\ncontent-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n".encode()
 
 
 def upload_head(length):
@@ -41,6 +43,7 @@ def test_heads_and_bodies_are_bounded_in_size_and_time(cluster):
     cluster.start("--client-timeout=2", prefix=FEW_FILES)
     for data, error in (
         (b"GET / HTTP/1.1\r\nx: " + b"x" * 65_600, (431, "headers_too_large")),
+        (CHUNKED_HEAD + b"0\r\nx: " + b"x" * 140_000, (431, "headers_too_large")),
         (b"no HTTP\r\n\r\n", (400, "invalid_http")),
         (upload_head(1 << 30), (413, "body_too_large")),
         (b"GET / HTTP/1.1\r\n", (408, "request_timeout")),
@@ -84,6 +87,18 @@ def test_a_client_that_does_not_read_costs_only_itself(tmp_path, stack):
     assert stalled.status == 200
     assert cluster.ask() == 0
     assert cluster.replicas[0].engine.aborted
+
+
+@pytest.mark.parametrize("delta_count", [3, 200], ids=["the rest has arrived", "the rest waits in the replica"])
+def test_a_slow_client_holds_no_slot_that_the_engine_has_freed(tmp_path, stack, delta_count):
+    cluster = Cluster(tmp_path, stack, slots=1)
+    cluster.urls.pop()
+    large, small = (Delta("x" * size, (1,), (False,)) for size in (8 << 20, 40_000))
+    cluster.replicas[0].engine.scripts["flood"] = [large, 1.0, *[small] * delta_count, 1.0, small, (EOS,)]
+    cluster.start("--client-timeout=600")
+    slow = cluster.send(prompt="flood", stream=True).getresponse()
+    assert cluster.ask() == 0
+    assert slow.read().endswith(b"[DONE]\n\n")
 
 
 def test_300_streams_at_once_all_finish(tmp_path, stack):

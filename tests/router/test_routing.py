@@ -8,10 +8,12 @@ from contextlib import suppress
 import httpx
 import pytest
 
+from dspark.app.router.fleet import Timing
+from dspark_spark.http import EndpointSettings
 from dspark_spark.requests.errors import unavailable
 from dspark_spark.requests.router_protocol import SECRET_VARIABLE
 from tests.router.fleet import CHAT, TEXT, Cluster, die
-from tests.router.routers import SECRET, free_port
+from tests.router.routers import SECRET, free_port, router_in_thread
 from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system
@@ -77,6 +79,20 @@ def test_a_request_without_an_answer_is_sent_again_but_ends_only_two_replicas(cl
     lost = cluster.client.post(TEXT, json={"prompt": "a"})
     assert (lost.status_code, lost.json()["error"]["code"]) == (502, "replica_lost")
     assert (len(first.posts), len(second.posts)) == (3, 3)
+
+
+@pytest.mark.parametrize("has_other_replica", [True, False])
+def test_a_request_without_an_answer_leaves_a_frozen_replica_if_another_is_up(cluster, has_other_replica):
+    urls = cluster.urls if has_other_replica else cluster.urls[:1]
+    routing = router_in_thread(urls, EndpointSettings(), timing=Timing(report_timeout_s=2))
+    cluster.port, _, fleet = cluster.stack.enter_context(routing)
+    frozen = cluster.replicas[0]
+    frozen.is_frozen = True
+    requests = [cluster.send(prompt="a", stream=is_stream) for is_stream in (False, False, True, True)]
+    wait_until(lambda: fleet.scheduler.count_ready_replicas() < len(urls))
+    frozen.is_frozen = has_other_replica
+    for request in requests:
+        assert b'"text":"%d"' % has_other_replica in request.getresponse().read()
 
 
 def test_keys_and_limits_hold_at_the_router_and_replicas_get_the_cache_scope(tmp_path, stack):

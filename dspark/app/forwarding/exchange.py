@@ -7,7 +7,7 @@ HTTP client.
 import asyncio
 import errno
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import cast
 
 import httptools
@@ -39,6 +39,8 @@ class Exchange(asyncio.Protocol):
         self.is_stream = False
         self.max_silence_s = math.inf
         """The time after which `read` stops waiting."""
+        self.on_server_ahead: Callable[[], None] | None = None
+        """Called once, when `is_server_ahead` becomes true."""
         self._loop = asyncio.get_running_loop()
         self._parser: httptools.HttpResponseParser | None = httptools.HttpResponseParser(self)
         self._pieces: list[bytes] = []
@@ -72,6 +74,11 @@ class Exchange(asyncio.Protocol):
     def is_complete(self) -> bool:
         """Whether the whole answer has been read."""
         return self._has_arrived and not self._pieces
+
+    @property
+    def is_server_ahead(self) -> bool:
+        """Whether the whole answer has arrived, or more of it than may stay unread."""
+        return self._has_arrived or self._is_paused
 
     def write_head(self, method: str, target: bytes, headers: Headers) -> None:
         request_line = b"%s %s HTTP/1.1" % (method.encode(), target)
@@ -113,7 +120,8 @@ class Exchange(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_closed = True
-        self._parser = None  # it refers to this object, which would have to wait for the garbage collector
+        # These refer to this object, which would have to wait for the garbage collector.
+        self._parser = self.on_server_ahead = None
         if self._silence_timer is not None:
             self._silence_timer.cancel()
         self._can_write.set()
@@ -129,6 +137,9 @@ class Exchange(asyncio.Protocol):
             self._is_paused = True
             self.transport.pause_reading()
         self._wake()
+        if self.is_server_ahead and (callback := self.on_server_ahead):
+            self.on_server_ahead = None
+            callback()
 
     def pause_writing(self) -> None:
         self._can_write.clear()

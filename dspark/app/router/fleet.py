@@ -11,7 +11,7 @@ import msgspec
 from dspark.app.forwarding.exchange import LOCAL_SHORTAGES
 from dspark.app.router.control import RouterStatus, SeatStatus
 from dspark.app.router.metrics import RouterMetrics
-from dspark.app.router.replica_link import ReplicaLink
+from dspark.app.router.replica_link import ReplicaLink, UnreachableError
 from dspark.app.router.scheduler import LoadReport, ReplicaState, Scheduler, Ticket
 from dspark.app.router.stream_journal import JournalBudget
 from dspark_proto.transports.secret_keys import tls_context
@@ -29,7 +29,7 @@ class Timing:
 
     report_interval_s: float = 0.2
     report_timeout_s: float = 12.0
-    """The time without a report after which a replica counts as frozen, and gets no new request."""
+    """The time without a report after which a replica counts as frozen. Unanswered requests then leave it."""
     max_silence_s: float = 14.0
     """The time without an entry of its journal after which a stream looks for another replica."""
     no_replica_s: float = 1.0
@@ -131,6 +131,9 @@ class Fleet:
                 report = replica.report if is_own_fault else None
                 problem = str(error) or f"it has not answered for {self.timing.report_timeout_s:g} s"
                 link.close_idle()  # its host may have restarted, and know none of them
+                is_frozen = isinstance(error.__cause__ if isinstance(error, UnreachableError) else error, TimeoutError)
+                if is_frozen and self.scheduler.has_candidate(Ticket(excluded_urls=frozenset({replica.url}))):
+                    link.abort_unanswered()
             if problem != logged_problem:
                 state = f"gets no requests: {problem}" if problem else "gets requests again"
                 logger.info("replica %d at %s %s", replica.seat, replica.url, state)

@@ -37,21 +37,26 @@ class ReplicaLink:
         self._own_headers = [(router_protocol.SECRET_HEADER, secret.encode())] if self.is_dspark else []
         self._tls = tls
         self._idle: list[Exchange] = []
+        self._unanswered: set[Exchange] = set()
         self._is_closed = False
 
     async def send(self, method: str, target: bytes, headers: Headers, body: Sequence[bytes | memoryview]) -> Exchange:
-        """Send a whole request. `release` must follow. Raises UnreachableError."""
+        """Send a whole request, and wait for its answer to begin. `release` must follow. Raises OSError."""
         headers = [*headers, *self._own_headers, (b"content-length", b"%d" % sum(map(len, body)))]
         if all(name != b"host" for name, _ in headers):
             headers.append(self._host_header)
         exchange = self._take_idle() or await self._connect()
+        self._unanswered.add(exchange)
         try:
             exchange.write_head(method, target, headers)
             for piece in body:
                 await exchange.write(piece)
+            await exchange.wait_for_answer()
         except BaseException:
             exchange.close()
             raise
+        finally:
+            self._unanswered.remove(exchange)
         return exchange
 
     def release(self, exchange: Exchange) -> None:
@@ -66,10 +71,14 @@ class ReplicaLink:
         async with asyncio.timeout(timeout_s):
             exchange = await self.send("GET", target, headers, ())
             try:
-                await exchange.wait_for_answer()
                 return exchange.status, await exchange.read()
             finally:
                 self.release(exchange)
+
+    def abort_unanswered(self) -> None:
+        """Fail the requests that wait for an answer, so that they are sent to another replica."""
+        for exchange in list(self._unanswered):
+            exchange.close()
 
     def close_idle(self) -> None:
         while self._idle:
@@ -99,7 +108,7 @@ class ReplicaLink:
         except ssl.SSLError as error:
             raise UnreachableError(f"it has another {router_protocol.SECRET_VARIABLE} ({error.reason})") from None
         except OSError as error:
-            raise UnreachableError(*error.args or ["no connection could be made in time"]) from None
+            raise UnreachableError(*error.args or ["no connection could be made"]) from error
 
     async def _start_tls(self, clear: Exchange) -> Exchange:
         await clear.write(router_protocol.TLS_REQUEST)

@@ -38,7 +38,7 @@ class OutgoingRequest:
 
 
 class Attempt:
-    """A request at one replica, whose slots it holds until `close`."""
+    """A request at one replica, whose slots it holds until `close` at the latest."""
 
     def __init__(self, fleet: Fleet, ticket: Ticket) -> None:
         self.first_data = b""
@@ -62,7 +62,10 @@ class Attempt:
             headers.append((router_protocol.JOURNAL_BYTES_HEADER, b"%d" % len(journal)))
         self.exchange = await link.send(request.method, request.target, headers, [request.body, journal])
         self._link = link
-        await self.exchange.wait_for_answer()
+        # The engine does not wait for a slow client. If it still computes, the replica's reports count its slots.
+        self.exchange.on_server_ahead = self.release_slots
+        if self.exchange.is_server_ahead:
+            self.release_slots()
 
     def release_slots(self) -> None:
         if self._ticket is not None:

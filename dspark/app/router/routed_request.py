@@ -117,8 +117,6 @@ class RoutedRequest(Response):
         else:
             if exchange.is_stream:
                 self._fleet.metrics.unmovable.labels(UnmovableReason.NO_JOURNAL).inc()
-            else:  # it has arrived whole, and its client may be slow
-                attempt.release_slots()
             if not await pass_on(exchange, self._client.send, self._scope["path"], _describe_loss("during the answer")):
                 self._report_loss(LossReason.UNMOVABLE)
 
