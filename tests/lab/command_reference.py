@@ -43,6 +43,8 @@ VARIABLES = {
     "DSPARK_REPLICAS_ON_HOST": "A role divides the host's cores and RAM by this number, which the launcher sets.",
     "DSPARK_COMMON_KV_CACHE": "It tells a replica the context and the KV cache type of its endpoint's other replicas. "
     "The launcher and `--data-parallel-size` set it.",
+    "DSPARK_CLUSTER_TARGET": "It is a replica's `target` in the cluster file. Under systemd and Kubernetes, the router "
+    "compares the weights of replicas with the same value.",
     "DSPARK_RELAY_SECRET": "A router and its replicas need the same value, which encrypts their link. The launcher and "
     "`--data-parallel-size` set it.",
     "VLLM_API_KEY": "It is the server's API key if neither `--api-key-file` nor `--api-key` is given.",

@@ -162,6 +162,15 @@ def test_units_read_a_private_secret_that_a_second_generation_keeps(user, tmp_pa
     assert router_protocol.SECRET_VARIABLE not in units
 
 
+def test_units_and_pods_have_the_router_compare_their_weights(user):
+    cluster = read_for_kubernetes(user, router={})
+    target = cluster.services["main"].option("--target")
+    (container,) = objects_of(cluster)["StatefulSet/test-main"]["spec"]["template"]["spec"]["containers"]
+    assert {"name": router_protocol.TARGET_VARIABLE, "value": target} in container["env"]
+    units = "".join(systemd.files(read(user.write(router={}))).values())
+    assert units.count(f"{router_protocol.TARGET_VARIABLE}={target}") == 1
+
+
 def test_routers_on_kubernetes_have_a_budget_their_tls_files_and_the_keys(user):
     found = objects_of(read_for_kubernetes(user, router=TLS | {"replicas": 3, "metrics_port": 9100}))
     deployment = found["Deployment/test-router"]["spec"]

@@ -172,3 +172,15 @@ def test_a_replica_with_another_secret_gets_nothing_and_the_log_says_why(cluster
     assert not any(replica.posts for replica in cluster.replicas)
     direct = f"http://127.0.0.1:{cluster.replicas[0].port}{TEXT}"
     assert json.loads(httpx.post(direct, json={"prompt": "a"}, trust_env=False).text)["choices"]
+
+
+def test_a_replica_with_other_weights_gets_no_requests_while_another_serves(tmp_path, stack):
+    cluster = Cluster(tmp_path, stack, cluster_target="/models/chat")
+    for replica, digest in zip(cluster.replicas, "ab", strict=True):
+        replica.facts = {"weights_digest": digest}
+    cluster.start()
+    assert [cluster.ask() for _ in range(4)] == [0] * 4
+    wait_until(lambda: f"{cluster.urls[1]} gets no requests: its model's files differ" in cluster.log)
+    assert "/models/chat" not in cluster.client.get("/ready").text
+    cluster.use(1)
+    assert cluster.ask() == 1

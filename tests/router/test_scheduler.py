@@ -6,6 +6,7 @@ import pytest
 from starlette.datastructures import Headers
 
 from dspark.app.router import scheduler as policy
+from dspark.app.router.model_vote import ServedModel
 from dspark.app.router.scheduler import LoadReport, Scheduler, Ticket
 from dspark.app.router.tickets import read_ticket
 
@@ -198,6 +199,19 @@ def test_no_slot_is_overbooked_idle_or_leaked(seed):
     while tickets:
         rig.scheduler.release(tickets.pop())
     assert not any(replica.slots_by_priority for replica in rig.scheduler.replicas.values())
+
+
+@pytest.mark.parametrize(("new_target", "serving"), [("old", ["bcd", "cd", "abc", "abcd"]), ("new", ["abcd"] * 4)])
+def test_a_rollout_mixes_weights_only_if_it_changes_the_target(new_target, serving):
+    scheduler = Rig(a=1, b=1, c=1, d=1).scheduler
+    replicas = scheduler.replicas
+    for replica in replicas.values():
+        scheduler.record_report(replica, LoadReport(model=ServedModel("old", ("z",), 0)))
+    for replica, expected in zip(replicas.values(), serving, strict=True):
+        scheduler.record_report(replica, None)
+        assert scheduler.count_ready_replicas()
+        scheduler.record_report(replica, LoadReport(model=ServedModel(new_target, ("a",), 1)))
+        assert "".join(url for url in replicas if replicas[url].is_up) == expected
 
 
 def read(fields, **headers):

@@ -28,6 +28,7 @@ from dspark.errors import UserError
 from dspark.process import nvidia
 from dspark.startup.capacity import WORKER_SLOTS
 from dspark_proto.transports.endpoint import Address
+from dspark_spark.requests import router_protocol
 
 USUAL_PORTS = {"port": 7777, "http_port": 8100, "master_port": 29500}
 """The default ports, for backends that cannot ask a host for free ones."""
@@ -303,6 +304,12 @@ class Layout:
             options["--speculative-config"] = (json.dumps(config),)
         names = options.pop("--served-model-name", ())
         return [target, *_words(options), *(("--served-model-name", *names) if names else ())]
+
+
+def comparison_variables(cluster: Cluster, service: Service) -> dict[str, str]:
+    """Return the variable by which a verifier has its router compare its weights, where no launcher runs."""
+    is_routed_verifier = service.kind == SPARK and cluster.needs_router_secret(service)
+    return {router_protocol.TARGET_VARIABLE: service.options["--target"][0]} if is_routed_verifier else {}
 
 
 def router_options(cluster: Cluster, router: Service, locate: Callable[[str], str]) -> list[str]:

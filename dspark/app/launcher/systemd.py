@@ -20,7 +20,7 @@ from dspark.app.launcher.cluster import (
     Host,
     Replica,
 )
-from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
+from dspark.app.launcher.role_commands import Layout, Site, comparison_variables, fixed_ports
 from dspark.app.serving.common_kv import MAX_PEER_URLS, Advice
 from dspark.errors import UserError
 from dspark.process import secret_files
@@ -151,7 +151,7 @@ def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -
         lines.append(f"EnvironmentFile={_router_secret_file(layout.cluster)}")  # systemd reads it as root
     with_copied_keys = Replica(replace(replica.service, options=options), replica.index)
     command = layout.command(with_copied_keys, rank, {"--folder": f"/run/{unit}"})
-    env = _advise(layout, replica).as_variables() | command.env
+    env = _advise(layout, replica).as_variables() | comparison_variables(layout.cluster, replica.service) | command.env
     lines += [f"Environment={_quoted(f'{name}={value}')}" for name, value in env.items()]
     words = list(command.words)
     if "/" in words[0]:  # systemd refuses a relative path, such as .venv/bin/python

@@ -4,13 +4,14 @@ import asyncio
 import logging
 import secrets
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import msgspec
 
 from dspark.app.forwarding.exchange import LOCAL_SHORTAGES
 from dspark.app.router.control import RouterStatus, SeatStatus
 from dspark.app.router.metrics import RouterMetrics
+from dspark.app.router.model_vote import ServedModel
 from dspark.app.router.replica_link import ReplicaLink, UnreachableError
 from dspark.app.router.scheduler import LoadReport, ReplicaState, Scheduler, Ticket
 from dspark.app.router.stream_journal import JournalBudget
@@ -45,10 +46,22 @@ class Timing:
 
 class _EngineFacts(msgspec.Struct):
     load: LoadReport = LoadReport()
+    weights_digest: str | None = None
+    config_digest: str | None = None
+    encoder_digest: str | None = None
 
 
 class _ReadyAnswer(msgspec.Struct):
     engine: _EngineFacts
+    cluster_target: str | None = None
+    started: int = 0
+
+    def as_report(self) -> LoadReport:
+        facts = self.engine
+        if self.cluster_target is None:
+            return facts.load
+        digests = (facts.weights_digest, facts.config_digest, facts.encoder_digest)
+        return replace(facts.load, model=ServedModel(self.cluster_target, digests, self.started))
 
 
 class Fleet:
@@ -134,11 +147,13 @@ class Fleet:
                 is_frozen = isinstance(error.__cause__ if isinstance(error, UnreachableError) else error, TimeoutError)
                 if is_frozen and self.scheduler.has_candidate(Ticket(excluded_urls=frozenset({replica.url}))):
                     link.abort_unanswered()
+            self.scheduler.record_report(replica, report)
+            if replica.is_outvoted:
+                problem = "its model's files differ from the other replicas': give all the same, and restart it"
             if problem != logged_problem:
                 state = f"gets no requests: {problem}" if problem else "gets requests again"
                 logger.info("replica %d at %s %s", replica.seat, replica.url, state)
                 logged_problem = problem
-            self.scheduler.record_report(replica, report)
             self._first_reports[replica.url].set()
             await asyncio.sleep(max(self.timing.report_interval_s, len(self._links) / _MAX_REPORTS_PER_S))
 
@@ -149,4 +164,4 @@ class Fleet:
         status, body = await link.fetch(route.encode(), headers, self.timing.report_timeout_s)
         if status != 200:
             raise ConnectionError(f"it answers {route} with status {status}")
-        return msgspec.json.decode(body, type=_ReadyAnswer).engine.load if link.is_dspark else LoadReport()
+        return msgspec.json.decode(body, type=_ReadyAnswer).as_report() if link.is_dspark else LoadReport()

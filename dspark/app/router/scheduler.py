@@ -15,6 +15,8 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
+from dspark.app.router.model_vote import ServedModel, find_outvoted
+
 MAX_WAIT_S = 240.0
 """The wait after which a request enters a replica's own queue. Only a replica can send heartbeat events, and the idle
 timers of some clients, which commonly allow five minutes, ignore the router's comments."""
@@ -34,6 +36,8 @@ class LoadReport:
     running: int = 0
     waiting: int = 0
     prefill_s_per_token: float = 0.0
+    model: ServedModel | None = None
+    """None if the router need not compare it."""
 
 
 @dataclass(eq=False, slots=True)
@@ -70,6 +74,8 @@ class ReplicaState:
     """Whether it gets new requests. A withdrawn replica only finishes those that it has."""
     report: LoadReport | None = None
     """The latest report, or None while it is down."""
+    is_outvoted: bool = False
+    """Whether its weights differ from those that its target's other replicas serve."""
     open_requests: int = 0
     slots_by_priority: Counter[int] = field(default_factory=Counter)
     """The slots that this router has given out."""
@@ -82,7 +88,7 @@ class ReplicaState:
 
     @property
     def is_up(self) -> bool:
-        return self.is_listed and self.report is not None
+        return self.is_listed and self.report is not None and not self.is_outvoted
 
     def count_used_slots(self, priority: float = math.inf) -> int:
         """Return the slots that a request of this priority cannot take."""
@@ -125,10 +131,14 @@ class Scheduler:
             if not replica.is_listed:
                 replica.report = None
                 self._forget_if_drained(replica)
+        self._compare_models()
 
     def record_report(self, replica: ReplicaState, report: LoadReport | None) -> None:
         """Take a replica's report, or None if it is down. Reports also drive all that depends on time."""
+        earlier_model = replica.report and replica.report.model
         replica.report = report
+        if (report and report.model) != earlier_model:
+            self._compare_models()
         if report is not None:
             # A report lags behind. So only what exceeds this router's recent peak is certain to be foreign.
             replica.foreign_slots = max(0, report.running + report.waiting - max(replica.peak_slots))
@@ -166,6 +176,12 @@ class Scheduler:
     def has_candidate(self, ticket: Ticket) -> bool:
         """Return whether any replica that is up may take the ticket, now or later."""
         return any(replica.is_up and url not in ticket.excluded_urls for url, replica in self.replicas.items())
+
+    def _compare_models(self) -> None:
+        models = {url: one.report.model for url, one in self.replicas.items() if one.report and one.report.model}
+        outvoted_urls = find_outvoted(models)
+        for url, replica in self.replicas.items():
+            replica.is_outvoted = url in outvoted_urls
 
     def _forget_if_drained(self, replica: ReplicaState) -> None:
         if not (replica.is_listed or replica.open_requests):

@@ -275,6 +275,7 @@ def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapp
         api_key_file=http.api_key_file,
         is_loopback=is_local(f"tcp://[{http.host}]" if ":" in http.host else f"tcp://{http.host}"),
         router_secret=os.environ.get(router_protocol.SECRET_VARIABLE),
+        cluster_target=os.environ.get(router_protocol.TARGET_VARIABLE),
         allowed_host=http.allowed_host,
         allowed_origins=http.allowed_origins,
         max_requests=http.max_requests,

@@ -150,9 +150,11 @@ class StatusRoutes(ABC):
 
     async def ready(self, request: Request) -> Response:
         """200 when a request would be served now; both answers describe the engine."""
+        for_router: dict[str, object] = {}
         if find_journal(request.scope) and (queue := request.headers.get(router_protocol.QUEUE_HEADER.decode())):
             router_id, share = queue.split()
             self.metrics.waiting.set_router_share(router_id, float(share))
+            for_router = {"cluster_target": self.settings.cluster_target, "started": self.started}
         facts = self.engine.describe()
         try:
             require_engine(self.engine, self.settings)
@@ -161,7 +163,7 @@ class StatusRoutes(ABC):
         except ApiError as error:
             body = {"error": msgspec.to_builtins(error.body.error), "engine": facts}
             return json_response(body, error.status, error.headers)
-        return json_response({"status": "ready", "engine": facts})
+        return json_response({"status": "ready", "engine": facts, **for_router})
 
     async def render_metrics(self, request: Request) -> Response:
         """Counters and histograms in Prometheus's text format."""

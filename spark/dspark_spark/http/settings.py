@@ -67,6 +67,8 @@ class EndpointSettings:
     """Whether the server listens only on a loopback address."""
     router_secret: str | None = field(default=None, repr=False)
     """The secret by which a replica recognises its router, which applies the callers' limits and keeps journals."""
+    cluster_target: str | None = None
+    """The `target` in a replica's cluster file, if its router must compare its weights because no launcher does."""
     allowed_host: Sequence[str] | None = None
     allowed_origins: Sequence[str] | None = None
     max_requests: int = 1024

@@ -5,6 +5,9 @@ that they derive from the secret. So a replica needs no second port, and direct 
 
 **Load.** The router reads `engine.load` in the replica's /ready, and sends `QUEUE_HEADER` with that request.
 
+**Weights.** A replica with `TARGET_VARIABLE` also tells the router that value and the time of its start. The router
+then compares its weights with those of the replicas that have the same value.
+
 **Journals.** The router adds `SECRET_HEADER` to each request. The replica then answers a stream with `JOURNAL_HEADER`,
 and ends each of its frames with one *entry*: a line that begins with a colon, like a comment of server-sent events.
 The router passes a frame on once its entry has arrived, and keeps the entries as the stream's *journal*. So the journal
@@ -20,6 +23,7 @@ The router needs to understand only the entries below. `dspark_spark.http.journa
 """
 
 SECRET_VARIABLE = "DSPARK_RELAY_SECRET"
+TARGET_VARIABLE = "DSPARK_CLUSTER_TARGET"
 TLS_REQUEST = b"OPTIONS /dspark-router-tls HTTP/1.1\r\n\r\n"
 TLS_STATUS = 202
 TLS_ANSWER = b"HTTP/1.1 %d Accepted\r\ncontent-length: 0\r\n\r\n" % TLS_STATUS

@@ -28,7 +28,14 @@ from dspark.app.launcher.cluster import (
     Replica,
     Service,
 )
-from dspark.app.launcher.role_commands import Layout, Site, fixed_ports, router_options, worker_line
+from dspark.app.launcher.role_commands import (
+    Layout,
+    Site,
+    comparison_variables,
+    fixed_ports,
+    router_options,
+    worker_line,
+)
 from dspark.app.launcher.vllm_role import DRAIN_MARKER_VARIABLE, DRAIN_VARIABLE
 from dspark.app.router import control
 from dspark.app.serving.common_kv import Advice
@@ -462,7 +469,7 @@ class _Service(_Component):
         if service.option("--answers-folder") and not self._in_sets:
             fields["DSPARK_REPLICA"] = f"metadata.labels['{GROUP_INDEX if in_leader_worker_set else POD_INDEX}']"
             words = _with_own_answers_folder(words, replica)
-        variables = self._advise().as_variables() | command.env
+        variables = self._advise().as_variables() | comparison_variables(self._cluster, service) | command.env
         if service.kind == VLLM:
             drain = {DRAIN_VARIABLE: str(self._cluster.deadlines.stop_s), DRAIN_MARKER_VARIABLE: DRAIN_MARKER}
             variables = drain | variables

@@ -1,0 +1,32 @@
+"""Keeps replicas with different weights from answering side by side, where no launcher compares them. It does no I/O.
+
+Of the replicas of one `target`, the largest set with equal weights gets the requests. In a tie, the set with the oldest
+replica does. So all routers agree without any state, and a rollout of new files switches over when it is half done.
+Replicas of different targets are not compared, since the cluster file or its rollout asks for that difference.
+"""
+
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class ServedModel:
+    """What a replica says of its model."""
+
+    target: str
+    """Its group's `target` in the cluster file."""
+    digests: tuple[str | None, ...]
+    """The digests of the files that decide its logits."""
+    started_unix_s: int
+
+
+def find_outvoted(model_by_url: Mapping[str, ServedModel]) -> set[str]:
+    """Return the URLs of the replicas that must get no requests."""
+    starts: defaultdict[tuple[str, tuple[str | None, ...]], list[int]] = defaultdict(list)
+    for model in model_by_url.values():
+        starts[model.target, model.digests].append(model.started_unix_s)
+    winners: dict[str, tuple[str | None, ...]] = {}
+    for target, digests in sorted(starts, key=lambda key: (-len(starts[key]), min(starts[key]), str(key))):
+        winners.setdefault(target, digests)
+    return {url for url, model in model_by_url.items() if model.digests != winners[model.target]}
