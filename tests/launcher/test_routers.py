@@ -72,6 +72,11 @@ def test_the_router_gets_the_widest_access_rules_of_its_groups(user):
         "--max-requests": ("200",),
         "--requests-per-minute": ("9",),
     }
+    small_canary = {"main": {}, "canary": {"max_requests": 4, "client_timeout": 600}}
+    assert read(user.write(router={}, groups=small_canary)).router.options == {
+        "--max-requests": ("1024",),
+        "--client-timeout": ("600",),
+    }
 
 
 def test_vllm_on_another_host_than_its_router_needs_a_private_network(user):

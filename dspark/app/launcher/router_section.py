@@ -5,6 +5,7 @@ from collections.abc import Collection, Mapping
 from dspark.app.launcher.cluster import NO_MOVES, ROUTER, Service
 from dspark.app.launcher.file_section import Section, checked_listen_host, checked_name
 from dspark.app.launcher.offers import given_names
+from dspark.app.options.settings import Http
 from dspark.app.router.control import ACCESS_FLAGS, LIMIT_FLAGS
 
 MAX_ROUTERS = 64
@@ -67,6 +68,9 @@ def _merge_access_rules(groups: list[Service]) -> dict[str, tuple[str, ...]]:
         if not given or (len(given) < len(groups) and flag == "--allowed-host"):
             continue
         values = tuple(dict.fromkeys(value for values in given for value in values))
+        default = getattr(Http(), flag[2:].replace("-", "_"))
+        if default and len(given) < len(groups):
+            values += (str(default),)
         rules[flag] = (max(values, key=int),) if flag in LIMIT_FLAGS else values
     return rules
 
