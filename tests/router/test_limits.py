@@ -86,7 +86,7 @@ def test_a_client_that_does_not_read_costs_only_itself(tmp_path, stack):
     stalled = cluster.send(prompt="flood", stream=True, max_tokens=10**7).getresponse()
     assert stalled.status == 200
     assert cluster.ask() == 0
-    assert cluster.replicas[0].engine.aborted
+    wait_until(lambda: cluster.replicas[0].engine.aborted)
 
 
 @pytest.mark.parametrize("delta_count", [3, 200], ids=["the rest has arrived", "the rest waits in the replica"])
