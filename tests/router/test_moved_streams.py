@@ -172,6 +172,7 @@ class Rig:
         """Check that the block adds `growth` to a series of the router."""
         before = self.read_count(series)
         yield
+        wait_until(lambda: self.read_count(series) - before >= growth)  # a loss is counted after its last byte
         assert self.read_count(series) - before == growth
 
 
