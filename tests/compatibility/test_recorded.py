@@ -23,6 +23,7 @@ from safetensors.torch import load_file
 from dspark.app.chat import saved
 from dspark.app.cli import app
 from dspark.app.instances import loaded_model, registry
+from dspark.app.launcher.cluster import NO_MOVES
 from dspark.drafters.blocks import drafter_config, phrases
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
 from dspark.hub.hub import locate
@@ -206,7 +207,9 @@ def test_outline_compact_checkpoint_and_facts_file_draft_together(clients):
 
 
 def test_a_cluster_file_describes_the_same_cluster(release):
-    for name, released in release.offered["clusters"].items():
+    # `move_streams: false` becomes a private option of the router, whose name has changed.
+    clusters = json.loads(json.dumps(release.offered["clusters"]).replace("--no-relay", NO_MOVES))
+    for name, released in clusters.items():
         assert known_part(meanings.cluster(release.folder / name), released) == released, name
 
 
