@@ -58,6 +58,11 @@ def test_a_code_page_is_guessed_and_named(text, encoding, capsys):
     assert "; --encoding names another" in capsys.readouterr().err
 
 
+def test_a_japanese_text_may_have_a_lone_greek_letter():
+    text = "これは新しいソフトウェアのβ版です。問題があれば、開発者に連絡してください。"
+    assert piped_text.decode(text.encode("shift_jis")) == text
+
+
 @pytest.mark.parametrize("line_end", ["\n", "\r"])
 def test_a_late_line_shows_the_code_page(line_end):
     raw = f"x = 1{line_end}".encode() * 100_000 + RUSSIAN.encode("cp866")
@@ -70,6 +75,8 @@ def test_a_late_line_shows_the_code_page(line_end):
         ("Price: £100", "cp1252"),
         ("½ cup", "cp1252"),
         ("Perché non è venuto? Sarà già a casa.", "cp1252"),
+        ("Il risultato è corretto e il test è passato.", "cp1252"),
+        ("Il va à Paris", "cp1252"),
         ("Größe", "cp850"),
         ("Le fichier a été créé après la vérification.", "mac_roman"),
     ],

@@ -25,6 +25,7 @@ _SURE_CONFIDENCE = 0.15
 """The confidence at which chardet has recognised a language. A few sentences reach it, and prices do not."""
 _MIXED_WORD = re.compile("[A-Za-z][\u0370-\u06ff]|[\u0370-\u06ff][A-Za-z]")
 """A Latin letter beside a Greek, Cyrillic, Hebrew or Arabic one, as when `Müller` is read in a Russian code page."""
+_NON_LATIN_WORD = re.compile("[\u0370-\u06ff]+")
 _UTF_16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _NOT_TEXT = "is not text: attach an image with --image or /image, and convert a PDF or Word file to text first"
 
@@ -125,15 +126,24 @@ def _detect_encoding(raw: bytes, source: str) -> str:
     encoding = detected["encoding"]
     if encoding is None:
         raise UserError(f"{source} {_NOT_TEXT}")
+    rival = encoding
     if detected["confidence"] < _SURE_CONFIDENCE:
         # Among all code pages, a lone £ passes for a Greek letter of DOS. Among the web's, no DOS text is read rightly.
         rival = detect(encoding_era=chardet.EncodingEra.MODERN_WEB)["encoding"] or encoding
         if _MIXED_WORD.search(sample.decode(rival, "replace")):
             rival = "Windows-1252"
-        if sample.decode(rival, "replace") != sample.decode(encoding, "replace"):
-            raise UserError(
-                f"{source} may be in {rival} or {encoding}: name which with --encoding, or save it as UTF-8"
-            )
+    text = sample.decode(encoding, "replace")
+    is_single_byte = len(text) == len(sample)
+    # chardet is sure that a lone `è` or `à` is a common Russian word. But Russian has longer words too.
+    if is_single_byte and _has_only_lone_non_latin_letters(text):
+        rival = "Windows-1252"
+    if sample.decode(rival, "replace") != text:
+        raise UserError(f"{source} may be in {rival} or {encoding}: name which with --encoding, or save it as UTF-8")
     if not encoding.lower().startswith("utf") and b"\0" not in raw:  # with a NUL, `decode` refuses it
         note(f"{source} is not UTF-8, so it is read as {encoding}; --encoding names another encoding")
     return encoding
+
+
+def _has_only_lone_non_latin_letters(text: str) -> bool:
+    """Return whether the text has Greek, Cyrillic, Hebrew or Arabic letters, but never two in a row."""
+    return {len(word[0]) for word in _NON_LATIN_WORD.finditer(text)} == {1}
