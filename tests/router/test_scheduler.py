@@ -214,6 +214,14 @@ def test_a_rollout_mixes_weights_only_if_it_changes_the_target(new_target, servi
         assert "".join(url for url in replicas if replicas[url].is_up) == expected
 
 
+def test_image_encoders_are_compared_only_among_the_replicas_that_have_one():
+    scheduler = Rig(a=1, b=1, c=1).scheduler
+    replicas = scheduler.replicas
+    for started_s, (replica, encoder) in enumerate(zip(replicas.values(), (None, "x", "y"), strict=True)):
+        scheduler.record_report(replica, LoadReport(model=ServedModel("chat", ("z",), started_s, encoder)))
+    assert [url for url in replicas if replicas[url].is_up] == ["a", "b"]
+
+
 def read(fields, **headers):
     return read_ticket(Headers({name.replace("_", "-"): value for name, value in headers.items()}), fields, 0)
 

@@ -60,8 +60,8 @@ class _ReadyAnswer(msgspec.Struct):
         facts = self.engine
         if self.cluster_target is None:
             return facts.load
-        digests = (facts.weights_digest, facts.config_digest, facts.encoder_digest)
-        return replace(facts.load, model=ServedModel(self.cluster_target, digests, self.started))
+        digests = (facts.weights_digest, facts.config_digest)
+        return replace(facts.load, model=ServedModel(self.cluster_target, digests, self.started, facts.encoder_digest))
 
 
 class Fleet:

@@ -7,7 +7,7 @@ Replicas of different targets are not compared, since the cluster file or its ro
 
 from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,12 +17,25 @@ class ServedModel:
     target: str
     """Its group's `target` in the cluster file."""
     digests: tuple[str | None, ...]
-    """The digests of the files that decide its logits."""
+    """The digests of the files that decide the logits of a text."""
     started_unix_s: int
+    encoder_digest: str | None = None
+    """None if it takes no images, as when its memory is short. Its answers to texts are the same."""
 
 
 def find_outvoted(model_by_url: Mapping[str, ServedModel]) -> set[str]:
     """Return the URLs of the replicas that must get no requests."""
+    outvoted_urls = _find_minority(model_by_url)
+    encoder_by_url = {
+        url: replace(model, digests=(model.encoder_digest,))
+        for url, model in model_by_url.items()
+        if model.encoder_digest and url not in outvoted_urls
+    }
+    return outvoted_urls | _find_minority(encoder_by_url)
+
+
+def _find_minority(model_by_url: Mapping[str, ServedModel]) -> set[str]:
+    """Return the URLs of the replicas whose `digests` lose the vote within their target."""
     starts: defaultdict[tuple[str, tuple[str | None, ...]], list[int]] = defaultdict(list)
     for model in model_by_url.values():
         starts[model.target, model.digests].append(model.started_unix_s)
