@@ -19,7 +19,7 @@ from tests.support.processes import child, wait_until
 pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")]
 
 SPARE_MEMORY_BYTES = 512 * 2**20
-"""What each process may take beyond its idle size. That includes the stacks of its threads, which are never touched."""
+"""What each process may take during a test. That includes the stacks of its threads, which are never touched."""
 HISTORY = {"messages": hostile_bodies.long_history(4000), "max_tokens": 1}
 """A chat whose rendering takes minutes."""
 
@@ -31,21 +31,28 @@ def models(tmp_path_factory):
     return folder
 
 
+def cap_memory(process):
+    for member in (process, *process.children(recursive=True)):
+        with suppress(psutil.NoSuchProcess):
+            _, hard_limit = member.rlimit(psutil.RLIMIT_DATA)
+            if hard_limit == psutil.RLIM_INFINITY:  # renderers and image decoders cap themselves
+                member.rlimit(psutil.RLIMIT_DATA, (member.memory_info().data + SPARE_MEMORY_BYTES, hard_limit))
+
+
 @contextmanager
 def capped_server(*arguments, **fields):
     with child("serve", "--port=0", "--threads=1", *map(str, arguments)) as server:
         client = Client(server.wait_for(r"ready: (http://[\d.:]+)"), **fields)
         client.ask("/tokenize", {"prompt": "a"})  # a gateway loads its model now
         process = psutil.Process(server.process.pid)
-        for member in (process, *process.children(recursive=True)):
-            member.rlimit(psutil.RLIMIT_DATA, (member.memory_info().data + SPARE_MEMORY_BYTES,) * 2)
+        cap_memory(process)
         yield SimpleNamespace(client=client, process=process)
         assert server.process.poll() is None
-        assert not [line for line in server.lines if "Traceback" in line]
+        assert not any("Traceback" in line for line in server.lines), "\n".join(server.lines[-200:])
 
 
 @pytest.fixture(scope="module", params=["one model", "gateway"])
-def server(request, models):
+def shared_server(request, models):
     options = [f"--max-context={hostile_bodies.CONTEXT}", "--num-speculative-tokens=0", "--max-requests=1100"]
     if request.param == "gateway":
         started = capped_server("--models-dir", models, *options, model="tiny")
@@ -53,6 +60,13 @@ def server(request, models):
         started = capped_server(models / "tiny", *options)
     with started as server:
         yield server
+
+
+@pytest.fixture
+def server(shared_server):
+    """The server under a new cap, since the threads and cached prefixes of earlier tests stay."""
+    cap_memory(shared_server.process)
+    return shared_server
 
 
 def list_bodies(route):

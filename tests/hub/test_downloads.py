@@ -185,7 +185,7 @@ def test_xet_brings_the_missing_bytes(sharded, shown, monkeypatch, kept_bytes):
     monkeypatch.delenv("HF_HUB_DISABLE_XET", raising=False)
     assert (locate("org/Tiny").download() / "2.safetensors").read_bytes() == XetHub.CONTENT
     assert ("/xet/block" in sharded.asked, "2.safetensors" in sharded.downloads) == (True, False)
-    assert shown.count(sum(map(len, SHARDS.values()))) + shown.count(len(XetHub.CONTENT)) > 1, "Xet's progress is lost"
+    assert shown[-1] == sum(map(len, SHARDS.values()))
     assert sharded.xet_start == kept_bytes
 
 
