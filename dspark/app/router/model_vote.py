@@ -20,7 +20,7 @@ class ServedModel:
     """The digests of the files that decide the logits of a text."""
     started_unix_s: int
     encoder_digest: str | None = None
-    """None if it takes no images, as when its memory is short. Its answers to texts are the same."""
+    """The digest of its image encoder. A replica that is short of memory has none, and answers texts alike."""
 
 
 def find_outvoted(model_by_url: Mapping[str, ServedModel]) -> set[str]:

@@ -37,7 +37,7 @@ class LoadReport:
     waiting: int = 0
     prefill_s_per_token: float = 0.0
     model: ServedModel | None = None
-    """None if the router need not compare it."""
+    """The replica's model, or None if the router need not compare it."""
 
 
 @dataclass(eq=False, slots=True)
