@@ -35,11 +35,11 @@ class Model:
         self.last_value = 12
 
     def embed(self, inputs):
-        self.passes.append([ids[0] for ids in inputs])
+        self.passes.append([one.ids[0] for one in inputs])
         self.may_run.wait()
         if self.error:
             raise self.error
-        return np.array([[ids[0], len(ids), self.last_value] for ids in inputs], np.float32)
+        return np.array([[one.ids[0], len(one), self.last_value] for one in inputs], np.float32)
 
 
 @asynccontextmanager

@@ -20,6 +20,7 @@ from dspark.models.engines.engine import LLAMA
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.embedding_model import MAX_PASS_INPUTS, EmbeddingModel
 from dspark.models.files import kept_files
+from dspark.models.text.pairs import TokenSequence
 from dspark.process import garbage, host_memory, logs
 from dspark.startup.model_summary import DEFAULT_EMBEDDING_CONTEXT_TOKENS
 from dspark.startup.request import given_or
@@ -121,15 +122,15 @@ def _load(model: EmbeddingModel) -> Embedder:
     context = model.load()
     path = model.source.path
 
-    def embed(inputs: Sequence[Sequence[int]]) -> Vectors:
+    def embed(inputs: Sequence[TokenSequence]) -> Vectors:
         # llama.cpp reads the mapped file in every pass, and vectors of other weights would spoil an index for good.
         kept_files.check(path)
-        vectors = context.embed(inputs)
+        vectors = context.embed([sequence.ids.tolist() for sequence in inputs])
         kept_files.check(path)
         return vectors
 
     try:
-        (vector,) = embed([[0]])
+        (vector,) = embed([TokenSequence(np.zeros(1, np.int32))])
     except (MemoryError, DeviceFailedError) as error:
         raise UserError(f"{model.source.path} gives no embeddings ({error}): take another GGUF") from None
     if not np.isfinite(vector).all():

@@ -22,6 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.errors import HungError
+from dspark.models.text.pairs import PairFormat, TokenSequence
 from dspark.process import progress
 from dspark_spark.engine.expected_times import ExpectedTimes, estimate_chunk_work
 from dspark_spark.monitoring.metrics import Metrics
@@ -43,9 +44,9 @@ class EmbeddingError(RuntimeError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Embedder:
-    """A loaded embedding model."""
+    """A loaded embedding model, or a cross-encoder, whose vectors have its logit as their only value."""
 
-    embed: Callable[[Sequence[Sequence[int]]], Vectors]
+    embed: Callable[[Sequence[TokenSequence]], Vectors]
     """A function that runs one pass, and returns a vector for each of its inputs."""
     dimensions: int
     max_context: int
@@ -53,13 +54,15 @@ class Embedder:
     """The tokens up to which a pass is filled. A longer input has a pass of its own."""
     max_pass_inputs: int
     weight_bytes: int
+    pair_format: PairFormat | None = None
+    """How a cross-encoder reads a query and a document. It is None for an embedding model."""
 
 
 @dataclass(slots=True, eq=False)
 class _Job:
     """The inputs of one request, and their vectors so far."""
 
-    inputs: Sequence[TokenIds]
+    inputs: Sequence[TokenSequence]
     result: asyncio.Future[Vectors]
     vectors: list[Vectors] = field(default_factory=list)
     scheduled_count: int = 0
@@ -72,6 +75,8 @@ class EmbeddingEngine:
         self.model_name = model_name
         self.max_context = embedder.max_context
         self.dimensions = embedder.dimensions
+        self.pair_format = embedder.pair_format
+        """How a cross-encoder reads a query and a document. It is None for an embedding model."""
         self.failure: Exception | None = None
         """Why the engine can compute no further pass."""
         self.on_hang: Callable[[HungError], None] = lambda error: None
@@ -84,7 +89,7 @@ class EmbeddingEngine:
         self._held: deque[_Job] = deque()
         """The jobs that wait for room below `MAX_ACTIVE_INPUTS`."""
         self._scheduler: asyncio.Task[None] | None = None
-        self._passes: queue.SimpleQueue[tuple[list[TokenIds], Future[Vectors]] | None] = queue.SimpleQueue()
+        self._passes: queue.SimpleQueue[tuple[list[TokenSequence], Future[Vectors]] | None] = queue.SimpleQueue()
         self._watchdog = progress.Watchdog("the engine", self._report_hang)
         self._thread = threading.Thread(target=self._compute_passes, name="dspark-engine", daemon=True)
         self._expected_times = ExpectedTimes(embedder.weight_bytes)
@@ -109,6 +114,13 @@ class EmbeddingEngine:
 
         Cancelling the call drops the inputs that no pass has begun.
         """
+        return await self._run_job([TokenSequence(ids) for ids in inputs])
+
+    async def score(self, pairs: Sequence[TokenSequence]) -> NDArray[np.float32]:
+        """Return a cross-encoder's logit for each pair that `pair_format` has joined. It fails as `embed` does."""
+        return (await self._run_job(pairs))[:, 0]
+
+    async def _run_job(self, inputs: Sequence[TokenSequence]) -> Vectors:
         job = _Job(inputs, asyncio.get_running_loop().create_future())
         self._jobs.add(job)
         if len(inputs) <= SMALL_REQUEST_INPUTS:
@@ -148,9 +160,9 @@ class EmbeddingEngine:
                 if len(job.vectors) == len(job.inputs) and not job.result.done():
                     job.result.set_result(np.stack(job.vectors))
 
-    def _take_turns(self) -> list[tuple[_Job, TokenIds]]:
+    def _take_turns(self) -> list[tuple[_Job, TokenSequence]]:
         """Choose the inputs of the next pass."""
-        turns: list[tuple[_Job, TokenIds]] = []
+        turns: list[tuple[_Job, TokenSequence]] = []
         token_count = 0
         while self._turns and len(turns) < self._embedder.max_pass_inputs:
             job = self._turns[0]
@@ -168,7 +180,7 @@ class EmbeddingEngine:
                 self._turns.append(job)
         return turns
 
-    async def _run_pass(self, inputs: list[TokenIds]) -> Vectors:
+    async def _run_pass(self, inputs: list[TokenSequence]) -> Vectors:
         computed: Future[Vectors] = Future()
         self._passes.put((inputs, computed))
         awaited = asyncio.wrap_future(computed)
@@ -217,11 +229,11 @@ class EmbeddingEngine:
                 except Exception as error:  # the scheduler decides what follows from it
                     computed.set_exception(error)
 
-    def _compute(self, inputs: list[TokenIds]) -> Vectors:
+    def _compute(self, inputs: list[TokenSequence]) -> Vectors:
         work = sum(estimate_chunk_work(len(ids)) for ids in inputs)
         started_s = time.monotonic()
         with self._watchdog.expecting(self._expected_times.predict_pass_s(work)):
-            vectors = self._embedder.embed([ids.tolist() for ids in inputs])
+            vectors = self._embedder.embed(inputs)
             duration_s = min(time.monotonic() - started_s, self._watchdog.max_counted_s)
         self._expected_times.record_pass(work, duration_s)
         return vectors
