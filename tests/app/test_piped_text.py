@@ -77,6 +77,7 @@ def test_a_late_line_shows_the_code_page(line_end):
         ("Perché non è venuto? Sarà già a casa.", "cp1252"),
         ("Il risultato è corretto e il test è passato.", "cp1252"),
         ("Il va à Paris", "cp1252"),
+        ("20 °C, 5 µm", "cp1252"),
         ("Größe", "cp850"),
         ("Le fichier a été créé après la vérification.", "mac_roman"),
     ],

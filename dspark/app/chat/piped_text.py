@@ -25,7 +25,7 @@ _SURE_CONFIDENCE = 0.15
 """The confidence at which chardet has recognised a language. A few sentences reach it, and prices do not."""
 _MIXED_WORD = re.compile("[A-Za-z][\u0370-\u06ff]|[\u0370-\u06ff][A-Za-z]")
 """A Latin letter beside a Greek, Cyrillic, Hebrew or Arabic one, as when `Müller` is read in a Russian code page."""
-_NON_LATIN_WORD = re.compile("[\u0370-\u06ff]+")
+_NON_LATIN_WORD = re.compile("[\u0370-\u06ff\u3040-\ud7af]+")
 _UTF_16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _NOT_TEXT = "is not text: attach an image with --image or /image, and convert a PDF or Word file to text first"
 
@@ -133,9 +133,8 @@ def _detect_encoding(raw: bytes, source: str) -> str:
         if _MIXED_WORD.search(sample.decode(rival, "replace")):
             rival = "Windows-1252"
     text = sample.decode(encoding, "replace")
-    is_single_byte = len(text) == len(sample)
-    # chardet is sure that a lone `è` or `à` is a common Russian word. But Russian has longer words too.
-    if is_single_byte and _has_only_lone_non_latin_letters(text):
+    # chardet takes a lone `à` for a Russian word, and `°C` for a Korean syllable. But both have longer words too.
+    if b"\0" not in raw and _has_only_lone_non_latin_letters(text):
         rival = "Windows-1252"
     if sample.decode(rival, "replace") != text:
         raise UserError(f"{source} may be in {rival} or {encoding}: name which with --encoding, or save it as UTF-8")
@@ -145,5 +144,5 @@ def _detect_encoding(raw: bytes, source: str) -> str:
 
 
 def _has_only_lone_non_latin_letters(text: str) -> bool:
-    """Return whether the text has Greek, Cyrillic, Hebrew or Arabic letters, but never two in a row."""
+    """Return whether the text has letters of another script than Latin, but never two in a row."""
     return {len(word[0]) for word in _NON_LATIN_WORD.finditer(text)} == {1}
