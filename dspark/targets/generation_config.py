@@ -52,8 +52,7 @@ def generation_config(choice: str, target: str, gguf: GgufContainer | None = Non
         return EMBEDDED_SAMPLING
     path = hub.locate(target).download() if choice == AUTO else Path(choice).expanduser()
     if choice == AUTO and is_gguf(path):
-        parameters = model_names.resolve(target).read_modelfile().parameters
-        return _of_gguf(gguf or GgufContainer(path)) | _of_ollama(parameters)
+        return _of_gguf(gguf or GgufContainer(path)) | read_ollama_parameters(target)
     if (file := path / FILE).is_file():
         return read_json(file)
     if choice == AUTO:
@@ -61,8 +60,9 @@ def generation_config(choice: str, target: str, gguf: GgufContainer | None = Non
     raise UserError(f"--generation-config {choice}: give 'auto', 'vllm', or a folder that has a {FILE}")
 
 
-def _of_ollama(parameters: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert the PARAMETER lines of a Modelfile."""
+def read_ollama_parameters(target: str) -> dict[str, Any]:
+    """Return the PARAMETER lines of a target's Modelfile as a generation config, which is empty without a Modelfile."""
+    parameters = model_names.resolve(target).read_modelfile().parameters
     config = {
         _OLLAMA_KEYS.get(key, key): value for key, value in parameters.items() if not _OLLAMA_RUNNER_KEYS.fullmatch(key)
     }

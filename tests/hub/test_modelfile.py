@@ -10,6 +10,7 @@ from dspark.app.multi_model.discovery import Discovery
 from dspark.app.multi_model.options import SeveralModels
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import endpoints, model_setup
+from dspark.errors import UserError
 from dspark.hub import model_names, ollama
 from dspark_spark.chat.conversation import Conversation
 from dspark_spark.chat.tools.template_adapter import probe_template
@@ -46,12 +47,20 @@ def test_the_system_prompt_opens_a_chat_that_has_none(home):
     assert prompt(str(blob), QUESTION) == "[user: Who?]"
 
 
+@pytest.mark.parametrize("parameters", [{"mirostat": 2}, {"typical_p": 0.5}])
+def test_a_sampler_that_dspark_lacks_is_refused(home, parameters):
+    create(home, "bot", params=json.dumps(parameters))
+    with pytest.raises(UserError, match=f"sets {next(iter(parameters))}, .* --generation-config vllm"):
+        endpoints.sampling_defaults("bot", "auto", "{}")
+    assert not endpoints.sampling_defaults("bot", "vllm", "{}").changed()
+
+
 def test_the_parameters_are_defaults_over_those_of_the_gguf(home, capsys):
     parameters = {"temperature": 0, "top_k": 7, "repeat_penalty": 1.2, "num_predict": 9, "stop": ["END"]}
-    create(home, "bot", params=json.dumps(parameters | {"num_ctx": 4096, "mirostat": 2}))
+    create(home, "bot", params=json.dumps(parameters | {"num_ctx": 4096, "mirostat": 0}))
     pair = resolve("bot")
     defaults = endpoints.sampling_defaults(pair.target.located.on_disk, "auto", "{}")
-    assert "are ignored: mirostat\n" in capsys.readouterr().out
+    assert "are ignored" not in capsys.readouterr().out
     params = sampling_params(GenerationFields(), pair.tokenizer(), defaults, 100)
     assert (params.temperature, params.top_k, params.max_tokens, params.stop) == (0, 7, 9, ("END",))
     assert (params.repetition_penalty, params.repetition_window) == (1.2, 64)

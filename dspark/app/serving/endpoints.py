@@ -198,7 +198,10 @@ def check_sampling_options(generation_config: str, override: str) -> None:
 def sampling_defaults(
     target: str, generation_config: str, override: str, ignored: Sequence[str] = (), gguf: GgufContainer | None = None
 ) -> SamplingDefaults:
-    """Read and print the sampling defaults. Warn of the model's settings that have no effect, including `ignored`."""
+    """Read and print the sampling defaults. Warn of the model's settings that have no effect, including `ignored`.
+
+    Raises UserError for a Modelfile that switches on a sampler which dspark lacks.
+    """
     from dspark.targets import generation_config as configs
     from dspark.targets import ignored_keys
     from dspark_spark.requests.defaults import OBEYED
@@ -206,7 +209,18 @@ def sampling_defaults(
     chosen, config = read_sampling_defaults(target, generation_config, override, gguf)
     is_targets = generation_config in (configs.AUTO, configs.NOTHING)
     target_config = config if is_targets else configs.generation_config(configs.AUTO, target, gguf)
-    if keys := [*ignored_keys.of_sampling(config, OBEYED, target_config), *ignored]:
+    unsupported = ignored_keys.of_sampling(config, OBEYED, target_config)
+    # A publisher only recommends its settings, but a Modelfile defines the model that its author has created.
+    if (
+        unsupported
+        and generation_config == configs.AUTO
+        and (of_modelfile := sorted(configs.read_ollama_parameters(target).keys() & unsupported))
+    ):
+        raise UserError(
+            f"the Modelfile of {target} sets {', '.join(of_modelfile)}, which dspark lacks: "
+            f"create the model without it, or drop all its parameters with --generation-config {configs.NOTHING}"
+        )
+    if keys := [*unsupported, *ignored]:
         say(f"warning: these settings of the model's files are ignored: {', '.join(keys)}")
     changed = ", ".join(f"{name} {value}" for name, value in chosen.changed().items())
     say(f"default sampling parameters: {changed or 'those of the API'}")
