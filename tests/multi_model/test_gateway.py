@@ -104,7 +104,8 @@ def test_every_route_of_a_single_server_is_there(server):
     documented = server.client.get("/openapi.json").json()["paths"]
     assert {route.path_format for route in _routes(CompletionRoutes, ServiceRoutes)} <= documented.keys()
     for path in ("/props", "/tokenizer_info", "/ui/token-lengths", "/ui/state", "/trace", "/version", "/", "/docs"):
-        assert server.client.get(path, params={"model": "first"}).status_code == 200
+        answer = server.client.get(path, params={"model": "first"})
+        assert (answer.status_code, answer.charset_encoding) == (200, "utf-8"), path
     assert server.client.get("/v1/models/first").json()["max_model_len"] == 2020
     assert "1 CPU thread)" in server.log.read_text()  # the command line overrides a model's section
 

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import httpx
 import pytest
+from starlette.responses import JSONResponse
 
 from dspark.app.router.fleet import Timing
 from dspark_spark.http import EndpointSettings
@@ -184,3 +185,13 @@ def test_a_replica_with_other_weights_gets_no_requests_while_another_serves(tmp_
     assert "/models/chat" not in cluster.client.get("/ready").text
     cluster.use(1)
     assert cluster.ask() == 1
+
+
+def test_json_names_its_charset_even_if_a_replica_does_not(cluster):
+    with router_in_thread(cluster.urls[:1], EndpointSettings()) as (port, _, _):
+        url = f"http://127.0.0.1:{port}"
+        answers = [cluster.client.post(url + TEXT, json=body) for body in ({"prompt": "a"}, {}, [])]
+        cluster.replicas[0].fault = JSONResponse({"text": "\u00e9"})
+        answers += [cluster.client.post(url + TEXT, json={"prompt": "a"}), cluster.client.get(f"{url}/v1/models")]
+    assert [answer.status_code for answer in answers] == [200, 400, 400, 200, 200]
+    assert {answer.headers["content-type"] for answer in answers} == {"application/json; charset=utf-8"}

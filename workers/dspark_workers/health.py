@@ -79,7 +79,7 @@ class Health:
         if path not in passes:
             return 404, "text/plain", b"a worker serves /health, /ready, /metrics and /version\n"
         body = {"status": status, **(self._version_details() if path == "/version" else {})}
-        return 200 if passes[path] else 503, "application/json", json.dumps(body).encode()
+        return 200 if passes[path] else 503, "application/json; charset=utf-8", json.dumps(body).encode()
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current metrics, as a Prometheus collector does."""

@@ -4,7 +4,7 @@ import msgspec
 from starlette.types import Send
 
 from dspark.app.forwarding.exchange import Exchange
-from dspark_spark.requests.errors import ANTHROPIC_PATH, ApiError
+from dspark_spark.requests.errors import ANTHROPIC_PATH, JSON_TYPE, ApiError
 from dspark_spark.requests.paths import plain_path
 
 _END_OF_EVENT = b"\n\n"
@@ -12,6 +12,8 @@ _END_OF_EVENT = b"\n\n"
 
 async def pass_on_head(exchange: Exchange, send: Send) -> None:
     """Send the client the status and the headers of an answer."""
+    if exchange.headers.get(b"content-type") == b"application/json":  # a replica may be another server, such as vLLM
+        exchange.headers[b"content-type"] = JSON_TYPE.encode()
     headers = [*exchange.repeated_headers, *exchange.headers.items()]
     await send({"type": "http.response.start", "status": exchange.status, "headers": headers})
 

@@ -31,7 +31,7 @@ from dspark_spark.http.openapi import ApiDocs
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import interrupt_at_shutdown
 from dspark_spark.monitoring.metrics import CONTENT_TYPE
-from dspark_spark.requests.errors import ApiError, bad_request, clip, json_response, unavailable
+from dspark_spark.requests.errors import JSON_TYPE, ApiError, bad_request, clip, json_response, unavailable
 
 PROBE_TIMEOUT_S = 1.0
 """The longest wait for a model server's /ready. It is shorter than the timeout of `dspark status`."""
@@ -119,7 +119,7 @@ class _GatewayRoutes:
             return self._forward_without_use(request, server.address)
         remembered = self.cards.recall_answer(model, request.scope["path"])
         if remembered and not (autoload and may_load):
-            return Response(remembered, media_type="application/json")
+            return Response(remembered, media_type=JSON_TYPE)
         if not may_load:
             raise self._explain_not_loaded(name)
         return self._load_and_forward(request, model, None)

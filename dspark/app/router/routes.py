@@ -26,7 +26,7 @@ from dspark_spark.http.middleware import REQUEST_ID_HEADER, access_record
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.monitoring.metrics import CONTENT_TYPE
 from dspark_spark.requests import router_protocol
-from dspark_spark.requests.errors import ApiError
+from dspark_spark.requests.errors import JSON_TYPE, ApiError
 
 SCRAPE_TIMEOUT_S = 5.0
 _METHODS = ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"]
@@ -58,7 +58,7 @@ def build_metrics_app(fleet: Fleet, folder: Path) -> ASGIApp:
 
     async def list_targets(request: Request) -> Response:
         try:
-            return Response((folder / TARGETS_FILE).read_bytes(), media_type="application/json")
+            return Response((folder / TARGETS_FILE).read_bytes(), media_type=JSON_TYPE)
         except OSError:  # Prometheus keeps its last list after an error
             return Response("no launcher has listed the cluster's roles for this router\n", 503)
 

@@ -19,7 +19,7 @@ from uvicorn.protocols.http.flow_control import FlowControl
 
 from dspark import system
 from dspark_spark.requests import router_protocol
-from dspark_spark.requests.errors import ApiError, bad_request, unavailable
+from dspark_spark.requests.errors import JSON_TYPE, ApiError, bad_request, unavailable
 from dspark_spark.requests.optional_host import OptionalHostConnection
 
 logger = logging.getLogger(__name__)
@@ -274,7 +274,7 @@ class LimitedConnection(OptionalHostConnection):
         answered = self._head_bytes_left is None and self.cycle.response_started
         if not (answered or self._is_pipelined or self.transport.is_closing()):
             body = msgspec.json.encode(error.body)
-            headers = {"content-type": "application/json", "content-length": len(body), "connection": "close"}
+            headers = {"content-type": JSON_TYPE, "content-length": len(body), "connection": "close"}
             lines = "".join(f"{name}: {value}\r\n" for name, value in (headers | error.headers).items())
             head = f"HTTP/1.1 {error.status} {HTTPStatus(error.status).phrase}\r\n{lines}\r\n"
             self.transport.write(head.encode() + body)

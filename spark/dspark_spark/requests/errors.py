@@ -18,6 +18,8 @@ from starlette.types import Receive, Scope, Send
 
 logger = logging.getLogger(__name__)
 
+JSON_TYPE = "application/json; charset=utf-8"
+"""The content type of every JSON answer. Without a charset, clients such as Windows PowerShell read Latin-1."""
 MAX_ECHO = 200
 CLIENT_GONE_STATUS = 499
 """The status that the access log shows for a client that has left before its answer."""
@@ -125,7 +127,7 @@ class _ErrorResponse(Response):
     """An error response that picks OpenAI's or Anthropic's shape by the path, so that handlers need not know either."""
 
     def __init__(self, error: ApiError) -> None:
-        super().__init__(msgspec.json.encode(error.body), error.status, error.headers, media_type="application/json")
+        super().__init__(msgspec.json.encode(error.body), error.status, error.headers, media_type=JSON_TYPE)
         self._error = error
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -137,7 +139,7 @@ class _ErrorResponse(Response):
 
 def json_response(body: object, status: int = 200, headers: dict[str, str] | None = None) -> Response:
     """A JSON answer from a msgspec struct or plain values."""
-    return Response(msgspec.json.encode(body), status, headers, media_type="application/json")
+    return Response(msgspec.json.encode(body), status, headers, media_type=JSON_TYPE)
 
 
 def clip(text: str) -> str:

@@ -16,6 +16,7 @@ from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.monitoring import pool_view
 from dspark_spark.monitoring.round_trace import RoundTrace
 from dspark_spark.page_files import FILES, FOLDER
+from dspark_spark.requests.errors import JSON_TYPE
 
 ROUNDS_SHOWN = 16
 _HEADERS = {
@@ -66,4 +67,4 @@ def _file(name: str, media_type: str, request: Request) -> Response:
 
 
 def _json(value: object, headers: dict[str, str] | None = None) -> Response:
-    return Response(msgspec.json.encode(value), headers=_HEADERS | (headers or {}), media_type="application/json")
+    return Response(msgspec.json.encode(value), headers=_HEADERS | (headers or {}), media_type=JSON_TYPE)

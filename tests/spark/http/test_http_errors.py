@@ -23,7 +23,7 @@ JSON = {"content-type": "application/json"}
 def error_of(response: httpx.Response, status: int) -> dict[str, Any]:
     """The error object, after checking that it has all four keys and nothing else."""
     assert response.status_code == status, response.text
-    assert response.headers["content-type"] == "application/json"
+    assert response.headers["content-type"] == "application/json; charset=utf-8"
     body = response.json()
     assert set(body) == {"error"}
     assert set(body["error"]) == {"message", "type", "param", "code"}

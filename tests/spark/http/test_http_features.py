@@ -204,7 +204,9 @@ def test_the_document_describes_the_routes_and_its_examples_run(endpoint):
     for path, item in document["paths"].items():
         [(method, operation)] = item.items()
         body = operation["requestBody"]["content"]["application/json"]["example"] if method == "post" else None
-        assert endpoint.http.request(method, path.format(model_id="toy"), json=body).status_code == 200
+        answer = endpoint.http.request(method, path.format(model_id="toy"), json=body)
+        assert answer.status_code == 200
+        assert not answer.content or answer.charset_encoding == "utf-8", path
     page = endpoint.get("/docs").text
     assert set(re.findall('href="#([^"]+)', page)) == set(re.findall('id="([^"]+)', page)) == set(schemas)
 

@@ -37,6 +37,7 @@ def connect(endpoint, sent=b""):
 def refusal(connection):
     answer = http.client.HTTPResponse(connection)
     answer.begin()
+    assert answer.headers.get_content_charset() == "utf-8"
     return answer.status, json.loads(answer.read())["error"]["code"]
 
 
