@@ -55,10 +55,11 @@ THOUGHTFUL = {"role": "assistant"} | dict.fromkeys(("reasoning_content", "reason
 class Judge:
     """With `special`, tags such as `<tool_call>` are special tokens, and otherwise ordinary ones."""
 
-    def __init__(self, sources, special):
+    def __init__(self, sources, special, more_special=()):
         self.special, self.inner = special, tokenizer_with_control_tokens()
         self.inner.add_special_tokens(sorted({*families.SPECIAL, *ENDS, *re.findall(CONTROL, " ".join(sources))}))
         (self.inner.add_special_tokens if special else self.inner.add_tokens)(list(TAGS))
+        self.inner.add_special_tokens(list(more_special))
         self.compiler = GrammarCompiler(self.tokenizer(""), self.inner.get_vocab_size())
 
     def tokenizer(self, source):
