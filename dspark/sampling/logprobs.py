@@ -4,6 +4,7 @@ They are read from the row that the token was verified on, so they do not depend
 """
 
 import math
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -37,8 +38,8 @@ class LogprobReader:
     def __init__(self, vocab: int) -> None:
         self._weights = np.empty(vocab, np.float64)
 
-    def read(self, logits: Float32s, token: int, top: int) -> TokenLogprob:
-        """The logprob of `token`, and of the `top` likeliest tokens. Raises LogitsError."""
+    def read(self, logits: Float32s, token: int, top: int, named: Sequence[int] = ()) -> TokenLogprob:
+        """Return the logprob of `token`, and of the `named` tokens or else the `top` likeliest. Raises LogitsError."""
         peak = float(logits.max())
         logit = logits.item(token)
         if not math.isfinite(peak):
@@ -48,7 +49,11 @@ class LogprobReader:
         exponentiate(weights)
         total = peak + portable_math.log(float(weights.sum()))
         rank = 1 if logit == peak else 1 + int(np.count_nonzero(logits > logit))
-        best = tuple((i, max(LOWEST, logits.item(i) - total)) for i in _likeliest(logits, top)) if top else ()
+        if named:
+            shown = sorted(set(named), key=lambda i: (-logits.item(i), i))
+        else:
+            shown = _likeliest(logits, top) if top else []
+        best = tuple((i, max(LOWEST, logits.item(i) - total)) for i in shown)
         return TokenLogprob(token, max(LOWEST, logit - total), rank, best)
 
 

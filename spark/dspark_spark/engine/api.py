@@ -95,6 +95,8 @@ class SamplingParams:
     """The number of likeliest tokens to report beside each generated token's logprob, or None for no logprobs."""
     prompt_logprobs: int | None = None
     """The same for the tokens of the prompt."""
+    logprob_token_ids: tuple[int, ...] = ()
+    """The tokens that `logprobs` reports in place of the likeliest ones."""
     include_stop_str_in_output: bool = False
     shown_tokens: Mapping[int, bytes] = field(default_factory=dict)
     """The text of those special tokens that are shown instead of skipped."""

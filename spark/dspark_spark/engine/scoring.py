@@ -17,11 +17,12 @@ def score(step: Step, reader: LogprobReader) -> None:
     decoding = step.batch.decoding
     row = 0
     for index, outcome in enumerate(step.outcomes):
-        top = outcome.sequence.request.params.logprobs
-        if top is not None and outcome.error is None:
+        params = outcome.sequence.request.params
+        if params.logprobs is not None and outcome.error is None:
             drafts = outcome.proposal.tokens[: outcome.accepted] if outcome.proposal else []
             try:
-                outcome.logprobs = _read(reader, logits, row, [*drafts, outcome.token], top)
+                tokens = [*drafts, outcome.token]
+                outcome.logprobs = _read(reader, logits, row, tokens, params.logprobs, params.logprob_token_ids)
             except LogitsError as error:
                 outcome.error = error
         row += width(decoding[index][1]) if index < len(decoding) else 1
@@ -37,9 +38,11 @@ def score(step: Step, reader: LogprobReader) -> None:
         row += len(rows)
 
 
-def _read(reader: LogprobReader, logits: Logits, first: int, tokens: list[int], top: int) -> tuple[TokenLogprob, ...]:
+def _read(
+    reader: LogprobReader, logits: Logits, first: int, tokens: list[int], top: int, named: tuple[int, ...] = ()
+) -> tuple[TokenLogprob, ...]:
     part = logits[first : first + len(tokens)]
-    if isinstance(part, DeviceRows):
+    if isinstance(part, DeviceRows) and not named:  # a named token may lie outside a row's head
         return part.logprobs(reader, tokens, top)
     rows = np.asarray(part)  # split over ranks, they are fetched here
-    return tuple(reader.read(row, token, top) for row, token in zip(rows, tokens, strict=True))
+    return tuple(reader.read(row, token, top, named) for row, token in zip(rows, tokens, strict=True))

@@ -294,6 +294,8 @@ def new_sequence(
         raise ValueError(f"the prompt has a token id outside the vocabulary of {vocab}")
     if min(params.max_tokens, params.logprobs or 0, params.prompt_logprobs or 0) < 0:
         raise ValueError("max_tokens, logprobs and prompt_logprobs must not be negative")
+    if not all(0 <= token < vocab for token in params.logprob_token_ids):
+        raise ValueError(f"logprob_token_ids has a token id outside the vocabulary of {vocab}")
     budget = replace(params, max_tokens=min(params.max_tokens, max_context - len(prompt)))
     tokens = images.fill_image_tokens(prompt, vocab, tokenizer.eos_ids)
     text_tokens = images.remove_image_tokens(prompt) if images else tokens

@@ -106,6 +106,7 @@ _OF_ANY_API: dict[str, Neutral] = {
     **dict.fromkeys(("top_logprobs", "n_probs", "n_indent"), (0,)),
     **dict.fromkeys(("logprobs", "echo"), (False,)),
     "prompt_logprobs": (),
+    "logprob_token_ids": ([],),
     # Others
     **dict.fromkeys(_PARAMETER_OBJECTS, _EMPTY),
     "truncation": ("disabled",),

@@ -37,6 +37,7 @@ from dspark_spark.requests.field_types import (
 from dspark_spark.requests.json_size import charge_embedded_json
 
 MAX_STOP_IDS = 256
+MAX_NAMED_TOKENS = 256
 MAX_BIASES = 1024
 MAX_BAD_WORDS = 256
 MAX_BREAKERS = 64
@@ -246,6 +247,10 @@ class GenerationFields(LlamaCppFields):
         """The same for the prompt's tokens."""
         return None
 
+    def named_token_ids(self) -> Sequence[int]:
+        """Return the tokens that are shown beside each generated one, in place of the likeliest."""
+        return ()
+
     def answer_formats(self) -> list[AnswerFormat]:
         """Return each format that the request names. An API may have a field of its own beside `response_format`."""
         if (given := self.response_format) is None:
@@ -264,6 +269,9 @@ class ChoiceFields(GenerationFields):
     best_of: ChoiceCount = None
     echo: Switch = None
     prompt_logprobs: TopCount = None
+    logprob_token_ids: Annotated[list[TokenId], at_most(MAX_NAMED_TOKENS)] | None = optional(
+        f"a list of at most {MAX_NAMED_TOKENS} token ids"
+    )
     return_token_ids: Switch = None
     return_progress: Switch = None
     dspark_token_origins: Switch = None
@@ -278,6 +286,8 @@ class ChoiceFields(GenerationFields):
             raise bad_request(message, "best_of")
         if self.asked_tokens() == 0 and not self.echo and self.prompt_logprobs is None:
             raise bad_request("max_tokens: give 1 or more; 0 needs echo or prompt_logprobs", "max_tokens")
+        if self.logprob_token_ids and self.top_count() is None:
+            raise bad_request("logprob_token_ids: only allowed with logprobs", "logprob_token_ids")
 
     def choice_counts(self) -> tuple[int, int]:
         return self.n or 1, self.best_of or self.n or 1
@@ -287,3 +297,6 @@ class ChoiceFields(GenerationFields):
 
     def prompt_top_count(self) -> int | None:
         return self.prompt_logprobs
+
+    def named_token_ids(self) -> Sequence[int]:
+        return self.logprob_token_ids or ()

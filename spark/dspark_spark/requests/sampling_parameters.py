@@ -57,6 +57,7 @@ def sampling_params(
         max_tokens=_given(fields.asked_tokens(), min(budget, defaults.max_tokens or budget)),
         logprobs=(fields.top_count() or 0) if best_of > n else fields.top_count(),
         prompt_logprobs=fields.prompt_top_count(),
+        logprob_token_ids=check_ids(tokenizer, fields.named_token_ids(), "logprob_token_ids"),
         include_stop_str_in_output=bool(fields.include_stop_str_in_output),
         shown_tokens={token: text.encode() for token, text in special.items()},
     )

@@ -57,7 +57,7 @@ class ChatRequest(TemplateFields, ChoiceFields):
         return next((count for count in counts if count is not None), None)
 
     def top_count(self) -> int | None:
-        return (self.top_logprobs or 0) if self.logprobs else None
+        return (len(self.named_token_ids()) or self.top_logprobs or 0) if self.logprobs else None
 
 
 class CompletionRequest(ChoiceFields):
@@ -73,8 +73,14 @@ class CompletionRequest(ChoiceFields):
     logprobs: TopCount = None
     add_special_tokens: Switch = None
 
+    def check_together(self) -> None:
+        super().check_together()
+        if self.logprob_token_ids and self.echo:
+            message = "logprob_token_ids: they are read only for generated tokens; remove echo"
+            raise bad_request(message, "logprob_token_ids")
+
     def top_count(self) -> int | None:
-        return self.logprobs
+        return None if self.logprobs is None else len(self.named_token_ids()) or self.logprobs
 
     def prompt_top_count(self) -> int | None:
         if self.echo and self.logprobs is not None:
