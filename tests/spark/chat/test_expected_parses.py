@@ -111,7 +111,7 @@ def test_the_runner_finds_each_kind_of_difference():
     cases = [
         right,
         replace(right, name="read", content="See."),
-        replace(right, name="masked", output=right.output.replace(">f<", ">g<")),
+        replace(right, name="masked", request=request | {"tool_choice": "required"}),
         replace(right, name="refused:", request=request | {"temperature": -1}),
     ]
     reasons = {case.name: reason.split()[0] for case, reason in find_misses(cases, families.TEMPLATES.get)}
