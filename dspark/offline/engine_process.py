@@ -167,7 +167,7 @@ def _is_busy(reply: Mapping[str, Any]) -> bool:
 
 async def _call(app: ASGIApp, request: Mapping[str, Any]) -> dict[str, object]:
     """Call the application as an HTTP server would, and return the fields of the reply."""
-    from dspark_spark.http.completions import VALIDATE_ONLY  # numpy must not be imported before its threads are set
+    from dspark_spark.http.admission import VALIDATE_ONLY  # numpy must not be imported before its threads are set
 
     body = request["body"].encode()
     headers = [(b"host", b"localhost"), (b"content-type", b"application/json"), (b"content-length", b"%d" % len(body))]

@@ -49,6 +49,11 @@ def read_event_data(lines: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def is_embedding_card(card: Mapping[str, Any]) -> bool:
-    """Return whether a card of /v1/models is that of an embedding model, which generates no text."""
+    """Return whether a card of /v1/models is that of an embedding model or a cross-encoder, which write no text."""
+    return read_output_modalities(card) in (["embeddings"], ["rerank"])
+
+
+def read_output_modalities(card: Mapping[str, Any]) -> object:
+    """Return what a card of /v1/models says that its model writes, or None."""
     architecture = card.get("architecture")
-    return isinstance(architecture, dict) and architecture.get("output_modalities") == ["embeddings"]
+    return architecture.get("output_modalities") if isinstance(architecture, dict) else None

@@ -38,7 +38,9 @@ class ModelSummary:
     is_for_chat: bool = True
     """Whether it suits a chat. A checkpoint without a chat template does not, nor does one for embeddings."""
     is_embedding_model: bool = False
-    """Whether it is served on /v1/embeddings, and generates no text."""
+    """Whether it gives vectors or scores, and generates no text."""
+    is_cross_encoder: bool = False
+    """Whether it is such a model that gives scores, and so reranks."""
     max_context_tokens: int | None = None
 
 

@@ -55,7 +55,9 @@ class Client:
             card = json.loads(response.read())
             card = {**card, "id": str(card["id"])}
         if http_client.is_embedding_card(card):
-            raise ChatError(f"{card['id']} is an embedding model, which cannot chat: name a language model")
+            raise ChatError(
+                f"{card['id']} is an embedding model or a reranker, which cannot chat: name a language model"
+            )
         return card
 
     def list_cards(self) -> list[dict[str, Any]]:

@@ -76,7 +76,7 @@ def _make_headers(key_file: str | None, allowed_host: str | None) -> dict[str, s
 
 
 def request_token(url: str, key_file: str | None, allowed_host: str | None, timeout_s: float) -> bool:
-    """Have the server generate one token, which exercises every rank, or else compute one embedding.
+    """Have the server generate one token, which exercises every rank, or else compute one embedding or score.
 
     Return False if it is too busy with clients, and raise UserError if it fails.
     """
@@ -84,8 +84,12 @@ def request_token(url: str, key_file: str | None, allowed_host: str | None, time
         return True  # preflight has warned of that
     status, answer = _request(url, "/v1/models", timeout_s, headers)
     if status == 200 and http_client.is_embedding_card(answer["data"][0]):
-        body: dict[str, object] = {"model": answer["data"][0]["id"], "input": "Hi"}
-        status, answer = _request(url, "/v1/embeddings", timeout_s, headers, body)
+        card = answer["data"][0]
+        if http_client.read_output_modalities(card) == ["rerank"]:
+            body: dict[str, object] = {"model": card["id"], "query": "Hi", "documents": ["Hi"]}
+            status, answer = _request(url, "/v1/rerank", timeout_s, headers, body)
+        else:
+            status, answer = _request(url, "/v1/embeddings", timeout_s, headers, {"model": card["id"], "input": "Hi"})
         if status == 200:
             return True
     elif status == 200:

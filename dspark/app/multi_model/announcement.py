@@ -39,6 +39,8 @@ def announce(discovery: Discovery, models: Sequence[OfferedModel]) -> None:
 
 
 def _describe(model: OfferedModel) -> str:
+    if model.summary.is_cross_encoder:
+        return f"  {model.name} (reranking)"
     return f"  {model.name} (embeddings)" if model.summary.is_embedding_model else f"  {model.name}"
 
 

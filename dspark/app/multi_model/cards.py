@@ -19,7 +19,7 @@ from dspark.app.multi_model.pool import ModelPool, PooledModel
 from dspark.app.options import binding, common
 from dspark.startup.layout import PREFERRED_CONTEXT_TOKENS
 from dspark.startup.model_summary import DEFAULT_EMBEDDING_CONTEXT_TOKENS
-from dspark_spark.http.service import EMBEDDING_ARCHITECTURE
+from dspark_spark.http.service import ENCODER_ARCHITECTURES
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ class Cards:
         server = pooled.ready_server
         # A file of the other kind may have replaced the loaded one. Clients choose their route by the card, and only
         # a request on the new kind's routes reloads the model.
-        is_same_kind = server and server.model.summary.is_embedding_model == model.summary.is_embedding_model
+        is_same_kind = server and server.model.kind is model.kind
         return {
             **(server.card if server and is_same_kind else self._describe_unloaded(model)),
             "id": model.name,
@@ -129,7 +129,7 @@ class Cards:
         tokens = self._fixed_contexts.find_tokens(model) or min(supported_tokens, default_tokens)
         tokens = min(tokens, supported_tokens or tokens)
         lengths = {"max_model_len": tokens, "context_length": tokens, "meta": {"n_ctx": tokens}} if tokens else {}
-        return {**lengths, "architecture": EMBEDDING_ARCHITECTURE} if is_embedding_model else lengths
+        return {**lengths, "architecture": ENCODER_ARCHITECTURES[model.kind]} if is_embedding_model else lengths
 
 
 def describe_status(model: PooledModel) -> dict[str, object]:

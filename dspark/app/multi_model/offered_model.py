@@ -8,6 +8,7 @@ from dspark.app.instances import served_models
 from dspark.app.multi_model.options import ModelSection
 from dspark.hub import short_names
 from dspark.startup.model_summary import ModelSummary
+from dspark_spark.http.admission import ModelKind
 
 
 @dataclass(frozen=True)
@@ -26,6 +27,12 @@ class OfferedModel:
     def names(self) -> list[str]:
         """Its name, and the aliases that the user has given it."""
         return [self.name, *(self.section.aliases if self.section else ())]
+
+    @property
+    def kind(self) -> ModelKind:
+        if self.summary.is_cross_encoder:
+            return ModelKind.CROSS_ENCODER
+        return ModelKind.EMBEDDING if self.summary.is_embedding_model else ModelKind.LANGUAGE
 
     @property
     def untagged_name(self) -> str:

@@ -37,7 +37,12 @@ PROBE_TIMEOUT_S = 1.0
 """The longest wait for a model server's /ready. It is shorter than the timeout of `dspark status`."""
 SCRAPE_TIMEOUT_S = 5.0
 
-_COMPUTING_PATHS = (*admission.GENERATING_PATHS, admission.EMBEDDINGS_PATH)
+_COMPUTING_PATHS = (
+    *admission.GENERATING_PATHS,
+    *admission.DECISION_PATHS,
+    *admission.RERANK_PATHS,
+    admission.EMBEDDINGS_PATH,
+)
 """The routes whose requests may take long. The others must not wait behind those for a descriptor."""
 _POST_PATHS = (*_COMPUTING_PATHS, "/v1/messages/count_tokens", "/tokenize", "/detokenize")
 _TOKEN_LENGTHS_PATH = "/ui/token-lengths"
@@ -224,13 +229,12 @@ class _GatewayRoutes:
 
 
 def _check_route(request: Request, model: OfferedModel) -> None:
-    """Refuse a route of the other kind of model, before anything is loaded or evicted for it."""
+    """Refuse a route of another kind of model, before anything is loaded or evicted for it."""
     if model.summary.is_damaged_gguf:  # its kind is unknown, and its server says what is wrong
         return
     path = request.scope["path"]
-    refused_paths = admission.LANGUAGE_MODEL_PATHS if model.summary.is_embedding_model else [admission.EMBEDDINGS_PATH]
-    if path in refused_paths:
-        raise admission.explain_wrong_route(path, model.name)
+    if path in admission.REFUSED_PATHS[model.kind]:
+        raise admission.explain_wrong_route(path, model.name, model.kind)
 
 
 def _read_autoload(request: Request) -> bool | None:

@@ -19,7 +19,7 @@ from dspark.app.router.routed_request import RoutedRequest
 from dspark.app.router.scheduler import Ticket
 from dspark.app.router.stream_journal import StreamJournal
 from dspark.app.router.tickets import read_ticket
-from dspark_spark.http.admission import GENERATING_PATHS
+from dspark_spark.http.admission import DECISION_PATHS, GENERATING_PATHS, RERANK_PATHS
 from dspark_spark.http.app import guarded_app
 from dspark_spark.http.body import Media, read_body, read_json
 from dspark_spark.http.middleware import REQUEST_ID_HEADER, access_record
@@ -29,6 +29,7 @@ from dspark_spark.requests import router_protocol
 from dspark_spark.requests.errors import JSON_TYPE, ApiError
 
 SCRAPE_TIMEOUT_S = 5.0
+_SCHEDULED_PATHS = (*GENERATING_PATHS, *DECISION_PATHS, *RERANK_PATHS)
 _METHODS = ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"]
 _REPLACED_HEADERS = HOP_HEADERS | {b"content-length", b"x-forwarded-for", REQUEST_ID_HEADER.encode()}
 
@@ -37,7 +38,7 @@ def build_app(fleet: Fleet, settings: EndpointSettings) -> ASGIApp:
     """Return the endpoint. Raises UserError for a key file that cannot be used."""
     router = _RouterRoutes(fleet, settings)
     routes = [
-        *(Route(path, router.generate, methods=["POST"]) for path in GENERATING_PATHS),
+        *(Route(path, router.generate, methods=["POST"]) for path in _SCHEDULED_PATHS),
         Route("/metrics", router.render_metrics),
         Route("/{path:path}", router.forward, methods=_METHODS),
     ]

@@ -21,7 +21,7 @@ _MAX_OPENING_ITEMS = 16
 
 
 def read_ticket(headers: Headers, fields: Mapping[str, object], body_bytes: int) -> Ticket:
-    """Return the ticket of a request that generates text, whose JSON has these `fields`."""
+    """Return the ticket of a request that needs slots, whose JSON has these `fields`."""
     if session := headers.get(SESSION_HEADER):
         opening, is_later_turn = [session], True
     else:
@@ -38,6 +38,9 @@ def read_ticket(headers: Headers, fields: Mapping[str, object], body_bytes: int)
 
 
 def _count_slots(fields: Mapping[str, object]) -> int:
+    read_texts = fields.get("documents") if "query" in fields else fields.get("questions")
+    if isinstance(read_texts, list | dict):  # reranking and decisions run a prompt for each
+        return min(CHOICES_AT_ONCE, max(1, len(read_texts)))
     prompt = fields.get("prompt")
     prompt_count = len(prompt) if isinstance(prompt, list) and prompt and isinstance(prompt[0], str | list) else 1
     return min(CHOICES_AT_ONCE, prompt_count * max(1, _read_integer(fields.get("n"))))

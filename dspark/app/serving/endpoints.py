@@ -351,7 +351,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
     advice = chat_advice.advise(
         spark.model_name, endpoint.http.generation_config, defaults, reasons_by_default=reasons_by_default
     )
-    settings = with_model_names(replace(settings, chat_advice=advice), endpoint, name)
+    settings = with_model_names(replace(settings, chat_advice=advice, readout=spark.tokenizer.readout), endpoint, name)
     digests = _digest_request_defaults(settings, spark.tokenizer)
     facts = ChainMap(spark.group_facts, spark.facts, digests)  # the first two follow the target
     bridge = EngineBridge(spark.engine, name, facts)

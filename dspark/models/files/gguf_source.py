@@ -157,6 +157,7 @@ class GgufFile:
             add_space_prefix=self.container.optional("tokenizer.ggml.add_space_prefix", True),
             architecture=self._architecture,
             needs_nfc=bool(self.container.optional(NFC_KEY, False)),
+            is_decision_model=bool(self.container.optional(f"{self._architecture}.decision.type", "")),
         )
 
     def _parts(self, config: DecoderConfig) -> Iterator[tuple[str, gguf.ReaderTensor, Part]]:

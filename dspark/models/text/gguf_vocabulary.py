@@ -53,6 +53,7 @@ class GgufTokenizer:
     add_space_prefix: bool = True
     architecture: str = "llama"
     needs_nfc: bool = False
+    is_decision_model: bool = False
 
 
 def build(meta: GgufTokenizer) -> Tokenizer:

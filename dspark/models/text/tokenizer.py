@@ -21,6 +21,7 @@ from dspark.models.text.chat_renderer import NO_TEMPLATE, Chat, ChatRenderer, re
 from dspark.models.text.chat_template import ChatTemplate, ChatTemplateError
 from dspark.models.text.control_text import ControlText, any_of, blank_covers, find_markers, has_covers
 from dspark.models.text.gguf_vocabulary import GgufTokenizer
+from dspark.models.text.readout import CHAT_READOUT, DECISION_HEAD, read_readout
 from dspark.models.text.tokenizer_files import chat_template, special_tokens, stored_tokenizer, tokenizer_config
 
 __all__ = ["ChatTemplateError", "ChatTokenizer", "from_directory", "from_gguf"]
@@ -53,6 +54,7 @@ class ChatTokenizer:
 
     default_system_prompt = ""
     """The system prompt of a chat that begins without one, if the model has one outside its template."""
+    readout = CHAT_READOUT
 
     def __init__(
         self,
@@ -106,6 +108,7 @@ class ChatTokenizer:
         named = self.named_tokens
         digest = self.file_digest
         other = ChatTokenizer(self._tokenizer, template, special_tokens=named, eos_ids=ends, file_digest=digest)
+        other.readout = self.readout
         return other.with_system_prompt(self.default_system_prompt)
 
     def _piece(self, token: int, text: str | None) -> bytes:
@@ -271,13 +274,15 @@ def _turn_ends(tokenizer: Tokenizer, template: str, *named: str) -> list[int]:
 def from_gguf(meta: GgufTokenizer, pieces: list[bytes] | None = None) -> ChatTokenizer:
     """Build a tokenizer from GGUF metadata. Raises ModelConfigError for an unsupported kind of vocabulary."""
     named = {"bos_token": meta.bos_id, "eos_token": meta.eos_id, **meta.other_tokens}
-    return ChatTokenizer(
+    chat = ChatTokenizer(
         gguf_vocabulary.build(meta),
         meta.chat_template,
         special_tokens={name: meta.tokens[token] for name, token in named.items() if token is not None},
         eos_ids=gguf_vocabulary.end_ids(meta),
         pieces=pieces,
     )
+    chat.readout = DECISION_HEAD if meta.is_decision_model else CHAT_READOUT
+    return chat
 
 
 def from_directory(path: Path, eos_ids: Sequence[int]) -> ChatTokenizer:
@@ -297,6 +302,7 @@ def from_directory(path: Path, eos_ids: Sequence[int]) -> ChatTokenizer:
     chat = ChatTokenizer(
         tokenizer, template, special_tokens=named, eos_ids=(*eos_ids, *turn_end_ids), file_digest=digest
     )
+    chat.readout = read_readout(path, chat.vocab_size)
     # SentencePiece puts a space before a text.
     if chat.decode(chat.encode(_PROBE)).removeprefix(" ") != _PROBE:
         raise ModelConfigError(

@@ -94,7 +94,7 @@ class MediaReader:
             self._refuse_other_attachments(message, path)
         if not message.images:
             return ""
-        path = f"{path}.images"
+        path = f"{path}.images".removeprefix(".")  # a body itself has the empty path
         if self.is_new and (self.image_refusal or role not in _ROLES_WITH_IMAGES):
             raise self.refusal("image", path)
         if role not in _ROLES_WITH_IMAGES:  # such as the images that another server's model has drawn

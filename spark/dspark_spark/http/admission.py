@@ -3,14 +3,25 @@
 Purpose: the checks that every generating route makes before it spends time on the prompt.
 """
 
+from enum import Enum
+
+from starlette.requests import Request
+
 from dspark_spark.engine.api import EngineStatus
+from dspark_spark.http.journal import find_journal
 from dspark_spark.http.settings import EndpointSettings
-from dspark_spark.requests.errors import ApiError, clip, unavailable
+from dspark_spark.requests.errors import ApiError, bad_request, clip, unavailable
+
+VALIDATE_ONLY = "dspark.validate_only"
+"""The key of an ASGI scope by which the Python API checks a request without running it. No HTTP client can set it."""
 
 EMBEDDINGS_PATH = "/v1/embeddings"
+RERANK_PATHS = ("/v1/rerank", "/v2/rerank", "/rerank")
+DECISION_PATHS = ("/v1/decisions", "/v1/systemone")
 GENERATING_PATHS = ("/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages", "/infill")
 LANGUAGE_MODEL_PATHS = (
     *GENERATING_PATHS,
+    *DECISION_PATHS,
     *(
         "/v1/messages/count_tokens",
         "/detokenize",
@@ -21,16 +32,48 @@ LANGUAGE_MODEL_PATHS = (
         "/ui/token-lengths",
     ),
 )
-"""The routes that an embedding model lacks."""
+"""The routes that only a language model has."""
 
 
-def explain_wrong_route(path: str, model_name: str) -> ApiError:
-    """Return the refusal of a route that only the other kind of model has. Clients would retry a 501."""
-    if path == EMBEDDINGS_PATH:
-        message = f"{path} needs an embedding model, and {model_name!r} generates text; serve an embedding model's GGUF"
-    else:
-        message = f"{path} needs a language model, and {model_name!r} is an embedding model; ask {EMBEDDINGS_PATH}"
+class ModelKind(Enum):
+    """What a model computes, which decides its routes."""
+
+    LANGUAGE = "a language model"
+    EMBEDDING = "an embedding model"
+    CROSS_ENCODER = "a cross-encoder"
+
+
+REFUSED_PATHS = {
+    ModelKind.LANGUAGE: (EMBEDDINGS_PATH,),
+    ModelKind.EMBEDDING: (*LANGUAGE_MODEL_PATHS, *RERANK_PATHS),
+    ModelKind.CROSS_ENCODER: (*LANGUAGE_MODEL_PATHS, EMBEDDINGS_PATH),
+}
+"""The routes that only other kinds of model have."""
+_REMEDIES = {
+    ModelKind.LANGUAGE: "serve an embedding model",
+    ModelKind.EMBEDDING: f"ask {EMBEDDINGS_PATH}",
+    ModelKind.CROSS_ENCODER: f"ask {RERANK_PATHS[0]}",
+}
+
+
+def explain_wrong_route(path: str, model_name: str, kind: ModelKind) -> ApiError:
+    """Return the refusal of a route that only other kinds of model have. Clients would retry a 501."""
+    needed = " or ".join(other.value for other in ModelKind if path not in REFUSED_PATHS[other])
+    message = f"{path} needs {needed}, and {model_name!r} is {kind.value}; {_REMEDIES[kind]}"
     return ApiError(404, message, code="unsupported_route")
+
+
+def is_only_checked(request: Request) -> bool:
+    """Return whether the Python API or the router only asks whether the request is valid."""
+    journal = find_journal(request.scope)
+    return bool(request.scope.get(VALIDATE_ONLY)) or (journal is not None and journal.is_check)
+
+
+def check_priority(settings: EndpointSettings, priority: int | None) -> None:
+    """Raise ApiError 400 for a request that is more urgent than the server allows."""
+    lowest = settings.min_priority
+    if lowest is not None and (priority or 0) < lowest:
+        raise bad_request(f"priority: this server allows {lowest} or more", "priority")
 
 
 def model_names(engine: EngineStatus, settings: EndpointSettings) -> tuple[str, ...]:

@@ -4,12 +4,14 @@ Purpose: the table of routes, the middlewares and the error handlers.
 Invariants: every error of every route has the shape of that route's API; only allowed origins get cross-origin headers.
 """
 
+from collections.abc import Awaitable, Callable
 from typing import cast
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
-from starlette.requests import ClientDisconnect
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
 from starlette.routing import Route
 
 from dspark.images.interface import ImageEncoder, NoImageEncoder
@@ -18,17 +20,22 @@ from dspark.process.origins import origin_pattern
 from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.chat.media import ONLY_TEXT_MODEL
 from dspark_spark.engine.api import AsyncEngine
+from dspark_spark.http.admission import REFUSED_PATHS, RERANK_PATHS
 from dspark_spark.http.body_budget import BodyBudget, LingeringClose
 from dspark_spark.http.completions import CompletionRoutes
 from dspark_spark.http.cross_origin import OriginHeaders, Preflights
+from dspark_spark.http.decisions.routes import DecisionRoutes
 from dspark_spark.http.disconnect import EndWithClient
 from dspark_spark.http.hosts import HostGuard, RebindingGuard
 from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.infill.fim_tokens import find_fim_tokens
 from dspark_spark.http.journal import JournalIntake
+from dspark_spark.http.labels import LabelReader
 from dspark_spark.http.limits import RequestLimits
 from dspark_spark.http.middleware import ApiKeyGuard, RequestEnvelope, paths_without_key
+from dspark_spark.http.missing_routes import answer_missing_route
 from dspark_spark.http.openapi import ApiDocs
+from dspark_spark.http.rerank.decoder import DecoderReranker
 from dspark_spark.http.service import ServiceRoutes, StatusRoutes
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.monitoring.metrics import Metrics
@@ -64,18 +71,29 @@ def build_app(
         engine, tokenizer, metrics, settings, adapter, depth, reasoning_parser, fim_tokens, images
     )
     service = ServiceRoutes(engine, tokenizer, metrics, settings, adapter, images)
-    routes = _routes(completions, service)
-    infill = Route("/infill", completions.infill, methods=["POST"])
-    docs = ApiDocs([*routes, infill] if fim_tokens else routes, settings)
-    undocumented = [
-        Route("/v1/embeddings", service.embeddings, methods=["POST"]),
-        Route("/openapi.json", docs.as_json),
-        Route("/docs", docs.as_page),
+    labels = LabelReader(engine, tokenizer, metrics, settings, adapter)
+    decisions = DecisionRoutes(labels, images)
+    routes = [
+        *_generating_routes(completions),
+        Route("/v1/decisions", decisions.decide, methods=["POST"]),
+        Route("/v1/systemone", decisions.system_one, methods=["POST"]),
+        *rerank_routes(DecoderReranker(labels, reasoning_parser).rerank),
+        *_tokenizer_routes(service),
     ]
-    app = guarded_app([*routes, infill, *undocumented], settings, engine.describe().get("weights_digest"))
+    app = model_app(routes, service, engine.describe().get("weights_digest"))
     app.state.warnings = chat_format.warnings
     app.state.takes_images = images.takes_images
     return app
+
+
+def model_app(routes: list[Route], service: StatusRoutes, weights_digest: object = None) -> Starlette:
+    """Return the application of one model: its `routes`, those that every kind has, and refusals of the others."""
+    routes = [*routes, *_status_routes(service)]
+    docs = ApiDocs([route for route in routes if route.include_in_schema], service.settings)
+    for path in REFUSED_PATHS[service.kind]:
+        routes.append(Route(path, service.refuse, methods=["GET", "POST"], include_in_schema=False))
+    routes += [Route("/openapi.json", docs.as_json), Route("/docs", docs.as_page)]
+    return guarded_app(routes, service.settings, weights_digest)
 
 
 def guarded_app(routes: list[Route], settings: EndpointSettings, weights_digest: object = None) -> Starlette:
@@ -91,26 +109,36 @@ def guarded_app(routes: list[Route], settings: EndpointSettings, weights_digest:
             ClientDisconnect: answer_client_gone,
             RecursionError: answer_too_deep,
             HTTPException: answer_http_exception,
+            404: answer_missing_route,
         },
     )
 
 
-def _routes(completions: CompletionRoutes, service: ServiceRoutes) -> list[Route]:
+def rerank_routes(rerank: Callable[[Request], Awaitable[Response]]) -> list[Route]:
+    return [Route(path, rerank, methods=["POST"], name=path) for path in RERANK_PATHS]
+
+
+def _generating_routes(completions: CompletionRoutes) -> list[Route]:
     return [
         Route("/v1/chat/completions", completions.chat, methods=["POST"]),
         Route("/v1/completions", completions.text, methods=["POST"]),
         Route("/v1/responses", completions.respond, methods=["POST"]),
         Route("/v1/messages", completions.message, methods=["POST"]),
         Route("/v1/messages/count_tokens", completions.count_tokens, methods=["POST"]),
+        Route("/infill", completions.infill, methods=["POST"], include_in_schema=completions.fim_tokens is not None),
+    ]
+
+
+def _tokenizer_routes(service: ServiceRoutes) -> list[Route]:
+    return [
         Route("/tokenize", service.tokenize, methods=["POST"]),
         Route("/detokenize", service.detokenize, methods=["POST"]),
         Route("/tokenizer_info", service.tokenizer_info, methods=["GET"]),
         Route("/props", service.props, methods=["GET"]),
-        *status_routes(service),
     ]
 
 
-def status_routes(service: StatusRoutes) -> list[Route]:
+def _status_routes(service: StatusRoutes) -> list[Route]:
     """Return the routes that a server has for any kind of model."""
     return [
         Route("/v1/models", service.models, methods=["GET"]),

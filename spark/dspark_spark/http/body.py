@@ -10,7 +10,7 @@ is held counts against the budget of `body_budget`.
 from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum
 from itertools import islice
-from typing import get_args
+from typing import get_args, get_origin
 
 from pydantic import BaseModel, ValidationError
 from starlette.requests import Request
@@ -133,6 +133,9 @@ def _unknown_names(model: BaseModel, prefix: str) -> Iterator[str]:
     yield from (prefix + name for name, value in (model.model_extra or {}).items() if value is not None)
     for name in type(model).model_fields:
         value = getattr(model, name)
+        if isinstance(value, dict) and isinstance(next(iter(value.values()), None), BaseModel):
+            for key, item in value.items():
+                yield from _unknown_names(item, f"{prefix}{name}.{key}.")
         # A list is of one kind; most are of ids, and may be long.
         models = isinstance(value, list) and bool(value) and isinstance(value[0], BaseModel)
         items = value if models else [value]
@@ -197,11 +200,15 @@ def _first_problem(model: type[BaseModel], error: ValidationError) -> ApiError:
 def _allowed(model: type[BaseModel] | None, location: Sequence[str | int]) -> str:
     """The description of the innermost field on the way."""
     allowed = "an object"
+    is_client_key = False
     for name in location:
-        if isinstance(name, str) and model is not None:
+        if is_client_key:
+            is_client_key = False
+        elif isinstance(name, str) and model is not None:
             field = next(one for key, one in model.model_fields.items() if name == (one.alias or key))
             allowed = field.description or "another value"
             model = _model_in(field.annotation)
+            is_client_key = get_origin(field.annotation) is dict
     return allowed
 
 

@@ -22,7 +22,7 @@ from dspark_spark.chat.reasoning import ReasoningParser
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import AsyncEngine, GenerateRequest, SamplingParams
 from dspark_spark.http import journaled_stream, refusals
-from dspark_spark.http.admission import checked_model, require_engine
+from dspark_spark.http.admission import check_priority, checked_model, is_only_checked, require_engine
 from dspark_spark.http.answer_checks import AnswerChecks
 from dspark_spark.http.anthropic.reply import MessageReply, TokenCount
 from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
@@ -58,8 +58,6 @@ from dspark_spark.requests.tokenizer import ChatTokenizer
 
 COMPLETION_DEFAULT_TOKENS = 16
 """OpenAI's default budget of /v1/completions."""
-VALIDATE_ONLY = "dspark.validate_only"
-"""The key of an ASGI scope by which the Python API checks a request without running it. No HTTP client can set it."""
 
 
 def _ignore_truncation_side(job: Job, fields: GenerationFields) -> Job:
@@ -208,9 +206,7 @@ class CompletionRoutes:
     def _head(self, request: Request, prefix: str, fields: GenerationFields) -> ReplyHead:
         """Checks that need no prompt, then the identity of the answer."""
         fields.check_together()
-        lowest = self.settings.min_priority
-        if lowest is not None and (fields.priority or 0) < lowest:
-            raise bad_request(f"priority: this server allows {lowest} or more", "priority")
+        check_priority(self.settings, fields.priority)
         model = checked_model(self.engine, self.settings, fields.model)
         require_engine(self.engine, self.settings)
         origin = Origin(id=prefix + uuid.uuid4().hex, created=int(time.time()), model=model, local_time=datetime.now())
@@ -253,9 +249,9 @@ class CompletionRoutes:
         headers = await ignored_headers(fields, job.ignored_fields) | capped_headers(fields, requests)
         if isinstance(fields, ChatRequest) and fields.prediction is not None:
             requests = await preparation.run(with_prediction, requests, fields.prediction, self.tokenizer, context)
-        journal = find_journal(request.scope)
-        if request.scope.get(VALIDATE_ONLY) or (journal is not None and journal.is_check):
+        if is_only_checked(request):
             return json_response({}, headers=headers)
+        journal = find_journal(request.scope)
         if fields.stream and journal is not None and journal.is_resumed:
             return await self._resume(request, requests, job, reply)
         if fields.stream:

@@ -14,12 +14,17 @@ from starlette.responses import HTMLResponse, Response
 from starlette.routing import Route
 
 from dspark_spark.http import chunks, refusals, service
+from dspark_spark.http.admission import RERANK_PATHS
 from dspark_spark.http.anthropic.reply import MessageObject, TokenCount
 from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
+from dspark_spark.http.decisions.reply import Decision, SystemOneDecision
+from dspark_spark.http.decisions.request import DecisionRequest, SystemOneRequest
 from dspark_spark.http.docs_page import docs_page
 from dspark_spark.http.infill.reply import Infill
 from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.middleware import paths_without_key
+from dspark_spark.http.rerank.reply import Ranking
+from dspark_spark.http.rerank.request import RerankRequest
 from dspark_spark.http.responses.objects import ResponseObject
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.http.settings import EndpointSettings
@@ -29,6 +34,7 @@ from dspark_spark.requests.errors import ANTHROPIC_PATH, ErrorBody, MessagesErro
 _JSON = "application/json"
 _SCHEMAS = "#/components/schemas/"
 _QUESTION = "What is the capital of France?"
+_IS_QUESTION = "Is it a question?"
 _ASKED: dict[str, object] = {"messages": [{"role": "user", "content": _QUESTION}]}
 
 
@@ -71,6 +77,22 @@ _SHAPES = {
         Infill, InfillRequest, {"input_prefix": "1 2", "input_suffix": " 5", "n_predict": 8}, refusals.INFILL
     ),
     "/v1/embeddings": _Shapes(chunks.EmbeddingList, schema.EmbeddingRequest, {"input": _QUESTION}, refusals.EMBEDDINGS),
+    "/v1/decisions": _Shapes(
+        Decision,
+        DecisionRequest,
+        {"input": _QUESTION, "questions": [{"type": "predicate", "instructions": _IS_QUESTION}]},
+        refusals.DECISIONS,
+    ),
+    "/v1/systemone": _Shapes(
+        SystemOneDecision,
+        SystemOneRequest,
+        {"state": _QUESTION, "questions": {"asks": {"type": "noul", "instructions": _IS_QUESTION}}},
+        refusals.SYSTEM_ONE,
+    ),
+    **dict.fromkeys(
+        RERANK_PATHS,
+        _Shapes(Ranking, RerankRequest, {"query": _QUESTION, "documents": ["Rome", "Paris"]}, refusals.RERANK),
+    ),
     "/tokenizer_info": _Shapes(service.TokenizerInfo),
     "/props": _Shapes(service.Properties),
     "/v1/models": _Shapes(service.ModelList),

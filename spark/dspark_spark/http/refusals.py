@@ -156,6 +156,22 @@ EMBEDDINGS: dict[str, Neutral] = {
     "endianness": ("native", "little"),
     "output_dimension": (),
 }
+RERANK: dict[str, Neutral] = {
+    **dict.fromkeys(("max_chunks_per_doc", "max_tokens_per_query", "relevant_spans"), ()),
+    **dict.fromkeys(("chat_template_kwargs", "lora", "lora_path", *_MEDIA_FIELDS), _EMPTY),
+    **dict.fromkeys(("normalize", "use_activation"), (True,)),
+    "rank_fields": (["text"], []),
+    "raw_scores": (False,),
+}
+DECISIONS: dict[str, Neutral] = {
+    **dict.fromkeys(("chat_template_kwargs", "lora", "lora_path", "files", "audio", *_MEDIA_FIELDS), _EMPTY),
+    "instructions": _EMPTY,
+    "stream": (False,),
+    "temperature": (1,),
+    "score_readout": ("mean",),
+    "abstain_below": (),
+}
+SYSTEM_ONE = {name: neutral for name, neutral in DECISIONS.items() if name != "images"}
 
 _WHOLE_CONVERSATION = "nothing is stored, so send the whole conversation"
 _REMEDIES = {
@@ -172,6 +188,8 @@ _REMEDIES = {
     **dict.fromkeys(_PARAMETER_OBJECTS, "give each of them as a field of its own, such as temperature"),
     "mcp_servers": "call the MCP servers from the client, and list their functions in tools",
     "compaction": "ask the model for a summary in a message",
+    "max_chunks_per_doc": "split long documents yourself, or have them cut with max_tokens_per_doc",
+    "rank_fields": "send each document as one text",
     "output_dimension": "this route calls it dimensions",
 }
 

@@ -17,7 +17,7 @@ from dspark_spark.chat.conversation import chat_conversation
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import AsyncEngine, EngineStatus
 from dspark_spark.http import refusals
-from dspark_spark.http.admission import EMBEDDINGS_PATH, checked_model, explain_wrong_route, model_names, require_engine
+from dspark_spark.http.admission import ModelKind, checked_model, explain_wrong_route, model_names, require_engine
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.journal import find_journal
@@ -47,7 +47,10 @@ class Architecture(msgspec.Struct):
     output_modalities: list[str]
 
 
-EMBEDDING_ARCHITECTURE = Architecture(["text"], ["embeddings"])
+ENCODER_ARCHITECTURES = {
+    ModelKind.EMBEDDING: Architecture(["text"], ["embeddings"]),
+    ModelKind.CROSS_ENCODER: Architecture(["text"], ["rerank"]),
+}
 
 
 class ModelCard(msgspec.Struct, kw_only=True):
@@ -183,6 +186,14 @@ class StatusRoutes(ABC):
             }
         )
 
+    async def refuse(self, request: Request) -> Response:
+        """Refuse a route that only other kinds of model have."""
+        raise explain_wrong_route(request.scope["path"], self.engine.model_name, self.kind)
+
+    @property
+    @abstractmethod
+    def kind(self) -> ModelKind: ...
+
     def _model(self, name: str) -> ModelCard:
         engine = self.engine
         return ModelCard(
@@ -260,9 +271,9 @@ class ServiceRoutes(StatusRoutes):
         )
         return json_response(properties)
 
-    async def embeddings(self, request: Request) -> Response:
-        """Refuse the route of embedding models."""
-        raise explain_wrong_route(EMBEDDINGS_PATH, self.engine.model_name)
+    @property
+    def kind(self) -> ModelKind:
+        return ModelKind.LANGUAGE
 
     def _describe_architecture(self) -> Architecture:
         return Architecture(["text", "image"] if self.images.takes_images else ["text"], ["text"])

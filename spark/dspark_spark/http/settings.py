@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from dspark.models.text.readout import CHAT_READOUT, Readout
 from dspark_spark.requests.defaults import SamplingDefaults
 
 
@@ -39,6 +40,8 @@ class EndpointSettings:
     defaults: SamplingDefaults = field(default_factory=SamplingDefaults)
     """The sampling parameters of requests that leave them out."""
     chat_advice: ChatAdvice = field(default_factory=ChatAdvice)
+    readout: Readout = CHAT_READOUT
+    """How decisions and reranking read a language model."""
     model_aliases: tuple[str, ...] = ()
     """Further names that a request's `model` may have."""
     model_spellings: frozenset[str] = frozenset()
@@ -54,7 +57,7 @@ class EndpointSettings:
     text_reserve_bytes: int = 256 * 1024 * 1024
     """What bodies of at most `max_body_bytes` may take beyond that budget."""
     max_prompts: int = 2048
-    """The limit on the prompts of one /v1/completions request."""
+    """The limit on the prompts, inputs or documents of one request."""
     keepalive_s: float = 15.0
     """The silence in a stream after which a heartbeat is sent."""
     admission_grace_s: float = 0.02

@@ -35,7 +35,7 @@ _ANTHROPIC_TYPES = {
     500: "api_error",
     503: "overloaded_error",
 }
-_HTTP_CODES = {404: "not_found", 405: "method_not_allowed"}
+_HTTP_CODES = {405: "method_not_allowed"}
 
 
 class ErrorFields(msgspec.Struct, kw_only=True):
@@ -181,7 +181,7 @@ async def answer_api_error(request: Request, error: Exception) -> Response:
 
 
 async def answer_http_exception(request: Request, error: Exception) -> Response:
-    """Exception handler for Starlette's own errors: unknown path, wrong method."""
+    """Exception handler for Starlette's own errors, such as a wrong method."""
     assert isinstance(error, HTTPException)
     message = f"{request.method} {clip(request.url.path)}: {error.detail}"
     code = _HTTP_CODES.get(error.status_code)

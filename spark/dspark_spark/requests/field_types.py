@@ -73,6 +73,10 @@ Text = Annotated[str | None, Field(description="a string")]
 CacheSalt = Annotated[
     Annotated[str, Field(max_length=1024)] | None, Field(description="a string of at most 1024 characters")
 ]
+Priority = Annotated[
+    Annotated[int, Field(ge=-INT32_MAX, le=INT32_MAX), WHOLE] | None,
+    Field(description=f"an integer from {-INT32_MAX} to {INT32_MAX}; lower runs first"),
+]
 TopCount = Annotated[
     Annotated[int, Field(ge=0, le=MAX_TOP), WHOLE] | None, Field(description=f"an integer from 0 to {MAX_TOP}")
 ]

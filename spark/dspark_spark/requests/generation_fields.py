@@ -22,6 +22,7 @@ from dspark_spark.requests.field_types import (
     Count,
     FormatType,
     ModelName,
+    Priority,
     ReasoningTokens,
     Stops,
     StrictModel,
@@ -197,9 +198,7 @@ class GenerationFields(LlamaCppFields):
         "how many of the prompt's tokens to keep, or -1 for as many as fit"
     )
     truncation_side: TruncationSide | None = optional('"left" to keep the last tokens, or "right" to keep the first')
-    priority: Annotated[int, Field(ge=-INT32_MAX, le=INT32_MAX), WHOLE] | None = optional(
-        f"an integer from {-INT32_MAX} to {INT32_MAX}; lower runs first"
-    )
+    priority: Priority = None
     cache_salt: CacheSalt = None
     dspark_speculate: Switch = None
     dspark_lane: Literal["auto", "ratio", "match", "greedy"] | None = optional('"auto", "ratio", "match" or "greedy"')

@@ -18,6 +18,9 @@ Ids = tuple[int, ...]
 
 IMAGE_TOKEN_ID = 0
 """The id that a prompt has for each image token. The target gets an embedding in its place."""
+_CUT_MARGIN_TOKENS = 256
+"""The tokens that are read beyond a cut, so that the kept ones are those that the whole text would give."""
+_TYPICAL_TOKEN_CHARS = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +82,21 @@ def text_prompt(tokenizer: ChatTokenizer, text: str, limit: TextLimit, add_speci
 def limit_text(tokenizer: TextTokenizer, text: str, limit: TextLimit) -> str:
     """Return what may be tokenized of a text. Raises ContextOverflowError."""
     return limit.apply(text, lambda piece: tokenizer.encode(piece, False))
+
+
+def tokenize_kept_part(
+    tokenizer: TextTokenizer, text: str, kept_tokens: int, *, keeps_end: bool = False, add_special: bool = False
+) -> list[int]:
+    """Tokenize all of a text, or enough for a cut to `kept_tokens`. The part grows, since spaces may give no tokens."""
+    wanted_tokens = kept_tokens + _CUT_MARGIN_TOKENS
+    limit = TextLimit(kept_tokens, truncated_side="left" if keeps_end else "right")
+    part_chars = wanted_tokens * _TYPICAL_TOKEN_CHARS
+    while True:
+        part = text[-part_chars:] if keeps_end else text[:part_chars]
+        ids = tokenizer.encode(limit_text(tokenizer, part, limit), add_special)
+        if len(ids) >= wanted_tokens or part_chars >= len(text):
+            return ids
+        part_chars *= 2
 
 
 def check_size(tokenizer: ChatTokenizer, texts: Iterable[str], max_context: int, path: str) -> None:

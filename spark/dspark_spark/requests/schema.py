@@ -20,6 +20,7 @@ from dspark_spark.requests.field_types import (
     CacheSalt,
     ModelName,
     Positive,
+    Priority,
     ReasoningTokens,
     StrictModel,
     Switch,
@@ -121,3 +122,11 @@ class EmbeddingRequest(StrictModel):
     truncation_side: Literal["left", "right"] | None = optional('"right" to cut the end, or "left" the beginning')
     add_special_tokens: Switch = None
     user: Text = None
+
+
+class LabelFields(StrictModel):
+    """What the routes for decisions and for reranking all accept."""
+
+    model: ModelName | None = optional(MODEL)
+    priority: Priority = None
+    cache_salt: CacheSalt = None

@@ -14,17 +14,20 @@ from dspark_spark.engine.embedding_engine import TokenIds
 from dspark_spark.http.embeddings.special_tokens import SpecialTokens
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import OVERFLOW, ApiError, ContextOverflowError, bad_request
-from dspark_spark.requests.field_types import TruncationSide
-from dspark_spark.requests.prompts import all_ints, check_ids, limit_text, max_prompt_bytes, not_empty
+from dspark_spark.requests.prompts import (
+    all_ints,
+    check_ids,
+    limit_text,
+    max_prompt_bytes,
+    not_empty,
+    tokenize_kept_part,
+)
 from dspark_spark.requests.schema import EmbeddingRequest
 from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import TextTokenizer
 
 _SLICE_TOKENS = 8192
 """The tokens after which a request gives its thread back, so that others get it, and a cancellation takes effect."""
-_CUT_MARGIN_TOKENS = 256
-"""The tokens that are read beyond a cut, so that the kept ones are those that the whole text would give."""
-_TYPICAL_TOKEN_CHARS = 6
 _SEND_TEXTS = (
     "Send texts instead. LangChain's OpenAIEmbeddings sends OpenAI's token ids unless you set "
     "check_embedding_ctx_length=False."
@@ -88,7 +91,9 @@ class InputReader:
 
     def _read_input(self, item: object, path: str, truncation: _Truncation | None, add_special: bool) -> TokenIds:
         if isinstance(item, str) and truncation:
-            ids = self._tokenize_kept_part(item, truncation, add_special)
+            ids = tokenize_kept_part(
+                self._tokenizer, item, truncation.max_tokens, keeps_end=truncation.keeps_end, add_special=add_special
+            )
         elif isinstance(item, str):
             ids = tokenize_text(self._tokenizer, item, TextLimit(self._max_context, path), add_special)
         elif isinstance(item, list) and all_ints(item):
@@ -119,19 +124,6 @@ class InputReader:
                 f"noise. {_SEND_TEXTS} If they are this model's own, send add_special_tokens: false."
             )
             raise bad_request(message, path)
-
-    def _tokenize_kept_part(self, text: str, truncation: _Truncation, add_special: bool) -> list[int]:
-        """Tokenize enough of a text's kept side for the cut. The part grows, since whitespace may give no tokens."""
-        wanted_tokens = truncation.max_tokens + _CUT_MARGIN_TOKENS
-        side: TruncationSide = "left" if truncation.keeps_end else "right"
-        part_chars = wanted_tokens * _TYPICAL_TOKEN_CHARS
-        while True:
-            part = text[-part_chars:] if truncation.keeps_end else text[:part_chars]
-            limit = TextLimit(truncation.max_tokens, truncated_side=side)
-            ids = self._tokenizer.encode(limit_text(self._tokenizer, part, limit), add_special)
-            if len(ids) >= wanted_tokens or part_chars >= len(text):
-                return ids
-            part_chars *= 2
 
     def _truncate(self, ids: list[int], truncation: _Truncation) -> list[int]:
         """Cut between the special tokens, which must stay because CLS and last pooling read them."""

@@ -1,29 +1,33 @@
-"""The HTTP application of an embedding model. It has the same guards and status routes as any other server."""
+"""The HTTP application of an embedding model or a cross-encoder. It has the guards of any other server."""
 
 import asyncio
 import time
+from collections.abc import Awaitable, Coroutine
 from dataclasses import dataclass, field
+from typing import Any
 
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from dspark_spark.engine.embedding_engine import EmbeddingEngine, EmbeddingError, TokenIds, Vectors
+from dspark_spark.engine.embedding_engine import EmbeddingEngine, EmbeddingError, Vectors
 from dspark_spark.http import admission, refusals
-from dspark_spark.http.app import guarded_app, status_routes
+from dspark_spark.http.app import model_app, rerank_routes
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.embeddings.answer import build_answer
 from dspark_spark.http.embeddings.inputs import InputReader, tokenize_text
 from dspark_spark.http.middleware import access_record
-from dspark_spark.http.openapi import ApiDocs
-from dspark_spark.http.service import EMBEDDING_ARCHITECTURE, Architecture, StatusRoutes, Tokenized
+from dspark_spark.http.rerank.cross_encoder import PairReader, to_scores
+from dspark_spark.http.rerank.reply import build_ranking
+from dspark_spark.http.rerank.request import RerankRequest
+from dspark_spark.http.service import ENCODER_ARCHITECTURES, Architecture, StatusRoutes, Tokenized
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import explain_shutdown, interrupt_at_shutdown
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR, FINISH_STOP
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests import preparation
-from dspark_spark.requests.errors import bad_request, engine_error, json_response
+from dspark_spark.requests.errors import bad_request, engine_error, json_response, unsupported_parameter
 from dspark_spark.requests.schema import EmbeddingRequest, TokenizeRequest
 from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import TextTokenizer
@@ -41,17 +45,16 @@ def build_app(
 
     With `auto_truncate`, an input that exceeds the context is cut even if its request does not ask for that.
     """
-    input_reader = InputReader(tokenizer, settings.max_prompts, engine.max_context, auto_truncate)
-    service = EmbeddingRoutes(engine, tokenizer, metrics, settings, input_reader=input_reader)
-    documented = [
-        Route(admission.EMBEDDINGS_PATH, service.embeddings, methods=["POST"]),
-        Route("/tokenize", service.tokenize, methods=["POST"]),
-        *status_routes(service),
-    ]
-    docs = ApiDocs(documented, settings)
-    refused = [Route(path, service.refuse, methods=["GET", "POST"]) for path in admission.LANGUAGE_MODEL_PATHS]
-    routes = [*documented, *refused, Route("/openapi.json", docs.as_json), Route("/docs", docs.as_page)]
-    return guarded_app(routes, settings)
+    service: EncoderRoutes
+    if engine.pair_format is None:
+        input_reader = InputReader(tokenizer, settings.max_prompts, engine.max_context, auto_truncate)
+        service = EmbeddingRoutes(engine, tokenizer, metrics, settings, input_reader=input_reader)
+        routes = [Route(admission.EMBEDDINGS_PATH, service.embeddings, methods=["POST"])]
+    else:
+        pair_reader = PairReader(tokenizer, engine.pair_format, engine.max_context, auto_truncate)
+        service = CrossEncoderRoutes(engine, tokenizer, metrics, settings, pair_reader=pair_reader)
+        routes = rerank_routes(service.rerank)
+    return model_app([*routes, Route("/tokenize", service.tokenize, methods=["POST"])], service)
 
 
 class _Interruption:
@@ -67,43 +70,28 @@ class _Interruption:
 
 
 @dataclass(frozen=True, slots=True)
-class EmbeddingRoutes(StatusRoutes):
-    """The routes of an embedding model."""
+class EncoderRoutes(StatusRoutes):
+    """What the routes of an embedding model and of a cross-encoder share."""
 
     engine: EmbeddingEngine
-    input_reader: InputReader = field(kw_only=True)
-
-    async def embeddings(self, request: Request) -> Response:
-        """Compute a vector for each input."""
-        fields = await read_model(request, EmbeddingRequest, self.settings.max_body_bytes, refusals.EMBEDDINGS)
-        model = admission.checked_model(self.engine, self.settings, fields.model)
-        admission.require_engine(self.engine, self.settings)
-        if (fields.dimensions or 0) > self.engine.dimensions:
-            message = f"dimensions: give at most {self.engine.dimensions}, which is the size of this model's vectors"
-            raise bad_request(message, "dimensions")
-        return await self._answer_until_shutdown(request, fields, model)
 
     async def tokenize(self, request: Request) -> Response:
         """Return the token ids of a text, by which a client can keep its inputs within the limit."""
         fields = await read_model(request, TokenizeRequest, self.settings.max_body_bytes)
         admission.checked_model(self.engine, self.settings, fields.model)
         if fields.prompt is None or fields.messages is not None:
-            raise bad_request("prompt: give a text, since an embedding model takes no messages", "prompt")
+            raise bad_request(f"prompt: give a text, since {self.kind.value} takes no messages", "prompt")
         max_context = self.engine.max_context
         add_special = fields.add_special_tokens is not False
         limit = TextLimit(max_context, counts_only=True)
         ids = await preparation.run(tokenize_text, self.tokenizer, fields.prompt, limit, add_special)
         return json_response(Tokenized(len(ids), max_context, tuple(ids)), headers=await ignored_headers(fields))
 
-    async def refuse(self, request: Request) -> Response:
-        """Refuse a route that only a language model has."""
-        raise admission.explain_wrong_route(request.scope["path"], self.engine.model_name)
-
     def _describe_architecture(self) -> Architecture:
-        return EMBEDDING_ARCHITECTURE
+        return ENCODER_ARCHITECTURES[self.kind]
 
-    async def _answer_until_shutdown(self, request: Request, fields: EmbeddingRequest, model: str) -> Response:
-        work = asyncio.create_task(self._answer(request, fields, model))
+    async def _answer_until_shutdown(self, request: Request, answer: Coroutine[Any, Any, Response]) -> Response:
+        work = asyncio.create_task(answer)
         interruption = _Interruption(work)
         interrupt_at_shutdown(request.scope, interruption)
         try:
@@ -113,19 +101,11 @@ class EmbeddingRoutes(StatusRoutes):
                 raise explain_shutdown(self.settings.retry_after_s) from None
             raise
 
-    async def _answer(self, request: Request, fields: EmbeddingRequest, model: str) -> Response:
-        inputs = await self.input_reader.read(fields)
-        token_count = sum(map(len, inputs))
-        access_record(request.scope).update(inputs=len(inputs), prompt_tokens=token_count)
-        vectors = await self._embed(inputs)
-        answer = await asyncio.to_thread(build_answer, vectors, fields, model, token_count)
-        return json_response(answer, headers=await ignored_headers(fields))
-
-    async def _embed(self, inputs: list[TokenIds]) -> Vectors:
-        """Have the engine compute the vectors, and count how the request has ended. Raises ApiError 500."""
+    async def _await_engine(self, computation: Awaitable[Vectors]) -> Vectors:
+        """Return the engine's result, and count how the request has ended. Raises ApiError 500."""
         started_s = time.monotonic()
         try:
-            vectors = await self.engine.embed(inputs)
+            vectors = await computation
         except EmbeddingError as error:
             self.metrics.record_finish(FINISH_ERROR, time.monotonic() - started_s)
             raise engine_error(str(error)) from None
@@ -134,3 +114,64 @@ class EmbeddingRoutes(StatusRoutes):
             raise
         self.metrics.record_finish(FINISH_STOP, time.monotonic() - started_s)
         return vectors
+
+
+@dataclass(frozen=True, slots=True)
+class EmbeddingRoutes(EncoderRoutes):
+    """The routes of an embedding model."""
+
+    input_reader: InputReader = field(kw_only=True)
+
+    @property
+    def kind(self) -> admission.ModelKind:
+        return admission.ModelKind.EMBEDDING
+
+    async def embeddings(self, request: Request) -> Response:
+        """Compute a vector for each input."""
+        fields = await read_model(request, EmbeddingRequest, self.settings.max_body_bytes, refusals.EMBEDDINGS)
+        model = admission.checked_model(self.engine, self.settings, fields.model)
+        admission.require_engine(self.engine, self.settings)
+        if (fields.dimensions or 0) > self.engine.dimensions:
+            message = f"dimensions: give at most {self.engine.dimensions}, which is the size of this model's vectors"
+            raise bad_request(message, "dimensions")
+        return await self._answer_until_shutdown(request, self._answer(request, fields, model))
+
+    async def _answer(self, request: Request, fields: EmbeddingRequest, model: str) -> Response:
+        inputs = await self.input_reader.read(fields)
+        token_count = sum(map(len, inputs))
+        access_record(request.scope).update(inputs=len(inputs), prompt_tokens=token_count)
+        vectors = await self._await_engine(self.engine.embed(inputs))
+        answer = await asyncio.to_thread(build_answer, vectors, fields, model, token_count)
+        return json_response(answer, headers=await ignored_headers(fields))
+
+
+@dataclass(frozen=True, slots=True)
+class CrossEncoderRoutes(EncoderRoutes):
+    """The routes of a cross-encoder."""
+
+    pair_reader: PairReader = field(kw_only=True)
+
+    @property
+    def kind(self) -> admission.ModelKind:
+        return admission.ModelKind.CROSS_ENCODER
+
+    async def rerank(self, request: Request) -> Response:
+        """Sort documents by their relevance to a query."""
+        fields = await read_model(request, RerankRequest, self.settings.max_body_bytes, refusals.RERANK)
+        model = admission.checked_model(self.engine, self.settings, fields.model)
+        admission.require_engine(self.engine, self.settings)
+        if fields.instruction:
+            raise unsupported_parameter("instruction", remedy="a cross-encoder reads only the query and a document")
+        return await self._answer_until_shutdown(request, self._answer(request, fields, model))
+
+    async def _answer(self, request: Request, fields: RerankRequest, model: str) -> Response:
+        texts = await preparation.run_if_large(fields.read_documents, self.settings.max_prompts)
+        pairs = await self.pair_reader.read(fields, texts)
+        token_count = sum(map(len, pairs))
+        access_record(request.scope).update(inputs=len(pairs), prompt_tokens=token_count)
+        ignored_fields = ["priority"] if fields.priority else []  # requests take turns
+        headers = await ignored_headers(fields, ignored_fields)
+        if admission.is_only_checked(request):
+            return json_response({}, headers=headers)
+        scores = to_scores(await self._await_engine(self.engine.score(pairs))) if pairs else []
+        return json_response(build_ranking(fields, model, texts, scores, token_count), headers=headers)

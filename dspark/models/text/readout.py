@@ -1,0 +1,46 @@
+"""What a language model's files say about reading scores from it, for reranking and decisions."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from dspark.models.config import ModelConfigError, read_json
+
+LOGIT_SCORE_FILE = "1_LogitScore/config.json"
+"""The file in which sentence-transformers names the tokens of a reranker's answer."""
+SETTINGS_FILE = "config_sentence_transformers.json"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Readout:
+    """How a model gives scores. The default is that of a chat model, which answers in words."""
+
+    relevance_token_ids: tuple[int, int] | None = None
+    """A reranker's tokens for a relevant and for an irrelevant document."""
+    default_instruction: str = ""
+    """A reranker's instruction for a request that gives none."""
+    refusal: str | None = None
+    """What the model is, if its scores cannot be read from the probabilities of tokens."""
+
+
+CHAT_READOUT = Readout()
+DECISION_HEAD = Readout(refusal="a decision model with a head or a prompt of its own, which dspark does not compute")
+
+
+def read_readout(folder: Path, vocab_size: int) -> Readout:
+    """Return the readout of a checkpoint. Raises ModelConfigError for a damaged file."""
+    file = folder / LOGIT_SCORE_FILE
+    if not file.is_file():
+        return CHAT_READOUT
+    module = read_json(file)
+    true_id = module.get("true_token_id")
+    false_id = module.get("false_token_id")
+    if false_id is None:
+        return Readout(refusal="a reranker whose score is one raw logit, which dspark does not read")
+    if not (isinstance(true_id, int) and isinstance(false_id, int) and true_id != false_id):
+        raise ModelConfigError(f"{file}: true_token_id and false_token_id must be two different token ids")
+    if not (0 <= true_id < vocab_size and 0 <= false_id < vocab_size):
+        raise ModelConfigError(f"{file} names a token outside the vocabulary of {vocab_size}")
+    settings = read_json(folder / SETTINGS_FILE) if (folder / SETTINGS_FILE).is_file() else {}
+    prompts = settings.get("prompts")
+    instruction = prompts.get(str(settings.get("default_prompt_name"))) if isinstance(prompts, dict) else None
+    return Readout(relevance_token_ids=(true_id, false_id), default_instruction=str(instruction or ""))

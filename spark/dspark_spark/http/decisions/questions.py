@@ -1,0 +1,94 @@
+"""The form to which the questions of both APIs are converted, and the text and labels that the model gets for each."""
+
+import functools
+import itertools
+import string
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from dspark_spark.requests.errors import bad_request
+from dspark_spark.requests.prompts import Ids
+from dspark_spark.requests.tokenizer import ChatTokenizer
+
+MAX_QUESTIONS = 400
+MAX_OPTIONS = 255
+"""Both limits are OpenAI's."""
+
+_LETTERS = tuple(string.ascii_uppercase)
+_LETTER_PAIRS = tuple(map("".join, itertools.product(_LETTERS, repeat=2)))
+_YES_AND_NO = ("Yes", "No")
+
+
+class QuestionType(Enum):
+    """What a question asks for."""
+
+    PREDICATE = auto()
+    """Whether something holds. Its two options are the descriptions of true and of false, which may be empty."""
+    CHOICE = auto()
+    SCORE = auto()
+    """A level on a scale. Its options go from the lowest to the highest."""
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    """A question with the text of each option. `path` locates it in the request."""
+
+    type: QuestionType
+    path: str
+    instructions: str
+    options: Sequence[str]
+
+    @property
+    def text_length(self) -> int:
+        return len(self.instructions) + sum(map(len, self.options))
+
+
+def describe_option(name: str, description: str | None) -> str:
+    return f"{name}: {description}" if description else name
+
+
+def label_options(tokenizer: ChatTokenizer, question: Question) -> dict[str, Ids]:
+    """Return the label of each option, with the tokens that spell it. Raises ApiError 400 if there are too few."""
+    spellings = _find_spellings(tokenizer)
+    if question.type is QuestionType.PREDICATE and all(word in spellings for word in _YES_AND_NO):
+        return {word: spellings[word] for word in _YES_AND_NO}
+    labels = [label for label in (*_LETTERS, *_LETTER_PAIRS) if label in spellings]
+    if len(labels) < len(question.options):
+        message = f"{question.path}: give at most {len(labels)} options, since this model has tokens for no more labels"
+        raise bad_request(message, question.path)
+    return {label: spellings[label] for label in labels[: len(question.options)]}
+
+
+def write_question(input_text: str, question: Question, labels: Sequence[str]) -> str:
+    """Return the user's message. It begins with the input, so that all questions share that part of their prompts."""
+    options = question.options
+    if tuple(labels) == _YES_AND_NO:
+        lines = [f"{label} means: {text}" for label, text in zip(labels, options, strict=True) if text]
+        lines.append("Answer with only Yes or No.")
+    else:
+        if question.type is QuestionType.PREDICATE:
+            options = [describe_option(word, text) for word, text in zip(_YES_AND_NO, options, strict=True)]
+        lines = [f"{label}. {text}" for label, text in zip(labels, options, strict=True)]
+        kind = "level" if question.type is QuestionType.SCORE else "option"
+        lines.append(f"Answer with only the letter of the {kind} that fits best.")
+    return "\n".join(["<input>", input_text, "</input>", "", f"Question: {question.instructions}", *lines])
+
+
+@functools.lru_cache(maxsize=4)
+def _find_spellings(tokenizer: ChatTokenizer) -> Mapping[str, Ids]:
+    """Return the labels that are single tokens, each with the tokens that spell it.
+
+    Those are with and without a space, and for a word also in lower case. A pair of letters counts only with the
+    space that follows the answer's prefix.
+    """
+    texts = {f" {pair}": pair for pair in _LETTER_PAIRS}
+    for space in ("", " "):
+        texts |= {space + letter: letter for letter in _LETTERS}
+        texts |= {space + text: word for word in _YES_AND_NO for text in (word, word.lower())}
+    label_by_piece = {text.encode(): label for text, label in texts.items()}
+    spellings: dict[str, Ids] = {}
+    for token in range(tokenizer.vocab_size):
+        if label := label_by_piece.get(tokenizer.decode_bytes((token,))):
+            spellings[label] = (*spellings.get(label, ()), token)
+    return spellings

@@ -1,0 +1,73 @@
+"""The routes that answer typed questions. Each question is one prompt, and all prompts begin with the input."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from dspark_spark.chat.conversation import Conversation
+from dspark_spark.chat.media import MediaReader
+from dspark_spark.http import refusals
+from dspark_spark.http.body import ignored_headers, read_model
+from dspark_spark.http.decisions import reply
+from dspark_spark.http.decisions.questions import label_options, write_question
+from dspark_spark.http.decisions.request import DecisionRequest, SystemOneRequest
+from dspark_spark.http.image_intake import ImageIntake
+from dspark_spark.http.labels import LabelledPrompt, LabelReader, LabelReadings
+from dspark_spark.requests import preparation
+from dspark_spark.requests.errors import ApiError, json_response
+
+
+@dataclass(frozen=True, slots=True)
+class DecisionRoutes:
+    """The decision routes of one language model."""
+
+    labels: LabelReader
+    images: ImageIntake
+
+    async def decide(self, request: Request) -> Response:
+        """Answer questions about an input with probabilities, in the form of OpenAI's Decisions API."""
+        max_bytes = self.labels.settings.max_body_bytes
+        fields = await read_model(request, DecisionRequest, max_bytes, refusals.DECISIONS, media=self.images.media)
+        return await self._answer(request, fields, "input", reply.build_decision)
+
+    async def system_one(self, request: Request) -> Response:
+        """Answer questions about a state with probabilities, in the form of TypeSafe's System One API."""
+        max_bytes = self.labels.settings.max_body_bytes
+        fields = await read_model(request, SystemOneRequest, max_bytes, refusals.SYSTEM_ONE, media=self.images.media)
+        return await self._answer(request, fields, "state", reply.build_system_one)
+
+    async def _answer[Fields: (DecisionRequest, SystemOneRequest)](
+        self,
+        request: Request,
+        fields: Fields,
+        input_param: str,
+        build_reply: Callable[[Fields, str, LabelReadings], object],
+    ) -> Response:
+        labels = self.labels
+        model = labels.admit(fields)
+        if labels.settings.readout.relevance_token_ids:  # its template would leave the question out
+            message = f"decisions need a chat model, and {model!r} is a reranker; ask /v1/rerank"
+            raise ApiError(404, message, code="unsupported_route")
+        media = MediaReader(image_refusal=self.images.refusal, is_new=True)
+        input_text = await preparation.run_if_large(fields.read_input, media)
+        questions = await preparation.run_if_large(fields.read_questions, media)
+        shared = Conversation(
+            [{"role": "user", "content": input_text}],
+            selection=None,
+            param=input_param,
+            ignored_fields=media.ignored_fields,
+            image_parts=media.images,
+        )
+        shared = await self.images.prepare(request, shared, fields.cache_salt, labels.engine.max_context)
+
+        def build_prompt(index: int) -> LabelledPrompt:
+            ids_by_label = label_options(labels.tokenizer, questions[index])
+            text = write_question(shared.messages[0]["content"], questions[index], list(ids_by_label))
+            conversation = replace(shared, messages=[{"role": "user", "content": text}])
+            return LabelledPrompt(labels.render(conversation, begins_answer=True), list(ids_by_label.values()))
+
+        readings = await labels.read(request, fields, [question.text_length for question in questions], build_prompt)
+        body = {} if readings is None else await preparation.run_if_large(build_reply, fields, model, readings)
+        return json_response(body, headers=await ignored_headers(fields, shared.ignored_fields))

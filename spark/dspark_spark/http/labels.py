@@ -1,0 +1,156 @@
+"""Reads how likely each of a few labels is as the first token of an answer. Decisions and reranking both use this.
+
+Each prompt is an ordinary engine request for one token, with `logprob_token_ids`. Prompts that begin alike therefore
+share their prefill through the prefix cache, and the scheduler, the metrics and the outages treat them as any other.
+
+Invariants:
+
+- The probabilities are normalized over the labels, because a model may give most of its mass to other tokens.
+- At most `PROMPTS_AT_ONCE` prompts of a request exist at a time, since each repeats the text that all of them share.
+"""
+
+import itertools
+import math
+import uuid
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+
+from starlette.requests import Request
+
+from dspark.models.text import chat_template
+from dspark_spark.chat.conversation import Conversation
+from dspark_spark.chat.tools.template_adapter import TemplateAdapter
+from dspark_spark.engine.api import AsyncEngine, GenerateRequest, SamplingParams, TokenLogprob
+from dspark_spark.http import admission
+from dspark_spark.http.generation import CHOICES_AT_ONCE, ChoiceState, Generation
+from dspark_spark.http.middleware import access_record, cache_scope
+from dspark_spark.http.settings import EndpointSettings
+from dspark_spark.http.shutdown import interrupt_at_shutdown
+from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.requests import preparation
+from dspark_spark.requests.errors import ApiError, ContextOverflowError
+from dspark_spark.requests.prompts import Ids, Prompt
+from dspark_spark.requests.schema import LabelFields
+from dspark_spark.requests.text_limit import TextLimit
+from dspark_spark.requests.tokenizer import ChatTokenizer
+
+PROMPTS_AT_ONCE = 2 * CHOICES_AT_ONCE
+ANSWER_PREFIX = "Answer:"
+"""The text with which the server begins the model's answer, so that the next token is a label."""
+
+
+@dataclass(frozen=True, slots=True)
+class LabelledPrompt:
+    """A prompt, and for each label the tokens that spell it, such as those of "A" and " A"."""
+
+    prompt: Prompt
+    label_token_ids: Sequence[Ids]
+
+
+@dataclass(slots=True)
+class LabelReadings:
+    """The probabilities of each prompt's labels, and the token counts of all prompts."""
+
+    probabilities: list[list[float]] = field(default_factory=list)
+    prompt_tokens: int = 0
+    cached_tokens: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class LabelReader:
+    """Renders and runs the prompts of one language model."""
+
+    engine: AsyncEngine
+    tokenizer: ChatTokenizer
+    metrics: Metrics
+    settings: EndpointSettings
+    adapter: TemplateAdapter
+
+    def admit(self, fields: LabelFields) -> str:
+        """Make the checks that need no prompt, and return the model's name for the answer. Raises ApiError."""
+        admission.check_priority(self.settings, fields.priority)
+        model = admission.checked_model(self.engine, self.settings, fields.model)
+        admission.require_engine(self.engine, self.settings)
+        if refusal := self.settings.readout.refusal:
+            raise ApiError(404, f"{model!r} is {refusal}; serve another model", code="unsupported_route")
+        chat_template.fixed_time.set(datetime.now())  # a template that writes the time must give one prefix
+        return model
+
+    def render(self, conversation: Conversation, *, begins_answer: bool) -> Prompt:
+        """Return the prompt of a conversation, with reasoning switched off. Raises ApiError 400.
+
+        With `begins_answer`, the prompt ends in `ANSWER_PREFIX`. That also gets past the reasoning of a model whose
+        template has no switch for it.
+        """
+        conversation = replace(conversation, enable_reasoning=False)
+        if begins_answer:
+            messages = [*conversation.messages, {"role": "assistant", "content": ANSWER_PREFIX}]
+            conversation = replace(conversation, messages=messages, continues=True, add_generation_prompt=False)
+        return conversation.render(self.tokenizer, self.adapter, TextLimit(self.engine.max_context, conversation.param))
+
+    async def read(
+        self,
+        request: Request,
+        fields: LabelFields,
+        text_lengths: Sequence[int],
+        build_prompt: Callable[[int], LabelledPrompt],
+    ) -> LabelReadings | None:
+        """Run one prompt for each index of `text_lengths`. Return None if the request is only checked.
+
+        The longest texts go first, so that one that does not fit is refused before the others are computed.
+        Raises ApiError.
+        """
+        readings = LabelReadings([[] for _ in text_lengths])
+        longest_first = sorted(range(len(text_lengths)), key=lambda index: -text_lengths[index])
+        scope = cache_scope(request, fields.cache_salt)
+        for indexes in itertools.batched(longest_first, PROMPTS_AT_ONCE, strict=False):
+            prompts = [await preparation.run(build_prompt, index) for index in indexes]
+            requests = [self._build_request(labelled, fields.priority or 0, scope) for labelled in prompts]
+            if admission.is_only_checked(request):
+                return None
+            choices = await self._generate(request, requests)
+            for index, labelled, choice in zip(indexes, prompts, choices, strict=True):
+                readings.probabilities[index] = _normalize(choice.logprobs[0], labelled.label_token_ids)
+                readings.prompt_tokens += len(labelled.prompt.ids)
+                readings.cached_tokens += choice.cached_tokens
+            access_record(request.scope).update(
+                inputs=len(text_lengths), prompt_tokens=readings.prompt_tokens, cached_tokens=readings.cached_tokens
+            )
+        return readings
+
+    def _build_request(self, labelled: LabelledPrompt, priority: int, scope: str) -> GenerateRequest:
+        prompt = labelled.prompt
+        if len(prompt.ids) >= self.engine.max_context:
+            raise ContextOverflowError(len(prompt.ids), self.engine.max_context)
+        named = tuple(itertools.chain.from_iterable(labelled.label_token_ids))
+        params = SamplingParams(temperature=0, max_tokens=1, ignore_eos=True, logprobs=0, logprob_token_ids=named)
+        return GenerateRequest(
+            request_id=f"label-{uuid.uuid4().hex}",
+            prompt_ids=prompt.ids,
+            images=prompt.images,
+            params=params,
+            speculate=False,
+            priority=priority,
+            cache_salt=scope,
+        )
+
+    async def _generate(self, request: Request, requests: Sequence[GenerateRequest]) -> list[ChoiceState]:
+        generation = Generation(self.engine, self.metrics, requests, self.settings.retry_after_s, record={})
+        interrupt_at_shutdown(request.scope, generation)
+        generation.start()
+        try:
+            while not generation.finished:
+                await generation.next()
+        finally:
+            await generation.aclose()
+        return generation.choices
+
+
+def _normalize(position: TokenLogprob, label_token_ids: Sequence[Ids]) -> list[float]:
+    """Return each label's share of the probability that all labels have together."""
+    logprobs = dict(position.top)
+    peak = max(logprobs.values())
+    weights = [math.fsum(math.exp(logprobs[token] - peak) for token in ids) for ids in label_token_ids]
+    total = math.fsum(weights)
+    return [weight / total for weight in weights]

@@ -1,0 +1,121 @@
+"""Reranks with a language model: a document's score is the probability of "yes" against "no".
+
+A reranker in sentence-transformers' format names those two tokens, and its chat template takes the roles `query` and
+`document`. Any other model gets the prompt on which Qwen3-Reranker was trained. Both put the query before the
+document, so the prefix cache has it for all documents but the first.
+"""
+
+from dataclasses import dataclass
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from dspark_spark.chat.conversation import Conversation
+from dspark_spark.chat.reasoning import Phase, ReasoningParser
+from dspark_spark.chat.rendering import rendering_within
+from dspark_spark.http import refusals
+from dspark_spark.http.body import ignored_headers, read_model
+from dspark_spark.http.labels import LabelledPrompt, LabelReader
+from dspark_spark.http.rerank.reply import build_ranking
+from dspark_spark.http.rerank.request import DocumentLimit, RerankRequest
+from dspark_spark.requests import preparation
+from dspark_spark.requests.errors import bad_request, clip, json_response
+from dspark_spark.requests.prompts import Ids, Prompt, tokenize_kept_part
+from dspark_spark.requests.text_limit import TextLimit
+from dspark_spark.requests.tokenizer import spelled
+
+_SYSTEM_PROMPT = (
+    "Judge whether the Document meets the requirements based on the Query and the Instruct provided. "
+    'Note that the answer can only be "yes" or "no".'
+)
+_DEFAULT_INSTRUCTION = "Given a web search query, retrieve relevant passages that answer the query"
+_SAMPLE_DOCUMENT = "a"
+"""A document of one token, with which the rest of a prompt is measured."""
+
+
+@dataclass(frozen=True, slots=True)
+class DecoderReranker:
+    """The rerank routes of one language model. `reasoning_parser` is None if the model does not reason."""
+
+    labels: LabelReader
+    reasoning_parser: ReasoningParser | None
+
+    async def rerank(self, request: Request) -> Response:
+        """Sort documents by their relevance to a query."""
+        labels = self.labels
+        fields = await read_model(request, RerankRequest, labels.settings.max_body_bytes, refusals.RERANK)
+        model = labels.admit(fields)
+        texts = await preparation.run_if_large(fields.read_documents, labels.settings.max_prompts)
+        prompts = await preparation.run(_PairPrompts, labels, self.reasoning_parser, fields)
+        readings = await labels.read(request, fields, list(map(len, texts)), lambda i: prompts.build(i, texts[i]))
+        body: object = {}
+        if readings is not None:
+            scores = [yes for yes, _ in readings.probabilities]
+            body = build_ranking(fields, model, texts, scores, readings.prompt_tokens)
+        return json_response(body, headers=await ignored_headers(fields))
+
+
+class _PairPrompts:
+    """Builds the prompts of one request's documents. Raises ApiError."""
+
+    def __init__(self, labels: LabelReader, reasoning_parser: ReasoningParser | None, fields: RerankRequest) -> None:
+        self._labels = labels
+        self._fields = fields
+        self._own_token_ids = labels.settings.readout.relevance_token_ids
+        self._begins_answer = False
+        sample = self._render(_SAMPLE_DOCUMENT)
+        if reasoning_parser is not None and self._own_token_ids is None:
+            # A model that could still open its reasoning must be led past it.
+            self._begins_answer = reasoning_parser.initial_state(sample.ids, None, False).phase is not Phase.ANSWER
+            sample = self._render(_SAMPLE_DOCUMENT)
+        self._label_token_ids = [(token,) for token in self._own_token_ids or self._find_yes_and_no()]
+        self._other_tokens = len(sample.ids) - 1
+        # The engine needs one position for the answer.
+        self._limit = DocumentLimit(fields, self._other_tokens, labels.engine.max_context - 1, auto_truncate=False)
+
+    def build(self, index: int, text: str) -> LabelledPrompt:
+        tokenizer = self._labels.tokenizer
+        limit = self._limit
+        ids = tokenize_kept_part(tokenizer, text, limit.read_tokens)
+        kept_count = min(len(ids), limit.kept_tokens or len(ids))
+        may_cut_to_fit = limit.kept_tokens is not None and limit.kept_tokens <= limit.fitting_tokens
+        while kept_count <= limit.fitting_tokens:
+            kept = text if kept_count == len(ids) else spelled(tokenizer, ids[:kept_count]).decode(errors="ignore")
+            prompt = self._render(kept)
+            # Within the prompt, a text may have a few more tokens than it has alone.
+            excess_tokens = len(prompt.ids) - self._other_tokens - limit.fitting_tokens
+            if excess_tokens <= 0:
+                return LabelledPrompt(prompt, self._label_token_ids)
+            if not may_cut_to_fit or kept_count == 0:
+                break
+            kept_count = max(kept_count - excess_tokens, kept_count // 2)
+        raise limit.explain_overflow(index)
+
+    def _render(self, document: str) -> Prompt:
+        fields = self._fields
+        if self._own_token_ids is not None:
+            return Prompt(self._render_in_own_roles(document))
+        text = (
+            f"<Instruct>: {fields.instruction or _DEFAULT_INSTRUCTION}\n<Query>: {fields.query}\n<Document>: {document}"
+        )
+        messages = [{"role": "system", "content": _SYSTEM_PROMPT}, {"role": "user", "content": text}]
+        conversation = Conversation(messages, selection=None, param="query")
+        return self._labels.render(conversation, begins_answer=self._begins_answer)
+
+    def _render_in_own_roles(self, document: str) -> Ids:
+        labels = self._labels
+        instruction = self._fields.instruction or labels.settings.readout.default_instruction
+        messages = [{"role": "system", "content": instruction}] if instruction else []
+        messages += [{"role": "query", "content": self._fields.query}, {"role": "document", "content": document}]
+        try:
+            with rendering_within(TextLimit(labels.engine.max_context, "query")):
+                return tuple(labels.tokenizer.encode_chat(messages, add_generation_prompt=True, add_special=False))
+        except ValueError as error:
+            raise bad_request(f"query: the chat template refuses it: {clip(str(error))}", "query") from None
+
+    def _find_yes_and_no(self) -> list[int]:
+        """Return the first token of each word. One that is only a space, as in SentencePiece, does not count."""
+        tokenizer = self._labels.tokenizer
+        space = " " if self._begins_answer else ""
+        spellings = [tokenizer.encode(space + word, False) for word in ("yes", "no")]
+        return [next(token for token in ids if tokenizer.decode_bytes((token,)).strip()) for ids in spellings]
