@@ -18,7 +18,7 @@ _COMPANION_REMEDY = " (name another drafter with --drafter)"
 class DraftingGuests:
     """A callable that returns the status of each guest, and its worker's endpoint once that is ready.
 
-    Only one thread may call it at a time.
+    It is not thread-safe.
     """
 
     def __init__(self, host: Host, pair: Pair) -> None:
@@ -26,7 +26,7 @@ class DraftingGuests:
         self._told_unused: set[bytes] = set()
         self._logged_failures: dict[bytes, str] = {}
         self._has_companion = pair.companion_method is not None
-        # Each call of `endpoint_for` opens a new listening socket, and a guest needs only one.
+        # Each call of `endpoint_for` opens a new listening socket, and a guest needs only a single socket.
         self._endpoint_for = cache(host.endpoint_for)
 
     def __call__(self) -> list[PairedMachine]:
@@ -47,7 +47,7 @@ class DraftingGuests:
             self._log_failure(guest, error)
         status = WorkerStatus(guest.name, "connecting", 0, error, note=note, round_trip_ms=round_trip_ms)
         endpoint = self._endpoint_for(guest.key, DRAFTS) if phase == "ready" else None
-        # Without a worker, the verdict is about an earlier one, and would hide why this guest has none.
+        # Without a worker, the verdict is about an earlier worker, and would hide why this guest has none.
         on_verdict = partial(self._pass_verdict_on, guest) if endpoint else None
         return PairedMachine(status, endpoint, joined_for_speed=COMPUTE in guest.services, on_verdict=on_verdict)
 

@@ -39,7 +39,7 @@ OpenStream = Callable[[str, bytes, int], socket.socket]
 
 
 class TaskDownload:
-    """One attempt to fill `folder` with all pieces of a task."""
+    """An attempt to fill `folder` with all pieces of a task."""
 
     def __init__(self, task: Task, cache: TaskCache, folder: Path, open_stream: OpenStream) -> None:
         self.bytes_by_source: Counter[str] = Counter()
@@ -130,7 +130,7 @@ class TaskDownload:
                 raise UserError(f"{file.name} arrives with a wrong digest: if it has changed there, serve again")
 
     def _resume_piece(self, origin: Origin | None, piece: Piece, partial_path: Path) -> Generator[int, None, int]:
-        """Append the response to one request to the partial file. Yield its growing length, and return the final one.
+        """Append a single response to the partial file. Yield the file's growing length, and return its final length.
 
         The request goes to the hub if there is an `origin`, and otherwise to the host.
         """

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class FirstWait:
-    """The answers on the port of `endpoint`, which begin with the first `report`. /health fails meanwhile."""
+    """A placeholder server on the port of `endpoint`, which starts with the first `report`. /health fails meanwhile."""
 
     endpoint: Endpoint | None = None
     _placeholder: PlaceholderServer | None = None
@@ -27,11 +27,11 @@ class FirstWait:
         self._placeholder.start(reason)
 
     def report_arrival(self) -> None:
-        """Say that the wait is over, if there was one."""
+        """Report that the wait is over, if the server had to wait."""
         if self._placeholder is not None:
             self.report("the server waits for no further machine, and is preparing it")
 
     def end(self) -> None:
-        """Leave the port to whatever serves next."""
+        """Release the port for the real server."""
         if self._placeholder is not None:
             self._placeholder.stop()

@@ -1,4 +1,4 @@
-"""Opens the server's port for paired machines, and prints the invitation for a new one.
+"""Opens the server's port for paired machines, and prints the invitation for a new machine.
 
 The port stays closed unless a machine is paired or invited.
 """

@@ -1,8 +1,8 @@
 """The main loop of `dspark join`, which stays connected to the host and runs the task that the host sends.
 
-The link runs in its own thread and passes events to the main thread through a queue. The main thread alternates between
-handling those events and advancing the task. Only a different task replaces the running one, so the worker stays loaded
-while the link is down or the host restarts.
+The link runs in a separate thread and passes events to the main thread through a queue. The main thread alternates
+between handling these events and advancing the task. Only a different task replaces the running task, so the worker
+stays loaded while the link is down or the host restarts.
 """
 
 import math
@@ -51,9 +51,9 @@ def run(
 ) -> None:
     """Join `host` and work for it until a signal arrives.
 
-    `address` is the host's address if the user gave one. `extra_services` are offered in addition to drafting.
-    With `compute`, this machine also offers to be a rank, with at most `memory_gib`. Raises UserError if the pairing
-    fails or is revoked.
+    `address` is the host's address if the user gave it. `extra_services` are offered in addition to drafting. With
+    `compute`, this machine also offers to be a rank, with at most `memory_gib`. Raises UserError if the pairing fails
+    or is revoked.
     """
     cache = TaskCache(cache_gib, spares_parts=compute)
     with (
@@ -204,7 +204,7 @@ class JoinClient:
         self._restart_task()
 
     def _spare_part_while_wanted(self) -> None:
-        """Let the drafter evict this machine's part of the model once the host has shown that it has no use for it."""
+        """Let the drafter evict this machine's part of the model once the host no longer wants it to compute."""
         if self._compute is None or self._host is None:
             return
         now_s = time.monotonic()

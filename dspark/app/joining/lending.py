@@ -1,7 +1,7 @@
 """The guest's side of layer offload: `dspark join --lend` runs llama.cpp's RPC server for the host.
 
 Tensors of 64 KiB or more are cached, and the least recently used are evicted. The SHA-256 of each is checked at every
-load, and a damaged one is sent again.
+load, and a damaged tensor is sent again.
 """
 
 from collections.abc import Iterator

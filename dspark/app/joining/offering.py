@@ -2,7 +2,7 @@
 
 Invariants:
 
-- A guest asks for a piece by its digest, and can read no bytes other than the pieces of the tasks, and those of
+- A guest asks for a piece by its digest, and can read no bytes other than the pieces of the tasks, and the pieces of
   the target while a guest is its rank. Only that guest is told their digests.
 - No file is hashed before a guest has connected.
 - Files are hashed and read in background threads, never in the link's thread, which also carries the drafts.
@@ -70,7 +70,7 @@ class TaskPublisher:
     def publish(self, host: Host, model: ResolvedModel, drafting: Drafting, remembering: Remembering) -> Iterator[None]:
         """Publish the task of drafting for `model` in the background, as soon as a guest connects during the block.
 
-        The settings are those that a local worker would get.
+        A guest's worker gets the same settings as a local worker.
         """
         stop = threading.Event()
         # The thread builds the options, so that a value beyond the protocol's limits cannot stop the server.

@@ -1,4 +1,4 @@
-"""Gives a server all that its paired machines can do for it: draft, hold layers, and compute a part of the model.
+"""Connects a server to its paired machines, which can draft, hold layers, or compute a part of the model.
 
 `serve` and `spark` use this package only through `PairedMachines`, and import it only if a machine may connect.
 """
@@ -82,7 +82,7 @@ class PairedMachines:
         return described
 
     def serve(self, verifier: Verifier, place: RankPlacement, endpoint: Endpoint) -> None:
-        """Load the target and serve it until a signal, split with the guests where that pays."""
+        """Load the target and serve it until a signal, split with the guests where that is worthwhile."""
         from dspark.app.joining.compute.model_sizes import find_obstacles
         from dspark.app.joining.compute.supervisor import Supervisor
 

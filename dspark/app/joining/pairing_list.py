@@ -54,7 +54,7 @@ def _find_with_namesakes(store: Store, name: str) -> list[Pairing]:
 
 
 def _find(store: Store, name: str, option: str) -> list[Pairing]:
-    """Return the pairings with the machine `name`, which may be both a host and a guest of this one."""
+    """Return the pairings with the machine `name`, which may be both a host and a guest of this machine."""
     stored = store.pairings()
     matches = [pairing for pairing in stored if pairing.name == name]
     if not matches:

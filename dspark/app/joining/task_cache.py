@@ -1,4 +1,4 @@
-"""A guest's disk cache of model files, with one folder for each task and LRU eviction.
+"""A guest's disk cache of model files, with a folder per task and LRU eviction.
 
 The files are sparse. Each has the size of the host's file, with holes where the worker reads nothing, so the usual
 model loaders open it unchanged.
@@ -30,7 +30,7 @@ MIN_FREE_BYTES = GIB // 2
 """The disk space that a download leaves to other programs."""
 MAX_FOLDERS = 16
 SPARE_PART_S = 120.0
-"""How long a part keeps a drafter out while the host does not ask this machine to compute. It may still be loading."""
+"""How long a cached part of the target is safe from eviction while the host, which may be loading, does not use it."""
 _FOLDER_NAME = re.compile(r"[0-9a-f]{32}-(\d{1,19})-\d+")
 """A folder's name: the digest of its files, their size in bytes, and a number that separates concurrent processes."""
 _LOCK_FILE = "lock"
@@ -56,7 +56,7 @@ class DiskSpace(NamedTuple):
 class TaskCache:
     """The folders of all tasks, limited to `capacity_gib` in total and to `MAX_FOLDERS`.
 
-    `spares_parts` says that the host may still ask this machine to compute. Otherwise `spare_part` does nothing.
+    `protects_parts` says that the host may still ask this machine to compute. Otherwise `protect_part` does nothing.
     """
 
     def __init__(self, capacity_gib: float, *, spares_parts: bool = False) -> None:

@@ -125,7 +125,7 @@ def describe_model(
 
 
 def _name_gguf_shards(path: Path) -> dict[str, Path]:
-    """Return a GGUF's shards under standard names, because a task may not allow the names that they have here."""
+    """Return a GGUF's shards under standard names, because a task might not allow the names that they have here."""
     shards = gguf_paths(path)
     if len(shards) == 1:
         return {"model.gguf": shards[0]}
@@ -135,7 +135,7 @@ def _name_gguf_shards(path: Path) -> dict[str, Path]:
 def _describe_file(
     name: str, source: Source, ranges: list[ByteRange] | None = None, cuts: Collection[int] = ()
 ) -> File:
-    """Return a task's entry for one file, with pieces that cover `ranges`, or by default the whole file."""
+    """Return a task's entry for a file, with pieces that cover `ranges`, or by default the whole file."""
     if isinstance(source, bytes):
         piece = Piece(offset=0, size=len(source), digest=hashlib.sha256(source).digest())
         return File(name=name, size=len(source), pieces=(piece,))
@@ -165,7 +165,7 @@ def _find_needed_ranges(path: Path, is_needed: TensorFilter, identity_bytes: int
 
 
 def _split_into_pieces(ranges: list[ByteRange], file_size: int, cuts: Collection[int] = ()) -> Iterator[ByteRange]:
-    """Align `ranges` to whole blocks, merge those that touch, and split them at `cuts` and at the size limit."""
+    """Align `ranges` to whole blocks, merge adjacent ranges, and split them at `cuts` and at the size limit."""
     merged: list[range] = []
     for offset, size in sorted(ranges):
         start = offset // BLOCK_BYTES * BLOCK_BYTES

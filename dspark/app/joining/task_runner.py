@@ -1,4 +1,4 @@
-"""Runs one task on a guest: downloads the drafter's files, starts a worker on them, and retries after failures.
+"""Runs a task on a guest: downloads the drafter's files, starts a worker on them, and retries after failures.
 
 The runner is a generator and not a thread. It yields its status several times a second, so that the main loop of
 `dspark join` can report progress, handle signals, and cancel the task by closing the generator.
@@ -52,8 +52,9 @@ OFFLINE_ENVIRONMENT = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_IMPLICIT_TOKEN": "
 class DraftTaskRunner:
     """Downloads a drafter and runs its worker, retrying with backoff.
 
-    `options` are the ones given to `dspark join` on this machine. The task supplies those that must match the host's.
-    With `shares_cores`, a rank may compute here between two rounds of drafts, so the worker must not work ahead.
+    `options` are the options of `dspark join` on this machine. The task supplies the options that must match the
+    host's. With `shares_cores`, a rank may compute here between two rounds of drafts, so the worker must not work
+    ahead.
     """
 
     def __init__(
@@ -134,7 +135,7 @@ class DraftTaskRunner:
             yield from _repeat_status(failure, backoff_s)
 
     def _download_and_run(self) -> Iterator[Status]:
-        """Make one attempt at the task, which ends only by raising UserError or OSError."""
+        """Attempt the task once. This ends only by raising UserError or OSError."""
         if self.task.form not in _DRAFTER_PREFIXES:
             raise RefusedTaskError(
                 "its drafter is of a kind that this release lacks: install the same on both machines"
@@ -178,7 +179,8 @@ class DraftTaskRunner:
                 yield from _repeat_status(Status(task=self.task.number, phase="ready"), POLL_INTERVAL_S)
         except WorkerStartError:
             if self._ready_worker is None:
-                # This machine may lack the memory for the host's context length, so let the next worker choose one.
+                # This machine may lack the memory for the host's context length, so let the next worker choose a
+                # length.
                 self._max_context = self._options.max_context
             raise
         finally:

@@ -1,6 +1,6 @@
-"""Keeps the time at which each dismissed guest may be tried again. It reads no clock.
+"""Tracks when each dismissed guest may be retried. It reads no clock.
 
-An attempt can pause the server, so the waits grow with each failure.
+An attempt can pause the server, so the backoff grows exponentially.
 """
 
 import math
@@ -18,25 +18,25 @@ class _Backoff:
     since_s: float
     wait_s: float
     link: str | None
-    """The link for which the wait holds, or None if it also holds for a new link."""
+    """The link address to which the backoff applies, or None if it also applies after the guest reconnects."""
     is_standby: bool = False
-    """Whether the guest waits until it is needed. `wait_s` then only keeps the length of its previous wait."""
+    """Whether the guest waits until it is needed. `wait_s` then only remembers its previous backoff."""
 
 
 class Backoffs:
-    """The waits of the guests, by their keys. A new link ends most, since it may be faster or pass the firewall."""
+    """The retry backoffs, by guest key. Reconnecting clears most, since a new link may be faster or pass a firewall."""
 
     def __init__(self) -> None:
         self._backoffs: dict[bytes, _Backoff] = {}
         self._links: Mapping[bytes, str] = {}
 
     def note_links(self, links: Mapping[bytes, str]) -> None:
-        """Take the address of each connected guest that offers to compute."""
+        """Record the address of each connected guest that offers to compute, and clear the backoffs of closed links."""
         self._links = dict(links)
         self._backoffs = {key: one for key, one in self._backoffs.items() if one.link in (None, links.get(key))}
 
     def list_due(self, now_s: float, max_wait_s: float = math.inf) -> list[bytes]:
-        """Return the connected guests that may be tried now, if none has to wait for longer than `max_wait_s`."""
+        """Return the connected guests that may be tried now, with every backoff capped at `max_wait_s`."""
 
         def is_due(backoff: _Backoff | None) -> bool:
             if backoff is None:
@@ -46,19 +46,19 @@ class Backoffs:
         return [key for key in self._links if is_due(self._backoffs.get(key))]
 
     def add_failure(self, now_s: float, key: bytes, *, outlasts_link: bool) -> None:
-        """Make a guest wait after a failure. With `outlasts_link`, coming back on a new link does not help it."""
+        """Back off from a guest after a failure. With `outlasts_link`, reconnecting does not clear the backoff."""
         link = None if outlasts_link else self._links.get(key, "")
         self._backoffs[key] = _Backoff(now_s, self._grow_wait_s(key), link)
 
     def add_refusal(self, now_s: float, key: bytes, *, is_hopeless: bool) -> bool:
-        """Make a guest wait with which splitting does not pay, and return whether that is the first time in a row."""
+        """Back off from a guest with too low a speedup, and return whether this is its first refusal in a row."""
         is_first = self._read_wait_s(key) < DECLINED_RETRY_S
         wait_s = math.inf if is_hopeless else max(self._grow_wait_s(key), DECLINED_RETRY_S)
         self._backoffs[key] = _Backoff(now_s, wait_s, self._links.get(key, ""))
         return is_first
 
     def add_standby(self, key: bytes) -> None:
-        """Make a guest wait for `wake_standby`."""
+        """Leave a guest untried until `wake_standby` is called."""
         self._backoffs[key] = _Backoff(-math.inf, self._read_wait_s(key), self._links.get(key, ""), is_standby=True)
 
     def wake_standby(self) -> None:

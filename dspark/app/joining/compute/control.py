@@ -41,9 +41,9 @@ from dspark.parallel.group import RankGroup
 from dspark_proto.join.fields import shown
 
 SHARE_PARTS = 16
-"""The number of parts in which shares are counted. They are coarse, so that similar machines get equal shares."""
+"""The unit of a rank's share is 1/16 of the model. It is coarse, so that similar machines get equal shares."""
 MAX_GUESTS = 7
-"""The most guests that are pipeline stages at once."""
+"""The maximum number of guests in a pipeline."""
 ANSWER_TIMEOUT_S = 120.0
 GUEST_STOPPED = "`dspark join` was stopped"
 GUEST_LEAVES = "its `dspark join` was stopped, or moves to a better route"
@@ -71,38 +71,38 @@ class Release(Message, frozen=True):
 
 
 class Invite(Message, frozen=True):
-    """The host's certificate, and the port that the guest is to dial."""
+    """The host's certificate, and the port to which the guest must connect."""
 
     certificate: str
     port: Annotated[int, Meta(ge=1, le=65535)]
 
 
 class Offer(Message, frozen=True):
-    """The guest's certificate, and what it can contribute."""
+    """The guest's certificate, and the memory, speed and disk space that it offers."""
 
     certificate: str
     free_bytes: Count
-    """The memory that it offers."""
+    """The memory that the guest offers."""
     weights_per_s: Rate
     products_per_s: Rate
-    """These two are the fields of `probes.MachineSpeed`."""
+    """The guest's decode and prefill speeds, as in `probes.MachineSpeed`."""
     cache_bytes: Count = _UNLIMITED_BYTES
-    """Its --cache-gib."""
+    """The guest's --cache-gib, in bytes."""
     free_disk_bytes: Count = _UNLIMITED_BYTES
-    """The size of a task that its disk can take, once it has evicted the tasks that nobody uses."""
+    """The guest's free disk space, counting unused tasks as evicted."""
     has_sparse_files: bool = True
-    """Whether its files can have holes. Otherwise any part of a model takes as much disk space as the whole."""
+    """Whether its file system has sparse files. Otherwise any part of a model takes as much disk space as the whole."""
     is_memory_capped: bool = False
-    """Whether `free_bytes` is its --memory-gib, and more memory is free."""
+    """Whether --memory-gib limits `free_bytes`, although more memory is free."""
 
     @property
     def disk_bytes(self) -> int:
-        """The size of the largest task that it can store."""
+        """The size of the largest task that the guest can store."""
         return min(self.cache_bytes, self.free_disk_bytes)
 
 
 class GroupSettings(msgspec.Struct, tag=True, frozen=True, kw_only=True):
-    """The settings that all machines of a group must share. `hosts` has their names, by their ranks."""
+    """The settings that all machines of a group must share. `hosts` has their names, indexed by rank."""
 
     epoch: Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
     hosts: Annotated[tuple[Name, ...], Meta(min_length=2, max_length=MAX_GUESTS + 1)]
@@ -124,7 +124,7 @@ class RankSettings(GroupSettings, frozen=True, kw_only=True):
             raise ValueError("paired ranks are two")
 
     def create_group(self, rank: int, work: socket.socket, heartbeats: socket.socket) -> RankGroup:
-        """Return one rank's view of the group, which takes over both connections."""
+        """Return the group as `rank` sees it. The group takes over both connections."""
         return paired.form_ranks(
             rank,
             work,
@@ -154,7 +154,7 @@ class StageSettings(GroupSettings, frozen=True, kw_only=True):
         return range(self.first_layer, self.end_layer)
 
     def create_group(self, rank: int, sockets: Sequence[tuple[socket.socket, socket.socket]]) -> RankGroup:
-        """Return one rank's view of the group, which takes over the connections for work and for heartbeats."""
+        """Return the group as `rank` sees it. The group takes over each pair of work and heartbeat connections."""
         return paired.form_stages(
             rank,
             sockets,
@@ -182,7 +182,7 @@ class Fetched(Message, frozen=True):
 
 
 class Refused(Message, frozen=True):
-    """The guest cannot fetch the task with this number, and says why. A process that it has goes on."""
+    """The guest cannot download the task with this number, and says why. Its running process is not affected."""
 
     task_number: Count
     reason: str
@@ -211,17 +211,17 @@ _LINK_ENDED = "the link between the machines has ended"
 
 
 class Channel:
-    """One end of the stream to the `compute` service. Sending and receiving raise StoppedError."""
+    """An end of the stream to the `compute` service. Sending and receiving raise StoppedError."""
 
     def __init__(self, stream: socket.socket) -> None:
         self.has_reader = False
-        """Whether another thread than the sender's does all receiving."""
+        """Whether a separate reader thread does all receiving."""
         self._stream = stream
         self._stop_reason: str | None = None
         stream.settimeout(ANSWER_TIMEOUT_S)
 
     def compare_releases(self) -> None:
-        """Refuse a peer of another release, whose rank might compute something else."""
+        """Refuse a peer that runs another release, since its arithmetic might differ."""
         local = f"{__version__} (arithmetic {arithmetic.ALL_VERSIONS})"
         self.send(Release(local))
         remote = self.receive(Release).name
@@ -245,7 +245,7 @@ class Channel:
             self._stream.sendall(_frame(message))
 
     def receive[Expected: Message](self, *kinds: type[Expected]) -> Expected:
-        """Return the next message, which must be of one of the `kinds`."""
+        """Return the next message, which must have a type in `kinds`."""
         (length,) = _LENGTH.unpack(self._read(_LENGTH.size))
         if length > _MAX_MESSAGE_BYTES:
             raise StoppedError(f"the other machine sent a message of {length} bytes")
@@ -271,7 +271,7 @@ class Channel:
             self.receive()
 
     def stop(self, reason: str) -> None:
-        """Tell the peer why this end stops, and wake any thread that waits here with the same reason."""
+        """Tell the peer why this end stops. A thread that is blocked on the channel raises the same reason."""
         self._stop_reason = self._stop_reason or reason
         self.notify(Stop(reason))
         with suppress(OSError):

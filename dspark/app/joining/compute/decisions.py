@@ -1,21 +1,21 @@
 """Decides when a server measures its guests, changes the layout of its target, waits, and dismisses a guest.
 
-It does no I/O and reads no clock. Its caller asks `decide` for the next step, takes that step, and reports what has
-happened to the methods whose names begin with `on_`. The caller is the `supervisor` of a server, or the simulator.
+It does no I/O and reads no clock. The caller, which is the `supervisor` or the simulator, gets the next step from
+`decide`, executes it, and reports the outcome to the `on_*` methods.
 
 Invariants:
 
-- No weights move before the links and all machines have been measured, and a gain is predicted or not needed.
-- The current layout computes until the guests of the next one have their files. Only a loss ends it unplanned.
-- A step that pauses the server first lets the running requests end, for up to `IDLE_WAIT_S`. A guest that was lost does
-  not get to interrupt the same requests again.
-- If the target fits the host, a new layout has two trials. A share or a cut that leaves a machine waiting is corrected,
-  once in each guest's visit. Then the passes are timed, and again every few minutes, and a losing split is undone.
-- A kind of layout that does not pay or does not work with a guest gives way to the other kind.
+- No weights move before all links and machines have been measured, and a speedup is predicted or not required.
+- The current layout computes until the next layout's guests have their files. Only a lost guest ends it unplanned.
+- A step that pauses the server first lets the running requests finish, for up to `IDLE_WAIT_S`. A guest that was lost
+  does not get to interrupt the same requests again.
+- If the target fits the host, a new layout has two trials. First, unbalanced ranks or stages are rebalanced, once per
+  negotiation. Then the passes are timed, and again every few minutes. A split with too low a speedup is undone.
+- If tensor parallelism is too slow or fails with a guest, pipeline stages are tried, and vice versa.
 - While the target is down, every connected guest is tried at least once in `REMEASURING_INTERVAL_S`.
 
-If a layout does not pay, it is tried without its newest machine. A declined guest is measured again when it reconnects.
-After a near miss, that also happens ten minutes later, and then at growing intervals.
+A layout with too low a speedup is tried without its newest guest. A declined guest is measured again when it
+reconnects. After a near miss, that also happens ten minutes later, and then at growing intervals.
 """
 
 import math
@@ -44,21 +44,21 @@ from dspark.errors import UserError
 IDLE_WAIT_S = 30.0
 """The longest time for which a step that pauses the server waits for the running requests to end."""
 INTERRUPTED_WAIT_S = 3600.0
-"""The same for the return of a lost guest, and the requests that its loss has interrupted. They may have caused it."""
+"""How long a lost guest's return waits for the requests that its loss interrupted. They may have caused the loss."""
 RECHECK_INTERVAL_S = 300.0
-"""The time between two timings of a split. After as long without a loss, its guests' failures are forgotten."""
+"""The time between two timings of a split. After this long without a loss, its guests' backoffs are reset."""
 RETIMING_PAUSES_S = (3.0, 10.0)
-"""The pause before each further attempt to see a gain. A machine may be busy for a moment, as after its download."""
+"""The pauses before a slow split is timed again. A machine may be busy for a moment, as after its download."""
 REMEASURING_INTERVAL_S = 60.0
 """The time after which a target that is down tries its guests again, since their owners may have made room."""
 GATHERING_S = 10.0
 """The time for which a starting server still waits for other guests that have computed for it before."""
 HOPELESS_GAIN = 0.6
-"""The predicted gain of a chat below which a refusal is not put down to noise."""
+"""The predicted chat speedup below which a refusal is not attributed to measurement noise."""
 MAX_FAILED_LOADS = 2
 """The number of loads in a row that may fail with a guest, before the other kind of layout is tried with it."""
 _FETCHING_SHARE = 0.25
-"""The part of a departing guest's time that the others get for downloads. The hand-over needs the rest."""
+"""The share of a departing guest's remaining time that other guests get for downloads. The hand-over needs the rest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ class Offer:
 
 @dataclass(frozen=True, slots=True)
 class _Hold:
-    """A wait for some requests to end."""
+    """A wait that lasts until all of `requests` have finished, or until `until_s`."""
 
     requests: frozenset[Hashable]
     until_s: float
@@ -82,7 +82,7 @@ class _Hold:
 
 
 class _RequestWaits:
-    """The running requests, and the steps and guests that wait for some of them to end."""
+    """Delays steps that would pause the server, until the running requests have finished."""
 
     def __init__(self) -> None:
         self.holds: dict[type[Step], _Hold] = {}
@@ -92,7 +92,7 @@ class _RequestWaits:
         """The requests that each guest's latest loss has interrupted."""
 
     def note_requests(self, now_s: float, running: frozenset[Hashable]) -> bool:
-        """Take the running requests, and return whether one has ended."""
+        """Record the running requests, and return whether any request has finished since the last call."""
         while self.newly_lost_keys:
             self._interruptions[self.newly_lost_keys.pop()] = _Hold(running, now_s + INTERRUPTED_WAIT_S)
         has_ended = not self._running <= running
@@ -105,14 +105,14 @@ class _RequestWaits:
         return not hold.is_over(now_s, self._running)
 
     def would_interrupt_again(self, now_s: float, keys: Collection[bytes]) -> bool:
-        """Return whether a request still runs that the loss of one of these guests has interrupted."""
+        """Return whether a request that was interrupted by the loss of any of these guests is still running."""
         holds = [self._interruptions[key] for key in keys if key in self._interruptions]
         return not all(hold.is_over(now_s, self._running) for hold in holds)
 
 
 @dataclass(slots=True)
 class _Change:
-    """The layout that the target is to get next. Without one, the current group only has to end."""
+    """A pending change of layout. If `layout` is None, the current group only has to end."""
 
     layout: Layout | None
     is_fetched: bool = False
@@ -120,7 +120,7 @@ class _Change:
 
 @dataclass(slots=True)
 class _Split:
-    """The layout that the target has now, and how far it has proved itself."""
+    """The current layout, and the progress of its trials."""
 
     layout: Layout
     earlier_keys: Collection[bytes]
@@ -132,19 +132,19 @@ class _Split:
     is_accepted: bool = False
     is_announced: bool = False
     end_by_s: float = math.inf
-    """The time at which it ends even if the next layout is not ready. It is finite once the split has to end."""
+    """The deadline at which the split ends even if the next layout is not ready. It is infinite unless it must end."""
 
 
 class Decisions:
-    """The decisions about one target.
+    """The layout policy for a target.
 
-    `make_planner` is called only once a guest has been measured. With `is_forced`, the target is split even at a loss.
-    One that does not `fits_alone` takes any layout, and is down without one.
+    `make_planner` is called only once a guest has been measured. With `is_forced`, the target is split even if that is
+    slower. Without `fits_alone`, any layout is accepted, and the target is down while there is none.
     """
 
     def __init__(self, make_planner: Callable[[], LayoutPlanner], *, is_forced: bool, fits_alone: bool) -> None:
         self.machines: dict[bytes, Machine] = {}
-        """The measured guests whose negotiations are open, by their keys."""
+        """The measured guests with an open negotiation, by key."""
         self._make_planner = make_planner
         self._fits_alone = fits_alone
         self._needs_gain = fits_alone and not is_forced
@@ -153,33 +153,33 @@ class Decisions:
         self._split: _Split | None = None
         self._change: _Change | None = None
         self._last_guests: Sequence[Machine] = ()
-        """The guests of the latest layout that was loaded, also after its end."""
+        """The guests of the most recently loaded layout, even after its group has ended."""
         self._is_choice_due = False
         self._measured_at_s = -math.inf
         self._waits = _RequestWaits()
         self._departures: dict[bytes, Dismiss] = {}
-        """The dismissal of each guest that computes only until the next change."""
+        """The pending dismissal of each guest that computes only until the next change of layout."""
         self._faults: dict[bytes, str] = {}
-        """The reason of each guest's latest failure, until it is found to be healthy."""
+        """The reason for each guest's latest failure, until the guest works again."""
         self._refusals: dict[bytes, str] = {}
-        """The reason for which each of `machines` has refused a part, if it has."""
+        """The reason given by each guest that has refused to download its part."""
         self._failed_loads: Counter[tuple[bytes, type[Layout]]] = Counter()
         self._corrected_keys: set[bytes] = set()
 
     @property
     def layout(self) -> Layout | None:
-        """The layout that the target has now, or None if it is whole or down."""
+        """The current layout, or None if the target is unsplit or down."""
         return self._split.layout if self._split else None
 
     @property
     def announced_layout(self) -> Layout | None:
-        """The current layout once it has been announced, unless its guests are busy with the next one."""
+        """The current layout once it has been announced, or None while a change is pending."""
         split = self._split
         return split.layout if split and split.is_announced and self._change is None else None
 
     @property
     def is_settled(self) -> bool:
-        """Whether no change is planned, and no choice or measurement waits that could lead to one."""
+        """Whether no change is pending, and no choice or measurement that could lead to a change."""
         return self._change is None and not self._is_choice_due and Measure not in self._waits.holds
 
     @property
@@ -196,7 +196,7 @@ class Decisions:
         self._backoffs.note_links({key: offer.link for key, offer in offers.items()})
         has_answered = self._waits.note_requests(now_s, frozenset(running))
         if self._split and (now_s >= self._split.stable_at_s or (has_answered and not self._needs_gain)):
-            for key in set(_list_keys(self.layout)) - self._departures.keys():  # the split has proved itself
+            for key in set(_list_keys(self.layout)) - self._departures.keys():  # the split is stable
                 self._backoffs.reset(key)
         if self._dismissals:
             return self._dismissals.popleft()
@@ -216,15 +216,15 @@ class Decisions:
         faults = {offer.name: self._faults[key] for key, offer in offers.items() if key in self._faults}
         return Wait(explanations.explain_shortage(self.machines.values(), missing, faults))
 
-    # What has happened to one guest.
+    # Events of a guest.
 
     def on_measured(self, now_s: float, machine: Machine) -> None:
         self.machines[machine.key] = machine
         self._measured_at_s = now_s
-        self._choose_again()  # with the newcomer, those on standby may be worth a stage
+        self._choose_again()  # together with the newcomer, a guest on standby may be worth a stage
 
     def on_failed(self, now_s: float, key: bytes, reason: str, *, has_paused_server: bool = True) -> None:
-        """Take note that a guest's negotiation has failed or ended. A group that has this guest is lost with it."""
+        """Record that a guest's negotiation has failed or ended. If the guest is in the group, the group is lost."""
         if key in _list_keys(self.layout):
             self.on_lost(now_s, key, reason)
             return
@@ -233,7 +233,7 @@ class Decisions:
         self._dismiss_failed(now_s, key, reason, has_paused_server=has_paused_server)
 
     def on_leaving(self, now_s: float, key: bytes, within_s: float) -> None:
-        """Take note that a guest wants to leave, and computes for at most `within_s` more."""
+        """Record that a guest is leaving, and computes for at most `within_s` more."""
         if key not in self.machines or key in self._departures:
             return
         dismissal = _bid_farewell(key)
@@ -246,26 +246,26 @@ class Decisions:
         self._choose_again()
 
     def on_refused(self, now_s: float, key: bytes, reason: str) -> None:
-        """Take note that a guest cannot fetch its part of the next layout. Its negotiation goes on."""
+        """Record that a guest cannot download its part of the next layout. Its negotiation stays open."""
         layout = self._change.layout if self._change else None
         assert layout is not None
         machine = self.machines[key]
         if key in _list_keys(self.layout):
             self.on_host_failed(now_s, f"{machine.name} cannot fetch another part of the model: {reason}")
             return
-        # A smaller part may still fit, as a pipeline stage's does where a rank's whole model does not.
+        # A smaller part may still fit: a pipeline stage stores only its layers, while a rank stores the whole model.
         self.machines[key] = self._make_planner().after_refusal(machine, layout, reason)
         self._refusals[key] = reason
         self._choose_again()
 
-    # What has happened to a change.
+    # Events of a pending change.
 
     def on_fetched(self) -> None:
         assert self._change is not None
         self._change.is_fetched = True
 
     def on_host_failed(self, now_s: float, reason: str) -> None:
-        """Take note that the next layout cannot be had, for which its newcomers are not to blame. The target stays."""
+        """Record that the host cannot prepare the next layout, through no fault of the guests. The target stays."""
         computing_keys = _list_keys(self.layout)
         for key in [key for key in self.machines if key not in computing_keys]:
             self._faults[key] = reason
@@ -273,10 +273,10 @@ class Decisions:
         self._is_choice_due = False
         self._change = _Change(None) if self._split and math.isfinite(self._split.end_by_s) else None
         if self._split is not None:
-            self._split.is_announced = False  # its guests' statuses speak of their downloads
+            self._split.is_announced = False  # its guests' statuses still describe their downloads
 
     def on_loaded(self, now_s: float, layout: Layout | None) -> None:
-        """Take note that the step `Load` has succeeded."""
+        """Record that a `LoadStep` has succeeded."""
         earlier_keys = _list_keys(self.layout)
         has_departures = bool(self._departures)
         self._drop_split(now_s)
@@ -288,7 +288,7 @@ class Decisions:
             layout,
             earlier_keys,
             stable_at_s=now_s + RECHECK_INTERVAL_S,
-            timing_at_s=now_s if self._fits_alone else math.inf,  # only a whole target gives a time to compare with
+            timing_at_s=now_s if self._fits_alone else math.inf,  # only an unsplit target gives a baseline
             is_balance_due=self._fits_alone and not self._corrected_keys.issuperset(_list_keys(layout)),
             is_accepted=not self._fits_alone,
         )
@@ -303,7 +303,7 @@ class Decisions:
     def on_load_failed(
         self, now_s: float, layout: Layout, key: bytes | None, reason: str, *, is_leaving: bool = False
     ) -> None:
-        """Take note that the step `Load` has ended the current target, and failed.
+        """Record that a `LoadStep` has failed after unloading the current target.
 
         `key` is the guest at fault. If that guest `is_leaving`, the failure counts against neither it nor the layout.
         """
@@ -314,17 +314,17 @@ class Decisions:
                 self._failed_loads[blamed_key, type(layout)] += 1
         self._lose(now_s, layout, key, reason)
 
-    # What has happened to the current layout.
+    # Events of the current layout.
 
     def on_lost(self, now_s: float, key: bytes | None, reason: str) -> None:
-        """Take note that the group has ended. `key` is the guest at fault. If none is known, all are dismissed."""
+        """Record that the group has ended. `key` is the guest at fault. If it is None, all guests are dismissed."""
         if self._split is not None:
             self._lose(now_s, self._split.layout, key, reason)
 
     def on_real_speeds(self, speeds: Sequence[float] | None) -> bool:
-        """Take each guest's speed over the host's, and return whether the layout is going to be corrected.
+        """Record each guest's speed relative to the host, and return whether the layout will be rebalanced.
 
-        That is its speed in decode for a rank, and in prefill for pipeline stages.
+        The speed is measured in decode for a rank, and in prefill for pipeline stages.
         """
         split = self._split
         assert split is not None
@@ -337,7 +337,7 @@ class Decisions:
         return False
 
     def on_timed(self, now_s: float, gain: Gain) -> None:
-        """Take the gain that the passes of the split target have shown."""
+        """Record the measured speedup of the split target, and accept, retime or end the split."""
         split = self._split
         assert split is not None
         if gain.pays or not self._needs_gain:
@@ -404,7 +404,7 @@ class Decisions:
     # Choosing the layout.
 
     def _choose_again(self) -> None:
-        """Give up any change that is under way, and consider all guests again."""
+        """Cancel any pending change, and consider all guests again."""
         if self._change is not None and self._split is not None:
             self._split.is_announced = False  # if it stays, its guests' statuses must say so again
         self._change = None
@@ -413,7 +413,7 @@ class Decisions:
         self._backoffs.wake_standby()
 
     def _choose(self, now_s: float) -> None:
-        """Plan a change to the best layout of the measured guests, unless the current one is about as good."""
+        """Plan a change to the best layout of the measured guests, unless the current layout is about as good."""
         self._is_choice_due = False
         if not self.machines:
             return
@@ -432,7 +432,7 @@ class Decisions:
             self._turn_all_away(now_s, planner)
 
     def _turn_all_away(self, now_s: float, planner: LayoutPlanner) -> None:
-        """Dismiss the guests of which no layout can be made. A target that is down keeps them."""
+        """Dismiss the guests when no layout is possible with them. A target that is down keeps them."""
         disk_faults = planner.find_disk_faults(list(self.machines.values()))
         for key, machine in list(self.machines.items()):
             fault = self._refusals.get(key) or disk_faults.get(machine.name)
@@ -449,7 +449,7 @@ class Decisions:
                 self._faults.pop(key, None)
 
     def _blame_slowness(self, now_s: float, split: _Split, gain: Gain) -> None:
-        """End a layout that does not pay. Its newest and slowest guest is declined, unless the other kind may pay."""
+        """End a layout that is too slow. Decline its newest and slowest guest, unless the other kind may be faster."""
         layout = split.layout
         suspect = min(layout.guests, key=lambda guest: (guest.key in split.earlier_keys, guest.prefill_speed))
         suspect = replace(suspect, failed_kinds=suspect.failed_kinds | {type(layout)})
@@ -472,7 +472,7 @@ class Decisions:
         self._choose_again()
 
     def _drop_split(self, now_s: float) -> None:
-        """Forget the group that has ended, and let the guests go that only waited for that."""
+        """Forget the group that has ended, and dismiss the guests that were waiting to leave it."""
         self._split = None
         self._change = None
         self._waits.holds.clear()
@@ -502,7 +502,7 @@ class Decisions:
         self.machines.pop(dismissal.key, None)
         self._departures.pop(dismissal.key, None)
         self._refusals.pop(dismissal.key, None)
-        self._corrected_keys.discard(dismissal.key)  # its next visit begins with the speed of the probe again
+        self._corrected_keys.discard(dismissal.key)  # its next negotiation begins with the probe's speed again
         self._dismissals.append(dismissal)
 
 
@@ -511,12 +511,12 @@ def _list_keys(layout: Layout | None) -> list[bytes]:
 
 
 def _bid_farewell(key: bytes) -> Dismiss:
-    """Return the dismissal of a guest that leaves in good order."""
+    """Return the dismissal of a guest that has announced its departure."""
     return Dismiss(key, "lost", GUEST_LEAVES, is_news=False)
 
 
 def _decline(backoffs: Backoffs, now_s: float, key: bytes, reason: str, *, is_hopeless: bool = False) -> Dismiss:
-    """Begin the wait of a guest with which splitting does not pay, and return its dismissal."""
+    """Back off from a guest with too low a speedup, and return its dismissal."""
     is_first = backoffs.add_refusal(now_s, key, is_hopeless=is_hopeless)
     return Dismiss(key, "declined", reason, is_news=is_first)
 
@@ -543,7 +543,7 @@ def _find_best_layout(
 
 
 def _correct(planner: LayoutPlanner, layout: Layout, speeds: Sequence[float]) -> Layout | None:
-    """Return the layout of the same kind and guests for these speeds, if it is clearly better."""
+    """Return a rebalanced layout of the same kind and guests for these speeds, if it is clearly better."""
     if isinstance(layout, RankLayout):
         guest = replace(layout.guests[0], decode_speed=speeds[0], remembered_parts=layout.guest_parts)
         try:

@@ -19,11 +19,11 @@ _POLL_INTERVAL_S = 0.2
 
 
 class EngineAccess:
-    """The engine of `spark`, as another thread sees it. Waiting for a result raises UserError after `close`."""
+    """Runs probes in the engine thread of `spark`. Waiting for a result raises UserError after `close`."""
 
     def __init__(self, spark: Spark) -> None:
         self.whole_log = PassLog()
-        """The passes of the whole target."""
+        """The passes of the unsplit target."""
         self.log = self.whole_log
         """The passes of the current target."""
         self._runner = spark.engine
@@ -42,7 +42,7 @@ class EngineAccess:
         return self._runner.is_stopping
 
     def list_requests(self) -> list[str]:
-        """Return the ids of the requests that run or wait. Parked ones are left out: no change waits for them."""
+        """Return the ids of running and waiting requests. Parked requests are left out: no change waits for them."""
         scheduler = self._runner.core.scheduler
         request_ids = [sequence.request.request_id for sequence in scheduler.list_requests()]
         return [request_id for request_id in request_ids if request_id not in scheduler.parked]
@@ -65,19 +65,19 @@ class EngineAccess:
         return self.call(lambda target: probes.time_decode_passes(target, token_counts))
 
     def measure_imbalance(self, decode_tokens: int) -> float | None:
-        """Return the computing time of the second rank over the host's, or None if that cannot be measured."""
+        """Return the guest rank's compute time divided by the host's, or None if that cannot be measured."""
         return self.call(
             lambda target: probes.measure_imbalance(target, decode_tokens) if isinstance(target, GroupTarget) else None
         )
 
     def measure_stage_speeds(self) -> list[float] | None:
-        """Return each other pipeline stage's speed in prefill over the host's, or None if that cannot be measured."""
+        """Return each guest stage's prefill speed relative to the host, or None if that cannot be measured."""
         return self.call(
             lambda target: probes.measure_stage_speeds(target) if isinstance(target, PipelineTarget) else None
         )
 
     def begin_log(self, layout: Layout | None) -> None:
-        """Record the passes of a target that is about to be loaded in this layout, or whole."""
+        """Begin to log the passes of a target that is about to be loaded in this layout, or unsplit."""
 
         def extrapolate_s() -> float | None:
             target = self._runner.core.model
@@ -90,7 +90,7 @@ class EngineAccess:
         self._runner.on_pass = self.log.record_pass
 
     def gather_exchange_times(self) -> list[float] | None:
-        """Return the seconds that each of two ranks has spent in exchanges, or None if the target has no such ranks."""
+        """Return the seconds that each tensor-parallel rank has spent in exchanges, or None in another layout."""
         return self.call(lambda target: target.gather_exchange_times() if isinstance(target, GroupTarget) else None)
 
     def drop_lost_target(self) -> None:

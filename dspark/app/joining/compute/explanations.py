@@ -12,7 +12,7 @@ _JOIN = "to run `dspark join --compute`"
 
 
 def explain_refusal(planner: LayoutPlanner, machine: Machine) -> str:
-    """Return why no layout with this guest pays, and what would help."""
+    """Return why no layout with this guest is worthwhile, and what would help."""
     best = planner.predict_best(machine)
     if best is None:
         return f"no part of the model fits its {machine.usable_bytes / GIB:.1f} GiB: it needs {machine.memory_remedy}"
@@ -20,7 +20,7 @@ def explain_refusal(planner: LayoutPlanner, machine: Machine) -> str:
 
 
 def explain_standby(planner: LayoutPlanner, machine: Machine, layout: Layout) -> str:
-    """Return why `layout` does without this guest."""
+    """Return why `layout` does not include this guest."""
     reason = "this one would add too little"
     if isinstance(layout, RankLayout) and planner.obstacles.stages:
         reason = f"it takes no further machine, because {planner.obstacles.stages}"
@@ -37,8 +37,8 @@ def explain_standby(planner: LayoutPlanner, machine: Machine, layout: Layout) ->
 def explain_shortage(present: Collection[Machine], missing: Collection[Machine], faults: Mapping[str, str]) -> str:
     """Return why a target that fits no single machine is down.
 
-    The `present` guests are too few, and the `missing` ones were in its last layout. `faults` says, by their names, why
-    other connected guests do not compute.
+    The `present` guests are too few, and the `missing` guests were in its last layout. `faults` says, by guest name,
+    why other connected guests do not compute.
     """
     if faults:
         causes = "; ".join(f"{name} does not compute, because {fault}" for name, fault in faults.items())

@@ -1,16 +1,17 @@
-"""Says what a split target gains over this machine alone.
+"""Estimates the speedup of a split target over the host alone.
 
-Layouts are judged by a *turn*, which reads a long prompt and writes an answer, as agents and chats about documents do.
-A server that has split its target cannot also time it whole. So it keeps a `Baseline` of its own passes from before the
-split, and puts their times in the place of the real passes after it. Drafting, sampling and whatever else lies between
-two passes stay as they are.
+Layouts are compared by the time of a *turn*: prefill of a long prompt plus decode of an answer, as in an agent's step
+or a chat about a document. *Chat* stands for the decode phase alone, with drafting and sampling.
 
-At first the gain comes from the prediction and a short trial. If the server answered no chat before the split, trial
-passes stand in for those. If it read no long prompt, pipeline stages are compared with the speed of its own layers.
-Later it comes from the latest 1,024 decode steps and 32 passes of long prompts.
+A server that has split its target cannot also time it unsplit. So it fits a `HostBaseline` to its passes from before
+the split, and asks what each later pass would have taken. The time between two passes is the same in both cases.
 
-Other work on the server before the split can distort the gain, and so can a later change of its speed. The gain covers
-only requests that ran alone, and leaves out what a further machine gains by drafting.
+At first the speedup comes from the prediction and a short trial. If the server decoded nothing before the split, trial
+passes make the baseline. If it prefilled no long prompt, pipeline stages are compared with the speed of the host's
+stage. Later the speedup comes from the latest 1,024 decode steps and 32 passes of long prompts.
+
+Other load on the server before the split can distort the speedup, and so can a later change of the host's speed. Only
+requests that ran alone count. What a guest could have added by drafting is left out.
 """
 
 import math
@@ -28,29 +29,29 @@ from dspark.models.engines.layer_ranges import ModelCosts
 TURN_PROMPT_TOKENS = 2000
 TURN_ANSWER_TOKENS = 300
 MIN_TURN_GAIN = 1.1
-"""The gain of a turn for which the server takes one more machine, or reloads the target in another layout."""
+"""The turn speedup for which the server adds a machine, or reloads the target in another layout."""
 MIN_CHAT_GAIN = 0.9
-"""The speed that a chat must keep."""
+"""The lowest chat speedup that a layout may have."""
 _USUAL_TOKENS_PER_STEP = 2.5
 _USUAL_DRAFTING_SHARE = 0.25
-"""The time of drafting over that of the pass. Both figures are a draft model's, and hold until a chat has run."""
+"""Drafting time divided by target pass time. Both figures assume a draft model, and apply until a chat has run."""
 _USUAL_SAMPLING_SHARE = 0.03
 
 
 @dataclass(frozen=True, slots=True)
 class Gain:
-    """The speed of a layout over that of this machine alone."""
+    """The speedups of a layout over the host alone."""
 
     decode: float
-    """That of a decode pass."""
+    """The speedup of a decode pass."""
     prefill: float
     chat: float
-    """That of an answer after its first token, with the work that is not split."""
+    """The speedup of an answer after its first token, including drafting and sampling, which are not split."""
     turn: float
 
     @property
     def pays(self) -> bool:
-        """Whether a turn gains enough, while a chat keeps enough of its speed."""
+        """Whether turns become fast enough, and chats do not become too slow."""
         return self.turn >= MIN_TURN_GAIN and self.chat >= MIN_CHAT_GAIN
 
     def __str__(self) -> str:
@@ -65,44 +66,44 @@ ALONE = Gain(1, 1, 1, 1)
 
 @dataclass(frozen=True, slots=True)
 class PassWork:
-    """The work of a model's passes, in units of one token of a prompt that has no context."""
+    """A cost model of forward passes. The unit of work is the prefill of a single token without context."""
 
     overhead_tokens: float
-    """The work of reading the weights, which each pass has."""
+    """The fixed cost of a pass, for reading the weights."""
     doubling_tokens: float
-    """The context at which a token's attention takes as long as its products with weights."""
+    """The context length at which a token's attention costs as much as its matrix products with the weights."""
     chunk_tokens: int
-    """The most tokens of a prompt in one engine step of a whole target."""
+    """The prefill chunk size of the unsplit target."""
 
     def count_attention(self, tokens: float, position: float) -> float:
         return tokens * (position + tokens / 2) / self.doubling_tokens
 
     def count_prefill(self, tokens: int, position: int) -> float:
-        """Return the work of a whole target for a part of a prompt, in as many passes as it takes."""
+        """Return the unsplit target's work for a chunked prefill of `tokens`, starting at `position`."""
         passes = math.ceil(tokens / self.chunk_tokens)
         return tokens + self.count_attention(tokens, position) + passes * self.overhead_tokens
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Baseline:
-    """The times of the whole target on this machine, and the usual step of a chat."""
+    """The pass times of the unsplit target on the host, and the shape of a typical decode step."""
 
     work: PassWork
     token_s: float
-    """The time of one unit of `work`."""
+    """The seconds per unit of `work`."""
     knows_prompts: bool
-    """Whether that comes from real prompts, and not only from a short trial."""
+    """Whether `token_s` comes from real prompts, and not only from a short trial."""
     decode_s_by_tokens: Mapping[int, float]
-    """The times of decode passes without their attention."""
+    """The seconds of a decode pass without attention, by its number of tokens."""
     step_tokens: float
-    """The tokens of a chat's usual pass: its anchor and its drafts."""
+    """The tokens in a typical decode pass: the anchor and the drafts."""
     committed_tokens_per_step: float
     unsplit_s: float
-    """The time between two passes of a chat."""
+    """The time between two decode passes, which splitting does not shorten."""
 
     @classmethod
     def fit(cls, work: PassWork, log: PassLog, *, has_drafter: bool) -> Baseline:
-        """Summarise the log of the whole target, which must have a pass of each kind."""
+        """Fit a baseline to the unsplit target's log, which must have a prefill pass and a decode pass."""
         prefill_passes = log.prefill_passes.copy()
         total_work = sum(work.count_prefill(one.tokens, one.position) for one in prefill_passes)
         token_s = sum(one.pass_s for one in prefill_passes) / total_work
@@ -127,7 +128,7 @@ class Baseline:
         return self.predict_decode_s(self.step_tokens, position=0)
 
     def with_chats_of(self, log: PassLog) -> Baseline:
-        """Return a baseline whose usual step is that of the log's chats, if it has enough of them."""
+        """Return a copy with the log's mean decode step as the typical step, if the log has enough steps."""
         if not log.knows_chats:
             return self
         steps = log.chat_steps.copy()
@@ -139,7 +140,7 @@ class Baseline:
         )
 
     def predict_decode_s(self, tokens: float, position: int) -> float:
-        """Return the time of a decode pass. Beyond the largest timed one, a token costs as much as a prompt's."""
+        """Return the time of a decode pass. Beyond the largest timed size, each token costs as much as in prefill."""
         sizes = list(self.decode_s_by_tokens)
         known_s = float(np.interp(tokens, sizes, list(self.decode_s_by_tokens.values())))
         return known_s + self.token_s * (max(0, tokens - sizes[-1]) + self.work.count_attention(tokens, position))
@@ -148,7 +149,7 @@ class Baseline:
         return self.token_s * self.work.count_prefill(tokens, position)
 
     def judge(self, decode_gain: float, prefill_gain: float, chat_gain: float | None = None) -> Gain:
-        """Return the gain of a layout whose passes gain this much. `chat_gain` is given if chats have shown it."""
+        """Combine pass speedups into chat and turn speedups. Give `chat_speedup` if it has been measured."""
         pass_s = self.predict_decode_s(self.step_tokens, TURN_PROMPT_TOKENS)
         step_s = pass_s + self.unsplit_s
         chat_gain = chat_gain or step_s / (pass_s / decode_gain + self.unsplit_s)
@@ -158,9 +159,9 @@ class Baseline:
         return Gain(decode_gain, prefill_gain, chat_gain, turn_gain)
 
     def compare(self, split: PassLog, expected: Gain, max_decode_gain: float = math.inf) -> Gain:
-        """Return what the passes of a split target have gained. Whatever they do not show yet is as `expected`.
+        """Return the speedups that a split target's log shows, with `expected` for phases that it lacks.
 
-        A decode pass that seems to gain more than `max_decode_gain` only shows that this machine has become faster.
+        The decode speedup is capped at `max_decode_speedup`, since more can only mean that the host has become faster.
         """
         prefill_gain = expected.prefill
         if prefill_passes := split.prefill_passes.copy():
@@ -177,7 +178,7 @@ class Baseline:
         return self.with_chats_of(split).judge(alone_s / split_s, prefill_gain, chat_gain)
 
     def _estimate_prefill_s(self, timed: TimedPass) -> float:
-        """Return what the whole target would have taken. The host's own layers tell that better than a short trial."""
+        """Return the unsplit time of a prefill pass. Extrapolating from the host's stage beats a short trial."""
         if timed.whole_s is None or self.knows_prompts:
             return self.predict_prefill_s(timed.tokens, timed.position)
         return timed.whole_s
@@ -187,7 +188,7 @@ class Baseline:
 
 
 def estimate_baseline(work: PassWork, costs: ModelCosts, speed: MachineSpeed) -> Baseline:
-    """Return the times that the whole target would take here if it did fit, by which its layouts are compared."""
+    """Return a hypothetical baseline for a target that does not fit the host, by which to compare its layouts."""
     layer_products = sum(layer.products for layer in costs.layers)
     log = PassLog()
     prefill_s = work.count_prefill(PREFILL_TOKENS, 0) * layer_products / speed.products_per_s

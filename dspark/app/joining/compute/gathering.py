@@ -21,9 +21,10 @@ POLL_INTERVAL_S = 0.2
 
 
 class Gathering:
-    """The search for enough guests. With `invites`, each new guest that is not enough is followed by a new code.
+    """Waits for enough guests to hold the target.
 
-    `report_wait` gets the reason for which the server cannot answer yet.
+    With `invites`, a new pairing code is printed after each new guest that is not enough. `report_wait` gets the reason
+    why the server cannot answer yet.
     """
 
     def __init__(
@@ -78,7 +79,7 @@ class Gathering:
         return may_come and not any(MEMORY in guest.services for guest in guests)
 
     def _introduce(self, machines: Collection[Machine]) -> None:
-        """Describe the machines that are here for the first time."""
+        """Print the speed and link of each guest that is new."""
         for machine in machines:
             if machine.key not in self._introduced_keys:
                 self._introduced_keys.add(machine.key)
@@ -86,7 +87,7 @@ class Gathering:
                 say(f"{machine.name} has {machine.decode_speed:.0%} of this machine's speed, with {machine.link}")
 
     def _report_shortage(self, shortage: str, *, has_guests: bool) -> None:
-        """Give the reason to clients, and to the user whenever guests that are here change it."""
+        """Pass the reason to clients, and print it whenever the connected guests change it."""
         self._report_wait(shortage)
         if has_guests and (self._has_newcomers or shortage != self._shortage):
             say(f"the model does not fit yet: {shortage}{self._ask_for_more()}")

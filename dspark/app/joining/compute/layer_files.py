@@ -1,4 +1,4 @@
-"""Lists the files that a guest downloads: all of the target for a rank, and only its own layers for a pipeline stage.
+"""Lists the files that a guest downloads: all of the target for a rank, and only its layers for a pipeline stage.
 
 The pieces are cut wherever a file passes from one layer to another, whatever layers a guest is to get. So the host
 hashes the target once, and a guest whose range moves finds the pieces of its earlier layers on its own disk.
@@ -25,11 +25,11 @@ from dspark_proto.join.task import BLOCK_BYTES, WEIGHTS, File, Task
 _TOO_LARGE = "the model's files exceed what a link can transfer: use --nnodes instead"
 _EVERY_STAGE = -1
 _NO_GUEST = -2
-"""These two stand in for a layer: of the header and the rotary tables, and of what only the host reads."""
+"""Pseudo layer numbers: for the header and the rotary tables, and for the tensors that only the host reads."""
 
 
 class _Span(NamedTuple):
-    """The consecutive bytes of a file that belong to one layer."""
+    """A byte range of a file that belongs to a single layer."""
 
     layer: int
     start: int
@@ -51,7 +51,7 @@ class LayerFiles:
             raise UserError(_TOO_LARGE) from None
 
     def build_task(self, layers: range | None) -> Task:
-        """Return the task of a pipeline stage with these layers, or with None that of a rank, which reads all."""
+        """Return the task of a pipeline stage with these layers, or for None the task of a rank, which reads all."""
         files = [self._select(file, layers) if layers else file for file in self.sources]
         try:
             return Task(number=0, target=self._name, target_files=tuple(files)).numbered()
@@ -71,7 +71,10 @@ class LayerFiles:
         return file.model_copy(update={"pieces": tuple(pieces)})
 
     def _list_cuts(self, path: Path) -> set[int]:
-        """Return the block boundaries around each change of layer. A block that two share is a piece of its own."""
+        """Return the block boundaries around each change of layer.
+
+        A block that two layers share is a separate piece.
+        """
         spans = self._spans[path] = list(_find_spans(path, self._config))
         edges = {edge for span in spans for edge in (span.start, span.stop)}
         return {cut for edge in edges for cut in (edge - edge % BLOCK_BYTES, edge + -edge % BLOCK_BYTES)}

@@ -1,16 +1,16 @@
-"""Predicts what each layout gains with the measured guests, and chooses one. It measures nothing itself.
+"""Predicts the speedup of each layout with the measured guests, and chooses the best. It measures nothing itself.
 
-Two ranks speed up chats and prompts, but exchange in every layer, so they need a cable. Pipeline stages speed up only
-prompts, but take any number of machines and almost any link.
+Two tensor-parallel ranks speed up decode and prefill, but exchange activations in every layer, so they need a wired
+link. Pipeline stages speed up only prefill, but work with any number of machines and almost any link.
 
-The planner tries every subset of the guests that has the memory and the disk space. Its goals, in their order:
+The planner tries every subset of the guests that has the memory and the disk space. Its goals, by priority:
 
-1. A context of up to 32K tokens, and at least the one that the server has stated. Only a target that does not fit the
-   host, or whose context is short there, can gain any from its guests.
-2. If the layout is forced, as many guests as possible.
-3. A fast turn. A layout must make it 1.1 times as fast, while a chat keeps 0.9 of its speed. So must each further
-   pipeline stage, and a layout that is to replace the current one. Of two ranks and the best pipeline stages, the kind
-   that a machine had last gets a bonus of a tenth.
+1. A context length of up to 32K tokens, and at least the length that the server has advertised. Guests add context only
+   if the target does not fit the host, or has a short context there.
+2. If splitting is forced, as many guests as possible.
+3. A fast turn (see `speedups`). A layout needs a turn speedup of 1.1 and a chat speedup of 0.9. So does each further
+   pipeline stage, and a layout that replaces the current layout. Between ranks and stages, the kind that a guest had
+   last gets a bonus of 10 %.
 """
 
 import math
@@ -34,11 +34,11 @@ from dspark_spark.engine.prefill import LONE_PROMPT_FACTOR
 from dspark_spark.stages import micro_batches
 
 _UNSPLIT_FRACTION = 0.06
-"""The part of a pass that both ranks compute in full, such as norms and routers."""
+"""The part of a pass that both ranks compute in full, for example norms and routers."""
 _EXCHANGE_OVERHEAD_S = 50e-6
-"""The time that one exchange of two ranks spends in Python, TLS and the kernel."""
+"""The time that an exchange between two ranks spends in Python, TLS and the kernel."""
 _STAGE_OVERHEAD_S = 1e-3
-"""The same for the way of a micro-batch to a pipeline stage and back, on which several threads must wake up."""
+"""The overhead of sending a micro-batch to a pipeline stage and back, for which several threads must wake up."""
 _CABLES = {
     "gigabit Ethernet": LinkSpeed(0.25e-3, 117e6),
     "2.5-gigabit Ethernet": LinkSpeed(0.2e-3, 294e6),
@@ -49,7 +49,7 @@ _CABLES = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Machine:
-    """A measured guest. Its speeds are over the host's."""
+    """A guest with its measured link and resources. Its speeds are relative to the host's."""
 
     name: str
     key: bytes
@@ -66,29 +66,29 @@ class Machine:
     disk_note: str = ""
     """A clause that says what limits `disk_bytes`, and what would help."""
     has_sparse_files: bool = True
-    """Whether a part of the model takes only its own disk space there, and not that of the whole."""
+    """Whether it has sparse files. Otherwise any part of the model takes the disk space of the whole model."""
     remembered_parts: int | None = None
-    """The share that it last had of this model as a rank."""
+    """Its last share of this model as a rank, in units of 1 / `SHARE_PARTS`."""
     was_stage: bool = False
     """Whether it has been a pipeline stage of this model since."""
     failed_kinds: frozenset[type[Layout]] = frozenset()
-    """The kinds of layout whose real passes have not paid with it."""
+    """The kinds of layout that turned out too slow with this guest."""
 
     @property
     def memory_remedy(self) -> str:
-        """The thing that would let it offer more memory."""
+        """A phrase for what would let the guest offer more memory."""
         return "a larger --memory-gib" if self.is_memory_capped else "more free memory"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankLayout:
-    """The host and one guest as two tensor-parallel ranks."""
+    """The host and a guest as two tensor-parallel ranks."""
 
     guests: tuple[Machine]
     guest_parts: int
     gain: Gain
     trial_prefill_gain: float
-    """The predicted gain of a prefill of `PREFILL_TOKENS`, by which a short trial can check that of long prompts."""
+    """The predicted speedup of a prefill of `PREFILL_TOKENS`. A short trial checks the prediction against it."""
 
     def __str__(self) -> str:
         return f"two tensor-parallel ranks with {self.guests[0].name}"
@@ -96,7 +96,7 @@ class RankLayout:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StageLayout:
-    """Guests and the host as pipeline stages, in this order. `layers` has one range more than there are `guests`."""
+    """The guests and then the host as pipeline stages. `layers` has a range for each guest, and last the host's."""
 
     guests: tuple[Machine, ...]
     layers: tuple[range, ...]
@@ -117,7 +117,7 @@ def list_names(machines: Iterable[Machine]) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LayoutPlanner:
-    """Chooses the layout of one target. With `is_forced`, it takes every guest that it can, even at a loss."""
+    """Chooses a target's layout. With `is_forced`, it uses every guest that it can, even if that is slower."""
 
     sizes: ModelSizes
     baseline: Baseline
@@ -136,7 +136,7 @@ class LayoutPlanner:
         return math.isfinite(self.host_bytes) and not self.fits_host
 
     def choose(self, machines: Sequence[Machine], current: Layout | None = None) -> Layout | None:
-        """Return the best layout with some of the machines, or None if none pays or fits.
+        """Return the best layout with some of the machines, or None if no layout is worthwhile or fits.
 
         It holds the context of the `current` layout if it can, since running requests may need that.
         """
@@ -173,7 +173,7 @@ class LayoutPlanner:
             compute_s = max(predict_rank_s(SHARE_PARTS - guest_parts, 1), predict_rank_s(guest_parts, guest_speed))
             exchanges = (
                 2 * len(self.sizes.costs.layers) + 3
-            )  # the three are the plan, the embedding and the best tokens
+            )  # three more for the batch plan, the embedding and the best tokens
             latency_s = exchanges * (guest.link.round_trip_s / 2 + _EXCHANGE_OVERHEAD_S)
             transfer_s = tokens * self.sizes.rank_bytes_per_token / guest.link.bytes_per_s
             return alone_s / (compute_s + latency_s + transfer_s - overlap * min(compute_s, transfer_s))
@@ -193,7 +193,8 @@ class LayoutPlanner:
     def plan_stages(self, machines: Iterable[Machine], wanted_tokens: int = 0) -> StageLayout | None:
         """Return pipeline stages with all these machines, or None if the target does not fit or has too few layers.
 
-        The cut leaves room for the machines' context, or for `wanted_tokens` if that is more.
+        The partition of the layers leaves KV cache for the context that the machines can hold, or for `wanted_tokens`
+        if that is more.
         """
         guests = _sort_stages(machines)
         sizes = self.sizes
@@ -211,7 +212,7 @@ class LayoutPlanner:
         )
 
     def limit_caches(self, layout: Layout | None) -> CacheLimits:
-        """Return the limits of the caches in a layout, or with None those of the whole target on the host."""
+        """Return the cache limits in a layout, or for None the limits of the unsplit target on the host."""
         caches = self.sizes.caches
         if layout is None:
             return caches.planned
@@ -222,7 +223,7 @@ class LayoutPlanner:
         return stage_caches.limit_caches(self._list_spaces(layout), caches, context_tokens)
 
     def count_host_cache_bytes(self, layout: Layout | None) -> float:
-        """Return the memory that the host has for caches beside its weights, in a layout or with the whole target."""
+        """Return the memory that the host has for caches beside its weights, in a layout or unsplit."""
         if layout is None and self.needs_guests:  # the target is then down, and the host holds no weights
             return self.host_bytes
         if layout is None:
@@ -230,19 +231,19 @@ class LayoutPlanner:
         return max(0, self._list_spaces(layout)[-1].spare_bytes)
 
     def count_file_bytes(self, machine: Machine, layout: Layout) -> int:
-        """Return the disk space that one of a layout's guests needs."""
+        """Return the disk space that `machine` needs in this layout."""
         if isinstance(layout, RankLayout) or not machine.has_sparse_files:
             return self.sizes.file_bytes
         layers = layout.layers[[guest.key for guest in layout.guests].index(machine.key)]
         return sum(self.sizes.costs.layers[index].file_bytes for index in layers)
 
     def after_refusal(self, machine: Machine, layout: Layout, reason: str = "") -> Machine:
-        """Return the machine as it has shown itself by refusing its part of `layout`: with room only for less."""
+        """Return a copy of `machine` with less disk space than the part of `layout` that it has refused."""
         disk_bytes = min(machine.disk_bytes, self.count_file_bytes(machine, layout)) - 1
         return replace(machine, disk_bytes=disk_bytes, disk_note=f"it has refused a part, because {reason}")
 
     def find_disk_faults(self, machines: Sequence[Machine]) -> dict[str, str]:
-        """Return, by their names, what the machines lack of which only disk space keeps all layouts from fitting."""
+        """Return the disk shortage of each guest by name, if only disk space keeps every layout from fitting."""
         forced = replace(self, is_forced=True)
         if forced.choose(machines):
             return {}
@@ -254,12 +255,12 @@ class LayoutPlanner:
         return {one.name: _describe_disk_shortage(one, size) for one, size in needs if size > one.disk_bytes}
 
     def predict_best(self, machine: Machine) -> Layout | None:
-        """Return the layout with only this machine in which a turn is fastest, or None if none fits."""
+        """Return the layout with this guest alone that has the best turn speedup, or None if none fits."""
         layouts = replace(self, is_forced=True)._list_layouts([machine], self._find_wanted_context(None))
         return max(layouts, key=lambda layout: layout.gain.turn, default=None)
 
     def suggest_remedy(self, machine: Machine) -> str:
-        """Return a clause that says what would make a layout with this machine pay."""
+        """Return a clause that says what would make a layout with this machine worthwhile."""
         if self.choose([replace(machine, disk_bytes=math.inf)]):
             return f"a larger part of the model would help, but {machine.disk_note}"
         for name, link in _CABLES.items():
@@ -275,7 +276,7 @@ class LayoutPlanner:
     # The search.
 
     def _list_layouts(self, machines: Sequence[Machine], wanted_tokens: int) -> list[Layout]:
-        """Return two ranks with each machine that can be one, and the best pipeline stages."""
+        """Return a tensor-parallel layout for each machine that can be a rank, and the best pipeline layout."""
         layouts: list[Layout] = []
         for machine in machines:
             if not (self.obstacles.ranks or RankLayout in machine.failed_kinds):
@@ -314,9 +315,9 @@ class LayoutPlanner:
         return max(self.sizes.caches.wanted_context_tokens, self.limit_caches(current).context_tokens)
 
     def _count_tokens_of_largest(self, machines: Sequence[Machine]) -> int:
-        """Return the KV pool that the fewest and largest machines hold, as far as that lengthens the context.
+        """Return the KV cache tokens that the fewest and largest machines hold, as far as that lengthens the context.
 
-        The context of the start is not traded for speed: whoever prefers speed gives a shorter --max-context.
+        At start-up, context length is not traded for speed: a user who prefers speed gives a shorter --max-context.
         """
         caches = self.sizes.caches
         for group in _list_largest_groups(machines):
@@ -326,7 +327,7 @@ class LayoutPlanner:
         return 0
 
     def _rate_context(self, layout: Layout, wanted_tokens: int) -> int:
-        """Return how much of the wanted context a layout holds, in steps that the noise of free memory rarely moves."""
+        """Return how much of the wanted context a layout holds, rounded so that noise in free memory rarely matters."""
         return stage_caches.round_context(self._count_held_tokens(layout), wanted_tokens)
 
     # The machines' memory and disks.
@@ -355,9 +356,7 @@ class LayoutPlanner:
         host_kv_share, guest_kv_share = sizes.kv_shares_by_parts.get(guest_parts, (1 - guest_share, guest_share))
 
         def find_space(usable_bytes: float, margin_bytes: float, share: float, kv_share: float) -> CacheSpace:
-            state_share = max(
-                share, kv_share
-            )  # a slot has sliding windows, or recurrent states with heads of their own
+            state_share = max(share, kv_share)  # a slot has sliding windows, or recurrent states with separate heads
             return CacheSpace(
                 spare_bytes=usable_bytes - share * sizes.weight_bytes,
                 margin_bytes=margin_bytes,
@@ -375,7 +374,7 @@ class LayoutPlanner:
         needed_bytes = self.sizes.needed_bytes
         fitting = shares.find_fitting_parts(needed_bytes, min(self.host_bytes, needed_bytes), guest.usable_bytes)
         smallest = self.sizes.caches.smallest
-        while fitting and not self.needs_guests:  # whole KV heads can be much more than its share of the KV cache
+        while fitting and not self.needs_guests:  # KV heads are not split, which can exceed its share of the KV cache
             spaces = self._list_rank_spaces(guest, fitting[-1])
             if stage_caches.count_held_tokens(spaces, smallest.slots, borrows_margin=True) >= smallest.pool_tokens:
                 break
@@ -386,14 +385,14 @@ class LayoutPlanner:
 
 
 def _sort_stages(machines: Iterable[Machine]) -> tuple[Machine, ...]:
-    """Return the machines in a fixed order, so that each keeps most of its layers when another one comes or goes."""
+    """Return the machines in a fixed order, so that each keeps most of its layers when another guest comes or goes."""
     return tuple(sorted(machines, key=lambda machine: (machine.name, machine.key)))
 
 
 def _list_groups(machines: Sequence[Machine]) -> Iterator[Sequence[Machine]]:
-    """Yield the subsets of the machines, those with the most members first.
+    """Yield the subsets of the machines, the largest subsets first.
 
-    Among more than `MAX_GUESTS`, these are the subsets of the fastest machines, and the groups of the largest ones.
+    With more than `MAX_GUESTS` machines, yield only the subsets of the fastest, and the groups with the most memory.
     """
     fastest = sorted(machines, key=lambda machine: (-machine.prefill_speed, machine.link.round_trip_s))[:MAX_GUESTS]
     for count in range(len(fastest), 0, -1):
@@ -413,9 +412,9 @@ def _describe_disk_shortage(machine: Machine, file_bytes: int) -> str:
 
 
 def _score(layout: Layout) -> float:
-    """Return a layout's gain, with a bonus for the kind that its guests had last.
+    """Return a layout's turn speedup, with a bonus for the kind that its guests had last.
 
-    Ranks have other last bits than one machine, so the noise of a measurement must not change the kind between starts.
+    Tensor parallelism changes the logits' last bits, so measurement noise must not change the kind between starts.
     """
     if isinstance(layout, StageLayout):
         is_usual = any(guest.was_stage for guest in layout.guests)
@@ -426,7 +425,7 @@ def _score(layout: Layout) -> float:
 
 @dataclass(frozen=True, slots=True)
 class _PipelineTimes:
-    """Predicts the passes of pipeline stages that have these `layers`."""
+    """Predicts the pass times of pipeline stages with these `layers`."""
 
     sizes: ModelSizes
     baseline: Baseline
@@ -434,7 +433,7 @@ class _PipelineTimes:
     layers: Sequence[range]
 
     def predict_decode_s(self) -> float:
-        """Return the time of a chat's pass, which goes through one pipeline stage after the other."""
+        """Return the time of a decode pass, which runs through the stages in sequence."""
         ends_products = self.sizes.costs.ends.products
         speeds = [guest.decode_speed for guest in self.guests]
         products = ends_products + sum(self._divide_products(speeds))
@@ -450,7 +449,7 @@ class _PipelineTimes:
         return self.baseline.predict_prefill_s(prompt_tokens) / total_s
 
     def _predict_prefill_s(self, tokens: int, position: int) -> float:
-        """Return the time of one pass: that of its first micro-batch, and the bottleneck's for each other one."""
+        """Return the time of a prefill pass: the first micro-batch's latency, plus the bottleneck for each other."""
         work = self.baseline.work
         count = math.ceil(tokens / micro_batches.choose_size(tokens, len(self.layers), work.overhead_tokens))
         size = tokens / count
@@ -462,7 +461,7 @@ class _PipelineTimes:
         return first_s + (count - 1) * max(*stages_s, relay_s)
 
     def _divide_products(self, guest_speeds: Sequence[float]) -> list[float]:
-        """Return the products of each pipeline stage's layers, divided by its speed."""
+        """Return the multiplications in each pipeline stage's layers, divided by that stage's speed."""
         costs = self.sizes.costs.layers
         return [
             sum(costs[index].products for index in layers) / speed

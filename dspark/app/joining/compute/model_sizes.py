@@ -1,4 +1,4 @@
-"""The sizes of a target from which its layouts are predicted, and the reasons for which it cannot have one of them."""
+"""The target's sizes from which layouts are predicted, and the obstacles that rule a kind of layout out."""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -22,18 +22,18 @@ from dspark_spark.stages.micro_batches import estimate_overhead_tokens
 
 _FP32_BYTES = 4
 _ATTENTION_PRODUCT_COST = 2
-"""The time of one product in attention, over that of a product with a packed weight."""
+"""The cost of a multiplication in attention, relative to a multiplication with a packed weight."""
 
 
 class Obstacles(NamedTuple):
-    """The reason for which each kind of layout is ruled out, or None if it is not."""
+    """Why each kind of layout is ruled out, or None if it is possible."""
 
     ranks: str | None
     stages: str | None
 
     @property
     def of_all(self) -> str | None:
-        """The reason for which no guest can compute, or None if one can."""
+        """Why no guest can compute at all, or None if some layout is possible."""
         if self.ranks is None or self.stages is None:
             return None
         return self.ranks if self.ranks == self.stages else f"{self.ranks}, and {self.stages}"
@@ -78,21 +78,21 @@ def _find_common_obstacle(engine: ModelEngine) -> str | None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelSizes:
-    """What a target takes of the machines' time, memory, disks and links."""
+    """The compute, memory, disk space and bandwidth that a target needs."""
 
     costs: ModelCosts
     work: PassWork
     caches: CacheSizes
     rank_bytes_per_token: int
-    """The bytes that each of two ranks sends for one token of a pass."""
+    """The bytes that each of two ranks sends per token of a pass."""
     stage_bytes_per_token: int
-    """The bytes of one token on its way to a pipeline stage, and again on its way back."""
+    """The bytes per token that go to a pipeline stage, and again back."""
     kv_shares_by_parts: Mapping[int, tuple[float, float]] = field(default_factory=dict)
     """The host's and the guest's fraction of the KV cache as ranks, by the guest's parts. KV heads stay whole."""
 
     @classmethod
     def of(cls, engine: ModelEngine, caches: CacheSizes) -> ModelSizes:
-        """Read the sizes of a target for which `find_obstacles` leaves a layout."""
+        """Read the sizes of a target for which `find_obstacles` allows some layout."""
         assert isinstance(engine, PackedEngine)
         config = engine.source.config
         stored = dict(engine.source.stored())
@@ -131,7 +131,7 @@ class ModelSizes:
 
     @property
     def min_host_bytes(self) -> float:
-        """The memory of the smallest last pipeline stage, which has the embedding, the LM head and one layer."""
+        """The memory of the smallest last pipeline stage, which has the embedding, the LM head and a single layer."""
         return self.costs.ends.weight_bytes + count_layer_bytes(self.costs.layers[-1], self.caches.smallest)
 
     @property
@@ -151,7 +151,7 @@ def _add_file_bytes(costs: ModelCosts, config: DecoderConfig, stored: Mapping[st
 
 
 class _OneOfTwo(NamedTuple):
-    """All that a `Share` needs to know of its ranks in order to divide the heads."""
+    """A stand-in for `Ranks`, with only the fields that a `Share` needs in order to divide the heads."""
 
     rank: int
     size: int = 2
@@ -171,6 +171,6 @@ def _list_kv_shares(config: DecoderConfig, stored: Mapping[str, StoredTensor]) -
 
 
 def _count_attention_products(config: DecoderConfig) -> int:
-    """Return the products of a token with one earlier token's keys and values, in the layers without a window."""
+    """Return the multiplications in attention per pair of tokens, over the layers without a sliding window."""
     layers = [layer for layer in config.kv_layers() if not layer.window]
     return max(1, sum(2 * config.heads * layer.head_dim for layer in layers))

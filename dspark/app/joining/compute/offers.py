@@ -7,7 +7,7 @@ from dspark.startup.memory_use import GIB, count_usable_bytes
 
 
 class OfferedResources(TypedDict):
-    """The fields of a `Machine` that follow from its offer alone."""
+    """The fields of a `MeasuredGuest` that follow from its offer alone."""
 
     usable_bytes: float
     margin_bytes: float

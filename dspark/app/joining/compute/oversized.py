@@ -1,6 +1,6 @@
-"""Finds out at start-up whether the target needs guests, and has the memory planned with the first ones that suffice.
+"""Finds out at start-up whether the target needs guests, and plans memory with the first guests that suffice.
 
-Such a target is split over any link, since there is nothing to fall back to.
+An oversized target is split over any link, since there is nothing to fall back to.
 """
 
 import math
@@ -30,7 +30,7 @@ PATIENCE_S = 120.0
 
 @dataclass(frozen=True, slots=True)
 class FixedSplit:
-    """The first layout of an oversized target, with the measurements from which later ones are chosen."""
+    """The first layout of an oversized target, with the measurements from which later layouts are chosen."""
 
     layout: Layout
     planner: LayoutPlanner
@@ -51,9 +51,9 @@ class FixedSplit:
         else:
             sizes = self.planner.sizes
             layer_bytes = max(count_layer_bytes(layer, sizes.caches.smallest) for layer in sizes.costs.layers)
-            lost_bytes = len(self.layout.guests) * layer_bytes  # no cut lies within a layer
+            lost_bytes = len(self.layout.guests) * layer_bytes  # a layer cannot be split between stages
             pooled_bytes = max(host_bytes + guest_bytes - lost_bytes, sizes.needed_bytes)
-        margin_bytes = min(MARGIN_BYTES, pooled_bytes / 3)  # the plan takes it off again
+        margin_bytes = min(MARGIN_BYTES, pooled_bytes / 3)  # the memory plan subtracts it again
         return Memory(int(pooled_bytes + margin_bytes))
 
 
@@ -86,7 +86,7 @@ def wait_for_guests(
     footprint = engine.footprint()
     needed_bytes = spread.needed_bytes(footprint, request)
     is_forced = joining.compute is not ComputeMode.AUTO
-    # Whoever forces a layout does not want the whole target to push other programs out of memory first.
+    # A user who forces a layout does not want the unsplit target to push other programs into swap first.
     local_bytes = spread.local_capacity_bytes(footprint, memory.free_memory("cpu", total=not is_forced))
     if needed_bytes <= local_bytes:
         return None

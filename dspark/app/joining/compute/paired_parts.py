@@ -1,6 +1,6 @@
-"""The parts of a model on paired machines: it passes the groups that the supervisor forms to the thread that loads.
+"""Passes the rank groups that the supervisor forms to the thread that loads the target.
 
-That is the main thread until there is an engine, and then the engine's. Neither negotiates or decides anything.
+That is the main thread until there is an engine, and then the engine thread. Neither negotiates or decides anything.
 """
 
 import logging
@@ -33,13 +33,13 @@ POLL_INTERVAL_S = 0.2
 
 @dataclass(slots=True)
 class Delivery:
-    """A group on its way to the thread that loads. Without a `layout`, the current group only has to end."""
+    """A group on its way to the loading thread. Without a `layout`, the current group only has to end."""
 
     layout: Layout | None
     group: RankGroup | None
     limits: CacheLimits
     failure: Future[str | None] = field(default_factory=Future)
-    """The reason for which the load has failed, or None once it has succeeded."""
+    """Resolves to the reason why the load has failed, or to None once it has succeeded."""
     replacement: Future[None] | None = None
     """The engine's task that would fetch this delivery, unless a load that is under way does so first."""
     _abandonment: str | None = None
@@ -65,28 +65,31 @@ class Delivery:
 
 
 class PairedParts(PartSource):
-    """The groups of guests. `whole_limits` are those of the caches while the host serves alone, if it can."""
+    """Supplies a `SplitServer` with groups of guests.
+
+    `whole_limits` are the unsplit target's cache limits, if it fits.
+    """
 
     def __init__(self, roster: Roster, whole_limits: CacheLimits | None, load_deadline_s: float) -> None:
         self.can_serve_alone = whole_limits is not None
         self.max_wait_s = load_deadline_s
         self._roster = roster
         self.access: EngineAccess | None = None
-        """The way into the engine that serves now, if one does."""
+        """Access to the running engine, or None while there is no engine."""
         self.shortage: str | None = None
-        """The reason for which no group can be formed, if that is so."""
+        """Why no group can be formed, or None."""
         self.progress = "its machines are being measured"
-        """What a model that is down waits for otherwise."""
+        """What a target that is down waits for, if there is no `shortage`."""
         self.load_count = 0
-        """The number of loads that have begun, including those of the whole target after a loss."""
+        """The number of loads that have begun, including reloads of the unsplit target after a lost guest."""
         self.settled_load_count: int | None = None
-        """The `load_count` at which the supervisor has found that the target stays as it is, or None if it may not."""
+        """The `load_count` at which the supervisor found the layout settled, or None if it may still change."""
         self._whole_limits = whole_limits
         self._delivery: Delivery | None = None
         self._delivered = threading.Condition()
 
     def deliver(self, delivery: Delivery, server: SplitServer, hand_over: HandOverLimits | None) -> None:
-        """Have the target loaded as the delivery says, which also takes over its group."""
+        """Ask the loading thread to load the target in the delivery's layout, and to take over its group."""
         with self._delivered:
             self._delivery = delivery
             delivery.replacement = server.replace_target(hand_over)
@@ -108,7 +111,8 @@ class PairedParts(PartSource):
         except Exception as error:
             is_loading = not delivery.failure.done()
             delivery.report(str(error) or type(error).__name__)
-            if is_loading and group is not None and self.can_serve_alone:  # whatever it was, the whole target is next
+            # after any error, fall back to the unsplit target
+            if is_loading and group is not None and self.can_serve_alone:
                 raise GroupBrokenError(str(error)) from None
             raise
         finally:

@@ -1,4 +1,4 @@
-"""The host's side of the negotiation with one guest, from the first measurement until that guest no longer computes."""
+"""The host's side of the negotiation with a guest, from the first measurement until the guest is dismissed."""
 
 import socket
 import threading
@@ -30,11 +30,11 @@ class Guests:
 
 
 class TaskRefusedError(UserError):
-    """The guest cannot fetch its part. The negotiation goes on."""
+    """The guest cannot download its part. The negotiation stays open."""
 
 
 class Partner:
-    """A guest that may compute a part of the target. Call `connect` and `measure_link` first.
+    """The control session with a guest that may compute a part of the target. Call `connect` and `measure_link` first.
 
     The methods raise UserError or OSError. With `stops_drafting`, the guest does not draft between `connect` and
     `close`: its drafter would disturb the measurements, and the host's cores are free between two passes anyway.
@@ -46,9 +46,9 @@ class Partner:
         self.guest = guest
         self.is_connected = False
         self.fetched_bytes = 0
-        """The part of the latest task that the guest has."""
+        """The bytes of the latest task that the guest has downloaded."""
         self.leaves_at_s: float | None = None
-        """The monotonic time at which a guest that has announced its departure goes at the latest."""
+        """The monotonic deadline by which the guest leaves, once it has announced its departure."""
         self._guests = guests
         self._stops_drafting = stops_drafting
         self._task_number: int | None = None
@@ -83,16 +83,16 @@ class Partner:
             raise control.StoppedError(self._stop_reason)
 
     def call_on_stop(self, listener: Callable[[str], None]) -> None:
-        """Have `listener` called with the reason once the negotiation has ended, in place of any earlier listener."""
+        """Call `listener` with the reason when the negotiation ends. It replaces any earlier listener."""
         self._on_stop = listener
         if self._stop_reason is not None:
             listener(self._stop_reason)
 
     def call_on_leave(self, listener: Callable[[], None] | None) -> None:
-        """Have `listener` called once the guest has announced its departure, in place of any earlier listener.
+        """Call `listener` when the guest announces its departure. It replaces any earlier listener.
 
-        The guest then computes on until `close`, or until `leaves_at_s`. Without a listener nobody wants its caches,
-        so the announcement ends the negotiation.
+        The guest then keeps computing until `close`, or until `leaves_at_s`. Without a listener nobody wants its KV
+        cache, so the announcement ends the negotiation.
         """
         with self._leave_lock:
             self._on_leave = listener
@@ -101,7 +101,7 @@ class Partner:
             self._report_departure(listener)
 
     def connect(self) -> None:
-        """Get the guest's `offer`, and a connection like those that a group will use."""
+        """Receive the guest's `offer`, and accept a TLS connection on the group's port for the link probe."""
         self._channel.compare_releases()
         if self._stops_drafting:
             host = self._guests.host
@@ -126,9 +126,9 @@ class Partner:
             return probes.measure_link(self._probe_connection)
 
     def assign(self, task: Task, *, is_in_group: bool = False) -> None:
-        """Have the guest download a task, without waiting for that.
+        """Ask the guest to download a task, and return at once.
 
-        If it `is_in_group`, it holds cached prefixes meanwhile, so its link still outlasts an outage.
+        With `is_in_group`, the guest holds cached prefixes meanwhile, so its link must still survive an outage.
         """
         self._is_in_group = is_in_group
         if task.number != self._task_number:
@@ -155,7 +155,7 @@ class Partner:
         return False
 
     def start(self, settings: control.RankSettings | control.StageSettings) -> tuple[socket.socket, socket.socket]:
-        """Have the guest start a process on the latest task, and return its connections for work and for heartbeats."""
+        """Ask the guest to start a process on the latest task, and return its work and heartbeat connections."""
         self._set_waiting(True)
         with self._listen(self._port) as listener, ExitStack() as on_failure:
             self._channel.send(control.Start(settings))
@@ -167,7 +167,7 @@ class Partner:
         return work, heartbeats
 
     def _set_waiting(self, is_waiting: bool) -> None:
-        """Let the link outlast an outage only while the guest has a process, and no answer of it is urgent."""
+        """Let the link survive an outage only while the guest has a process, and the host awaits no reply from it."""
         self._guests.host.set_computing(self.guest.key, self._has_started and not is_waiting)
 
     def _listen(self, port: int | None = None) -> closing[tls.Listener]:

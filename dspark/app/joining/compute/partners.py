@@ -1,4 +1,4 @@
-"""The guests with which a server is negotiating: it measures them, has them download, and makes a group of some."""
+"""Runs the host's negotiations with all guests: measures them, assigns their downloads, and forms the group."""
 
 import logging
 import secrets
@@ -32,11 +32,11 @@ logger = logging.getLogger(__name__)
 STOPPED = "the server has stopped"
 
 type HostProbe = Callable[[Partner], tuple[LinkSpeed, MachineSpeed]]
-"""A function that measures the link to a guest that has connected, and returns its speed with this machine's."""
+"""A function that returns the speed of the link to a connected guest, and the speed of the host."""
 
 
 class PartnerFailedError(UserError):
-    """The guest with this `key` has failed. The text fits a sentence that says why it does not compute."""
+    """The guest with this `key` has failed. The message completes "it does not compute, because"."""
 
     def __init__(self, key: bytes, reason: str) -> None:
         super().__init__(reason)
@@ -44,9 +44,9 @@ class PartnerFailedError(UserError):
 
 
 class Partners:
-    """The open negotiations for `engine`'s target, of whose outcomes it tells `decisions`.
+    """The open negotiations for `engine`'s target. It reports their outcomes to `decisions`.
 
-    One thread at a time may use it, except for `stop`.
+    It is not thread-safe, except for `stop`.
     """
 
     def __init__(self, guests: Guests, engine: ModelEngine, decisions: Decisions, *, stops_drafting: bool) -> None:
@@ -58,12 +58,12 @@ class Partners:
         self._partners: dict[bytes, Partner] = {}
         self._fetched_layout: Layout | None = None
         self._tasks: dict[Machine, Task] = {}
-        """The download of each guest of that layout."""
+        """The download task of each guest of `_fetched_layout`."""
         self._serving_weights = ExitStack()
         self._is_serving_weights = False
 
     def stop(self, reason: str = STOPPED) -> None:
-        """End all negotiations, and wake the thread that waits for one. Any thread may call this."""
+        """End all negotiations, and wake any thread that waits for a guest. Any thread may call this."""
         for partner in list(self._partners.values()):
             partner.stop(reason)
 
@@ -79,7 +79,7 @@ class Partners:
         return {guest.key: Offer(guest.name, guest.address or "") for guest in paired if COMPUTE in guest.services}
 
     def watch(self) -> None:
-        """Report each guest that is about to leave, or whose negotiation has ended."""
+        """Tell `decisions` about each guest that is about to leave, or has ended its negotiation."""
         now_s = time.monotonic()
         for key in list(self._decisions.machines):
             partner = self._partners[key]
@@ -96,7 +96,7 @@ class Partners:
         return [one.leaves_at_s for one in self._partners.values() if one.leaves_at_s is not None]
 
     def find_departing_guest(self, layout: Layout) -> Machine | None:
-        """Return a guest of the layout that has announced its departure, if one has."""
+        """Return a guest of the layout that has announced its departure, or None."""
         return next((one for one in layout.guests if self._partners[one.key].leaves_at_s is not None), None)
 
     def dismiss(self, dismissal: Dismiss) -> None:
@@ -105,7 +105,7 @@ class Partners:
         if partner:
             partner.close(dismissal.reason)
         paired = next((guest for guest in self._guests.host.guests if guest.key == dismissal.key), None)
-        if paired and COMPUTE in paired.denied_services:  # its stream has then ended as if its link had
+        if paired and COMPUTE in paired.denied_services:  # its stream has then ended as if the link were lost
             remedy = f"`dspark pairings --allow-compute {paired.name}` grants it again"
             dismissal = replace(dismissal, reason=f"its permission was withdrawn: {remedy}")
         if guest := partner.guest if partner else paired:
@@ -114,7 +114,7 @@ class Partners:
     # Measuring.
 
     def measure(self, key: bytes, measure_here: HostProbe) -> None:
-        """Take the step `Measure`."""
+        """Execute a `MeasureStep`."""
         partner = None
         try:
             guest = next(guest for guest in self._guests.host.guests if guest.key == key)
@@ -152,7 +152,7 @@ class Partners:
             self.roster.report(partner.guest, **changes)
 
     def report_computing(self, layout: Layout, remark: str, **figures: Any) -> None:
-        """Say what each guest of the layout computes. `remark` follows that in the same sentence."""
+        """Set each guest's status to the part that it computes. `remark` continues that sentence."""
         for index, machine in enumerate(layout.guests):
             if isinstance(layout, RankLayout):
                 share = layout.guest_parts / control.SHARE_PARTS
@@ -166,11 +166,11 @@ class Partners:
             self.report(machine, state="computing", note=note, share=share, layers=layers, **figures)
 
     def report_waiting(self, machine: Machine, remark: str) -> None:
-        """Say that a guest stays, although it computes nothing for now. `remark` follows its name."""
+        """Set a guest's status to standby. `remark` follows its name in the status note."""
         self.report(machine, state="standby", note=f"{machine.name} {remark}", **dict.fromkeys(FIGURES_OF_A_SPLIT))
 
     def remember(self, layout: Layout) -> None:
-        """Store what the guests do in a layout that has proved itself, so that later starts choose the same."""
+        """Store each guest's role in an accepted layout, so that later starts choose the same layout."""
         for machine in layout.guests:
             if isinstance(layout, RankLayout):
                 self._recall(machine.key).write_share(layout.guest_parts)
@@ -180,7 +180,7 @@ class Partners:
     # Forming a group.
 
     def fetch(self, layout: Layout) -> str | None:
-        """Take the step `Fetch` without waiting. Return a sentence on a download that is still under way, if one is."""
+        """Advance a `FetchStep` without waiting. Return a note on an unfinished download, or None."""
         try:
             if layout is not self._fetched_layout:
                 self._assign_downloads(layout)
@@ -209,7 +209,7 @@ class Partners:
         files = self._layer_files
         all_layers = [None] if isinstance(layout, RankLayout) else layout.layers[:-1]
         self._tasks = {guest: files.build_task(layers) for guest, layers in zip(layout.guests, all_layers, strict=True)}
-        if not self._is_serving_weights:  # it still is after an abandoned layout, whose downloads may go on
+        if not self._is_serving_weights:  # it may still be serving the downloads of an abandoned layout
             self._serving_weights.enter_context(self._guests.publisher.serve_weights(files.sources))
             self._is_serving_weights = True
         for machine, task in self._tasks.items():
@@ -287,11 +287,12 @@ class Partners:
     def _tie_to_group(partner: Partner, group: RankGroup, rank: int) -> None:
         # While the group loads, its heartbeats would take minutes to notice that the negotiation has ended.
         partner.call_on_stop(lambda reason: group.heartbeats.end(reason, rank))
-        partner.call_on_leave(lambda: None)  # with a listener it computes on, and `watch` sees its announcement
+        # with a listener the guest keeps computing, and `watch` sees its announcement
+        partner.call_on_leave(lambda: None)
 
 
 def describe(error: Exception) -> str:
-    """Return the text of an error, after logging the traceback of one that nobody has foreseen."""
+    """Return an error's message, and log the traceback if the error is unexpected."""
     if not isinstance(error, UserError | GroupBrokenError | OSError):
         logger.error("computing with the paired machines has failed", exc_info=error)
     return str(error)

@@ -1,4 +1,4 @@
-"""Records how long a target's passes take, so that those of a split target can be compared with those of the whole."""
+"""Records the times of a target's forward passes, so that the split and the unsplit target can be compared."""
 
 import time
 from collections import deque
@@ -8,25 +8,25 @@ from typing import NamedTuple
 from dspark_spark.engine.batch import Batch
 
 MIN_CHAT_STEPS = 64
-"""The number of steps from which a log says something about chats. Fewer would mostly show the noise of one moment."""
+"""The number of decode steps that a chat speedup needs. Fewer would mostly show momentary noise."""
 MIN_PROMPT_TOKENS = 256
-"""The size from which a pass stands for a long prompt. Pipeline stages gain less on shorter ones."""
+"""The size from which a prefill pass counts as a long prompt. Pipeline stages speed shorter prompts up less."""
 _KEPT_DECODE_PASSES = 1024
 _KEPT_PREFILL_PASSES = 32
 
 
 class TimedPass(NamedTuple):
-    """A pass over `tokens` of one request, of which the first is at `position`."""
+    """A forward pass over `tokens` of a single request, starting at `position`."""
 
     tokens: int
     position: int
     pass_s: float
     whole_s: float | None = None
-    """The time that all layers would have taken at the speed of the host's own, if those are a pipeline stage."""
+    """With pipeline stages, the time that all layers would have taken at the speed of the host's stage."""
 
 
 class ChatStep(NamedTuple):
-    """A decode pass of a request that ran alone, with what has happened since that request's previous pass."""
+    """A decode pass of a request that ran alone, with the time and the tokens since its previous pass."""
 
     timed: TimedPass
     unsplit_s: float
@@ -41,10 +41,10 @@ class _PreviousPass(NamedTuple):
 
 
 class PassLog:
-    """The latest passes of one target. The engine's thread records them, and any thread may copy the deques.
+    """A target's latest passes. The engine thread records them, and any thread may copy the deques.
 
-    Passes of several requests are left out, because layouts are judged by what one user waits for.
-    `extrapolate_s` returns the `whole_s` of the latest pass.
+    Passes with several requests are left out, because layouts are compared by single-request latency. `extrapolate_s`
+    returns the `whole_s` of the latest pass.
     """
 
     def __init__(

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 _NOMINAL_SPEED = probes.MachineSpeed(weights_per_s=1e10, products_per_s=1e11)
 _TAP_BYTES = 4
-"""The memory of one value of a token's taps: two bytes while its request runs, and two in the prefix cache."""
+"""The bytes per value of a token's taps: two while its request runs, and two in the prefix cache."""
 
 
 def make_planner(
@@ -26,12 +26,12 @@ def make_planner(
 ) -> LayoutPlanner:
     """Return the planner of a server's target. `start` is given if the target does not fit this machine.
 
-    Otherwise the caller replaces the planner's baseline by one from real passes.
+    Otherwise the caller replaces the planner's baseline with a fit to real passes.
     """
     model = verifier.model
     caches = model.cache_sizes
     if start is None:
-        # The planned context must fit every layout, and the cut follows the machines' speeds as far as that allows.
+        # The planned context must fit every layout. Within that limit, layers are divided by the machines' speeds.
         one_context = CacheShape(model.planned.slots, model.planned.context_tokens, model.planned.context_tokens)
         caches = replace(caches, smallest=one_context, preferred=one_context)
     else:
@@ -73,7 +73,8 @@ def _count_drafter_bytes(verifier: Verifier) -> tuple[float, int]:
         footprint = spec.footprint(process_setup.draft_engine_options(model.requested))
         weight_bytes = footprint.weight_bytes
         position_bytes += int(footprint.position_bytes)
-    return weight_bytes, 0 if spec.draft_window else position_bytes  # a window keeps both within the safety margin
+    # a draft window keeps both within the safety margin
+    return weight_bytes, 0 if spec.draft_window else position_bytes
 
 
 def _count_planned_bytes(sizes: ModelSizes) -> float:

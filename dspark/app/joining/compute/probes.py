@@ -24,7 +24,7 @@ PREFILL_TOKENS = 64
 EXPECTED_DURATION_S = 5.0
 """The time for which a probe may repeat its work, however small the model is. The watchdog allows ten times as much."""
 MAX_LINK_PROBE_S = 20.0
-"""The time after which a link is given up. Requests wait meanwhile, and a socket's timeout bounds only a standstill."""
+"""The timeout of the link probe. Requests wait meanwhile, and a socket's timeout catches only a total stall."""
 
 _REQUEST = struct.Struct("<II")
 """The number of bytes that follow, and the number to send back. A request for no bytes ends the measurement."""
@@ -54,25 +54,25 @@ class LinkSpeed:
 
 
 class MachineSpeed(NamedTuple):
-    """How fast a machine decodes, which its memory limits, and how fast it reads prompts, which its arithmetic does."""
+    """A machine's decode speed, which is bound by memory bandwidth, and its prefill speed, which is bound by compute."""
 
     weights_per_s: float
-    """The weights that it multiplies with the rows of a decode pass."""
+    """Decode: the weights per second that it multiplies with the rows of a decode pass."""
     products_per_s: float
-    """The products of one weight and one token of a prompt."""
+    """Prefill: the multiplications of a weight with a token per second."""
 
 
 @dataclass(frozen=True, slots=True)
 class PassTimes:
-    """The duration of a decode pass, and that of a prefill of `PREFILL_TOKENS`."""
+    """The durations of a decode pass and of a prefill of `PREFILL_TOKENS`."""
 
     decode_s: float
     prefill_s: float
     reference_s: float = 1.0
-    """The duration of a fixed product between those passes, which shows how fast this machine was just then."""
+    """The duration of a fixed matrix product between the passes, which shows the machine's speed at that moment."""
 
     def at_speed_of(self, later: PassTimes) -> PassTimes:
-        """Return what these passes would have taken at the moment of `later`. Heat and other programs change that."""
+        """Rescale these times to the machine's speed at `later`, which heat and other programs change."""
         slowdown = later.reference_s / self.reference_s
         return PassTimes(slowdown * self.decode_s, slowdown * self.prefill_s, later.reference_s)
 
@@ -143,14 +143,14 @@ def _receive(connection: socket.socket, size: int, deadline_s: float = math.inf)
 
 
 def measure_speed(threads: int) -> MachineSpeed:
-    """Measure this machine. Only the fastest of many short products count, since other work can only slow them."""
+    """Measure this machine. Only the fastest of many short matrix products count, since noise only slows them."""
     durations_s = _time_calls(_prepare_reference_product(threads), max_calls=4000, budget_s=1.0)
     weights_per_s = _MATRIX_WIDTH**2 / statistics.quantiles(durations_s, n=20, method="inclusive")[0]
     return MachineSpeed(weights_per_s, measure_products_per_s(threads))
 
 
 def _prepare_reference_product(threads: int) -> Callable[[], object]:
-    """Return a function that multiplies a few rows with the next of some equal matrices."""
+    """Return a function that multiplies a few rows with a weight matrix, cycling through `_MATRIX_COUNT` copies."""
     values = np.sin(np.arange(VERIFIED_TOKENS * _MATRIX_WIDTH, dtype=np.float32)).reshape(VERIFIED_TOKENS, -1)
     names = [str(number) for number in range(_MATRIX_COUNT)]
     panels = Panels(dict.fromkeys(names, make_probe_weights(_MATRIX_WIDTH, _MATRIX_WIDTH)))
@@ -159,7 +159,7 @@ def _prepare_reference_product(threads: int) -> Callable[[], object]:
 
 
 def time_passes(target: Target, decode_tokens: int, threads: int) -> PassTimes:
-    """Time some passes in a KV cache of their own. Only the thread that owns `target` may call this."""
+    """Time prefill and decode passes in a scratch KV cache. Only the thread that owns `target` may call this."""
     multiply = _prepare_reference_product(threads)
     run_pass = _prepare_passes(target)
     prefill_s = _time_calls(lambda: run_pass(PREFILL_TOKENS, is_decode=False), max_calls=3, budget_s=0.5)
@@ -171,12 +171,12 @@ def time_passes(target: Target, decode_tokens: int, threads: int) -> PassTimes:
         reference_s.append(statistics.mean(_time_calls(multiply, max_calls=100, budget_s=decode_s[-1] / 4)))
 
     _time_calls(sample_decode_pass, max_calls=32, budget_s=3.0)
-    # The fastest pass would flatter a split, because it is the rare one in which neither machine is held up.
+    # The minimum would flatter a split, because it is the rare pass in which neither machine is held up.
     return PassTimes(statistics.median_low(decode_s), min(prefill_s), statistics.median(reference_s))
 
 
 def time_decode_passes(target: Target, token_counts: Sequence[int]) -> list[tuple[int, float]]:
-    """Time decode passes of these sizes in turn, as `time_passes` does, and return each one's size and seconds."""
+    """Time decode passes of these sizes in turn, as `time_passes` does, and return (tokens, seconds) pairs."""
     run_pass = _prepare_passes(target)
     samples: list[tuple[int, float]] = []
 
@@ -195,7 +195,7 @@ class _PassRunner(Protocol):
 def _prepare_passes(target: Target) -> _PassRunner:
     max_tokens = min(PREFILL_TOKENS, target.description.max_context)
     cache = target.new_cache(1, max_tokens)
-    # Different tokens choose different experts, as those of a real text do.
+    # Random tokens are routed to different experts, as in a real text.
     all_tokens = np.random.default_rng(0).integers(target.description.vocab_size, size=max_tokens).tolist()
 
     def run_pass(token_count: int, *, is_decode: bool) -> float:
@@ -208,9 +208,9 @@ def _prepare_passes(target: Target) -> _PassRunner:
 
 
 def measure_imbalance(target: GroupTarget, decode_tokens: int) -> float | None:
-    """Return the guest's computing time in decode passes over the host's.
+    """Return the guest's compute time in decode passes, divided by the host's.
 
-    The result is None for passes so short that they mostly show the time in Python, which no share changes.
+    The result is None for passes so short that they mostly show Python overhead, which no share changes.
     """
     cache = target.new_cache(1, decode_tokens)
     segments = [Segment(0, 0, list(range(decode_tokens)))]
@@ -223,9 +223,9 @@ def measure_imbalance(target: GroupTarget, decode_tokens: int) -> float | None:
 
 
 def measure_stage_speeds(target: PipelineTarget) -> list[float] | None:
-    """Return each other pipeline stage's speed in prefill over the host's, while all of them work.
+    """Return each guest stage's prefill speed relative to the host, while all stages work.
 
-    The result is None for passes so short that they mostly show the time in Python.
+    The result is None for passes so short that they mostly show Python overhead.
     """
     run_pass = _prepare_passes(target)
     layer_times_s = []

@@ -1,7 +1,7 @@
 """The process in which a guest computes its part of the target, as a tensor-parallel rank or as a pipeline stage.
 
-It reads its `Job` from standard input, and exits when that pipe closes. Its last line of output says why it has ended.
-Once it is in the group, it exits as soon as that ends, with the status of a GroupBrokenError.
+It reads its `RankJob` from standard input, and exits when that pipe closes. Its last line of output says why it has
+ended. Once it is in the group, it exits as soon as that ends, with the status of a GroupBrokenError.
 """
 
 import os
@@ -27,7 +27,7 @@ from dspark.startup.memory_use import GIB
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """The path of the target, this machine's resources, and the way to rank 0."""
+    """The target's path, this machine's resources, and how to connect to rank 0."""
 
     target: str
     threads: int
@@ -37,7 +37,7 @@ class Job:
 
 
 def main() -> None:
-    # systemd sends SIGTERM to all processes of a unit, but this one must last until the host has taken its caches.
+    # systemd sends SIGTERM to all processes of a unit, but this process must last until the host has taken its caches.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     job = msgspec.json.decode(sys.stdin.buffer.readline(), type=Job)
     threading.Thread(target=_exit_with_parent, daemon=True).start()
@@ -58,7 +58,7 @@ def _follow_host(job: Job) -> None:
         dtype=settings.dtype,
         quantization=settings.quantization,
         kv_cache_dtype=settings.kv_cache_dtype,
-        allow_zero_weights=True,  # a stage has only its own layers, and the host has checked what it sends
+        allow_zero_weights=True,  # a stage has only its layers, and the host has checked what it sends
     )
     process_setup.prepare(options)
     engine = model_setup.open_engine(options)

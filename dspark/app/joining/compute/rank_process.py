@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 
 class RankProcesses:
-    """The process of the latest group, and that of the previous one, which computes until the host changes over."""
+    """The latest group's process, and the previous group's, which computes until the host switches over."""
 
     def __init__(self) -> None:
         self._processes: list[_RankProcess] = []
@@ -43,7 +43,7 @@ class RankProcesses:
         self._processes.append(_RankProcess(job))
 
     def check(self) -> None:
-        """Raise UserError if a process has ended otherwise than with its group."""
+        """Raise UserError if a process has exited for another reason than the end of its group."""
         for process in self._processes:
             process.check()
 

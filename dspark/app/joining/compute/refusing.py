@@ -1,4 +1,4 @@
-"""Answers the offers to compute on a server that will take no guest, so that both machines can say why."""
+"""Refuses offers to compute on a server that cannot split its target, so that both machines can say why."""
 
 import threading
 from collections.abc import Iterator

@@ -15,19 +15,19 @@ logger = logging.getLogger(__name__)
 
 
 class Roster:
-    """The statuses of the guests, which it publishes in `facts`. Only one thread may change them."""
+    """The guests' statuses, published in `facts` for /ready and /version. Only a single thread may change them."""
 
     def __init__(self, facts: dict[str, object]) -> None:
         self._facts = facts
         self._statuses: dict[bytes, ComputeStatus] = {}
 
     def publish_in(self, facts: dict[str, object]) -> None:
-        """Publish the statuses in other facts from now on."""
+        """Publish the statuses in `facts` from now on."""
         self._facts = facts
         self._publish()
 
     def forget_absent(self, paired: Sequence[GuestState]) -> None:
-        """Drop the statuses of the guests that are no longer paired, and of those that have left their standby."""
+        """Drop the statuses of guests that are no longer paired, or that have disconnected while on standby."""
         is_offering = {guest.key: COMPUTE in guest.services for guest in paired}
         for key, status in list(self._statuses.items()):
             if key not in is_offering or (status.state == "standby" and not is_offering[key]):
@@ -50,6 +50,6 @@ class Roster:
         logger.log(level, "%s", note, extra=logs.event(f"compute_{dismissal.state}", guest=guest.name))
 
     def _publish(self) -> None:
-        # Those that compute come first, for scripts that read only one entry.
+        # Computing guests come first, for scripts that read only the first entry.
         statuses = sorted(self._statuses.values(), key=lambda status: status.state != "computing")
         self._facts[FACTS_KEY] = [asdict(status) for status in statuses]

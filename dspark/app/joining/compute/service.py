@@ -1,4 +1,4 @@
-"""The guest's `compute` service: it lets the host measure this machine, downloads its part, and has that computed."""
+"""The guest's `compute` service: it answers the host's probes, downloads weights, and starts the rank process."""
 
 import math
 import socket
@@ -32,11 +32,11 @@ from dspark_proto.transports.tls_identity import TlsIdentity
 
 PROGRESS_INTERVAL_S = 0.5
 _MAX_NEGOTIATIONS = 2
-"""The number of streams that a host may have open: the current one, and one that is still being cleaned up."""
+"""The number of streams that a host may have open: the current stream, and another that is being cleaned up."""
 
 
 class ComputeService:
-    """Answers the host's negotiations, one at a time. `get_host` returns the current link.
+    """Answers the host's negotiations, in sequence. `get_host` returns the current link.
 
     It offers at most `memory_gib` of the free memory. Raises UserError if this machine cannot be a rank.
     """
@@ -65,12 +65,12 @@ class ComputeService:
 
     @property
     def is_computing(self) -> bool:
-        """Whether a process holds a part of the model. `is_rank_running` also stays true between two of them."""
+        """Whether a process holds a part of the model. `is_rank_running` also stays true between two processes."""
         return self._processes.is_computing
 
     @property
     def is_negotiating(self) -> bool:
-        """Whether the host measures this machine, has it download a part, or has it compute."""
+        """Whether a negotiation is open, to measure, download or compute."""
         return any(thread.is_alive() for thread in self._negotiations)
 
     def connect(self, request: Open) -> socket.socket:
@@ -88,13 +88,13 @@ class ComputeService:
         return link_end
 
     def announce_departure(self) -> None:
-        """Ask the host to take over the caches, and then to end the negotiation. A later one is accepted again."""
+        """Ask the host to take over the caches, and then to end the negotiation. New negotiations are accepted."""
         self._departing_channels = list(self._negotiations.values())
         for channel in self._departing_channels:
             channel.notify(control.Leaving(HAND_OVER_S))
 
     def leave(self) -> Iterator[float]:
-        """Announce this machine's departure, and compute on until the host has taken over the caches.
+        """Announce this machine's departure, and keep computing until the host has taken over the caches.
 
         It yields the seconds that are left of `HAND_OVER_S` several times a second, and ends at once if no process
         computes. The last value is 0 if the time has run out. Call `close` afterwards.
@@ -139,7 +139,7 @@ class ComputeService:
         system.trim_heap()
         while (host := self._get_host()) is None:  # the main thread may not have heard of the link yet
             channel.check(POLL_INTERVAL_S)
-        # The host names only a port, so it cannot make this machine dial a third one.
+        # The host names only a port, so it cannot make this machine connect to a third machine.
         dialer = tls.Dialer(host.address.host, invite.port, identity, invite.certificate)
         with dialer.connect() as connection:
             connection.settimeout(control.ANSWER_TIMEOUT_S)  # the host measures between two of its steps
@@ -191,7 +191,7 @@ class _LockedTask:
 
 
 class _Downloads:
-    """The folders that one negotiation has locked: that of its latest task, and that of its latest process."""
+    """Downloads a negotiation's tasks. It locks the folders of the latest task and of the latest process."""
 
     def __init__(self, cache: TaskCache, open_stream: OpenStream) -> None:
         self._cache = cache
@@ -212,7 +212,7 @@ class _Downloads:
             raise UserError("the server has named no model")
         if self._latest is not None and self._latest is not self._in_use:
             self._latest.lock.close()
-        if self._in_use is not None and self._in_use.task == task:  # a second lock would get a folder of its own
+        if self._in_use is not None and self._in_use.task == task:  # a second lock would get a separate folder
             self._latest = self._in_use
             channel.send(control.Fetched(task.number))
             return
@@ -223,7 +223,7 @@ class _Downloads:
             lock = ExitStack()
             folder = lock.enter_context(self._cache.lock_folder(task, evicts=False))
             self._latest = _LockedTask(task, folder, lock)
-            mark_part(folder, task.target)  # before the download, since a lost link must not cost its beginning
+            mark_part(folder, task.target)  # before the download, so that a partial download survives a lost link
             self._latest.is_complete = self._download(task, folder, channel)
         except control.StoppedError:
             raise

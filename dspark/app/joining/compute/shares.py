@@ -1,7 +1,7 @@
 """Chooses the share of the target that a guest gets as the second of two tensor-parallel ranks.
 
 The shares decide the order of sums, and so the last bits of the logits. They are remembered, so that the noise of a
-measurement cannot change a greedy text from one start to the next.
+measurement cannot change a greedy text between starts.
 
 The server remembers the share for each machine and model, in `shares/` beside its pairings. It keeps that share while
 it fits and the machines' speeds stay about the same.
@@ -20,9 +20,9 @@ from dspark.process import shared_files
 from dspark.startup.memory_use import GIB
 
 _MAX_DRIFT_PARTS = 1.5
-"""How far a new measurement may lie from the remembered share before it replaces that."""
+"""How far a new measurement may differ from the remembered share before it replaces that share."""
 _NEARLY_EQUAL_PARTS = 0.75
-"""The same for equal shares. Speeds within a fifth may differ only by noise, and whole KV heads divide evenly."""
+"""The tolerance for equal shares. Speeds within a fifth may differ only by noise, and KV heads divide evenly."""
 
 
 def find_fitting_parts(model_bytes: float, host_bytes: float, guest_bytes: float) -> range:
@@ -53,9 +53,9 @@ def _balance_parts(guest_speed: float) -> float:
 
 
 class RememberedPart:
-    """The share that one guest last had of one model as a rank, and whether it has been a pipeline stage since.
+    """A guest's last share of a model as a rank, and whether it has been a pipeline stage since.
 
-    It lies beside the pairings, and losing it is harmless.
+    It is stored beside the pairings, and losing it is harmless.
     """
 
     def __init__(self, guest_key: bytes, model_name: str) -> None:
@@ -82,5 +82,5 @@ class RememberedPart:
 
     def _write(self, file: Path, content: bytes) -> None:
         with suppress(OSError):
-            file.parent.mkdir(exist_ok=True)  # not its parent, since an empty one would revoke all pairings
+            file.parent.mkdir(exist_ok=True)  # not its parent, since an empty pairing folder would revoke all pairings
             shared_files.put_bytes(file, content)

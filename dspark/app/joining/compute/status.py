@@ -5,12 +5,12 @@ from typing import Literal
 
 FACTS_KEY = "compute"
 FIGURES_OF_A_SPLIT = ("share", "layers", "decode_gain", "prefill_gain", "chat_gain", "turn_gain", "exchange_seconds")
-"""The fields of a status that hold only for one layout."""
+"""The status fields that apply only to the current layout."""
 
 
 @dataclass(frozen=True, slots=True)
 class ComputeStatus:
-    """The state of one guest. A figure is None until it is known."""
+    """The state of a guest. A figure is None until it is known."""
 
     name: str
     state: Literal["measuring", "fetching", "loading", "computing", "standby", "declined", "lost"]
@@ -19,17 +19,17 @@ class ComputeStatus:
     share: float | None = None
     """The guest's fraction of the target."""
     speed: float | None = None
-    """The guest's speed over the host's."""
+    """The guest's decode speed relative to the host."""
     round_trip_ms: float | None = None
     mbit_per_s: float | None = None
     decode_gain: float | None = None
-    """The speed of a decode pass on all machines, over that on the host alone. Answers gain less."""
+    """The speedup of a decode pass over the host alone. Whole answers speed up less."""
     prefill_gain: float | None = None
-    """The estimated gain of the latest prefill passes."""
+    """The estimated speedup of the latest prefill passes."""
     chat_gain: float | None = None
-    """The estimated gain of the latest answers after their first token, with drafting and all other unsplit work."""
+    """The estimated speedup of the latest answers after their first token, with drafting and all other unsplit work."""
     turn_gain: float | None = None
-    """The estimated gain of a turn that reads a long prompt and writes an answer, by which the layout was chosen."""
+    """The estimated speedup of a turn (a long prompt plus its answer), by which the layout was chosen."""
     layers: tuple[int, int] | None = None
     """The first and the last layer of a guest that is a pipeline stage."""
     exchange_seconds: list[float] | None = None

@@ -1,4 +1,4 @@
-"""The steps that `Decisions` asks for. Each one's docstring names the methods by which its outcome is reported."""
+"""The steps that `LayoutPolicy.decide` returns. Each docstring names the methods that take the step's outcome."""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -28,12 +28,12 @@ class Dismiss:
     state: Literal["standby", "declined", "lost"]
     reason: str
     is_news: bool = True
-    """Whether the user should hear of it. A departure is their own doing, and a second refusal only repeats one."""
+    """Whether to warn the user. An announced departure and a repeated refusal are not news."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fetch:
-    """Have the guests download their parts, while any current layout computes. It is asked for again and again.
+    """Have the guests download their parts, while any current layout computes. This step repeats until they finish.
 
     Report `on_fetched` once all have them, or else `on_refused`, `on_failed` or `on_host_failed`.
     """
@@ -45,7 +45,7 @@ class Fetch:
 class Load:
     """Hand the cached prefixes over, end the current group, and load the target in `layout`.
 
-    Without a layout, the host loads a target that fits it whole, and leaves any other one down. Report `on_loaded` or
+    Without a layout, the host loads the target unsplit if it fits, and otherwise leaves it down. Report `on_loaded` or
     `on_load_failed`. If the current target is still there, report `on_failed`, `on_leaving` or `on_host_failed`.
     """
 
@@ -54,7 +54,7 @@ class Load:
 
 @dataclass(frozen=True, slots=True)
 class MeasureRealSpeeds:
-    """Find the guests' speeds over the host's in real passes. Report `on_real_speeds` or `on_lost`."""
+    """Find the guests' speeds relative to the host in real passes. Report `on_real_speeds` or `on_lost`."""
 
     layout: Layout
 

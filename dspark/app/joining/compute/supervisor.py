@@ -1,15 +1,15 @@
-"""The thread that splits a server's target with its guests: it takes the steps that `decisions` asks for.
+"""The thread that splits a server's target with its guests: it executes the steps that `decisions` returns.
 
 Invariants:
 
 - A guest that cannot connect to the group's port never pauses the server.
 - The server answers while guests download. Requests wait only while something is timed and while a target loads.
-- The host of a target that does not fit it never packs more than its own part.
-- Whatever ends a group, running requests continue from their committed tokens: on the whole target if that fits the
+- The host of a target that does not fit it never packs more than its part.
+- Whatever ends a group, running requests continue from their committed tokens: on the unsplit target if that fits the
   host, and otherwise on the next group.
 - A request that the current target's KV pool cannot hold waits until the layout has settled.
-- No download and no new group begins while a guest of the current one is silent, since that would cost its caches.
-- Requests do not wait for the load of a layout whose guest has announced its departure, or is known to be frozen.
+- No download and no new group begins while a guest of the current group is silent, since that would cost its caches.
+- Requests do not wait for the load of a layout with a guest that has announced its departure, or is known to be frozen.
 - A server that drains changes nothing more, so its group lasts even if the guests were told to stop too.
 """
 
@@ -48,11 +48,11 @@ logger = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 0.2
 _FAREWELL_S = 2.0
-"""The part of a departing guest's time that a hand-over leaves unused."""
+"""The part of a departing guest's remaining time that a hand-over leaves unused, as a safety margin."""
 
 
 class Supervisor:
-    """Serves `verifier`'s target with the guests. With `is_forced`, it splits the target even at a loss.
+    """Serves `verifier`'s target with the guests. With `is_forced`, it splits the target even if that is slower.
 
     `start` has what was found at start-up about a target that does not fit this machine.
     """
@@ -101,9 +101,9 @@ class Supervisor:
         self._partners.close()
 
     def _take_step(self) -> bool:
-        """Take the next step, and return whether there is nothing more to do for the moment."""
+        """Execute the next step, and return whether there is nothing more to do for the moment."""
         partners = self._partners
-        load_count = self._parts.load_count  # read first, so that no loss that has led to a load is overlooked below
+        load_count = self._parts.load_count  # read first, so that a loss that has caused a load is not overlooked below
         self._note_loss()
         partners.watch()
         self._end_abandoned_group()
@@ -146,7 +146,7 @@ class Supervisor:
         return any(group.heartbeats.is_silent(rank) for rank in range(1, group.size))
 
     def _run_trial(self, step: steps.MeasureRealSpeeds | steps.TimePasses) -> None:
-        """Time the group. After a loss the result is void, since the whole target may have been timed."""
+        """Time the group. After a lost guest the result is discarded, since the fallback may have been timed."""
         try:
             if isinstance(step, steps.MeasureRealSpeeds):
                 speeds = self._trials.measure_real_speeds(step.layout)
@@ -169,7 +169,7 @@ class Supervisor:
 
     @cached_property
     def _trials(self) -> Trials:
-        """The timings of a target that fits this machine, whose engine lasts as long as the server."""
+        """The trials of a target that fits the host. Its engine lasts as long as the server."""
         assert self._parts.access is not None
         return Trials(self._parts.access, self._verifier.model, self._planner.sizes.work)
 
@@ -179,14 +179,14 @@ class Supervisor:
     def _measure_here(self, partner: Partner) -> tuple[LinkSpeed, MachineSpeed]:
         if self._start is not None:
             return partner.measure_link(), self._start.host_speed
-        # While no figure depends on this machine's speed, it is measured anew, since its load may have changed.
+        # The host is measured again unless other guests' speeds are relative to it, since its load may have changed.
         return self._trials.measure_here(partner, is_first=not self._decisions.machines)
 
     # Changing the layout.
 
     def _load(self, layout: Layout | None) -> None:
-        """Take the step `Load`."""
-        if layout is not None:  # a target that works is not given up for weights that can no longer be loaded
+        """Execute a `LoadStep`."""
+        if layout is not None:  # keep a working target if its weights can no longer be loaded
             kept_files.check(self._verifier.model.pair.engine.source.path)
         limits = self._planner.limit_caches(layout)
         hand_over = self._limit_hand_over(layout)
@@ -220,7 +220,7 @@ class Supervisor:
             self._report_ended(layout)
 
     def _cut_short_if_futile(self, delivery: Delivery) -> None:
-        """End a change that is under way if nobody will use its result. Its waits could otherwise take minutes."""
+        """Abort a load if nobody will use its result. It could otherwise wait for minutes."""
         access = self._parts.access
         if access is None:  # no request waits
             return
@@ -243,8 +243,8 @@ class Supervisor:
                 delivery.abandon(f"{guest.name} has fallen silent during the hand-over", rank)
 
     def _limit_hand_over(self, layout: Layout | None) -> HandOverLimits | None:
-        """Return what taking the cached prefixes into `layout` may cost, or None if they cannot pass."""
-        if isinstance(layout, RankLayout):  # ranks compute other bits
+        """Return the budget for moving cached prefixes into `layout`, or None if they cannot be reused there."""
+        if isinstance(layout, RankLayout):  # tensor parallelism computes different bits
             return None
         current = self._decisions.layout
         guests = [guest for one in (current, layout) if one for guest in one.guests]
@@ -256,7 +256,7 @@ class Supervisor:
         )
 
     def _note_loss(self) -> bool:
-        """Tell the decisions if the group has ended by itself, and return whether it has."""
+        """Tell the policy if the group has ended by itself, and return whether it has."""
         if self._loaded is None:
             return False
         layout, group = self._loaded
@@ -267,7 +267,7 @@ class Supervisor:
         return True
 
     def _end_abandoned_group(self) -> None:
-        """End the group if the decisions count it as lost, and make sure that the engine knows."""
+        """End the group if the policy counts it as lost, and make sure that the engine knows."""
         if self._loaded is None or self._decisions.layout is not None:
             return
         _, group = self._loaded

@@ -1,10 +1,10 @@
 """Mutually authenticated TLS 1.3 connections between the host and the process that computes on a guest.
 
 For each negotiation both machines make a new self-signed certificate, and exchange it over their paired link. Each
-trusts that one certificate and nothing else, so the pairing authenticates these connections too. The guest dials, as
+trusts the peer's certificate and nothing else, so the pairing authenticates these connections too. The guest dials, as
 it does for the link, and the host's port is open only while it expects a connection.
 
-The port is that of `--join-listen` plus two, or any free one if that is taken. Guests never talk to each other.
+The port is that of `--join-listen` plus two, or any free port if that is taken. Guests never talk to each other.
 """
 
 import ipaddress
@@ -37,7 +37,7 @@ def create_context(identity: TlsIdentity, peer_certificate: str, *, is_host: boo
 
 @dataclass(frozen=True, slots=True)
 class Dialer:
-    """Everything that a guest needs to connect to the host's `Listener`."""
+    """Everything that a guest needs to connect to the host's `RankListener`."""
 
     host: str
     port: int

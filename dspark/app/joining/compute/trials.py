@@ -1,4 +1,4 @@
-"""Times the passes of a target that fits its host, whole and split, and reports what a split gains."""
+"""Times the passes of a target that fits its host, unsplit and split, and reports the speedup."""
 
 import logging
 import math
@@ -21,12 +21,12 @@ logger = logging.getLogger(__name__)
 BUSY_REPORT_INTERVAL_S = 10.0
 """The time between two updates of the guests' statuses while requests run."""
 _TRIAL_DECODE_TOKENS = (1, 2, 3, 4, 6)
-"""The sizes of the passes that stand in for chats, on a server that has answered none before the split."""
+"""The decode pass sizes that are timed for the baseline, if the server has decoded nothing before the split."""
 
 
 @dataclass(slots=True)
 class _Report:
-    """What has been reported about the passes of one log."""
+    """What was last reported about a pass log, and when the next report is due."""
 
     log: PassLog
     next_at_s: float = 0.0
@@ -37,11 +37,11 @@ class _Report:
 
 
 class Trials:
-    """The timings of one engine. Its methods pause that engine, and raise GroupBrokenError if its group is lost."""
+    """Times an engine's passes. Its methods pause the engine, and raise GroupBrokenError if its group is lost."""
 
     def __init__(self, access: EngineAccess, model: ResolvedModel, work: PassWork) -> None:
         self.expected_gain = ALONE
-        """The gain by the prediction and the latest trial, which holds until requests have shown it."""
+        """The speedup by the prediction and the latest trial, which applies until real requests have measured it."""
         self._access = access
         self._work = work
         self._threads = model.pair.engine.options.threads or 1
@@ -52,7 +52,7 @@ class Trials:
         self._report = _Report(access.log)
 
     def measure_here(self, partner: Partner, *, is_first: bool) -> tuple[probes.LinkSpeed, probes.MachineSpeed]:
-        """Return the speeds of a guest's link and of this machine. For the first guest, also time the whole target."""
+        """Return the speeds of a guest's link and of the host. For the first guest, also time the unsplit target."""
         access = self._access
         link = access.call(lambda target: partner.measure_link())
         if is_first or self._host_speed is None:
@@ -69,27 +69,27 @@ class Trials:
         return Baseline.fit(self._work, self._access.whole_log, has_drafter=self._has_drafter)
 
     def measure_real_speeds(self, layout: Layout) -> list[float] | None:
-        """Return each guest's speed over the host's in real passes, or None if that cannot be measured."""
+        """Return each guest's speed relative to the host in real passes, or None if that cannot be measured."""
         if not isinstance(layout, RankLayout):
             return self._access.measure_stage_speeds()
         imbalance = self._access.measure_imbalance(self._decode_tokens)
         return None if imbalance is None else [layout.guest_parts / (SHARE_PARTS - layout.guest_parts) / imbalance]
 
     def time_passes(self, layout: Layout) -> Gain:
-        """Time the passes of the split target, and return the gain that is to be expected."""
+        """Time the passes of the split target, and return the expected speedup."""
         assert self._whole_times is not None
         predicted = layout.gain
         times = self._access.time_passes(self._decode_tokens, self._threads)
         whole = self._whole_times.at_speed_of(times)
         prefill_gain = predicted.prefill * whole.prefill_s / times.prefill_s / layout.trial_prefill_gain
-        # A short trial is noisy, and the prediction leaves out only losses. So neither may raise the other.
+        # A short trial is noisy, and the prediction is optimistic, so take the lower of the two.
         decode_gain = min(predicted.decode, whole.decode_s / times.decode_s)
         self.expected_gain = self.fit_baseline().judge(decode_gain, min(predicted.prefill, prefill_gain))
         system.trim_heap()  # the probes and the transfer leave freed buffers behind
         return self.expected_gain
 
     def report_gain(self, layout: Layout, partners: Partners, *, is_due: bool) -> None:
-        """Update the guests' statuses if that `is_due`, after requests have run, and at times while they do."""
+        """Update the speedups in the guests' statuses: if `is_due`, after requests, and periodically during them."""
         access = self._access
         log = access.log
         if self._report.log is not log:
@@ -103,7 +103,7 @@ class Trials:
         report.passes = latest_passes
         report.is_due = access.is_busy
         report.next_at_s = time.monotonic() + BUSY_REPORT_INTERVAL_S
-        # Pipeline stages compute a chat's pass one after the other, so their speeds bound its gain.
+        # Pipeline stages run a decode pass in sequence, so their speeds bound its speedup.
         max_decode_gain = math.inf if isinstance(layout, RankLayout) else layout.gain.decode
         gain = self.fit_baseline().compare(log, self.expected_gain, max_decode_gain)
         partners.report_computing(

@@ -1,4 +1,4 @@
-"""Applies the choice of `rules` to a pool's workers, and explains it in their status reports."""
+"""Applies the drafter choice of `rules` to a pool's workers, and explains it in their status reports."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -12,11 +12,13 @@ from dspark_spark.drafting.pool_members import PoolWorker
 
 
 class DrafterChoice:
-    """The connection between a draft pool and the rules that choose its drafter.
+    """Connects a draft pool to the rules that choose its drafter.
 
-    Another thread may set two fields. `outside` maps addresses to the status of machines that are not in the pool, or
-    about which more is known than their link knows. `freed_bytes` is the memory that stopping the local drafter has
-    freed, for as long as it is stopped.
+    Another thread may set two fields:
+
+    - `outside` maps addresses to the status of machines that are not in the pool, or that report more than the pool's
+      link knows.
+    - `freed_bytes` is the memory freed by stopping the local drafter, while it is stopped.
     """
 
     def __init__(self, *, has_local: bool, in_passes: bool) -> None:
@@ -25,7 +27,7 @@ class DrafterChoice:
         self.freed_bytes: int | None = None
 
     def apply(self, workers: Sequence[PoolWorker], now_ns: int) -> bool:
-        """Mark the workers that are used; returns whether the choice has changed."""
+        """Mark the chosen workers as used, and return whether the choice has changed."""
         up = {}
         leaving = []
         for worker in workers:
@@ -48,8 +50,9 @@ class DrafterChoice:
     def record_wait(
         self, asked: Sequence[DraftLease], wait_s: float, target_s: float, depth: int, *, is_lost: bool
     ) -> None:
-        """Pass a step's wait to `Rules.record_wait`. A request's first round is skipped, as it includes the drafter's
-        prefill.
+        """Pass a step's wait for drafts to `ChoiceRules.record_wait`.
+
+        A request's first round is skipped, because it includes the drafter's prefill.
         """
         if is_lost:
             # Blame only the workers that did not answer. Otherwise a machine for which the local drafter has taken
@@ -60,11 +63,11 @@ class DrafterChoice:
             self.rules.record_wait(drafters, wait_s, target_s, depth, is_lost=is_lost)
 
     def record_step(self, leases: Sequence[DraftLease], sample: StepSample) -> None:
-        """Pass a finished step of the requests with these leases to `Rules.record_step`."""
+        """Pass a finished step of the requests with these leases to `ChoiceRules.record_step`."""
         self.rules.record_step({_name(lease.worker) for lease in leases if lease.worker is not None}, sample)
 
     def change_target(self) -> None:
-        """Measure all drafters anew, because the target has gained or lost a rank."""
+        """Measure all drafters again, because a rank has joined or left the target."""
         self.rules.change_target()
 
     def statuses(self, members: Sequence[WorkerStatus]) -> tuple[WorkerStatus, ...]:
@@ -98,7 +101,7 @@ class DrafterChoice:
 
 
 def _describe_reading(reading: Reading) -> str | None:
-    """Return the range of a gain that is still too uncertain for the figures of the status."""
+    """Describe the confidence interval of a speedup that is still too uncertain to show as a figure."""
     if reading.gain is None and (gain := reading.over_local) is not None:
         return f"It has a gain between {gain.bound(-ERRORS):.2f} and {gain.bound(ERRORS):.2f}."
     return None

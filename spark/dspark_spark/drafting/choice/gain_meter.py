@@ -1,7 +1,7 @@
-"""Keeps the measured gain of one remote machine up to date, and announces it once it is precise.
+"""Tracks a remote drafter's speedup over the local drafter, and logs it once it is precise.
 
-The gain covers the machine's last 1,024 steps, including those without its drafts. There is a figure only for a number
-of concurrent requests, within a power of two, that both drafters have served.
+The speedup covers the machine's last 1,024 steps, including steps without its drafts. It is known only at a concurrency
+that both drafters have served, within a power of two.
 """
 
 import logging
@@ -16,24 +16,24 @@ logger = logging.getLogger(__name__)
 UPDATE_STEPS = 64
 """The number of a machine's steps between two estimates, each of which takes about a millisecond."""
 MAX_ANNOUNCED_ERROR = 0.035
-"""The relative standard error below which a gain is announced."""
+"""The relative standard error below which a speedup is announced."""
 MAX_SHOWN_ERROR = 0.045
-"""The error up to which an announced gain stays in the status, so that it does not come and go."""
+"""The error up to which an announced speedup stays in the status, so that it does not flicker."""
 CORRECTED_CHANGE = 0.07
-"""The change of the gain after which it is announced again. The pause between two announcements doubles."""
+"""The change in speedup that is announced again. The pause between two announcements doubles."""
 
 
 class Reading(NamedTuple):
-    """What is known about a machine."""
+    """The latest estimate of a remote drafter's speedup."""
 
     over_local: Estimate | None = None
-    """Its speedup over the local drafter."""
+    """The speedup over the local drafter, with its standard error."""
     gain: float | None = None
-    """The value of `over_local`, if that is precise enough to show."""
+    """The value of `over_local`, if it is precise enough to show. The status calls it `gain`."""
 
 
 class GainMeter:
-    """The steps of one machine. The engine thread owns it, and any thread may take its `reading`."""
+    """Estimates a remote drafter's speedup from its steps. The engine thread owns it; any thread may read `reading`."""
 
     def __init__(self) -> None:
         self.reading = Reading()
@@ -50,7 +50,7 @@ class GainMeter:
         self._announced_at_step = 0
 
     def record(self, name: str, sample: StepSample, local_steps: StepLog) -> None:
-        """Record a step of the machine `name`, and renew the `reading` if that is due."""
+        """Record a step of the machine `name`, and update `reading` every `UPDATE_STEPS` steps."""
         self._steps.append(sample)
         if self._steps.count % UPDATE_STEPS:
             return

@@ -1,10 +1,11 @@
-"""Measures how much slower the target's passes are with a remote drafter than with the local one.
+"""Measures how much a remote drafter slows the target's forward passes, compared with the local drafter.
 
-Two virtual machines may share a memory bus, and the link takes some of the target's processor. Only passes with the
-same batch and similar contexts are compared. Drift cannot be told from such a slowdown, so its size enters the error.
+Two virtual machines may share a memory bus, and the link takes some of the target's CPU time. Only passes with the same
+batch and similar context lengths are compared. Drift in the machine's speed looks like interference, so it is added to
+the error.
 
-This is measured during the other machine's first 1,024 steps, so other work on the server at that time makes the gain
-too low or too uncertain.
+The slowdown is measured during the remote drafter's first 1,024 steps. Other load on the server at that time makes the
+speedup too low or too uncertain.
 """
 
 from collections import defaultdict
@@ -23,11 +24,11 @@ STANDARD_DEVIATIONS_PER_MAD = 1.48
 NO_SLOWDOWN = Estimate(1.0, 0.0)
 
 PassKind = tuple[float, float, float]
-"""The requests, the batch tokens and the bucket of the context."""
+"""The number of requests, the number of batch tokens, and the bucket of the context length."""
 
 
 def estimate_slowdown(remote: StepLog, local: StepLog) -> Estimate:
-    """Return the time of the target's pass with `remote` over that with `local`, or 1 if too few passes are alike."""
+    """Return the target's pass time with `remote` divided by that with `local`, or 1 if too few passes match."""
     local_passes = _list_passes(local)
     times_by_kind = defaultdict(list)
     for kind, time_s in local_passes:
@@ -48,7 +49,7 @@ def _list_passes(log: StepLog) -> list[tuple[PassKind, float]]:
 
 
 def _list_block_slowness(passes: list[tuple[PassKind, float]], usual_s: dict[PassKind, float]) -> Floats:
-    """Return, for each block of comparable steps, the median logarithm of their time over the usual one."""
+    """Return the median of log(pass time / usual pass time) for each block of comparable steps."""
     ratios = [time_s / usual_s[kind] for kind, time_s in passes if kind in usual_s]
     in_whole_blocks = ratios[len(ratios) % BLOCK_STEPS :]
     medians: Floats = np.median(np.log(in_whole_blocks).reshape(-1, BLOCK_STEPS), axis=1)

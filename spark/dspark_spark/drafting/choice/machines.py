@@ -21,17 +21,17 @@ PERIOD_S = 0.25
 
 
 class LocalDrafter(Protocol):
-    """The local workers that a server runs itself. Their endpoints stay the same across restarts."""
+    """The server's local draft workers. Their endpoints stay the same across restarts."""
 
     @property
     def endpoints(self) -> Sequence[str]: ...
 
     def security_of(self, endpoint: str) -> Security:
-        """Return what protects the link to one of `endpoints`."""
+        """Return the security settings of the link to `endpoint`."""
 
     @property
     def is_ready(self) -> bool:
-        """Whether they have listened since their start."""
+        """Whether the workers have begun to listen since they were started."""
 
     def start(self) -> None:
         """Start the workers unless they are running, without waiting for them."""
@@ -42,14 +42,14 @@ class LocalDrafter(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class PairedMachine:
-    """A paired machine, with its status in `row`. `endpoint` is its worker's address, or None until that is ready."""
+    """A machine that can draft, with its status in `row`. `endpoint` is None until its worker is ready."""
 
     row: WorkerStatus
     endpoint: str | None = None
     joined_for_speed: bool = False
-    """Whether it has offered to compute, and so should not draft at any loss of speed."""
+    """Whether it has offered to compute, in which case it drafts only if that costs no speed."""
     on_verdict: Callable[[str | None], None] | None = None
-    """A function that is told at every sync why the machine is not used, or None if it is."""
+    """Called at every sync with the reason why the machine is not used, or with None if it is used."""
 
 
 class MemberSync:
@@ -95,7 +95,7 @@ class MemberSync:
         while not self._stop.wait(PERIOD_S):
             try:
                 self.sync()
-            except Exception:  # such as a system that has no room for another process now
+            except Exception:  # for example, the system cannot start another process now
                 logger.exception("the drafters could not be changed")
                 self._stop.wait(100 * PERIOD_S)
 
@@ -121,8 +121,9 @@ class MemberSync:
         return replace(member, address=row.address, place=row.place, is_attended=True)
 
     def _sync_local_drafter(self) -> list[PairedMachine]:
-        """Start or stop the local drafter, and return its workers. To lose no round, it stops after leaving the
-        pool.
+        """Start or stop the local drafter, and return its workers.
+
+        It is stopped only after it has left the pool, so that no round is lost.
         """
         local = self._local
         is_wanted = self._choice.rules.wants_local

@@ -1,28 +1,30 @@
-"""Decides whether the local drafter or other machines draft, and whether the local drafter may be stopped.
+"""Decides whether the local drafter or remote machines draft, and whether the local drafter may be stopped.
 
-A new machine gets a trial: it drafts alone until it is measured, and then the local drafter does, unless that has been
-measured already. The machine is *kept* unless it is clearly slower, in which case it is *set aside*. A kept machine
-that becomes slow gets a new trial. Among several kept machines with equal load, a request goes to the fastest.
+A remote machine goes through these phases:
 
-A trial is short, and judges only the waits. A kept machine's gain is then measured against a *baseline*, for which the
-local drafter takes over once for `BASELINE_STEPS`. A machine whose gain turns out too low is set aside too.
+1. *Trial.* It drafts alone for a few rounds, and then the local drafter does, unless that is measured already. The
+   trial compares only how long the target waits for drafts. The machine is *kept* unless it is clearly slower, in which
+   case it is *set aside*.
+2. *Baseline.* The local drafter takes over once for `BASELINE_STEPS`, so that the kept machine's speedup in tokens per
+   second can be measured. A machine with too low a speedup is set aside.
+3. *Steady state.* The local drafter is stopped while a machine is kept. Among kept machines with equal load, a request
+   goes to the fastest. A kept machine that becomes slow gets a new trial.
 
-After that, the local drafter is stopped while a machine is kept. It restarts when the last machine announces that it is
-leaving, when none has been up for a while, or when a trial is about to fail against a stale measurement.
+The local drafter restarts when the last machine announces that it is leaving, when no machine has been up for 5 s, or
+when a trial is about to fail against a stale measurement.
 
-Three rules prevent flapping. The first is hysteresis: the speedup that keeps a machine is lower than the one that
-passes a trial. Each further rejection lasts twice as long. So does the local drafter's minimum uptime after each
-further restart.
+Three rules prevent flapping:
+
+- Hysteresis: passing a trial takes a speedup of 0.95, and staying takes 0.9. A machine that offers to compute needs
+  0.99 for both.
+- A machine that is set aside gets a new trial after 10 minutes, or sooner if its link improves. That backoff doubles up
+  to 4 hours.
+- A restarted local drafter stays up for at least 30 s. That minimum doubles up to an hour.
 
 The choice is lossless, because it sees only finished steps, and applies only to future rounds, which draw with fresh
 keys. A round in flight stays with its worker and is verified as usual (`draft_pool`).
 
 This module reads no clock, starts nothing and never waits. The engine thread owns it; others may read its fields.
-
-A machine that is set aside gets a new trial after 10 minutes, or sooner if its link improves, and that pause doubles up
-to 4 hours. A kept one gets a new trial when it is 10 % slower, and is set aside if its gain is below 0.9. For a machine
-that offers to compute, the limits are 1 %. After 5 s without a machine, the local drafter restarts and stays for at
-least 30 s, which doubles up to an hour.
 """
 
 import logging
@@ -39,16 +41,18 @@ logger = logging.getLogger(__name__)
 logger.addHandler(logging.NullHandler())  # the simulator sets up no log
 
 LOCAL = ""
-"""The name that stands for all local workers, among the addresses of the remote ones."""
+"""The drafter name that stands for all local workers. A remote drafter's name is its address."""
 MIN_TRIAL_GAIN = 0.95
 """The speedup over the local drafter that passes a trial. A few percent are a fair price for the freed memory."""
 MIN_KEPT_GAIN = 0.90
 """The speedup below which a kept machine gets a new trial."""
 MIN_SPEED_GAIN = 0.99
-"""The speedup that replaces both for a machine that has joined to add speed, where freed memory excuses no loss."""
+"""Replaces both thresholds for a machine that has joined to add speed, where freed memory excuses no loss."""
 MAX_HIDDEN_WAIT_SHARE = 1 / 3
-"""The share of the local drafter's wait that a remote one can be expected to save by working ahead. A machine that has
-joined to add speed gets no trial if its round trip is longer than that, since the trial itself would cost speed."""
+"""The share of the local drafter's wait that a remote drafter can be expected to hide by working ahead.
+
+A machine that has joined to add speed gets no trial if its round trip is longer, since the trial would cost speed.
+"""
 ROUNDS = 12
 """The number of rounds in a measurement, and between two reviews of a kept machine."""
 BASELINE_STEPS = 192
@@ -58,7 +62,7 @@ STEPS_BEFORE_BASELINE = UPDATE_STEPS
 MAX_DRAFTLESS_STEPS = 16
 """The number of steps without drafts that end a measurement early. Over a very bad link, speculation soon pauses."""
 LAST_ROUNDS = 3
-"""The number of recent rounds by which a kept machine is reviewed in that case."""
+"""The number of recent rounds by which a kept machine is reviewed after `MAX_DRAFTLESS_STEPS`."""
 FRESH_ROUNDS = 64
 """The number of remote rounds for which a measurement of the local drafter is fresh enough to reject a machine."""
 LOST_ROUND_PENALTY = 0.5
@@ -74,14 +78,14 @@ RETRY_S = 600.0
 """The time until a rejected machine gets a new trial. It doubles up to `LONGEST_RETRY_S`."""
 LONGEST_RETRY_S = 4 * 3600.0
 EARLY_RETRY_FACTOR = 20
-"""The factor by which that time shrinks once the machine's round-trip time has halved, or it has been away."""
+"""The factor by which that backoff shrinks once the machine's round-trip time has halved, or it has reconnected."""
 
 
 @dataclass(slots=True)
 class MachineRecord:
-    """The measurements of one remote machine, and the verdict on it.
+    """A remote machine's measurements and verdict.
 
-    `set_aside_at_s` is when it was last set aside, `pause_s` for how long, and `round_trip_ms` what its link took then.
+    `set_aside_at_s` is when it was last set aside, `pause_s` for how long, and `round_trip_ms` its round trip then.
     """
 
     verdict: Literal["untried", "kept", "aside"] = "untried"
@@ -95,7 +99,7 @@ class MachineRecord:
 
 
 class Rules:
-    """The state of the choice between drafters.
+    """The state machine that chooses between drafters.
 
     `used` holds the drafters that should get requests, and `trial` the machine on trial. `wants_local` says whether the
     local drafter should run. `in_passes` says that the drafter needs one forward pass per draft token. `on_change` is
@@ -113,7 +117,7 @@ class Rules:
         self.on_change: Callable[[], None] = lambda: None
         self._in_passes = in_passes
         self._local_steps = StepLog()
-        self._baseline_steps = 0  # those of `_local_steps` that are not neutral
+        self._baseline_steps = 0  # the steps in `_local_steps` that are not neutral
         self._remote_steps = 0
         self._local_waits = Waits()
         self._target_s = 0.0  # moving average of the target's time per step
@@ -149,7 +153,7 @@ class Rules:
                 self._review_kept(name, 0)
 
     def record_step(self, drafters: set[str], sample: StepSample) -> None:
-        """Record a finished step for the gain. `drafters` were last asked for its requests, and may be none."""
+        """Record a finished step for the speedup. `drafters` were last asked for its requests, and may be empty."""
         drafters = drafters or set(self.used)
         is_switching = self._rounds == 0 or not drafters <= self.used
         if is_switching or sample.target_s <= 0:
@@ -176,7 +180,7 @@ class Rules:
         self._target_s = 0.0
 
     def rank(self, name: str) -> float:
-        """Return a number that is lower for a faster drafter, and 0 for one that the next request should measure."""
+        """Return a sort key that is lower for a faster drafter, and 0 if the next request should measure the drafter."""
         expected_wait = self.ranking.expected_wait(name)
         if not expected_wait or name not in self.used or len(self.used) == 1:
             return expected_wait
@@ -217,7 +221,7 @@ class Rules:
             self.trial = next((name for name, one in remotes.items() if self._try_begin_trial(name, one, up)), None)
         if self.trial is not None:
             self._finish_trial_if_decided(self.trial, now_s, up)
-        # A trial that goes on although its machine is measured lacks only a measurement of the local drafter.
+        # If the machine on trial is measured and the trial goes on, it lacks only a measurement of the local drafter.
         needs_local = self.trial is not None and self.standings[self.trial].waits.is_measured
         kept = frozenset(name for name, record in remotes.items() if record.verdict == "kept")
         lacks_baseline = self.wants_local and LOCAL in up and self._baseline_steps < BASELINE_STEPS
@@ -258,7 +262,7 @@ class Rules:
         return self._local_waits.is_measured and self._local_age_rounds <= FRESH_ROUNDS
 
     def _try_begin_trial(self, name: str, record: MachineRecord, up: Mapping[str, float | None]) -> bool:
-        """Return whether the machine's trial begins. It does not if its round trip alone makes it clearly slower."""
+        """Begin the machine's trial and return True, unless its round trip alone makes it clearly slower."""
         if record.verdict != "untried":
             return False
         round_trip_ms = up[name]
@@ -298,7 +302,7 @@ class Rules:
             local_ms = 1e3 * self._target_s * mean_share(self._local_waits.seen)
             why = f"its drafts cost a round {remote_ms:.1f} ms, and the local drafter's {local_ms:.1f} ms"
             _set_aside(name, record, why, now_s, up[name])
-            record.meter.restart()  # its gain is from before it became slow
+            record.meter.restart()  # its speedup dates from before it became slow
         else:
             return
         self.trial = None
@@ -329,7 +333,7 @@ class Rules:
     def _update_local_drafter(
         self, now_s: float, leaving: Sequence[str], *, is_needed: bool, has_remotes: bool, is_spare: bool
     ) -> None:
-        """Decide whether the local drafter should run. A trial may need it, and a kept machine makes it spare."""
+        """Decide whether the local drafter should run. A trial may need it, and a kept machine makes it redundant."""
         if has_remotes:
             self._remote_seen_s = now_s
         last_leaving = None if has_remotes else next((name for name in leaving if name in self.used), None)

@@ -1,13 +1,13 @@
-"""Estimates how many times as many tokens per second one drafter yields as another.
+"""Estimates the speedup of a drafter over a reference drafter, in committed tokens per second.
 
 Two drafters never see the same text, or the machine in the same state. Over a few hundred steps, the plain ratio of
 their speeds is therefore off by about 0.15. Both sources of that noise are removed:
 
 - **The text.** How often a draft model is wrong depends on the text, and not on where or how deep it drafts. So the
-  rejections, and those that the confidences predict, serve as control variates. A regression over the reference
-  drafter's steps gives its time per token on a text as hard as the other drafter's.
-- **The machine.** A step's time is divided by the slowness of the target's passes around it. That cancels drift and
-  the length of the context, but keeps the cost of verifying more drafts.
+  observed rejections, and the rejections that the confidences predict, serve as control variates. A regression over the
+  reference drafter's steps gives its time per token on a text as hard as the other drafter's.
+- **The machine.** A step's time is divided by the slowness of the target's passes around it. That cancels drift and the
+  length of the context, but keeps the cost of verifying more drafts.
 
 A slowdown of the target's passes by the drafter itself looks like drift here, and `interference` estimates it.
 """
@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 WINDOW_STEPS = 1024
 """The number of a drafter's latest steps that an estimate covers."""
 MIN_STEPS = 32
-"""The number of steps below which not even the error of an estimate can be trusted."""
+"""The minimum number of steps for an estimate. With fewer, even its error cannot be trusted."""
 DRIFT_BLOCK_STEPS = 8
 """The number of consecutive steps during which the machine's speed counts as constant."""
 DRIFT_FIT_ITERATIONS = 8
@@ -34,7 +34,7 @@ Steps = NDArray[np.void]
 
 
 class StepSample(NamedTuple):
-    """The measurements of one finished decode step."""
+    """The measurements of a finished decode step."""
 
     step_s: float
     target_s: float
@@ -43,18 +43,18 @@ class StepSample(NamedTuple):
     batch_tokens: int
     committed_tokens: int
     judged_drafts: int = 0
-    """The workers' drafts up to and including each request's first rejected one."""
+    """The drafts that verification reached: each request's accepted drafts, and its first rejected draft."""
     rejections: int = 0
     expected_rejections: float = 0.0
-    """The sum of one minus the confidence, over the judged drafts."""
+    """The sum of (1 - confidence) over the judged drafts."""
     is_neutral: bool = False
-    """Whether the step would have been the same with any drafter, as one with only prompt lookup is."""
+    """Whether the step would have been the same with any drafter, for example because only prompt lookup drafted."""
     context_tokens: int = 0
-    """The mean length of the requests' texts."""
+    """The mean context length of the requests."""
 
 
 class Estimate(NamedTuple):
-    """A positive quantity, and its standard error as a share of it."""
+    """A positive quantity with its relative standard error."""
 
     value: float
     relative_error: float
@@ -67,7 +67,7 @@ class Estimate(NamedTuple):
 
 
 class StepLog:
-    """A ring buffer of one drafter's latest steps. `count` includes those that it has dropped."""
+    """A ring buffer of a drafter's latest steps. `count` includes the steps that were overwritten."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -81,7 +81,7 @@ class StepLog:
         return np.roll(self._ring[: self.count], -self.count)
 
     def split_by_load(self) -> dict[int, Steps]:
-        """Return the steps of each load that has enough. A load is a number of requests within a power of two."""
+        """Group the steps by load, which is floor(log2(requests)). Loads with fewer than `MIN_STEPS` are left out."""
         steps = self.in_order()
         loads = np.log2(steps["requests"]).astype(np.int64)
         counts = np.bincount(loads[steps["is_neutral"] == 0])
@@ -89,9 +89,9 @@ class StepLog:
 
 
 def estimate_speedup(subject: StepLog, reference: StepLog) -> Estimate | None:
-    """Estimate the speed with `subject` over the speed that `reference` would have had on the same texts.
+    """Estimate the speedup of `subject` over the speed that `reference` would have had on the same texts.
 
-    The result holds for the subject's most frequent load among those that both have seen, and is None if there is none.
+    The result holds for the subject's most frequent load that both logs contain. It is None without a common load.
     """
     subject_steps = subject.split_by_load()
     reference_steps = reference.split_by_load()
@@ -117,7 +117,7 @@ def _remove_drift(first: Steps, second: Steps) -> tuple[Steps, Steps]:
     for _ in range(DRIFT_FIT_ITERATIONS):
         size_terms = _group_means(log_times - slowness, sizes)
         slowness = _group_means(log_times - size_terms, blocks)
-    # The fitted time replaces the measured one, because a stall within a pass is no drafter's doing.
+    # The fitted time replaces the measured time, because a stall within a pass is not the drafter's fault.
     steps["step_s"] = np.exp(size_terms) + (steps["step_s"] - steps["target_s"]) / np.exp(slowness)
     return steps[: len(first)], steps[len(first) :]
 
@@ -167,7 +167,7 @@ def _rejection_rates(steps: Steps) -> Floats:
 
 def _estimate_time_per_token(steps: Steps, rates: Floats) -> Estimate | None:
     """Estimate the seconds per committed token on a text with these rejection rates, or None if the fit fails."""
-    # On such a text the control variates have the mean 0, so a regression's intercept is the wanted mean.
+    # At these rates the control variates have the mean 0, so a regression's intercept is the wanted mean.
     controls = _rejection_counts(steps) - np.outer(steps["judged_drafts"], rates)
     design = np.column_stack([np.ones(len(steps)), controls])
     solver = np.linalg.pinv(design.T @ design, 1e-9) @ design.T

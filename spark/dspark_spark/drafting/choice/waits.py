@@ -1,9 +1,10 @@
-"""Finds a slow remote drafter within a dozen rounds, from how long rounds wait for it and for the local one.
+"""Detects a slow remote drafter within a dozen rounds, by comparing how long the target waits for drafts.
 
-With the same model, their drafts are equally good, so only the waits differ.
+With the same model, local and remote drafts are equally good, so only the waits differ.
 
 The speedup that waits suggest is optimistic, because it charges the local drafter for chains as deep as the remote
-one's. So it can rule a machine out, but is never shown: `throughput` measures the gain, over hundreds of steps.
+drafter's. So it can rule a machine out, but is never shown. `throughput` measures the real speedup, over hundreds of
+steps.
 
 A wait is measured relative to the target's time in the same step, which cancels drift in this machine's speed.
 """
@@ -17,11 +18,11 @@ KEPT = 64
 RANKING_LIFE_ROUNDS = 8192
 """The number of other drafters' rounds after which a slower drafter is measured again, since it may have recovered."""
 ERRORS = 2.0
-"""The number of standard errors that a remote drafter is given as the benefit of the doubt."""
+"""The half-width of a confidence interval, in standard errors. A remote drafter gets the benefit of that doubt."""
 
 
 class Wait(NamedTuple):
-    """One round's wait as a `share` of the target's time, and the number of sequential draft `passes` in it."""
+    """A round's wait as a `share` of the target's time, and the number of sequential draft `passes` in it."""
 
     share: float
     passes: int
@@ -35,9 +36,7 @@ class Gain(NamedTuple):
 
 
 class Waits:
-    """The recent waits for one drafter. `is_measured` says that they suffice for a verdict, or that no more will
-    come.
-    """
+    """A drafter's recent waits. `is_measured` says that they suffice for a verdict, or that no more will come."""
 
     def __init__(self) -> None:
         self.seen: deque[Wait] = deque(maxlen=KEPT)
@@ -58,7 +57,7 @@ _UNMEASURED = _Average(0.0, 0, 0)
 
 
 class Ranking:
-    """A comparison of the drafters with each other, by a moving average of their waits over about `rounds` rounds."""
+    """Ranks drafters by a moving average of their waits over about `rounds` rounds."""
 
     def __init__(self, rounds: int) -> None:
         self._window_rounds = rounds
@@ -66,7 +65,7 @@ class Ranking:
         self._averages: dict[str, _Average] = {}
 
     def record(self, drafters: set[str], wait: Wait) -> None:
-        """Record a round. One that waited for several `drafters` does not show which of them was slow."""
+        """Record a round, unless it waited for several `drafters` and so does not show which was slow."""
         if len(drafters) != 1:
             return
         (name,) = drafters
@@ -77,7 +76,7 @@ class Ranking:
         self._averages[name] = _Average(previous.share_per_pass + change, samples, self._rounds)
 
     def expected_wait(self, name: str) -> float:
-        """Return a drafter's wait for one pass. It is 0 without a measurement, so that the next request makes one."""
+        """Return a drafter's wait per pass. It is 0 for an unmeasured drafter, so that the next request measures it."""
         return self._fresh_average(name).share_per_pass
 
     def _fresh_average(self, name: str) -> _Average:
