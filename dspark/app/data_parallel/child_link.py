@@ -1,4 +1,4 @@
-"""Takes the place of a host's agent: the launcher's runners start the replicas and the router as children of this one.
+"""Takes the place of a host's agent: the launcher's runners start the replicas and the router as child processes.
 
 So they inherit the settings files that this process has read, and each ends by itself when this process is killed.
 """

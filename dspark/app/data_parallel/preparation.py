@@ -34,7 +34,7 @@ from dspark.startup.worker_origin import WorkerOrigin
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Deployment:
-    """The number of replicas, and those of their settings that decide which files and hardware they need."""
+    """The number of replicas, and the settings that decide which files and hardware they need."""
 
     replica_count: int
     model: ModelOptions

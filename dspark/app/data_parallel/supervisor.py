@@ -156,7 +156,7 @@ class ReplicaServer:
         self._is_ready = True
 
     def _follow_replicas(self) -> None:
-        """Admit the replicas that are like those which serve, and publish any change among their URLs."""
+        """Admit the replicas that are consistent with the serving replicas, and publish any change among their URLs."""
         for replica in self._replicas:
             admit(self._shared, replica)
         urls = [replica.address if replica.is_serving else None for replica in self._replicas]

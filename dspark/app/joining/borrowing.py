@@ -87,7 +87,7 @@ def describe(
 
 
 def _may_offload(options: ModelOptions, target: DescribedTarget, host: Host, joining: Joining) -> bool:
-    """Return whether lenders may be used without --lenders: llama.cpp can run the model, and the user placed no layers."""
+    """Return whether lenders may be used without --lenders: llama.cpp runs the model, and no layers are placed."""
     if options.rpc or options.tensor_split or options.n_gpu_layers not in (None, 0, AUTO_LAYERS):
         return False
     if options.engine not in (AUTO, LLAMA) or options.quantization != "none" or target.engine.options.process_count > 1:

@@ -36,7 +36,7 @@ TensorFilter = Callable[[str], bool]
 Source = Path | bytes
 """A file on this disk, or the content of a file that was generated for the task."""
 Sources = dict[File, Source]
-"""The files of one model as the task lists them, each with the source from which the host reads it."""
+"""The files of a model as the task lists them, each with the source from which the host reads it."""
 
 
 def read_chunks(source: Source, offset: int, size: int) -> Iterator[bytes]:

@@ -1,4 +1,4 @@
-"""Tells a replica that starts which context and type of KV cache the replicas behind its router serve with."""
+"""Advises a starting replica of the context length and KV cache type that the other router backends use."""
 
 from collections.abc import Iterable
 from typing import Any, Protocol
@@ -8,11 +8,11 @@ from dspark.app.launcher.likeness import Profile
 from dspark.app.serving.common_kv import Advice
 
 _DECIDING_OPTIONS = ("--target", "--max-context", "--kv-cache-tokens", "--kv-cache-dtype")
-"""A replica whose file has changed in one of these is no model for the replicas that replace it."""
+"""A replica is not copied from if the cluster file has changed any of these options since its start."""
 
 
 class Runner(Protocol):
-    """The part of a `ReplicaRunner` on which the advice depends."""
+    """The attributes of a `ReplicaRunner` on which the advice depends."""
 
     replica: Replica
     seat: int | None

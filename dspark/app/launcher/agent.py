@@ -1,7 +1,7 @@
-"""The launcher's process on a host: it holds ports, starts roles, probes them and ends them.
+"""The launcher's process on a host: it reserves ports, and starts, probes and stops roles.
 
-It reads one JSON call a line on stdin, and writes answers and the roles' output on stdout, so nothing passes through a
-shell. It decides nothing. When its session with the launcher ends, it ends its roles and itself.
+It reads JSON calls from stdin, a call per line, and writes replies and the roles' output to stdout, so nothing passes
+through a shell. It decides nothing. When its session with the launcher ends, it stops its roles and exits.
 `agent_session` says when that is.
 """
 
@@ -31,9 +31,9 @@ QUEUED_LINES = 10_000
 
 
 class GuardedProcess:
-    """A role, in a process group whose leader kills the whole group when its pipe from the agent closes.
+    """A role in a process group with a guard process, which kills the group when its pipe from the agent closes.
 
-    So neither a role nor what it has started outlives the agent, even if that is killed.
+    So neither a role nor its children outlive the agent, even if the agent is killed.
     """
 
     def __init__(self, words: list[str], env: dict[str, str], lock: int) -> None:
@@ -58,7 +58,7 @@ class GuardedProcess:
         reader = in_thread(self._read, on_line)
         code = self.process.wait()
         self._guard.communicate()
-        reader.join(1)  # the last lines say why
+        reader.join(1)  # the last lines of output explain the exit
         on_exit(code)
         self.ended.set()
 
@@ -122,7 +122,7 @@ class Agent:
     def _answer(self, call: Message) -> None:
         try:
             answer = {"result": (self._in_order | self._slow)[call["call"]](**call["with"])}
-        except Exception as error:  # one call's failure must not take the host's roles along
+        except Exception as error:  # a failed call must not take down the host's roles
             answer = {"error": str(error) or repr(error)}
         self._session.send({"id": call["id"], **answer})
 
@@ -142,7 +142,7 @@ class Agent:
         child = self._children[number] = GuardedProcess(words, env, self._lock.fileno())
 
         def on_line(line: str) -> None:
-            if self._session.backlog < QUEUED_LINES:  # a cut network must neither block the role nor fill the memory
+            if self._session.backlog < QUEUED_LINES:  # a network outage must neither block the role nor fill the memory
                 self._session.send({"process": number, "line": line})
 
         def on_exit(code: int) -> None:

@@ -1,13 +1,13 @@
-"""The agent's end of its session with one launcher. Over ssh, a session outlives the connection that began it.
+"""The agent's end of its session with a launcher. Over ssh, a session outlives the connection that began it.
 
-The session ends when the launcher says goodbye, or when nothing has come from it for `silence_s`. The `lifeline` speaks
-for a launcher that is paused or dead. A bare EOF ends the session too, unless the launcher has called `allow_resume`.
+The session ends when the launcher says goodbye, or has been silent for `silence_s`. The `lifeline` signals for a
+launcher that is paused or dead. A bare EOF ends the session too, unless the launcher has called `allow_resume`.
 
-To resume, the launcher starts a second agent, whose first call is `resume`. That process only copies bytes between its
-stdio and a Unix socket of the first. Nothing is lost or done twice across connections:
+To resume, the launcher starts a second agent and sends it `resume` as the first call. That process only copies bytes
+between its stdio and a Unix socket of the first agent. Nothing is lost or done twice across connections:
 
-- The agent numbers its messages, and keeps each until the field `received` of some call confirms it.
-- The launcher repeats the calls that have no answer. Their ids rise, so the agent skips those that it has had.
+- The agent numbers its messages, and keeps each until the field `received` of some call acknowledges it.
+- The launcher resends unanswered calls. Their ids increase, so the agent skips duplicates.
 """
 
 import hmac
@@ -56,7 +56,7 @@ def _remove(file: Path) -> None:
 
 
 class _Connection:
-    """One connection to the launcher: the agent's stdio, or the socket `peer` of a process that resumes."""
+    """A connection to the launcher: the agent's stdio, or the socket `peer` of a process that resumes."""
 
     def __init__(self, peer: socket.socket | None = None) -> None:
         self._peer = peer
@@ -66,7 +66,7 @@ class _Connection:
         return self._peer.fileno() if self._peer else 0
 
     def read(self) -> bytes:
-        """Return the bytes that have arrived, which are none at the connection's end."""
+        """Return the bytes that have arrived, or no bytes at EOF."""
         try:
             return os.read(self.fileno(), READ_BYTES)
         except OSError:
@@ -109,7 +109,7 @@ class Session:
 
     @property
     def backlog(self) -> int:
-        """The number of messages that are kept for the launcher."""
+        """The number of messages that are unsent or unacknowledged."""
         return len(self._unsent) + len(self._unconfirmed)
 
     def send(self, message: Message) -> None:
@@ -119,9 +119,9 @@ class Session:
             self._changed.notify_all()
 
     def allow_resume(self, path: str) -> str:
-        """Listen for later connections at `path`, and return the token that they must bring."""
+        """Listen for later connections at `path`, and return the token that they must present."""
         file = Path(path)
-        file.unlink(missing_ok=True)  # an earlier agent's, since this one has the host's lock
+        file.unlink(missing_ok=True)  # it is stale, since this agent holds the host's lock
         listener = self._cleanup.enter_context(socket.socket(socket.AF_UNIX))
         with chdir(file.parent):  # a socket's address has room for about 100 bytes
             listener.bind(file.name)
@@ -167,7 +167,7 @@ class Session:
                 self._unconfirmed.popleft()
 
     def _accept(self, listener: socket.socket) -> bool:
-        """Take a connection, and continue the session on it if it has the token. Return whether it has."""
+        """Accept a connection, resume the session on it if it has the token, and return whether it has."""
         peer, _ = listener.accept()
         try:
             peer.settimeout(RESUME_CALL_S)
@@ -175,7 +175,7 @@ class Session:
                 call = json.loads(lines.readline(READ_BYTES))
             peer.settimeout(None)
             if not hmac.compare_digest(call["with"]["token"], self._token):
-                peer.sendall(encode({"id": call["id"], "error": AGENT_GONE}))  # this is another launch's
+                peer.sendall(encode({"id": call["id"], "error": AGENT_GONE}))  # the caller belongs to another launch
                 peer.close()
                 return False
         except OSError, ValueError, LookupError, TypeError:
@@ -198,7 +198,7 @@ class Session:
             self._changed.notify_all()
 
     def _keep_sending(self, connection: _Connection, greeting: bytes = b"") -> None:
-        """Write to one connection. Each has its own thread, because a write to a dead one may block for ever."""
+        """Send messages on a connection. Each has a separate thread, since a write to a dead peer may block forever."""
         with suppress(OSError):
             connection.write(greeting)
             while message := self._take_unsent(connection):

@@ -1,8 +1,8 @@
-"""Finds the context and the type of KV cache that the replicas behind the router should share.
+"""Aligns the context length and the KV cache type of the replicas behind the router.
 
-The running replicas are the only source. No plan is made for a host in advance, because only a process that loads the
-model knows what its engine and its GPU have room for. A replica that starts takes the values of those that serve, as
-`dspark.app.serving.common_kv` describes. If it can only afford less, the others are started again to match it.
+The values come only from running replicas. They cannot be planned in advance, because only a process that loads the
+model knows what its engine and its GPU have room for. A starting replica adopts the values of the serving replicas, as
+`dspark.app.serving.common_kv` describes. If it has memory only for less, the others are restarted to match it.
 """
 
 import asyncio
@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 
 
 async def align_at_launch(shared: Shared) -> None:
-    """Start again the replicas that have chosen more than another one, before any gets requests. Raises UserError."""
+    """Restart the replicas that have chosen more than the common settings, before any gets requests.
+
+    Raises UserError.
+    """
     common, misaligned = find_misaligned(shared.runners)
     if misaligned:
         shared.say(describe_restart(common, misaligned))
@@ -29,20 +32,20 @@ async def align_at_launch(shared: Shared) -> None:
 
 
 async def restart_with(runners: Sequence[ReplicaRunner], common: KvSettings | None) -> None:
-    """Start replicas that get no requests yet again, with these settings. Raises UserError."""
+    """Restart replicas that get no requests yet, with these settings. Raises UserError."""
     await asyncio.gather(*(runner.stop() for runner in runners))
     await start_together(runners, Advice(common))
 
 
 def find_misaligned(runners: Iterable[ReplicaRunner]) -> tuple[KvSettings | None, list[ReplicaRunner]]:
-    """Return the common settings, and the replicas that would take them if they were started again."""
+    """Return the common settings, and the replicas that would adopt them on a restart."""
     serving = list_serving(runners)
     common = find_common(runner.engine for runner in serving)
     return common, [runner for runner in serving if common and _would_follow(runner, common)]
 
 
 def describe_restart(common: KvSettings | None, misaligned: Sequence[ReplicaRunner]) -> str:
-    """Return the reason for starting replicas again, with the way to avoid that."""
+    """Return a message that says why replicas restart, and how to avoid that."""
     names = ", ".join(runner.name for runner in misaligned)
     return (
         f"a replica behind the router has {common}, so {names} must start again to match it: "
@@ -51,7 +54,7 @@ def describe_restart(common: KvSettings | None, misaligned: Sequence[ReplicaRunn
 
 
 def describe_context_changes(changes: Changes) -> list[str]:
-    """Return a warning if a rollout brings a context that the running replicas behind the router do not have."""
+    """Return a warning if a rollout brings a context length that the running router backends do not have."""
     routed = changes.cluster.routed_replicas
     given_tokens = {replica.service.max_context for replica in changes.starting if replica in routed} - {0}
     matches = [match for match in changes.matches if match.replica in routed and match.runner.is_routed]
@@ -76,7 +79,7 @@ def describe_context_changes(changes: Changes) -> list[str]:
 
 
 def describe_remaining_difference(runners: Iterable[ReplicaRunner]) -> list[str]:
-    """Return a warning if the file gives some replicas a longer context than others have chosen, and keep."""
+    """Return a warning if the file gives some replicas a longer context than the other replicas have chosen."""
     serving = [runner for runner in list_serving(runners) if runner.engine.get("max_context")]
     longest_given_tokens = max((runner.replica.service.max_context for runner in serving), default=0)
     shorter = [

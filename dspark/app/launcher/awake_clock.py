@@ -1,4 +1,4 @@
-"""A clock that stands still while its process is paused, so that nobody else is blamed for that time."""
+"""A clock that stops while its process is suspended, so that peers do not time out because of the pause."""
 
 import time
 
@@ -6,7 +6,7 @@ from dspark.process.progress import MAX_TICK_S
 
 
 class AwakeClock:
-    """Counts at most `MAX_TICK_S` between two readings. So its owner must read it more often than that."""
+    """Counts at most `MAX_TICK_S` between two readings, so its owner must read it more often than that."""
 
     def __init__(self) -> None:
         self._read_at_s = time.monotonic()

@@ -1,4 +1,4 @@
-"""How the supervisor reaches a host's agent: as a child process, or through ssh."""
+"""The launch backends that reach a host's agent as a child process or through ssh."""
 
 import asyncio
 import os
@@ -21,7 +21,7 @@ class Channel(Protocol):
     def write(self, line: bytes) -> None: ...
 
     async def read(self) -> bytes:
-        """One line. Raises UserError, with the reason, when the agent is gone."""
+        """Return the next line. Raises UserError, with the reason, when the agent is gone."""
         ...
 
     async def close(self) -> None:
@@ -29,7 +29,7 @@ class Channel(Protocol):
 
 
 class ProcessChannel:
-    """The pipes of a process that is an agent or leads to one, such as ssh."""
+    """The pipes of an agent's process, or of a process like ssh that connects to an agent."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         assert process.stdin is not None
@@ -45,7 +45,7 @@ class ProcessChannel:
     async def start(cls, words: list[str]) -> ProcessChannel:
         pipe = asyncio.subprocess.PIPE
         try:
-            # In a session of its own: Ctrl-C is for the launcher, which still needs the agents to stop the roles.
+            # A new session keeps Ctrl-C from the agents, which the launcher still needs in order to stop the roles.
             process = await asyncio.create_subprocess_exec(
                 os.path.expanduser(words[0]),
                 *words[1:],
@@ -79,7 +79,7 @@ class ProcessChannel:
                 stderr=asyncio.subprocess.DEVNULL,
                 start_new_session=True,
             )
-            os.set_blocking(agent_stdin, False)  # uvloop makes a child's output blocking, and with it our own end
+            os.set_blocking(agent_stdin, False)  # uvloop makes a child's output blocking, and with it our end
         finally:
             os.close(agent_stdin)
 
@@ -114,26 +114,26 @@ class ProcessChannel:
 
 
 class Backend:
-    """The local backend, where every host is this machine, and the base of the others.
+    """The local launch backend, where every host is this machine, and the base class of the others.
 
     `hints` holds the addresses by which the backend knows each host.
     """
 
     can_resume = False
-    """Whether an agent outlives a broken connection, so that a new connection can take it up again."""
+    """Whether an agent outlives a broken connection, so that a new connection can resume its session."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.hints: dict[str, list[str]] = {}
 
     async def allocate(self) -> None:
-        """Get the hosts, where a scheduler gives them out."""
+        """Allocate the hosts, if a scheduler manages them."""
 
     async def add_host(self, cluster: Cluster, host: str) -> None:
-        """Get a further host, which `cluster` describes, for the running cluster. Raises UserError."""
+        """Allocate another host, which `cluster` describes, for the running cluster. Raises UserError."""
 
     def release_host(self, host: str) -> None:
-        """Give up a host that runs nothing any more."""
+        """Release a host that no longer runs anything."""
 
     def words(self, host: Host) -> list[str]:
         """Return the command that starts a host's agent."""
@@ -144,7 +144,7 @@ class Backend:
 
 
 class Ssh(Backend):
-    """The system's client, with the user's configuration, keys and known hosts."""
+    """Reaches agents through the system's ssh client, with the user's configuration, keys and known hosts."""
 
     can_resume = True
 

@@ -1,7 +1,7 @@
 """Compares a running cluster with its file, and plans the changes. Nothing here contacts a host.
 
 A running replica is matched by its service and its hosts, and not by its number. So removing a host from the middle of
-a list removes only that host's replica, and merely renames the later ones.
+a list removes only that host's replica, and merely renames the later replicas.
 """
 
 import ipaddress
@@ -19,7 +19,7 @@ from dspark.errors import UserError
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """A replica of the file, and the runner that it has. That must be replaced if there are `differences`."""
+    """A replica in the file, paired with its runner. The runner must be replaced if there are `differences`."""
 
     replica: Replica
     runner: ReplicaRunner
@@ -28,7 +28,7 @@ class Match:
 
 @dataclass(slots=True)
 class Changes:
-    """What turns the running cluster into `cluster`."""
+    """The changes that turn the running cluster into `cluster`."""
 
     cluster: Cluster
     added: list[Replica] = field(default_factory=list)
@@ -41,7 +41,7 @@ class Changes:
 
     @property
     def getting_first_drafter(self) -> list[Match]:
-        """The groups that go from the usual drafter to a named one. Preflight decides whether they keep running."""
+        """The groups that go from the default drafter to a named drafter. Preflight decides if they must restart."""
         return [
             one
             for one in self.matches
@@ -77,7 +77,7 @@ class Changes:
         return [runner for runner in others if wanted & _held_ports(self.cluster, runner)]
 
     def describe_larger_shares(self) -> list[str]:
-        """Return a line for each service with replicas that keep running on too large a part of their host."""
+        """Return a warning for each service with running replicas that keep too large a share of their host."""
         lines = {}
         for match in self.matches:
             service = match.runner.replica.service
@@ -111,7 +111,7 @@ class Changes:
         for runner in self._runners:
             layout.sites |= {host: runner.layout.sites[host] for host in runner.replica.ranks}
         layout.ports = {one.replica.name: usable_ports(self.cluster, one.replica, one.runner) for one in self.matches}
-        # Preflight cannot reserve a port on which a role of ours still listens. Its agent holds it already.
+        # Preflight cannot reserve a port on which a running role still listens. Its agent holds it already.
         held = {port for runner in self._runners for port in _held_ports(self.cluster, runner)}
         for replica in self.cluster.replicas:
             for key, port in replica.ports.items():
@@ -121,7 +121,7 @@ class Changes:
         return layout
 
     def _assign_gpus(self) -> dict[tuple[str, int], int]:
-        """Leave running ranks on their GPUs, and give each new rank the first GPU that none of them has."""
+        """Leave running ranks on their GPUs, and give each new rank the first GPU that is free."""
         indices = {}
         taken: defaultdict[tuple[str, str | None], set[int]] = defaultdict(set)
         for match in self.matches:
@@ -142,7 +142,7 @@ class Changes:
 
 
 def plan(runners: Sequence[ReplicaRunner], cluster: Cluster) -> Changes:
-    """Return the changes from `runners` to `cluster`. Raises UserError for one that needs a new launch."""
+    """Return the changes from `runners` to `cluster`. Raises UserError if a change needs a new launch."""
     for runner in runners:
         if fixed := _changed_fixed_setting(runner, cluster) or _moved_endpoint(runners, cluster):
             raise UserError(f"{cluster.file}: {fixed} cannot change while the cluster runs: stop and launch again")
@@ -162,7 +162,7 @@ def plan(runners: Sequence[ReplicaRunner], cluster: Cluster) -> Changes:
 
 
 def usable_ports(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> dict[str, int]:
-    """Return those ports of a running replica that the file still allows it, and gives to no other role."""
+    """Return the ports of a running replica that the file still allows it, and gives to no other role."""
     ports = runner.layout.ports.get(runner.replica.name, {})
     machine = _machine(cluster, replica)
     neighbours = [other for other in cluster.replicas if _machine(cluster, other) == machine]
@@ -171,7 +171,7 @@ def usable_ports(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> d
 
 
 def _machine(cluster: Cluster, replica: Replica) -> str:
-    """Return a name for the machine that has a replica's ports. The hosts of the local backend are all the same one."""
+    """Return a name for the machine that has a replica's ports. All hosts of the local backend are the same machine."""
     return "" if cluster.backend == "local" else replica.ranks[0]
 
 
@@ -185,7 +185,7 @@ def _held_ports(cluster: Cluster, runner: ReplicaRunner) -> set[tuple[str, int]]
 
 
 def _check_port_handovers(changes: Changes) -> None:
-    """Raise UserError unless each port that goes to another role can be vacated first, without losing a replica."""
+    """Raise UserError unless each port that goes to another role can be freed first, without losing a replica."""
     file = changes.cluster.file
     remedy = "apply the file with another port or `port: 0` first"
     for replica in changes.starting:
@@ -223,7 +223,7 @@ def _changed_fixed_setting(runner: ReplicaRunner, cluster: Cluster) -> str | Non
 
 
 def _moved_endpoint(runners: Sequence[ReplicaRunner], cluster: Cluster) -> str | None:
-    """Return the name of the router's host if `cluster` keeps none of the running routers, whose URLs clients have."""
+    """Name the router's host as a fixed setting if `cluster` keeps no running router, since clients have its URL."""
     running = [runner.replica.ranks for runner in runners if runner.replica.service.kind == ROUTER]
     if running and cluster.router and not set(running) & set(cluster.router.placements):
         return f"the router's host (`router: {{node: {running[0][0]}}}` keeps it, and `nodes` adds others)"
@@ -245,19 +245,19 @@ def _differences(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> l
 
 
 def _gets_first_drafter(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> bool:
-    """Return whether a group has left the choice of its drafter to dspark so far, and `cluster` names it."""
+    """Return whether a group has used the default drafter so far, and `cluster` names a drafter."""
     service = replica.service
     had_usual_drafter = None in runner.layout.drafters(runner.replica.service)
     return service.is_group and had_usual_drafter and not cluster.chooses_drafter(service) and bool(service.pools)
 
 
 def _needs_restart_for_drafter(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> bool:
-    """Return whether a group's workers file cannot take it to or from the usual drafter."""
+    """Return whether a group must restart because its workers file cannot switch to or from the default drafter."""
     service = replica.service
     if _gets_first_drafter(cluster, replica, runner):
         return not runner.engine.get("tap_layers")  # it has a draft model, or is vLLM, which does not report its taps
     started_for = runner.started_for_drafters or runner.layout.drafters(runner.replica.service)
-    # A workers file has no name for the usual drafter.
+    # A workers file has no name for the default drafter.
     return service.is_group and cluster.chooses_drafter(service) and any(started_for[:1])
 
 

@@ -1,8 +1,9 @@
-"""The data that a cluster file describes.
+"""The data model of a cluster file.
 
-A service is a group of verifiers, a pool of workers, a group's lenders (the RPC servers that it offloads layers to), or
-the router. A service has replicas. A replica is a set of ranks that start and end together, and a role is one of its
-processes.
+- A *service* is a *group* of verifiers, a *pool* of draft workers, a group's *lenders* (the RPC servers to which it
+  offloads layers), or the router.
+- A service has *replicas*. A replica is a set of ranks that start and stop together.
+- A *role* is a process of a replica.
 """
 
 import json
@@ -27,11 +28,11 @@ PLUGIN_FIELDS = ("draft_temperature", "draft_support", "draft_reach")
 KEY_FILES = (*PRIVATE_FILES, "--curve-server-key", "--curve-clients", "--tls-ca", "--tls-certificate")
 LINK_PROTECTIONS = frozenset(("--secret-file", "--curve-secret-key", "--tls-key"))
 GENERATED = "GENERATED-KEYS"
-"""Stands for the folder of the keys that the launcher generates, which differs from host to host."""
+"""A placeholder for the folder of generated keys, which differs from host to host."""
 NO_MOVES = "--no-move-streams"
 """The router's option for `move_streams: false`."""
 FOLLOWED_FILES = ("--api-key-file", "--curve-clients")
-"""Roles read these again when they change. A copy would keep a revoked key alive."""
+"""The key files that roles reread when they change. A copy would keep a revoked key valid."""
 
 
 def is_prompt_lookup(fields: Mapping[str, Any]) -> bool:
@@ -39,7 +40,7 @@ def is_prompt_lookup(fields: Mapping[str, Any]) -> bool:
     if not (named := fields.get("method") or fields.get("model")):
         return False
     from dspark.startup.speculative import (
-        PROMPT_LOOKUP_METHODS,  # it brings numpy, which a launcher does without otherwise
+        PROMPT_LOOKUP_METHODS,  # imported late, because it loads numpy
     )
 
     return named in PROMPT_LOOKUP_METHODS
@@ -70,7 +71,7 @@ class Service:
         options: the values of each flag. A switch has none.
         ports: the ports that the file gives for the first replica on a host, by key.
         args: further arguments of `vllm serve`.
-        ranks_per_process: the number of consecutive ranks that the first of them starts.
+        ranks_per_process: the number of consecutive ranks that a single process starts.
         lenders: the number of a group's lenders.
         lends_to: for lenders, the name of their group.
         routes_to: for the router, the names of the groups behind it.
@@ -99,7 +100,7 @@ class Service:
 
     @property
     def pipeline_stages(self) -> int:
-        """Its --pipeline-parallel-size. Above 1, its ranks divide the layers instead of sharing each."""
+        """Its --pipeline-parallel-size. Above 1, its ranks divide the layers instead of sharding each layer."""
         return int(self.option("--pipeline-parallel-size") or 1)
 
     @property
@@ -114,12 +115,12 @@ class Service:
 
     @property
     def original(self) -> str | None:
-        """The model that vLLM's plugin is told to name to the workers, in place of the one that vLLM serves."""
+        """The model that vLLM's plugin names to the workers, if it differs from the model that vLLM serves."""
         return (self.speculative.get("speculator_options") or {}).get("target") if self.kind == VLLM else None
 
     @property
     def method(self) -> str | None:
-        """The method of its --speculative-config, with one name for an MTP head however the file asks for it."""
+        """The method of its --speculative-config. All spellings of an MTP head give the same name."""
         method, model = (self.speculative.get(name) for name in ("method", "model"))
         if not method and not model:
             return None
@@ -144,7 +145,7 @@ class Service:
 
     @property
     def unencrypted_rank_library(self) -> str | None:
-        """The library that connects its ranks in the clear, or None if they use dspark's own connections."""
+        """The library that connects its ranks in the clear, or None if they use dspark's connections."""
         if self.kind == VLLM:
             return "vLLM"
         backend = "tcp" if self.pipeline_stages > 1 else self.option("--distributed-backend") or "auto"
@@ -179,7 +180,7 @@ class Replica:
 
     @property
     def ports(self) -> dict[str, int]:
-        """What it listens on at its first host, 0 for any free port. Replicas on one host count up."""
+        """The ports on its first host by key, with 0 for any free port. Replicas that share a host count up."""
         keys = {WORKER: ["port", "http_port"], LENDER: []}.get(self.service.kind, ["port"])
         if len(self.roles) > 1 or self.service.lenders > 0:
             keys.append("master_port")
@@ -212,7 +213,7 @@ class Deadlines:
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """The limit on a replica's restarts. It holds only if the file gives it, which `is_limited` says."""
+    """The limit on a replica's restarts. It applies only if the file gives it, which `is_limited` says."""
 
     attempts: int = 5
     within_s: int = 600
@@ -270,13 +271,13 @@ class Cluster:
         return self.backend == "kubernetes" or (self.backend != "local" and len(self.hosts) > 1)
 
     def needs_router_secret(self, service: Service) -> bool:
-        """Whether a service is the router, or a group of dspark's own verifiers behind it."""
+        """Whether a service is the router, or a group of dspark verifiers behind it."""
         if self.router is None:
             return False
         return service.kind == ROUTER or (service.kind == SPARK and service.name in self.router.routes_to)
 
     def uses_ucx(self, service: Service) -> bool:
-        """Whether a service is a pool with that transport, or a group with such a pool."""
+        """Whether a service is a pool with the UCX transport, or a group that uses a UCX pool."""
         return any(self.services[name].transport == "ucx" for name in (service.name, *service.pools))
 
     @property
@@ -286,16 +287,16 @@ class Cluster:
         return [replica for group in groups for replica in self.services[group].replicas]
 
     def ranks_on(self, host: str) -> list[tuple[Replica, int]]:
-        """Return the ranks that compute on a host, which the router does not."""
+        """Return the replica and rank of everything that computes on a host. The router is left out."""
         computing = [replica for replica in self.replicas if replica.service.kind != ROUTER]
         return [(one, rank) for one in computing for rank, where in enumerate(one.ranks) if where == host]
 
     def count_sharing(self, service: Service, host: str) -> int:
-        """Return the number of replicas among which one of `service` divides a host.
+        """Return the number of replicas that share a host's cores and RAM with a replica of `service`, itself included.
 
         Groups are counted apart from workers, because a verifier and its worker take turns to compute.
         """
-        if self.backend == "kubernetes" or service.kind in (LENDER, ROUTER):  # a pod has limits of its own
+        if self.backend == "kubernetes" or service.kind in (LENDER, ROUTER):  # Kubernetes limits each pod
             return 1
         rivals = [one for one in self.services.values() if (one.is_group if service.is_group else one.kind == WORKER)]
         return len([ranks for one in rivals for ranks in one.placements if self.backend == "local" or host in ranks])
@@ -308,7 +309,7 @@ class Cluster:
         return {**service.env, **self.hosts[host].env}.get(VISIBLE)
 
     def gpu_index(self, replica: Replica, rank: int) -> int:
-        """The rank's number among those of its host that see the same GPUs."""
+        """The rank's index among its host's ranks that see the same GPUs."""
         host = replica.ranks[rank]
         visible = self.visible_gpus(replica.service, host)
         sharing = [
@@ -328,11 +329,11 @@ class Cluster:
         return self.hosts[host].target or service.options["--target"][0]
 
     def drafted_target(self, service: Service, host: str) -> str:
-        """The model that its workers know. vLLM may serve a requantised copy, whose drafter dspark cannot read."""
+        """The target as its workers know it. vLLM may serve a requantised copy, with a drafter dspark cannot read."""
         return service.original or self.target(service, host)
 
     def drafters(self, service: Service) -> list[str]:
-        """The named drafters that a service reads: a verifier needs the digests of those that its workers serve."""
+        """The named drafters that a service reads. A verifier needs the digests of its workers' drafters."""
         if service.uses_prompt_lookup:
             return []
         configured = service.speculative.get("model") or service.option("--drafter")
@@ -340,7 +341,7 @@ class Cluster:
         return [path for path in dict.fromkeys(named) if path]
 
     def chooses_drafter(self, service: Service) -> bool:
-        """Whether it takes the target's usual drafter, as a group does if one of its pools names none."""
+        """Whether it uses the target's default drafter, as a group does if any of its pools names none."""
         if service.kind == WORKER:
             return not self.drafters(service)
         if service.speculative.get("num_speculative_tokens") == 0:
@@ -350,5 +351,5 @@ class Cluster:
         return any(not self.drafters(self.services[pool]) for pool in service.pools)
 
     def expected_drafters(self, group: Service) -> list[str | None]:
-        """The drafters of a group's workers, with None for the usual one. The group is configured with the first."""
+        """The drafters of a group's workers, with None for the default. The group is configured with the first."""
         return [None, *self.drafters(group)] if self.chooses_drafter(group) else [*self.drafters(group)]

@@ -47,7 +47,7 @@ MAX_LENDERS = 15
 
 
 def read(context: typer.Context, path: Path, backend: str | None = None) -> Cluster:
-    """Read a cluster file, or raise UserError. `backend` overrides the one in the file."""
+    """Read a cluster file, or raise UserError. `backend` overrides the file's `backend`."""
     return _Reader(context, path, backend).cluster()
 
 
@@ -62,13 +62,13 @@ def read_to_run(context: typer.Context, path: Path, backend: str | None = None) 
 def check(context: typer.Context, path: Path, backend: str | None = None) -> tuple[Cluster, list[str]]:
     """Read a cluster file, and check it against the models and files that this machine has.
 
-    Return the cluster, and the names of those that could not be checked.
+    Return the cluster, and the names of the models and files that could not be checked.
     """
     reader = _Reader(context, path, backend)
     cluster = reader.cluster()
     reader.check_encryption(cluster)
     elsewhere = []
-    # Pools first: what is wrong with a drafter stands there, and not in the groups that read it too.
+    # Pools first, so that a bad drafter is reported at its pool and not at the groups that read it too.
     for service in sorted(cluster.services.values(), key=lambda service: service.kind != WORKER):
         if service.kind in (LENDER, ROUTER):
             continue
@@ -113,7 +113,7 @@ class _Reader:
 
     @contextmanager
     def at_its_line(self, service: Service) -> Iterator[None]:
-        """Give a UserError the line of the flag that its message begins with, or else the line of the service."""
+        """Attach a line of the file to a UserError: that of the flag that begins its message, or else the service's."""
         try:
             yield
         except UserError as error:

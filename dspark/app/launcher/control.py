@@ -20,7 +20,7 @@ from dspark_spark.monitoring import pool_view
 ENDED = ("stopped", "failed")
 SQUEUE_S = 2.0
 OLD_RECORD_S = 10.0
-"""The age from which a record is in doubt. A running launcher renews it several times a second."""
+"""The age from which a record may be stale. A running launcher renews it several times a second."""
 RENEWAL_WAIT_S = 2.0
 
 
@@ -40,7 +40,7 @@ def list_folders() -> list[state.Folder]:
 def find(given: str | None) -> state.Folder:
     """Return the folder of the cluster with this name or file, or raise UserError.
 
-    By default, that is the running cluster, or else the last one that ran.
+    By default, that is the running cluster, or else the cluster that ran last.
     """
     folders = list_folders()
     if not folders:
@@ -91,7 +91,7 @@ class Control:
         return record | {"healthy": record["state"] == "running" and well and are_routed and are_alike}
 
     def _find_doubt(self, record: dict[str, Any]) -> str:
-        """Return why the record of a launcher that lives may be out of date, or nothing if it is current."""
+        """Return why a live launcher's record may be out of date, or "" if it is current."""
         if self.folder.is_stale():
             return f"its launcher cannot write to {self.folder.path}: make room there"
         if launcher := self._find_paused_launcher():
@@ -118,7 +118,7 @@ class Control:
         with suppress(psutil.Error, KeyError):
             process = psutil.Process(self.folder.record()["pid"])
             if process.status() == psutil.STATUS_STOPPED:
-                # If the launcher is on another machine, its process id is that of a stranger here.
+                # If the launcher is on another machine, its process id belongs to an unrelated process here.
                 lock_file = self.folder.lock_file.resolve()
                 return process if any(Path(file.path) == lock_file for file in process.open_files()) else None
         return None
@@ -223,7 +223,7 @@ def _name_pools(replicas: dict[str, dict[str, Any]]) -> None:
 
 @contextmanager
 def _explain_interrupt(consequence: str) -> Iterator[None]:
-    """Say what the launcher does if Ctrl-C ends this command during the block."""
+    """Print `consequence` if Ctrl-C interrupts the block, since the launcher carries on."""
     try:
         yield
     except KeyboardInterrupt:
@@ -264,7 +264,7 @@ def status_text(status: dict[str, Any]) -> str:
 
 
 def _describe_changes(status: dict[str, Any]) -> list[str]:
-    """Return a line for each difference between the replicas, and one for a rollout that runs or has failed."""
+    """Return a line for each inconsistency between the replicas, and for a running or failed rollout."""
     differences = [*status.get("differences", ()), *status.get("intended_differences", ())]
     lines = [f"warning: {difference}" for difference in differences]
     if status.get("rollout"):

@@ -1,4 +1,4 @@
-"""A mapping of a cluster file whose keys are taken one by one; what nobody takes is an error with its line."""
+"""Reads a mapping of a cluster file key by key. A key that nobody reads is an error with its line number."""
 
 import dataclasses
 import re
@@ -28,11 +28,11 @@ _EXAMPLES = {
     "deadlines": "load_s: 900",
     "kubernetes": "image: IMAGE",
 }
-"""A field of each section, or of each of its named parts, for the error that shows their form."""
+"""An example field for each section, or for its named entries, which error messages show."""
 
 
 def written(value: Value) -> str:
-    """The text as it stands: `~/` means the home on the host that uses it."""
+    """Return a value's text without expanding `~/`, which means the home on the host that uses it."""
     if value.is_empty:
         raise value.error("it has no value: give one, or delete the line")
     return str(value.node.value) if isinstance(value.node, yaml.ScalarNode) else value.text()
@@ -66,7 +66,7 @@ def _example(section: Value) -> str:
 
 
 class Section:
-    """One mapping of a cluster file.
+    """A mapping of a cluster file.
 
     `rest` holds the keys not taken yet, by dspark's name and with `_` for `-`. Keys that begin with `x-` are ignored,
     so that they can hold YAML anchors.
@@ -137,7 +137,7 @@ class Section:
         return {name: written(field) for name, field in fields.items()}
 
     def fill[Fields: DataclassInstance](self, defaults: Fields) -> Fields:
-        """A dataclass of numbers and texts, from the whole section."""
+        """Return `defaults`, a dataclass of numbers and strings, with the section's values. Refuse any other key."""
         values = {
             key: self.number(key, default) if isinstance(default, int) else self.text(key) or default
             for key, default in dataclasses.asdict(defaults).items()
@@ -146,7 +146,10 @@ class Section:
         return dataclasses.replace(defaults, **values)
 
     def finish(self, also: Collection[str] = (), hint: Callable[[str], str | None] = lambda key: None) -> None:
-        """Refuse any key that has not been taken and is not in `also`. `hint` may give the remedy for such a key."""
+        """Refuse any key that has not been taken and is not in `also`.
+
+        `hint` may give the remedy for an unknown key.
+        """
         for key, value in self.rest.items():
             if key not in also:
                 known = list(dict.fromkeys([*self._asked, *also]))

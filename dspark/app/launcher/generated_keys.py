@@ -1,6 +1,6 @@
 """The link secret and the API key that the launcher generates for a cluster file that names none.
 
-A service that needs one gets the usual option, with a path in `GENERATED`. Each backend maps that folder to a private
+A service that needs a key gets the usual option, with a path in `GENERATED`. Each backend maps that folder to a private
 place, so no secret appears in a command line, a log or a manifest:
 
 - A supervisor keeps the originals in the cluster's folder, and sends copies to the hosts through their agents.
@@ -31,7 +31,7 @@ _FILE_NAMES = {"--secret-file": LINK_SECRET, "--api-key-file": API_KEY}
 
 
 def add_missing(cluster: Cluster) -> Cluster:
-    """Return the cluster with a generated key for each link and endpoint that is beyond loopback and has none."""
+    """Return the cluster with a generated key for each unprotected link and endpoint beyond loopback."""
     services = dict(cluster.services)
     for flag, names in (("--secret-file", _find_open_links(cluster)), ("--api-key-file", _find_open_groups(cluster))):
         for name in names:
@@ -80,7 +80,7 @@ def read_originals(cluster_name: str) -> dict[str, str]:
 
 
 def describe_access(cluster: Cluster, key_place: str) -> list[str]:
-    """Return the start's lines on endpoints beyond loopback. `key_place` says where a generated API key is."""
+    """Return the start-up messages about endpoints beyond loopback. `key_place` says where a generated API key is."""
     lines = [f"the API key: {key_place}"] if API_KEY in list_names(cluster.services.values()) else []
     router = cluster.router
     has_tls = router is not None and "--tls-certificate" in router.options
@@ -127,14 +127,14 @@ def _find_open_groups(cluster: Cluster) -> set[str]:
 
 
 def _has_chosen_access(cluster: Cluster, group: Service) -> bool:
-    """Return whether the user has given a group its API keys, or has opened it."""
+    """Return whether the user has given a group its API keys, or has set `no_api_key`."""
     if "--api-key-file" in group.options or "--no-api-key" in group.options:
         return True
     return cluster.backend == "local" and read_key_variable() is not None  # its roles inherit the variable
 
 
 def _find_open_links(cluster: Cluster) -> set[str]:
-    """Return the services that need the generated secret, with all that are linked to them."""
+    """Return the services that need the generated link secret, and all services linked to them."""
     services = cluster.services.values()
     names = {one.name for one in services if one.lenders and "--secret-file" not in one.options}
     if _leaves_loopback(cluster):

@@ -1,7 +1,7 @@
-"""Ports that an agent keeps for its roles, so that nobody takes one before a start or between two.
+"""Reserves ports for an agent's roles, so that nobody takes them before a start or during a restart.
 
-Linux gives a port that is bound to nobody who asks for a free one, and lets a role with SO_REUSEADDR listen on it as
-long as the holder does not. During preflight a second socket listens there, so that other hosts can try the very port.
+Linux never hands out a bound port as a free port, yet lets a role with SO_REUSEADDR listen on it as long as the holder
+does not. During preflight a second socket listens there, so that other hosts can test that very port.
 """
 
 import errno
@@ -20,7 +20,7 @@ class HeldPorts:
     def hold(self, address: str, port: int, shared: bool) -> int:
         """Reserve a port and return it, or raise UserError.
 
-        Port 0 takes a free one. `shared` says that the role will bind with SO_REUSEADDR.
+        Port 0 takes a free port. `shared` says that the role will bind with SO_REUSEADDR.
         """
         try:
             if shared and sys.platform == "linux":

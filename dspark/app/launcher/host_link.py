@@ -1,4 +1,4 @@
-"""The supervisor's end of the session with one agent: calls, the roles' output, heartbeats, and connecting again.
+"""The supervisor's end of the session with an agent: calls, the roles' output, heartbeats, and reconnection.
 
 A host is lost when nothing has come from it for `deadlines.host_s`, or when its agent has ended. Until then, a broken
 ssh connection is replaced, and callers notice only a delay. `agent_session` describes the protocol.
@@ -21,11 +21,11 @@ from dspark.errors import UserError
 
 RESUME_INTERVAL_S = 1.0
 SILENT_AFTER_S = 10.0
-"""The silence after which what is known of a host no longer counts as current."""
+"""The silence after which the state of a host's roles is shown as unknown."""
 
 
 class Process:
-    """A role on some host. `ended` gets the words that say how."""
+    """A role's process on a host. The future `ended` resolves to a phrase that says how it ended."""
 
     _numbers = itertools.count()
 
@@ -41,7 +41,7 @@ class Process:
 
 
 class HostLink:
-    """The link to one host. `is_up` stays true while a broken connection is being replaced."""
+    """The link to a host. `is_up` stays true while a broken connection is being replaced."""
 
     def __init__(self, host: Host, backend: Backend) -> None:
         self.host = host
@@ -62,7 +62,7 @@ class HostLink:
         self._processes: dict[int, Process] = {}
         self._held: dict[int, dict[str, object]] = {}
         self.sent_keys: dict[str, str] = {}
-        """The text that the host has of each generated key, by its file name."""
+        """The text of each generated key that the host has, by file name."""
 
     @property
     def is_up(self) -> bool:
@@ -78,7 +78,7 @@ class HostLink:
         return self._broken_because
 
     async def connect(self) -> None:
-        """Start an agent unless one runs; a new one takes the ports of the old. Raises UserError."""
+        """Start an agent unless it is running. A new agent reserves the old agent's ports. Raises UserError."""
         async with self._connecting:
             if self.is_up:
                 return
@@ -149,7 +149,7 @@ class HostLink:
         return port
 
     def keep_only_ports(self, ports: Collection[int]) -> None:
-        """Forget all other ports, so that a new agent does not insist on them."""
+        """Forget all other ports, so that a new agent does not try to reserve them."""
         self._held = {port: arguments for port, arguments in self._held.items() if port in ports}
 
     async def start(self, process: Process, command: Command) -> None:
@@ -163,7 +163,7 @@ class HostLink:
                 await self.call("ping")
 
     async def _keep_session(self, channel: Channel) -> None:
-        """Take the agent's messages until the host is lost, and then end everything that waits for it."""
+        """Handle the agent's messages until the host is lost, and then fail all pending calls and processes."""
         beat = asyncio.create_task(self._beat())
         try:
             while True:
@@ -242,5 +242,5 @@ class HostLink:
 
 
 def _now_s() -> float:
-    """Return the event loop's time, which in a supervisor leaves out its own pauses."""
+    """Return the event loop's time, which in a supervisor excludes the time that it was suspended."""
     return asyncio.get_running_loop().time()

@@ -1,4 +1,4 @@
-"""Asks an inspected host the questions that need a process of their own, with exactly one service's environment."""
+"""Runs the host checks that need a separate process, with the exact environment of a single service."""
 
 from collections.abc import Mapping
 
@@ -10,7 +10,7 @@ from dspark.errors import UserError
 
 
 class HostQuestions:
-    """The questions to the hosts whose `facts` preflight has collected."""
+    """Queries the hosts for which preflight has collected `facts`."""
 
     def __init__(self, cluster: Cluster, links: Mapping[str, HostLink], facts: Mapping[str, Facts]) -> None:
         self._cluster = cluster
@@ -27,7 +27,7 @@ class HostQuestions:
         return await self._ask(replica.service, host, {"ram": {"pids": pids}})
 
     async def check_ucx(self, host: str) -> list[Finding]:
-        """Check UCX for each service that has an end of such a link on this host, since each has its own `env`."""
+        """Check UCX separately for each service with a UCX link on this host, since their `env` may differ."""
         leading = [one for one in self._cluster.services.values() if any(ranks[0] == host for ranks in one.placements)]
         services = [service for service in leading if self._cluster.uses_ucx(service)]
         answers: dict[frozenset[tuple[str, str]], Facts] = {}

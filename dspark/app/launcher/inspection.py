@@ -1,4 +1,7 @@
-"""Prints what preflight wants to know of this host, as one line of JSON. It imports no torch and loads no weights."""
+"""Prints the facts about this host that preflight needs, as a line of JSON.
+
+It imports no torch and loads no weights.
+"""
 
 import hashlib
 import ipaddress
@@ -62,12 +65,12 @@ _Inspector = Callable[[str, Facts], tuple[DrafterSpec, Facts]]
 
 UCX_TIMEOUT_S = 120
 _USUAL_DRAFTER = "usual drafter"
-"""The key of the drafter that dspark chooses, beside those of named drafters, which are often called `drafter`."""
+"""The key of the default drafter among the named drafters. Plain `drafter` is a common folder name."""
 _UCX_LOOPBACK = "ucx://127.0.0.1:0"
 
 
 def answer(questions: Facts) -> Facts:
-    """Answer one of the `_SEPARATE_QUESTIONS`, or else inspect the whole host."""
+    """Answer a question from `_SEPARATE_QUESTIONS`, or else inspect the whole host."""
     for name, inspector in _SEPARATE_QUESTIONS.items():
         if name in questions:
             return inspector(**questions[name])
@@ -96,8 +99,8 @@ def inspect(services: dict[str, Facts], salt: str, gpus: bool, router: Facts | N
 def _check_ucx() -> Facts:
     """Send a frame through UCX, with this process's environment.
 
-    The `error` would end a role. A frame that does not return is only a `warning`, since both ends are on one host and
-    in one process here, which a real link does not need.
+    An `error` means that a role would fail. A frame that does not return is only a `warning`, since this test has both
+    ends in the same process, which a real link does not need.
     """
     from dspark.app.doctor import transport_check
     from dspark_proto.transports import Security, TransportError, open_server
@@ -129,7 +132,7 @@ def _count_private_bytes(pid: int) -> int:
 
 
 _SEPARATE_QUESTIONS: dict[str, Callable[..., Facts]] = {"ucx": _check_ucx, "ram": _measure_ram}
-"""The questions that get a process of their own."""
+"""The questions that are answered in a separate process."""
 
 
 def _service(wanted: Facts, salt: str) -> Facts:
@@ -202,7 +205,7 @@ def _open_outline(wanted: Facts) -> TargetOutline:
 def _facts_or_error(inspector: Callable[..., Facts], *arguments: object) -> Facts:
     try:
         return inspector(*arguments)
-    except Exception as error:  # whatever it is, it is one red line of the table
+    except Exception as error:  # any error becomes a failed row of the preflight table
         return {"error": str(error)}
 
 
@@ -260,7 +263,7 @@ def _options_of(demands: Facts | None) -> Options:
 def _weight_bytes(footprint: Callable[[Options], Footprint], demands: Facts | None) -> Facts:
     """Return the size of the weights on the role's device.
 
-    It is the size before `--quantization`, for which `resources` allows itself.
+    It is the size before `--quantization`, which `resources` accounts for.
     """
     with suppress(UserError):  # the check of the options says why no engine takes them
         unquantized = footprint(replace(_options_of(demands), quantization="none"))
@@ -280,10 +283,10 @@ def _sharding_error(source: TargetSource, ranks: int, key: str) -> Facts:
 
 
 def _bytes_on_gpu(directory: Path) -> int:
-    """What vLLM's weights take there at least: floats of 32 bits become half as long, and all else stays as it is."""
+    """Return a lower bound of vLLM's weights on the GPU: float32 is halved, and all other types keep their size."""
     config = read_json(directory / "config.json")
     is_wide = (config.get("dtype") or config.get("torch_dtype") or "float32") == "float32"
-    dropped = ModelFiles(directory).drafter_weights() if has_drafter(config) else []  # a worker holds those
+    dropped = ModelFiles(directory).drafter_weights() if has_drafter(config) else []  # a worker holds these
     size = sum(file.stat().st_size for file in weight_files(directory) if file.name not in dropped)
     return size // 2 if is_wide and "quantization_config" not in config else size
 
@@ -297,7 +300,7 @@ def _drafters(wanted: Facts) -> dict[str, Facts]:
         name = _default_drafter(wanted)
     except Exception as error:  # as in `_facts_or_error`
         return named | {_USUAL_DRAFTER: {"error": str(error)}}
-    # Where a shipped one lies differs from host to host, and so may the target's place.
+    # The path of a shipped drafter differs from host to host, and so may the target's.
     is_host_specific = name.removeprefix(mtp.PREFIX) == wanted["target"] or Path(name) in SHIPPED.values()
     return named | {_USUAL_DRAFTER if is_host_specific else name: _facts_or_error(_drafter, name, wanted)}
 
@@ -338,7 +341,7 @@ def _on_llama_cpp(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
     spec = on_llama_cpp.read(name, target.config)
     spec.check_runs_in_worker()
     if wanted["kind"] == WORKER and wanted["ranks"] > 1:
-        on_llama_cpp.sizes(spec.location)  # which refuses
+        on_llama_cpp.sizes(spec.location)  # raises UserError
     return spec, {"digest": spec.compatibility(target, tokenizer_hash(target.tokenizer())).draft_identity}
 
 
@@ -354,7 +357,7 @@ def _inside_a_model(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
     if files.repository is None:
         facts["directory"] = str(files.directory.absolute())
     if wanted["kind"] == WORKER:
-        target.tokenizer()  # that of DeepSeek's GGUFs needs llama.cpp, which is better said before the download
+        target.tokenizer()  # DeepSeek's GGUF tokenizer needs llama.cpp, so fail before the download
         spec.checkpoint.tensors()
     return spec, facts
 

@@ -1,19 +1,19 @@
-"""Compares what the running replicas behind the router serve, since one request must get one answer from all of them.
+"""Checks that the router's backends are consistent, since a request must get the same answer from any of them.
 
 Invariants:
 
-- A replica that has started gets requests only if it is like one that has them already, or the operator has asked
-  for its replacement. If no replica has requests, any may, so the comparison never takes the service down.
-- A replica that has requests keeps them. Operators rotate keys on one host after the other, so a difference that
-  arises later is only reported.
-- A difference in context, KV cache, chat template or sampling defaults never keeps a new replica out, because a
-  cluster file may ask for it. It only holds back a replica that has changed while it restarted by itself.
-- What a replica does not report is not compared. vLLM reports only its names.
-- No text here depends on a key, beyond saying which replicas have the same ones.
+- A started replica gets requests only if it is consistent with a serving replica, or the operator has asked for its
+  replacement. If no replica is serving, any replica may, so the check never takes the service down.
+- A serving replica keeps getting requests. Operators rotate keys host by host, so a difference that arises later is
+  only reported.
+- A difference in context length, KV cache, chat template or sampling defaults never keeps a new replica out, because a
+  cluster file may ask for it. It only holds back a replica that has changed across an automatic restart.
+- What a replica does not report is not compared. vLLM reports only its model names.
+- No message reveals anything about API keys, except which replicas have the same keys.
 
-In a rollout's preflight, a difference from a group that is not being restarted is only a warning. A replica that
-`apply` has added and that differs is removed again. The order of API keys does not matter, nor whether they are hashed,
-and the launcher sees only a short salted fingerprint of them. The comparison is repeated every second.
+In a rollout's preflight, a difference from a group that is not being restarted is only a warning. An inconsistent
+replica that `apply` has added is removed again. The order of API keys does not matter, nor whether they are hashed, and
+the launcher sees only a short salted fingerprint of them. The check is repeated every second.
 """
 
 from collections import defaultdict
@@ -49,9 +49,9 @@ _SAMPLING_OPTIONS = (
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """What a replica was told to serve, and what it does serve. None stands for an unknown value.
+    """What a replica was configured to serve, and what it does serve. None stands for an unknown value.
 
-    `options` are those of its group, and `facts` those of its /ready route.
+    `options` are its group's options, and `facts` come from its /ready route.
     """
 
     replica: str
@@ -65,9 +65,9 @@ class Profile:
 
 @dataclass(frozen=True, slots=True)
 class _Aspect:
-    """One respect in which replicas must be alike, if the file gives them the same `setting`.
+    """A property that must have the same `value` on all replicas to which the file gives the same `setting`.
 
-    If it has `flags`, the file may give groups different values of those options, and gets a warning.
+    If it has `flags`, the file may give groups different values for these options, and gets a warning.
     """
 
     title: str
@@ -163,7 +163,7 @@ _ASPECTS = (
 def find_objection(
     newcomer: Profile, serving: Sequence[Profile], earlier: Profile | None = None, remedy: str = ""
 ) -> str:
-    """Return why a replica must not join those that are `serving`, or an empty text if it may.
+    """Return why a replica must not join the `serving` replicas, or "" if it may.
 
     `earlier` is its profile from the last time that it got requests. `remedy` replaces the usual advice.
     """
@@ -178,7 +178,7 @@ def find_objection(
 
 
 def can_continue_streams(old: Profile, new: Profile) -> bool:
-    """Return whether one verifier can take all streams of another, as far as both report what that depends on."""
+    """Return whether `new` can take over all streams of `old`, judging by the facts that both report."""
     if not old.weights_digest or not new.weights_digest:
         return False
     names = [name for name in _STREAM_FACTS if name in old.facts and name in new.facts]
@@ -187,7 +187,7 @@ def can_continue_streams(old: Profile, new: Profile) -> bool:
 
 
 def describe_differences(profiles: Sequence[Profile], wanted: Sequence[Offer]) -> list[str]:
-    """Return a line for each respect in which the replicas differ, except as the file with the `wanted` offers asks.
+    """Return a line for each inconsistency between the replicas that the file's `wanted` offers do not ask for.
 
     An unusable key file gets a line even if all replicas have it, because they then accept keys that it has revoked.
     """
@@ -212,7 +212,7 @@ def describe_differences(profiles: Sequence[Profile], wanted: Sequence[Offer]) -
 
 
 def describe_intended_differences(profiles: Sequence[Profile]) -> list[str]:
-    """Return a line for each respect in which the replicas differ because their groups have different settings."""
+    """Return a line for each property that differs because the replicas' groups have different settings."""
     lines = []
     for aspect in _ASPECTS:
         if aspect.flags and len({aspect.setting(profile) for profile in profiles}) > 1:

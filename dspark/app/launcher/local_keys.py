@@ -1,7 +1,7 @@
 """Finds the API key of a server or cluster that this user runs here, so that dspark's clients need no option.
 
-Invariant: a key comes with the URL at which its server listens, and is sent to no other. The typed URL does not serve:
-`localhost` also stands for `::1`, where another user can listen on the same port.
+Invariant: a key comes with the URL at which its server listens, and is sent to no other. The typed URL is not safe for
+that: `localhost` also stands for `::1`, where another user can listen on the same port.
 """
 
 import re

@@ -1,7 +1,7 @@
 """Brings a running replica into service, and takes it out again without losing a request.
 
-A worker gets its work through the groups' workers files, which they reread. A group gets its work from the router.
-Either is first withdrawn there, and only then stopped.
+A worker gets its work through the groups' workers files, which they reread. A group gets its work from the router. A
+replica is first removed from the workers files or the router, and only then stopped.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ IN_FLIGHT_S = 0.5
 EXPLAIN_AFTER_S = 8.0
 """The time after which a rollout says why a group has not taken a worker yet."""
 OTHER_TAPS = "it taps target layers"
-"""What a verifier says of a drafter that only a new process of it can use."""
+"""Part of a verifier's error for a drafter that it can use only after a restart."""
 
 
 async def enter_service(
@@ -33,8 +33,8 @@ async def enter_service(
 ) -> None:
     """Offer work to a replica that is ready, and return when it is in use. Raises UserError.
 
-    The groups in `outdated` are about to be replaced, perhaps with another target. So they need not accept a worker.
-    A group's replica must be like the others behind the router, unless it `may_differ`.
+    The groups in `outdated` are about to be replaced, perhaps with another target. So they need not accept a worker. A
+    group's replica must be consistent with the other router backends, unless it `may_differ`.
     """
     admit(shared, runner, outdated, despite_objection=may_differ)
     if runner.objection:
@@ -65,7 +65,7 @@ async def leave_service(shared: Shared, runner: ReplicaRunner, outdated: Collect
 
 
 async def change_pools(shared: Shared, group: ReplicaRunner, pools: tuple[str, ...]) -> None:
-    """Give a running group other pools, and return when it has taken their running workers.
+    """Switch a running group to other pools, and return when it uses their running workers.
 
     It keeps its old pools if that raises UserError, or is cancelled.
     """
@@ -84,7 +84,7 @@ async def change_pools(shared: Shared, group: ReplicaRunner, pools: tuple[str, .
 
 async def _write_pools(group: ReplicaRunner, pools: tuple[str, ...]) -> None:
     group.pools = pools
-    with suppress(UserError):  # a group whose host is lost writes the file when it starts again
+    with suppress(UserError):  # if its host is lost, the group writes the file at its next start
         await group.write_workers()
 
 
@@ -103,12 +103,12 @@ def _can_move_streams(shared: Shared, group: ReplicaRunner) -> bool:
 
 
 def _drains_by_itself(group: ReplicaRunner) -> bool:
-    """Return whether a group keeps to `stop_s` after SIGTERM. vLLM cuts its streams sooner."""
+    """Return whether a group drains for `stop_s` after SIGTERM. vLLM cuts its streams sooner."""
     return group.replica.service.kind == SPARK
 
 
 async def _tell_groups(shared: Shared, worker: ReplicaRunner, outdated: Collection[ReplicaRunner]) -> None:
-    """Rewrite the workers files that concern a replica, and wait until the groups have followed."""
+    """Rewrite the workers files that concern a replica, and wait until the groups have reread them."""
     groups = groups_of(shared, worker.replica.service.name)
     await asyncio.gather(*(group.write_workers() for group in groups))
     if any(group.replica.service.kind != SPARK for group in groups):

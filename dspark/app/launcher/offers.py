@@ -1,4 +1,7 @@
-"""What a cluster file offers the clients of an endpoint, and how another file changes that. Nothing here does I/O."""
+"""The model names, target and API keys that an endpoint offers clients, and how a rollout changes them.
+
+It does no I/O.
+"""
 
 import itertools
 import posixpath
@@ -14,11 +17,11 @@ _VLLM_MODULE = "dspark.app.launcher.vllm_role"
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """What a file says of one replica of a group.
+    """What a cluster file says that a group's replica offers clients.
 
     Attributes:
-        names: the model names that its clients may use, with the main one first.
-        target: its group's `target`. A host's own `target` is only another path of that model.
+        names: the model names that its clients may use, with the main name first.
+        target: its group's `target`. A host's `target` is only another path of that model.
         digests_whole_files: whether it has --digest-whole-files, which gives the same weights another digest.
     """
 
@@ -41,7 +44,7 @@ class Offer:
 
     @classmethod
     def from_command(cls, words: Sequence[str]) -> Offer:
-        """Return the offer of the replica that `Layout.command` starts with these words."""
+        """Return the offer of the replica that `ClusterLayout.command` starts with these words."""
 
         def values(flag: str) -> tuple[str, ...]:
             return tuple(value for word, value in itertools.pairwise(words) if word == flag)
@@ -84,7 +87,7 @@ def with_one_model_name(cluster: Cluster) -> Cluster:
     if len({offer.names for offer in offers}) <= 1 or any(map(given_names, groups)):
         return cluster
     target = offers[0].target
-    # ORG/NAME may also be a relative path, whose model clients have known by its last part.
+    # ORG/NAME may also be a relative path, in which case clients know the model by NAME.
     names = tuple(dict.fromkeys((_derive_model_name(target), _name_after_path(target))))
     if target == "embedded":
         names = names[:1]
@@ -93,7 +96,7 @@ def with_one_model_name(cluster: Cluster) -> Cluster:
 
 
 def describe_change(before: Sequence[Offer], after: Sequence[Offer]) -> list[str]:
-    """Return what clients will notice while the replicas of one endpoint are replaced one at a time.
+    """Return what clients will notice while the replicas of an endpoint are replaced in turn.
 
     Each argument has an offer for each replica. Raises UserError as `check_rename` does.
     """
@@ -120,7 +123,7 @@ def check_rename(before: Sequence[Offer], after: Sequence[Offer]) -> None:
     """Raise UserError if an endpoint would have old and new replicas without any model name in common."""
     if not before or not after or len(before) == len(after) == 1:  # a single replica is never old and new at once
         return
-    # If the running replicas have no name in common, a rollout is the only way to give them one.
+    # If the running replicas have no name in common, only a rollout can fix that.
     if _have_common_name([*before, *after]) or not _have_common_name(before):
         return
     old_name = before[0].names[0]

@@ -1,4 +1,4 @@
-"""Says which changes of a running cluster will make requests fail. Nothing here contacts a host."""
+"""Predicts which changes to a running cluster will make requests fail. Nothing here contacts a host."""
 
 from collections.abc import Sequence
 
@@ -8,7 +8,7 @@ from dspark.app.launcher.replica_runner import ReplicaRunner
 
 
 def describe_closed_ports(changes: Changes) -> list[str]:
-    """Return a line for each endpoint that goes away, or whose port goes to another role."""
+    """Return a line for each endpoint that goes away, or loses its port to another role."""
     lines = []
     vacating = set()
     for replica in changes.starting:
@@ -54,6 +54,6 @@ def describe_only_routed(runner: ReplicaRunner, obstacle: str) -> str:
 
 
 def _is_endpoint(runner: ReplicaRunner) -> bool:
-    """Return whether clients send their requests to this role's own address."""
+    """Return whether clients send their requests directly to this role."""
     service = runner.replica.service
     return runner.is_serving and (service.kind == ROUTER or (service.is_group and runner.seat is None))

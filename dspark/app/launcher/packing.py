@@ -23,12 +23,12 @@ def gpus_per_node(options: Mapping[str, str]) -> int:
 
 
 def open_places(name: str, replicas: int, ranks: int) -> tuple[tuple[str, ...], ...]:
-    """A host of its own for each rank."""
+    """Return placements with a separate placeholder host for each rank."""
     return tuple(tuple(f"{name}-{index}-{rank}" for rank in range(ranks)) for index in range(replicas))
 
 
 def is_open(service: Service) -> bool:
-    """Whether its ranks each want a GPU, no matter where."""
+    """Whether its ranks need GPUs, and have no named hosts."""
     return service.on_gpu and service.placements == open_places(
         service.name, len(service.placements), len(service.placements[0])
     )
@@ -37,7 +37,7 @@ def is_open(service: Service) -> bool:
 def packed(services: Mapping[str, Service], gpus: int) -> dict[str, Service]:
     """Return the services with their ranks packed onto nodes of `gpus` GPUs.
 
-    A replica stays on one node if it fits. Otherwise it takes equal shares of several, as vLLM requires.
+    A replica stays on a single node if it fits. Otherwise it takes equal shares of several, as vLLM requires.
     """
     nodes: list[_Node] = []
     return {name: _placed(one, nodes, gpus) if gpus > 1 and is_open(one) else one for name, one in services.items()}

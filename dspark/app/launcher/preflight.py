@@ -1,4 +1,4 @@
-"""Looks at all hosts at once before anything starts, and finds their addresses and ports."""
+"""Checks all hosts concurrently before anything starts, and finds their addresses and ports."""
 
 import asyncio
 import ipaddress
@@ -66,7 +66,7 @@ class Preflight:
         return replace(offer, names=(name,)) if name else None
 
     def can_swap_drafters(self, group: Replica, tap_layers: list[int]) -> bool:
-        """Return whether a running verifier that keeps these taps can take all of the file's drafters for it."""
+        """Return whether a running verifier that keeps these taps can use all drafters that the file gives it."""
         found = self._facts.get(group.ranks[0], {}).get("services", {}).get(group.service.name, {}).get("drafters", {})
         drafters = [found.get(name, {}) for name in self._cluster.drafters(group.service)]
         # A workers file names a drafter by its directory.
@@ -96,7 +96,7 @@ class Preflight:
                 self._note(host, *finding)
         placed = [replica for replica in self._cluster.replicas if replica.ranks[0] in self.layout.sites]
         missing = [(one, key) for one in placed for key in one.ports if key not in self.layout.ports.get(one.name, ())]
-        # Ports that the file names go first: a free one could be one of them.
+        # Reserve the file's fixed ports first, so that none of them is handed out as a free port.
         for named in (True, False):
             await asyncio.gather(*(self._hold(one, key) for one, key in missing if bool(one.ports[key]) == named))
         listening = {(replica.name, key) for replica, key in missing}
@@ -154,7 +154,7 @@ class Preflight:
                 await link.send_key(file_name, generated_keys.read_or_create(cluster.name, file_name))
             services = {replica.service.name: replica.service for replica, _ in cluster.ranks_on(name)}
             env = {key: value for service in services.values() for key, value in service.env.items()}
-            env.pop(nvidia.VISIBLE, None)  # one service's choice says nothing of the host
+            env.pop(nvidia.VISIBLE, None)  # it is per service, and would hide the host's other GPUs
             wanted = {service.name: self._questions(service, name) for service in services.values()}
             for asked in wanted.values():
                 asked["keys"] = {flag: link.expanded(path) for flag, path in asked["keys"].items()}
@@ -183,9 +183,9 @@ class Preflight:
             self._key_fingerprints[host] = await self._links[host].call("keys", key_file=key_file, salt=self._salt)
 
     def _compare_routed(self, starting: Collection[Replica]) -> None:
-        """Check that the replicas behind the router will be alike.
+        """Check that the router's backends will be consistent.
 
-        Those that start together must be. Otherwise it is a warning, so that hosts can be upgraded one by one.
+        Replicas that start together must be. Otherwise it is a warning, so that hosts can be upgraded in turn.
         """
         inspected = [replica for replica in self._cluster.routed_replicas if replica.ranks[0] in self._facts]
         starting_names = {replica.name for replica in starting}
@@ -210,7 +210,7 @@ class Preflight:
             model = replica.service.original or offer.target
             if "weights_digest" in facts:
                 digests.setdefault((_ALL_BYTES, model), []).append((host, facts["weights_digest"][-12:]))
-            if "digest" in facts:  # vLLM may have yet to download its weights, and then there is only this one
+            if "digest" in facts:  # the only digest if vLLM has yet to download its weights
                 key = ("the digest of target", (model, offer.digests_whole_files))
                 digests.setdefault(key, []).append((host, facts["digest"][-12:]))
         self._agree("router", "the model's name", names, "give the groups one `served_model_name`", verdict)
@@ -258,7 +258,7 @@ class Preflight:
         }
 
     def _compare(self, services: list[Service]) -> None:
-        """Services that talk to each other must have the same files."""
+        """Check that services that talk to each other have the same files."""
         files: dict[tuple[str, str], list[tuple[str, str, dict[str, Any]]]] = {}
         for service, host in ((service, host) for service in services for host in self._cluster.hosts):
             if found := self._facts.get(host, {}).get("services", {}).get(service.name):
@@ -283,7 +283,7 @@ class Preflight:
             self._compare_digests(check, what, [(host, facts) for host, _, facts in copies])
 
     def _compare_digests(self, check: str, what: str, copies: list[tuple[str, dict[str, Any]]]) -> None:
-        """Compare the hosts' copies. Only those that compute a target digest all its bytes: a worker has a part."""
+        """Compare the hosts' copies. Only verifiers have a digest of all bytes, since a worker has only a part."""
         for field, title in (("digest", f"the digest of {what}"), ("weights_digest", _ALL_BYTES)):
             self._agree(check, title, [(host, facts[field][-12:]) for host, facts in copies if field in facts], _COPY)
 
@@ -325,7 +325,7 @@ class Preflight:
             self._note(host, "ports", str(port))
 
     def _routes(self, listening: Collection[tuple[str, str]]) -> Iterator[tuple[str, str, int]]:
-        """Yield who will connect to which port of whom. `listening` has the replica and key of each held port."""
+        """Yield (client host, server host, port) for each link. `listening` has each held port's replica and key."""
         for replica in self._cluster.replicas:
             wanted = [(host, replica, "master_port") for host in replica.ranks]
             wanted += [(replica.ranks[0], worker, "port") for worker in self._cluster.workers_of(replica.service)]
@@ -348,7 +348,7 @@ class Preflight:
 
 
 def choose_address(cluster: Cluster, host: str, interfaces: Mapping[str, str], hints: list[str]) -> str:
-    """One of the host's own addresses: what its name resolves to is often loopback. Raises UserError."""
+    """Choose an address from the host's interfaces, since its name often resolves to loopback. Raises UserError."""
     outer = [address for address in interfaces if not ipaddress.ip_address(address).is_loopback]
     wanted = cluster.hosts[host].address or cluster.network
     if wanted:

@@ -1,4 +1,4 @@
-"""What an agent asks over the network. It asks the roles of its own host, so an API key never leaves that host."""
+"""The agent's network probes. It probes only the roles on its host, so an API key never leaves that host."""
 
 import hashlib
 import http.client
@@ -17,7 +17,7 @@ UNREADABLE_KEYS = "unreadable"
 
 
 def try_connect(address: str, port: int) -> str:
-    """Connect to a port that another agent holds; returns the address that the connection came from."""
+    """Connect to a port that another agent holds, and return the connection's source address."""
     with socket.create_connection((address, port), CONNECT_TIMEOUT_S) as connection:
         return str(connection.getsockname()[0])
 
@@ -31,15 +31,15 @@ def http_get(url: str, route: str, timeout_s: float) -> tuple[int, Any]:
 
 
 def clear_key(file: str) -> str | None:
-    """The file's first API key that is not a hash."""
+    """Return the file's first API key that is not a hash."""
     keys = api_keys.read_api_keys(Path(file).expanduser())
     return next((key for key in keys if not key.startswith("sha256:")), None)
 
 
 def fingerprint_keys(key_file: str | None, salt: str) -> str:
-    """Return a text that is equal on hosts whose roles accept the same API keys, in any order and hashed or not.
+    """Return a fingerprint that is equal on hosts whose roles accept the same API keys, in any order and hashed or not.
 
-    It is read from the file that the roles follow, so no route of theirs has to tell anything about their keys.
+    It is read from the file that the roles reread, so no HTTP route has to reveal anything about their keys.
     """
     try:
         if key_file:
@@ -55,7 +55,7 @@ def fingerprint_keys(key_file: str | None, salt: str) -> str:
 
 
 def list_model_names(url: str, key_file: str | None, allowed_host: str | None, timeout_s: float) -> list[str] | None:
-    """Return the names that a server lists, or None if it does not tell."""
+    """Return the model names that a server lists, or None if it cannot be asked."""
     if (headers := _make_headers(key_file, allowed_host)) is None:
         return None
     status, answer = _request(url, "/v1/models", timeout_s, headers)
@@ -66,7 +66,7 @@ def _make_headers(key_file: str | None, allowed_host: str | None) -> dict[str, s
     """Return the headers with which a role admits a request, or None if only hashes of its keys are known."""
     headers = {}
     if allowed_host:
-        headers["Host"] = allowed_host  # a pattern with * or ? fits itself
+        headers["Host"] = allowed_host  # a pattern with * or ? matches itself
     key = clear_key(key_file) if key_file else api_keys.read_key_variable()
     if (key_file and not key) or (key and key.startswith("sha256:")):
         return None
@@ -76,7 +76,7 @@ def _make_headers(key_file: str | None, allowed_host: str | None) -> dict[str, s
 
 
 def request_token(url: str, key_file: str | None, allowed_host: str | None, timeout_s: float) -> bool:
-    """Have the server generate one token, which exercises every rank, or else compute one embedding or score.
+    """Have the server generate a token, which exercises every rank, or else compute an embedding or a score.
 
     Return False if it is too busy with clients, and raise UserError if it fails.
     """

@@ -1,8 +1,8 @@
 """Tells Prometheus the addresses of a cluster's roles, most of which have ports that the launcher has chosen.
 
 The list has the format of Prometheus's `file_sd_configs` and `http_sd_configs`. It is kept in the cluster's folder, and
-in that of each router with a `metrics_port`, which serves it. A role that has failed stays listed, so that its
-series `up` shows that. One that is being stopped does not, since it has closed its port, which a successor may have.
+in that of each router with a `metrics_port`, which serves it. A role that has failed stays listed, so that its series
+`up` shows that. A role that is being stopped does not, since it has closed its port, which a successor may have.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
 """The version of the launcher's private protocol.
 
-It covers all that the parts of a cluster say to each other: the calls to the agents, the questions of preflight, the
-roles' command lines, and the requests of `dspark apply` and `dspark restart`. Parts with the same version work
-together, whatever their releases. Any other part is refused before a running role is stopped.
+It covers all messages between the parts of a cluster: the calls to the agents, the questions of preflight, the roles'
+command lines, and the requests of `dspark apply` and `dspark restart`. Parts with the same version work together,
+whatever their releases. Any other part is refused before a running role is stopped.
 
 `status`, `logs` and `stop` need only the cluster's stored record, and work with a launcher of any version.
 """

@@ -1,4 +1,4 @@
-"""Keeps one replica running. When one of its ranks fails, all end, and all start again."""
+"""Keeps a replica running. When any of its ranks fails, all ranks are restarted."""
 
 import asyncio
 import math
@@ -28,21 +28,21 @@ RESTART_DELAYS_S = (0, 0, 1, 2, 4, 8, 16, 30)
 FAREWELL_S = 2.0
 """How long the other ranks of a broken group have to tell their clients and end by themselves."""
 BUSY_TRIES = 10
-"""A group that is too busy for the first token this often is serving clients, and counts as ready."""
+"""The attempts at a test token. A group that is too busy for all of them is serving clients, and counts as ready."""
 GROUP_BROKE = GroupBrokenError.EXIT_STATUS
-"""Exit code of a rank that ends because of another."""
+"""The exit code of a rank that ends because another rank has failed."""
 
 
 @dataclass(slots=True)
 class Shared:
-    """What all runners of a cluster have in common.
+    """The state that all runners of a cluster share.
 
     Attributes:
         log: takes a role's name and a line of its output.
-        seat_watchers: an event for each router's runner, which it clears itself.
+        backend_watchers: an event for each router's runner, which it clears itself.
         salt: makes the fingerprints of API keys useless outside this launch.
         router_secret: the secret of this launch's routers and verifiers.
-        remedy: the advice for replicas that differ, if there is no cluster file to change.
+        remedy: the advice for inconsistent replicas, if there is no cluster file to change.
     """
 
     links: dict[str, HostLink]
@@ -61,14 +61,14 @@ class Shared:
             watcher.set()
 
     def with_router_secret(self, command: Command, replica: Replica) -> Command:
-        """Add the secret to the environment of a router or a verifier, even of one that has no router yet."""
+        """Add the secret to the environment of a router or a verifier, even if the verifier has no router yet."""
         if replica.service.kind not in (SPARK, ROUTER):
             return command
         return Command(command.words, command.env | {router_protocol.SECRET_VARIABLE: self.router_secret})
 
 
 class ReplicaRunner:
-    """Starts, watches and restarts one replica.
+    """Starts, watches and restarts a replica.
 
     Attributes:
         layout: the cluster as it was when the user last started this replica.
@@ -76,12 +76,12 @@ class ReplicaRunner:
         name: its name in the latest cluster file. It can change when other replicas come or go.
         pools: the pools that this group uses now.
         listed: whether it is offered new work: a worker by the groups' workers files, and a group by the router.
-        seat: this group's number at the router, or None if it is not behind one.
-        routed_address: the URL with which its present processes were started, and which the routers use. It has
-            another port than `address` if they were started beside a predecessor.
-        is_admitted: whether its present processes may use its seat. If `likeness` objects, `objection` says why.
+        backend_id: its number as a router backend, or None if it is not behind a router.
+        routed_address: the URL with which its current processes were started, and which the routers use. It has another
+            port than `address` if they were started beside a predecessor.
+        is_admitted: whether its current processes passed the `consistency` check. If not, `objection` says why.
         admitted_profile: its profile when it was last admitted, which outlasts its processes.
-        withdrawn_s: the monotonic time since which its requests have been draining, if they are.
+        withdrawn_s: the monotonic time at which it began to drain, or None.
         engine: what a group reported about itself and its workers at the last health check.
     """
 
@@ -110,7 +110,7 @@ class ReplicaRunner:
         self._keys_fingerprint: str | None = None
         self._first_advice: Advice | None = None
         self.started_for_drafters: list[str | None] = []
-        """What `Layout.drafters` returned when the present process of this group was started."""
+        """What `ClusterLayout.drafters` returned when the current process of this group was started."""
         self._is_loading = False
 
     @property
@@ -173,8 +173,8 @@ class ReplicaRunner:
     async def start(self, advice: Advice | None = None) -> None:
         """Start the replica, return when it is ready, and keep it running from then on.
 
-        A failed first start raises UserError without a retry, because the next would fail in the same way.
-        `advice` holds for that start. Later ones follow the replicas that serve by then.
+        A failed first start raises UserError without a retry, because the next would fail in the same way. `advice`
+        applies to that start. Restarts follow the replicas that serve by then.
         """
         self._first_advice = advice
         try:
@@ -195,10 +195,10 @@ class ReplicaRunner:
         self._keeper = asyncio.create_task(self._keep_running(has_failed=True))
 
     async def stop(self, drained_s: float = 0) -> None:
-        """End its processes, and return when they are gone. Raises UserError where that is not certain.
+        """Stop its processes, and return when they are gone. Raises UserError where that is not certain.
 
-        `drained_s` is the part of `stop_s` that its requests have already had. Cancelling the call does not disturb
-        the drain, and another call waits for the same one: a second signal would cut the requests.
+        `drained_s` is the part of `stop_s` that its requests have already had. Cancelling the call does not disturb the
+        drain, and another call waits for the same drain: a second signal would cut the requests.
         """
         if self._keeper is not None:
             self._keeper.cancel()
@@ -218,8 +218,9 @@ class ReplicaRunner:
     async def write_workers(self) -> None:
         """Write this group's workers file.
 
-        While it loads, the file has only the workers whose drafters it was started for. A rollout may have given the
-        others one that does not fit. That would end a starting verifier, whereas a running one only reports it.
+        While the group loads, the file lists only workers with the drafters that it was started for. A rollout may have
+        given other workers an incompatible drafter. That would end a starting verifier, whereas a running verifier only
+        reports it.
         """
         group = self.replica
         listed = [one for one in self._shared.runners if one.listed and one.replica.service.name in self.pools]
@@ -246,7 +247,7 @@ class ReplicaRunner:
                 shared.folder.rotate(role)
         self.routed_address = self.layout.routed_url(replica)
         await asyncio.gather(*(one.link.start(one, self._command(rank)) for rank, one in enumerate(self._processes)))
-        if replica.service.kind != LENDER:  # it has no port; its group is not ready without it
+        if replica.service.kind != LENDER:  # a lender has no port, and its group's readiness covers it
             await self._while_alive(self._become_ready())
         if replica.service.is_group:
             self._is_loading = False
@@ -312,12 +313,12 @@ class ReplicaRunner:
     async def _watch(self) -> None:
         """Check the replica's health until that fails.
 
-        Nobody else notices a single process that hangs, and its clients would wait for ever.
+        Nobody else notices a single process that hangs, and its clients would wait forever.
         """
         if self.replica.service.kind == LENDER:
             await asyncio.Event().wait()
         routes = ["/health"] if self.replica.service.kind == VLLM else ["/ready", "/health"]
-        clock = asyncio.get_running_loop().time  # it leaves out the launcher's own pauses
+        clock = asyncio.get_running_loop().time  # it excludes the time that the launcher was suspended
         while True:
             health_s = self.layout.cluster.deadlines.health_s
             until = clock() + health_s
@@ -419,7 +420,7 @@ async def start_together(runners: Collection[ReplicaRunner], advice: Advice | No
 def admit(
     shared: Shared, runner: ReplicaRunner, outdated: Collection[ReplicaRunner] = (), *, despite_objection: bool = False
 ) -> None:
-    """Let a ready replica use its seat if it is like those that serve, leaving aside the `outdated` ones."""
+    """Admit a ready replica to the router if it is consistent with the serving replicas that are not `outdated`."""
     if runner.seat is None or runner.is_admitted or not runner.is_serving:
         return
     peers = [one for one in shared.runners if one.is_routed and one.state == "running" and one not in outdated]

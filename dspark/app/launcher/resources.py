@@ -18,7 +18,7 @@ FAIL = "FAIL"
 GIB = 1 << 30
 Facts = dict[str, Any]
 Finding = tuple[str, str, str]
-"""The check, its text and its verdict."""
+"""A check's name, its message and its verdict."""
 
 
 def findings(layout: Layout, host: str, facts: Facts, running: Collection[str] = ()) -> Iterator[Finding]:
@@ -45,7 +45,7 @@ def findings(layout: Layout, host: str, facts: Facts, running: Collection[str] =
             yield "gpus", f"{len(names)} found, and {replica.name} asks for cuda:{named}: give `device: cuda`", FAIL
         else:
             name = names[int(named) if named.isdecimal() else layout.gpu_index(replica, rank) % len(names)]
-            # A part of a card (MIG) has no line of its own, and is not checked.
+            # A MIG partition is not listed among the cards, and is not checked.
             for number in (number for number, card in enumerate(cards) if _is_named(card, name)):
                 if cards[number]["free"] is None:
                     ram_bytes += weights
@@ -59,10 +59,10 @@ def findings(layout: Layout, host: str, facts: Facts, running: Collection[str] =
 def count_weight_bytes(replica: Replica, found: Facts) -> float:
     """Return a lower bound of the bytes of weights that one rank holds."""
     service = replica.service
-    if service.kind == LENDER or service.is_spread:  # the division is made at the start
+    if service.kind == LENDER or service.is_spread:  # layers are divided only at start-up
         return 0
     if service.original or any(word == "-q" or "quantization" in word or "offload" in word for word in service.args):
-        return 0  # vLLM keeps less on the GPU than the files that were looked at hold
+        return 0  # vLLM keeps less on the GPU than the inspected files hold
     files = found["drafters"].values() if service.kind == WORKER else [found["target"]]
     if service.on_gpu:
         return float(sum(file.get("gpu_bytes", 0) for file in files) / len(replica.ranks))
@@ -80,7 +80,7 @@ def _check_vram(card: Facts, roles: list[tuple[str, float]], cards: list[Facts])
     text = f"GPU {card['index']} has {card['free'] / GIB:.1f} GiB free, {names} at least {needed / GIB:.1f} of weights"
     if needed < card["free"]:
         return "gpus", text, OK
-    # CUDA counts the fastest card first, and nvidia-smi by the bus: among unlike cards the role may get another.
+    # CUDA orders cards by speed and nvidia-smi by bus, so with mixed cards the role may get another card.
     may_fit = any(other["total"] != card["total"] and needed < (other["free"] or 0) for other in cards)
     return "gpus", f"{text}: free the GPU, give more ranks, or take a smaller model", WARN if may_fit else FAIL
 

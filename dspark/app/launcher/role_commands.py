@@ -1,4 +1,4 @@
-"""The command line and environment of every role. All backends take them from here."""
+"""Builds the command line and environment of every role, for all launch backends."""
 
 import json
 import math
@@ -31,12 +31,12 @@ from dspark_proto.transports.endpoint import Address
 from dspark_spark.requests import router_protocol
 
 USUAL_PORTS = {"port": 7777, "http_port": 8100, "master_port": 29500}
-"""The default ports, for backends that cannot ask a host for free ones."""
+"""The default ports, for backends that cannot ask a host for free ports."""
 
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """What is known of a host.
+    """A host's address, folders and hardware, as preflight has found them.
 
     Attributes:
         state: the folder of its workers files.
@@ -54,7 +54,7 @@ class Site:
     drafters: dict[str, str] = field(default_factory=dict)
 
     def expanded(self, word: str) -> str:
-        """Return a value of the cluster file as this host needs it."""
+        """Expand `~/` and the generated keys' folder in a value of the cluster file."""
         if word.startswith(f"{GENERATED}/"):
             return f"{self.state}/generated{word.removeprefix(GENERATED)}"
         return self.home + word[1:] if word.startswith("~/") else word
@@ -70,10 +70,13 @@ class Command:
 class Layout:
     """A cluster with addresses (by host) and ports (by replica and key).
 
-    `gpu_indices` overrides `Cluster.gpu_index`, by replica and rank. It lets replicas keep their GPUs while the cluster
-    is scaled. A replica that starts beside its predecessor alternates `uses_spare_files`, to have its own workers file.
-    It starts on spare `ports`, and also listens on `inherited_port` once its predecessor has closed that.
-    `later_drafters` replace a group's drafters in `cluster`, after a rollout that has changed only its pools.
+    Attributes:
+        gpu_indices: overrides `ClusterSpec.gpu_index` by replica and rank, so that replicas keep their GPUs while the
+            cluster is scaled.
+        uses_spare_files: alternates for a replica that starts beside its predecessor, to get a separate workers file.
+        inherited_port: the predecessor's port. The replica starts on spare `ports`, and also listens on this port once
+            its predecessor has closed it.
+        later_drafters: replace a group's drafters in `cluster`, after a rollout that has changed only its pools.
     """
 
     cluster: Cluster
@@ -85,7 +88,7 @@ class Layout:
     later_drafters: tuple[str | None, ...] = ()
 
     def drafters(self, group: Service) -> list[str | None]:
-        """Return the drafters that a group starts for, in the form of `Cluster.expected_drafters`."""
+        """Return the drafters that a group starts for, in the form of `ClusterSpec.expected_drafters`."""
         return list(self.later_drafters) or self.cluster.expected_drafters(group)
 
     def configured_drafter(self, group: Service) -> str | None:
@@ -96,7 +99,7 @@ class Layout:
         return self.gpu_indices.get((replica.name, rank), self.cluster.gpu_index(replica, rank))
 
     def address(self, replica: Replica) -> str:
-        """Where its clients connect. A lender has none."""
+        """Return the address to which a replica's clients connect. A lender has none."""
         if replica.service.kind != WORKER:
             return self.url(replica)
         host = self.sites[replica.ranks[0]].address
@@ -132,14 +135,14 @@ class Layout:
     ) -> str:
         """Return the text of a group's workers file. `workers` has the pool of each worker, by its address.
 
-        `started_for` is what `drafters` returned when the group's present process was started.
+        `started_for` is what `drafters` returned when the group's current process was started.
         """
         site = self.sites[group.ranks[0]]
         configured = (started_for or self.drafters(group.service))[:1]
         return "".join(worker_line(address, pool, site, configured) for address, pool in workers.items())
 
     def router_folder(self, router: Replica) -> str:
-        """Return the folder of a router's files and sockets. Several hosts may share one state folder."""
+        """Return the folder of a router's files and sockets. Several hosts may share a state folder."""
         host = router.ranks[0]
         state = self.sites[host].state
         return state if len(router.service.placements) == 1 else f"{state}/router-on-{host}"
@@ -157,7 +160,7 @@ class Layout:
         return Command([site.expanded(host.python), "-P", "-m", *words], {**router.service.env, **host.env})
 
     def command(self, replica: Replica, rank: int, instead: Mapping[str, str] | None = None) -> Command:
-        """Return the command of one role. `instead` overrides the values of flags that the launcher sets."""
+        """Return the command of a role. `instead` overrides the values of flags that the launcher sets."""
         service = replica.service
         if service.kind == ROUTER:
             seats = dict(enumerate(map(self.routed_url, self.cluster.routed_replicas)))
@@ -176,7 +179,7 @@ class Layout:
         assigned = self._listening(replica) | self._ranks(replica, rank) | self._share(replica, rank)
         assigned |= {flag: value for flag, value in (instead or {}).items() if flag in assigned}
         assigned["--target"] = self.cluster.target(service, host.name)
-        if folder := service.option("--answers-folder"):  # two verifiers must never have the same
+        if folder := service.option("--answers-folder"):  # two verifiers must never share it
             assigned["--answers-folder"] = posixpath.join(folder, replica.name)
         options = {**service.options, **{flag: (str(value),) for flag, value in assigned.items()}}
         options = {flag: tuple(map(site.expanded, values)) for flag, values in options.items()}
@@ -196,7 +199,7 @@ class Layout:
         return Command(words, {**env, **service.env, **host.env})
 
     def _endpoint_variables(self, service: Service) -> dict[str, str]:
-        """Return the variables that tell a group's HTTP server its drain's time, any further port, and its proxies."""
+        """Return the variables with a group's drain timeout, its inherited port, and its trusted proxies."""
         variables = {}
         if service.kind == SPARK:
             variables[SHUTDOWN_TIMEOUT_VARIABLE] = str(self.cluster.deadlines.stop_s)
@@ -204,7 +207,7 @@ class Layout:
             variables[INHERITED_PORT_VARIABLE] = str(self.inherited_port)
         router = self.cluster.router
         if router and service.name in router.routes_to and self.cluster.backend != "kubernetes":
-            # uvicorn takes a client's address from X-Forwarded-For only if one of these has sent it.
+            # uvicorn trusts X-Forwarded-For only from these addresses.
             variables["FORWARDED_ALLOW_IPS"] = ",".join(self.sites[host].address for (host,) in router.placements)
         return variables
 
@@ -220,7 +223,7 @@ class Layout:
         return {"--host": host, "--port": ports["port"], **workers, **lenders}
 
     def _join_place(self, group: Replica) -> str:
-        """Where its lenders dial."""
+        """Return the HOST:PORT to which a group's lenders connect."""
         address = Address("tcp", self.sites[group.ranks[0]].address, self.ports[group.name]["master_port"])
         return str(address).removeprefix("tcp://")
 
@@ -239,8 +242,8 @@ class Layout:
     def _share(self, replica: Replica, rank: int) -> dict[str, object]:
         """Return the flags that give a rank its share of a host.
 
-        The ranks of a replica compute at the same time, so they split its part of the cores. A replica with one rank
-        on the host finds that part itself. GPUs are assigned round-robin.
+        The ranks of a replica compute at the same time, so they split its part of the cores. A replica with a single
+        rank on the host finds that part itself. GPUs are assigned round-robin.
         """
         service = replica.service
         host = replica.ranks[rank]
@@ -268,7 +271,7 @@ class Layout:
         return group.speculative | ({"model": drafter} if drafter else {})
 
     def _worker_slots(self, group: Service) -> int:
-        """A replica's share of the slots of its pools."""
+        """Return a replica's share of its pools' slots."""
         services = self.cluster.services
         share = 0.0
         for pool in (services[name] for name in group.pools):
@@ -307,13 +310,13 @@ class Layout:
 
 
 def comparison_variables(cluster: Cluster, service: Service) -> dict[str, str]:
-    """Return the variable by which a verifier has its router compare its weights, where no launcher runs."""
+    """Return the variable that makes the router check a verifier's weights, for clusters without a launcher."""
     is_routed_verifier = service.kind == SPARK and cluster.needs_router_secret(service)
     return {router_protocol.TARGET_VARIABLE: service.options["--target"][0]} if is_routed_verifier else {}
 
 
 def router_options(cluster: Cluster, router: Service, locate: Callable[[str], str]) -> list[str]:
-    """Return a router's options beside its address. `locate` turns a path of the file into the one that it opens."""
+    """Return a router's options, except its address. `locate` maps a path in the cluster file to the real path."""
     words = [f"--shutdown-timeout={cluster.deadlines.stop_s}"]
     if "metrics_port" in router.ports:
         words.append(f"--metrics-port={router.ports['metrics_port']}")
@@ -324,18 +327,18 @@ def router_options(cluster: Cluster, router: Service, locate: Callable[[str], st
 
 
 def worker_line(address: str, pool: Service, reader: Site, configured: Collection[str | None]) -> str:
-    """A line of a workers file, where a relative directory would be relative to that file."""
+    """Return a line of a workers file. Directories are made absolute, or they would be relative to that file."""
     drafter = pool.option("--drafter")
     if drafter is None or drafter in configured:
         return f"{address}\n"
     directory = reader.drafters.get(drafter) or reader.expanded(drafter)
-    if not directory.startswith("/") and not reader.drafters:  # no preflight has looked, and it may be a hub's name
+    if not directory.startswith("/") and not reader.drafters:  # without preflight, it may be a name on the hub
         raise UserError(f"workers.{pool.name}.drafter: give a group's second drafter as an absolute path")
     return f"{address} {posixpath.join(reader.directory, directory)}\n"
 
 
 def fixed_ports(replicas: Collection[Replica]) -> dict[str, dict[str, int]]:
-    """Where the file leaves a port open, the usual one or the next that no other replica on the host has."""
+    """Return all ports. Where the file gives none, use the default port or the next that is free on the host."""
     taken = {(replica.ranks[0], port) for replica in replicas for port in replica.ports.values()}
     ports = {replica.name: replica.ports for replica in replicas}
     for replica in replicas:

@@ -1,4 +1,4 @@
-"""Options of `dspark spark` and `dspark worker` as keys of a cluster file, checked by the commands' own parsers."""
+"""Options of `dspark spark` and `dspark worker` as keys of a cluster file, checked by the commands' parsers."""
 
 import json
 from collections.abc import Mapping
@@ -55,7 +55,7 @@ def hint(key: str) -> str | None:
 
 
 class RoleOptions:
-    """The options of one kind of service. `context` is that of any running command of `dspark`."""
+    """The options that a kind of service takes. `context` is the context of any running `dspark` command."""
 
     def __init__(self, context: typer.Context, kind: str) -> None:
         root: Any = context.find_root().command
@@ -81,9 +81,9 @@ class RoleOptions:
     def read(self, shared: Mapping[str, Value], specific: Mapping[str, Value]) -> tuple[Options, dict[str, Value]]:
         """Return the values of each flag, and its place in the file.
 
-        The service's `specific` keys override the `shared` ones. Keys for other kinds of service are skipped.
+        The service's `specific` keys override the `shared` keys. Keys for other kinds of service are skipped.
         """
-        if self._kind != WORKER:  # a shared drafter is that of the pools, and their groups take it from there
+        if self._kind != WORKER:  # a top-level drafter belongs to the pools, from which groups take it
             shared = {key: value for key, value in shared.items() if key != "drafter"}
         by_name = {}
         for key, value in (*shared.items(), *specific.items()):
@@ -124,7 +124,7 @@ class RoleOptions:
         if isinstance(parsed, bool):
             flags = option.opts if parsed != (flag in option.secondary_opts) else option.secondary_opts
             return dict.fromkeys(flags[:1], ())
-        if flag in ("--max-context", "--dtype"):  # in our spelling
+        if flag in ("--max-context", "--dtype"):  # normalise the spelling
             texts = [str(parsed)] if parsed else []
         elif type(parsed) is int or flag in ("--n-gpu-layers", "--n-gpu-layers-draft"):  # as the checks read them
             texts = [str(parsed)]
@@ -141,7 +141,7 @@ def _check_speculative(text: str, value: Value, kind: str) -> None:
         raise value.error("give a mapping, such as {num_speculative_tokens: 5}") from None
     try:
         if kind == VLLM and is_prompt_lookup(fields):
-            return  # vLLM makes these itself, by its own rules
+            return  # vLLM does prompt lookup itself, and checks these fields
         if kind == VLLM:
             from dspark_vllm import METHOD, options
 

@@ -3,13 +3,13 @@
 Invariants:
 
 - Nothing changes before the file is valid, and the hosts have passed their preflight.
-- Capacity is added before any is taken away, and only one replica is replaced at a time.
+- Capacity is added before any is taken away, and replicas are replaced in turn, never together.
 - Where `successors` finds room, a replica is stopped only after its successor gets requests.
-- That successor then takes its predecessor's port and seat, since users know a replica by those.
+- That successor then takes its predecessor's port and backend id, by which users know the replica.
 - A replica that does not come up gets its old settings back, or is removed if it is new. The rollout stops there.
-- An abort treats the replica in hand in the same way. It never shortens a drain.
-- No serving replica is stopped while another one of its endpoint or pool has gone down since the rollout began.
-- The last replica that the router uses is not stopped while another one is coming back, or is held back as unlike.
+- An abort treats the current replica in the same way. It never shortens a drain.
+- No serving replica is stopped while a peer in its endpoint or pool has gone down since the rollout began.
+- The router's last backend is not stopped while another replica is restarting, or is held back as inconsistent.
 """
 
 import asyncio
@@ -49,7 +49,7 @@ class _Stage(Enum):
 
 
 class Rollout:
-    """One change of the running cluster, towards `cluster`. The constructor and all methods raise UserError.
+    """A rolling change of the running cluster, towards `cluster`. The constructor and all methods raise UserError.
 
     Setting `abort` ends it early.
     """
@@ -103,13 +103,13 @@ class Rollout:
                 added = [replica for replica in changes.added if _Stage.of(replica) == stage]
                 await self._add(added)
                 await self._replace([match for match in changes.replaced if _Stage.of(match.replica) == stage])
-                if stage == _Stage.ROUTER and added:  # it must not wait for replicas until all have been replaced
+                if stage == _Stage.ROUTER and added:  # a new router needs backends before the groups are replaced
                     for match in changes.matches:
                         await self._update_seat(match)
             for match in changes.matches:
                 if match.runner in self._shared.runners:  # or a successor has taken its place
                     await self._update_in_place(match)
-            for groups in (True, False):  # a group's last requests still need them too
+            for groups in (True, False):  # groups first, since their last requests still need the other roles
                 leaving = [runner for runner in changes.removed if runner.replica.service.is_group == groups]
                 for runner in leaving:
                     await self._wait_for_peers(runner)
@@ -160,7 +160,7 @@ class Rollout:
 
     @asynccontextmanager
     async def _prepared_hosts(self, starting: Sequence[Replica], refusal: str) -> AsyncIterator[None]:
-        """Get and check the hosts of the replicas that will start. Afterwards, release whatever is left unused."""
+        """Allocate and check the hosts of the replicas that will start. Afterwards, release whatever is unused."""
         links = self._shared.links
         try:
             for name, host in self._cluster.hosts.items():
@@ -195,7 +195,10 @@ class Rollout:
         )
 
     def _hosts_to_check(self, starting: Sequence[Replica]) -> set[str]:
-        """Return the hosts of these replicas and of their live partners. Another host may be down without harm."""
+        """Return the hosts of these replicas and of the live roles linked to them.
+
+        Another host may be down without harm.
+        """
         services = {replica.service.name for replica in starting}
         pools = {pool for replica in starting for pool in replica.service.pools}
         hosts = {host for replica in starting for host in replica.ranks}
@@ -207,7 +210,7 @@ class Rollout:
         return hosts
 
     def _rename_runners(self) -> None:
-        """Give the replicas their names in the file. One that will be removed gives way to its namesake."""
+        """Give the replicas their names in the file. A replica that will be removed is renamed if its name is taken."""
         taken = {replica.name for replica in self._cluster.replicas}
         for runner in self._changes.removed:
             _give_way(runner, taken)
@@ -241,13 +244,13 @@ class Rollout:
             raise UserError(f"the rollout has stopped without {replica.name}, because {error}") from None
 
     async def _remove(self, runner: ReplicaRunner) -> None:
-        if runner in self._shared.runners:  # a router may have gone early, for the sake of its port
+        if runner in self._shared.runners:  # a router may have been removed early, to free its port
             self._shared.say(f"removing {runner.name}")
             await membership.leave_service(self._shared, runner)
             self._shared.runners.remove(runner)
 
     async def _wait_for_peers(self, runner: ReplicaRunner, *, has_successor: bool = False) -> None:
-        """Return when a replica may be stopped, because those that must take over its work are up."""
+        """Return when a replica may be stopped, because the peers that must take over its work are up."""
         timeout_s = self._cluster.deadlines.load_s
         deadline = time.monotonic() + timeout_s
         peers = [one for one in self._shared.runners if _takes_over(one, runner) and one not in self._changes.removed]
@@ -274,10 +277,10 @@ class Rollout:
         raise UserError(f"{ABORTED} before {runner.name}")
 
     async def _replace(self, matches: Sequence[Match]) -> None:
-        # Those without requests come first, so that the last healthy replica is not stopped before they are back.
+        # Replicas without requests come first, so that the last healthy replica is not stopped before they are back.
         for match in sorted(matches, key=lambda match: match.runner.is_serving and not match.runner.objection):
             runner = match.runner
-            if runner in self._replaced:  # it had to vacate a port
+            if runner in self._replaced:  # it was replaced early, to free a port
                 continue
             self._replaced.add(runner)
             await self._vacate_ports(match.replica)
@@ -298,7 +301,7 @@ class Rollout:
     async def _hand_to_successor(self, match: Match, room: successors.Room) -> str:
         """Start a replica's successor, and remove the replica once that gets requests.
 
-        Return the reason if the replica has to stop first after all, and an empty text otherwise.
+        Return the reason if the replica has to stop first after all, and "" otherwise.
         """
         runners = self._shared.runners
         old = match.runner
@@ -333,7 +336,7 @@ class Rollout:
         return ""
 
     async def _align(self) -> None:
-        """Restart the replicas that have a longer context or a wider KV cache than another one has memory for."""
+        """Restart the replicas with a longer context or a wider KV cache type than another replica has memory for."""
         common, misaligned = alignment.find_misaligned(self._shared.runners)
         if misaligned:
             self._warn(alignment.describe_restart(common, misaligned))
@@ -351,7 +354,7 @@ class Rollout:
         pools: tuple[str, ...],
         advice: Advice | None = None,
     ) -> None:
-        """Stop a replica, and start it with these settings. If that fails, it gets its old ones back."""
+        """Stop a replica, and start it with these settings. If that fails, it gets its old settings back."""
         old_settings = (runner.replica, runner.layout, runner.pools)
         try:
             await self._restart_with(runner, replica, layout, pools, self._abort, advice)
@@ -394,7 +397,7 @@ class Rollout:
         runner.layout = layout
         runner.pools = pools
         await _run_unless_set(abort, runner.start(advice or _advise(self._shared, runner)))
-        # A replacement is how the operator brings in other weights, and the first to get them is unlike the rest.
+        # A replacement is how the operator brings in new weights, so the first new replica may be inconsistent.
         await _run_unless_set(abort, membership.enter_service(self._shared, runner, self._outdated, may_differ=True))
         self._expected_up.add(runner)
 
@@ -417,13 +420,13 @@ class Rollout:
         was_routed = runner.seat is not None
         update_seat(runner, self._cluster, self._shared)
         if runner.seat is not None and not was_routed and runner.is_serving:
-            # One that is about to be replaced gets its seat then, if it is unlike the others now.
+            # If the replica is inconsistent now and about to be replaced, it is admitted after the replacement.
             with suppress(UserError) if match.differences else nullcontext():
                 await membership.enter_service(self._shared, runner)
 
 
 def _plan_for_first_drafters(shared: Shared, changes: Changes, preflight: Preflight) -> None:
-    """Mark each group for replacement whose first named drafter needs other taps than the group keeps."""
+    """Mark a group for replacement if its first named drafter needs other taps than the group keeps."""
     for match in changes.getting_first_drafter:
         if not preflight.can_swap_drafters(match.replica, match.runner.engine.get("tap_layers", [])):
             match.differences.append("drafter")
@@ -433,14 +436,14 @@ def _plan_for_first_drafters(shared: Shared, changes: Changes, preflight: Prefli
 
 
 def _renew_drafters(cluster: Cluster, match: Match) -> None:
-    """Let a group that kept running start for its pools' new drafters next time. The old files may be gone then."""
+    """Make a group that kept running use its pools' new drafters at its next start. The old files may be gone then."""
     if match.runner.pools and not match.differences:
         drafters = tuple(cluster.expected_drafters(match.replica.service))
         match.runner.layout = replace(match.runner.layout, later_drafters=drafters)
 
 
 async def _release_unused(shared: Shared, backend: Backend) -> None:
-    """Give up the ports and the hosts that no replica has."""
+    """Release the ports and the hosts that no replica uses."""
     for host, link in list(shared.links.items()):
         runners = [runner for runner in shared.runners if host in runner.replica.ranks]
         ports = (runner.layout.ports.get(runner.replica.name, {}) for runner in runners)
@@ -456,7 +459,7 @@ def _advise(shared: Shared, runner: ReplicaRunner) -> Advice:
 
 
 def _give_way(runner: ReplicaRunner, taken: Collection[str]) -> None:
-    """Rename a replica that is about to be removed, until its name is not among those `taken`."""
+    """Append `-old` to the name of a replica that is about to be removed, until the name is not `taken`."""
     while runner.name in taken:
         runner.rename(f"{runner.name}-old")
 
@@ -481,7 +484,7 @@ def _is_last_routed(runner: ReplicaRunner, peers: Sequence[ReplicaRunner]) -> bo
 
 
 def _refuse_held_back(runner: ReplicaRunner, peers: Sequence[ReplicaRunner]) -> None:
-    """Raise UserError if stopping `runner` would leave the endpoint to a replica that is unlike it."""
+    """Raise UserError if stopping `runner` would leave the endpoint to an inconsistent replica."""
     for peer in peers:
         if peer.objection:
             raise UserError(

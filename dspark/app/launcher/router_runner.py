@@ -1,4 +1,4 @@
-"""Keeps a router running and informed of the replicas that take requests, and replaces it without an outage."""
+"""Keeps a router running with an up-to-date list of backends, and replaces it without an outage."""
 
 import asyncio
 import itertools
@@ -17,16 +17,16 @@ from dspark.process.children.restart import RestartPolicy
 
 ABORTED = "the rollout was aborted"
 ROUTER_RESTARTS = RestartPolicy(delays_s=(0, 0, 1, 2, 4), window_s=60)
-"""The router is never given up, and never waits long: no client is served without it, and its start costs little."""
+"""A router is restarted forever, and soon: no client is served without it, and its start costs little."""
 
 
 class Seats:
-    """The seats of the router in `folder`.
+    """The backends of the router in `folder`.
 
     Attributes:
-        statuses: what it has last said of each seat in use.
-        waiting_requests: the length of its queue.
-        updating: held while its seats must not be changed by anybody else.
+        statuses: the router's latest report on each backend, by backend id.
+        waiting_requests: the length of the router's queue.
+        updating: the lock that serialises changes to the router's backends.
     """
 
     def __init__(self, link: HostLink, folder: str, shared: Shared) -> None:
@@ -39,7 +39,7 @@ class Seats:
 
     @property
     def wanted(self) -> dict[int, str]:
-        """The URL that each taken seat should have."""
+        """The URL of each backend that the router should have, by backend id."""
         return {one.seat: one.routed_address for one in self._shared.runners if one.seat is not None and one.is_routed}
 
     def is_up(self, group: ReplicaRunner) -> bool:
@@ -71,7 +71,7 @@ class _Retirees:
         return drain
 
     async def wait(self, timeout_s: float | None = None) -> None:
-        """Wait until all have ended, which each does within its own grace period."""
+        """Wait until all have ended, each within its grace period."""
         if self._drains:
             await asyncio.wait(self._drains, timeout=timeout_s)
 
@@ -83,7 +83,7 @@ class _Retirees:
 
 
 class RouterRunner(ReplicaRunner):
-    """Runs one router. It uses every group that `is_routed`, also after its own restart."""
+    """Runs a router. Every replica that `is_routed` is its backend, also after the router has restarted."""
 
     def __init__(self, replica: Replica, layout: Layout, shared: Shared) -> None:
         super().__init__(replica, layout, shared)
@@ -96,9 +96,9 @@ class RouterRunner(ReplicaRunner):
         await self._retirees.wait()
 
     async def take_over(self, replica: Replica, layout: Layout, abort: asyncio.Event) -> bool:
-        """Replace the process by one with these settings, which inherits its port. Return False if that cannot be.
+        """Replace the process by a successor with these settings, which inherits its port. Return False if it cannot.
 
-        Raises UserError if the new process fails, or `abort` is set before it answers. The old one then goes on.
+        Raises UserError if the new process fails, or `abort` is set before it answers. The old process then goes on.
         """
         old_pid = None
         if self.is_serving and _listening_place(replica, layout) == _listening_place(self.replica, self.layout):
@@ -158,7 +158,7 @@ class RouterRunner(ReplicaRunner):
         deadline = time.monotonic() + self.layout.cluster.deadlines.join_s
         while not (await self.seats.try_to_update() and self.seats.is_up(group)):
             if not self.is_serving and any(other.is_serving for other in find_routers(self._shared)):
-                return  # it gets all seats when it starts again, and must not hold up the others
+                return  # it gets all backends when it restarts, and must not hold up the others
             if time.monotonic() > deadline:
                 url = group.routed_address
                 raise UserError(f"{self.name} does not reach {group.name} at {url}: see `dspark logs router`")
@@ -170,7 +170,7 @@ class RouterRunner(ReplicaRunner):
         # A router that is down has no open requests, and starts again without this group.
         while await self.seats.try_to_update() and group.seat in self.seats.statuses and time.monotonic() < deadline:
             await asyncio.sleep(2 * POLL_S)
-        # A replaced process no longer tells where its streams come from.
+        # A replaced process no longer reports which backends its streams use.
         await self._retirees.wait(max(0, deadline - time.monotonic()))
 
     @property
@@ -240,12 +240,12 @@ def add_runner(replica: Replica, layout: Layout, shared: Shared) -> ReplicaRunne
 
 
 def update_seat(runner: ReplicaRunner, cluster: Cluster, shared: Shared) -> None:
-    """Give a replica a seat if `cluster` puts it behind the router, and take its seat away if not."""
+    """Give a replica a backend id if `cluster` puts it behind the router, and take the id away if not."""
     if cluster.router is None or runner.replica.service.name not in cluster.router.routes_to:
         runner.seat = None
         runner.is_admitted = False
         runner.objection = ""
     elif runner.seat is None:
-        # A withdrawn replica keeps its seat at the routers until its last request has ended.
+        # A withdrawn replica keeps its backend id at the routers until its last request has ended.
         taken = {other.seat for other in shared.runners}.union(*(one.seats.statuses for one in find_routers(shared)))
         runner.seat = next(seat for seat in itertools.count() if seat not in taken)

@@ -31,7 +31,7 @@ def read_service(
     env: Mapping[str, str],
     backend: str,
 ) -> Service:
-    """Return the router in front of `groups`. `hosts` are those that the file lists, if any. Raises UserError."""
+    """Return the router in front of `groups`. `hosts` are the hosts that the file lists, if any. Raises UserError."""
     _check_interchangeable(section, groups)
     nodes = _read_nodes(section, hosts) or (groups[0].placements[0][0],)
     replica_count = section.number("replicas", len(nodes), high=MAX_ROUTERS)
@@ -114,7 +114,7 @@ def _read_ports(section: Section) -> dict[str, int]:
 
 
 def _check_interchangeable(section: Section, groups: list[Service]) -> None:
-    """Refuse groups that would treat one request differently, since the router may send it to any of them."""
+    """Refuse groups that would treat the same request differently, since the router may send it to any of them."""
     first, *others = groups
     for other in others:
         both = f"{first.name} and {other.name}"

@@ -37,7 +37,7 @@ def script(cluster: Cluster) -> str:
 
 
 def advice(cluster: Cluster) -> list[str]:
-    """Says so if the job takes many nodes for one GPU of each."""
+    """Return a warning if the job takes many nodes to use a single GPU of each."""
     alone = sum(len(one.ranks) for one in cluster.replicas if packing.is_open(one.service))
     if alone < 2 or packing.gpus_per_node(cluster.slurm):
         return []
@@ -45,7 +45,7 @@ def advice(cluster: Cluster) -> list[str]:
 
 
 def submit(cluster: Cluster, folder: state.Folder) -> str:
-    """Returns the job's id. The job is held, so that it cannot write its record before the caller has."""
+    """Submit the job, and return its id. The job is held, so that it cannot write its record before the caller has."""
     for text in advice(cluster):
         print(text, flush=True)
     output = f"--output={folder.path / 'slurm.out'}"

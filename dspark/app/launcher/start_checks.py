@@ -1,4 +1,4 @@
-"""What a role would refuse at its start, found without starting it: by `launch --check`, and on a host in preflight.
+"""Runs a role's start-up checks without starting it, for `launch --check` and for preflight on a host.
 
 Every error begins with the flag at fault, by which the cluster file's reader finds the line.
 
@@ -22,7 +22,7 @@ from dspark.models.engines.engine import AUTO, LLAMA, PACKED, Options
 from dspark.process.api_keys import read_api_keys
 
 NO_SUCH_FILE = "no such file on this host: give the path of a file, never the secret itself"
-"""The error for a missing key file. It omits the name, in whose place somebody may have written the secret itself."""
+"""The error for a missing key file. It omits the file's name, which may be the secret itself by mistake."""
 _FOR_ENGINES = {*(one.name for one in fields(Options)), "cpu_moe", *ModelOptions.DRAFT_ONLY} - {"threads"}
 
 
@@ -68,7 +68,7 @@ def _engine_options(service: Service) -> Options:
     ranks = len(service.placements[0]) // stages
     options = replace(process_setup.engine_options(machine), ranks=ranks, pipeline_stages=stages)
     if given.keys() - {"device"} or stages > 1:
-        register.candidates(options, here=False)  # it brings numpy, which a launcher does without otherwise
+        register.candidates(options, here=False)  # only if needed, because it loads numpy
     return options
 
 
@@ -105,7 +105,7 @@ def check_generation_config(choice: str, target: str | None, directory: Path, ov
 class Demands:
     """What a service requires of its models, as plain data that is sent to the hosts.
 
-    `context` is 0 for the model's own. `options` holds the fields of `Options`.
+    `context` is 0 for the model's default. `options` holds the fields of `Options`.
     """
 
     kind: str
@@ -121,7 +121,7 @@ class Demands:
         depth = service.speculative.get("num_speculative_tokens")
         method = service.method
         options = _engine_options(service)
-        given = asdict(replace(options, rpc=""))  # a check must not take a server, which has one client at a time
+        given = asdict(replace(options, rpc=""))  # a check must not occupy an RPC server, which takes a single client
         return cls(service.kind, options.ranks, service.max_context, depth, method, given, service.is_spread)
 
     def engine_options(self) -> Options:
@@ -171,7 +171,7 @@ class Demands:
 
 
 def check_here(cluster: Cluster, service: Service) -> list[str]:
-    """Check a service against the models and files that this machine has too; returns the names of the others.
+    """Check a service against the models and files that this machine has too, and return the names of the rest.
 
     Nothing is downloaded. Raises UserError.
     """
@@ -202,7 +202,7 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
 
 
 def _check_files(cluster: Cluster, service: Service, target: str | None) -> list[str]:
-    """Check the files that a service names. Return the keys of those that are on other machines."""
+    """Check the files that a service names. Return the keys of the files that are on other machines."""
     keys = {flag: name for flag in KEY_FILES if (name := service.option(flag)) and not is_generated(name)}
     choice = service.option("--generation-config") or "auto"
     template = service.option("--chat-template-file")
@@ -223,7 +223,7 @@ def _check_files(cluster: Cluster, service: Service, target: str | None) -> list
 
 
 def _local_name(cluster: Cluster, host: str, name: str) -> str | None:
-    """What this machine calls a model of that host; None where it cannot know, or would have to download."""
+    """Return this machine's name for a model of that host, or None if that is unknown or needs a download."""
     from dspark.drafters.mtp import kind as mtp
     from dspark.hub import hub
     from dspark.models.files.gguf_source import embedded_gguf

@@ -1,4 +1,4 @@
-"""Where a launch's supervisor runs: in this process, in a detached one, or in a Slurm job."""
+"""Starts a launch's supervisor: in this process, in a detached process, or in a Slurm job."""
 
 import asyncio
 import os
@@ -80,7 +80,7 @@ def launch(cluster: Cluster, read_file: Callable[[Path], Cluster], detach: bool,
 
 
 class _AwakeLoop(asyncio.SelectorEventLoop):
-    """An event loop in which no deadline runs out while the process is paused. The supervisor's polls keep it awake."""
+    """An event loop in which no timeout expires while the process is suspended. The supervisor's polls tick it."""
 
     def __init__(self) -> None:
         self._awake_clock = AwakeClock()
@@ -127,7 +127,7 @@ def _leave_terminal(folder: state.Folder) -> None:
 
 
 def _follow_supervisor(control: Control, detach: bool) -> int:
-    """Show a supervisor that runs elsewhere, until it is ready or to its end."""
+    """Print the log of a supervisor that runs elsewhere, until it ends or, with `detach`, until it is ready."""
     folder = control.folder
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:

@@ -25,7 +25,7 @@ POLL_S = 0.1
 
 
 def write_whole(path: Path, text: str) -> None:
-    """Replace a file atomically, so that a reader finds either the old text or the new one."""
+    """Replace a file atomically, so that a reader finds either the old text or the new text."""
     with suppress(OSError, ValueError):
         if path.read_text("utf-8") == text:  # so that a verifier can restart even if the disk is full
             return
@@ -59,7 +59,7 @@ def is_locked(path: Path) -> bool:
 
 
 class Folder:
-    """The state folder of one cluster. A `role` is the name of one of its processes, or `LAUNCHER`."""
+    """A cluster's state folder. A `role` is the name of a process in the cluster, or `LAUNCHER`."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -147,7 +147,7 @@ class Folder:
             pass  # a full disk must not end the cluster
 
     def ask(self, verb: str, argument: str = "") -> Path:
-        """Leave a request. The answer will be in the file returned: empty, or what went wrong."""
+        """Leave a request, and return the file in which its answer will appear: empty on success, or else the error."""
         request = self.path / f"{time.time_ns()}-{os.getpid()}.request"
         try:
             try:

@@ -1,11 +1,11 @@
 """Decides whether a replica's *successor* can start while that replica still serves.
 
 The endpoint then keeps its capacity during a rollout, and even a single replica is replaced without an outage. A
-successor needs a router, free ports, and RAM for a second copy of the replica on each of its hosts.
-A replica on a GPU has none, because it has planned for all of that GPU's VRAM.
+successor needs a router, free ports, and RAM for a second copy of the replica on each of its hosts. A replica on a GPU
+has no successor, because it has planned for all of that GPU's VRAM.
 
 A replica keeps its port across restarts. So a successor starts on a spare port, and also listens on its predecessor's
-as soon as that is closed. The routers go on using the spare one, and any later restart has only the inherited one.
+as soon as that is closed. The routers go on using the spare port, and any later restart has only the inherited port.
 """
 
 from collections.abc import Sequence
@@ -36,7 +36,7 @@ class Room:
 
 
 def find_obstacle(cluster: Cluster, replica: Replica, predecessor: ReplicaRunner) -> str:
-    """Return what the file has against starting `replica` beside its predecessor, or an empty text."""
+    """Return why the file's settings keep `replica` from starting beside its predecessor, or ""."""
     service = replica.service
     obstacles = {
         "it is not behind a router": predecessor.seat is None or replica not in cluster.routed_replicas,

@@ -1,4 +1,4 @@
-"""The launcher's life: preflight, start everything at once, serve requests, stop everything."""
+"""Supervises a cluster: runs preflight, starts all replicas at once, executes commands, and stops the replicas."""
 
 import asyncio
 import signal
@@ -32,7 +32,7 @@ from dspark.errors import UserError
 FAILED = 1
 PREFLIGHT_FAILED = 3
 ROLLOUT_VERBS = ["restart", "apply", "plan"]
-"""The requests that a supervisor carries out one at a time. It also takes `ABORT` and `stop`."""
+"""The requests that a supervisor carries out, never two at once. It also takes `ABORT` and `stop`."""
 ABORT = "abort"
 COMPARE_INTERVAL_S = 1.0
 SEND_KEY_TIMEOUT_S = 5.0
@@ -53,7 +53,7 @@ class _Request:
 
 
 async def check_hosts(backend: Backend) -> Preflight:
-    """Preflight alone."""
+    """Run preflight without starting anything."""
     links = {name: HostLink(host, backend) for name, host in backend.cluster.hosts.items()}
     preflight = Preflight(backend.cluster, links)
     try:
@@ -90,7 +90,7 @@ class Supervisor:
         self._roles: dict[str, list[str]] = self._initial_record["roles"]
 
     async def run(self) -> int:
-        """Run the cluster, and return the exit code. The first signal ends the serving, and a second one the drain."""
+        """Run the cluster, and return the exit code. The first signal starts the drain, and a second ends it."""
         polling = asyncio.create_task(self._poll_requests())
         comparing = asyncio.create_task(self._keep_comparing())
         publishing = asyncio.create_task(prometheus_targets.keep_published(self._shared))
@@ -124,7 +124,7 @@ class Supervisor:
 
     def _take_signals(self) -> None:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup
+            if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # keep nohup in effect
                 asyncio.get_running_loop().add_signal_handler(number, self._cancel_phase, number)
 
     def _cancel_phase(self, signal_number: int) -> None:
@@ -136,7 +136,7 @@ class Supervisor:
 
     async def _work(self) -> None:
         await self._backend.allocate()
-        self._take_signals()  # Ray sets handlers of its own
+        self._take_signals()  # Ray has replaced the signal handlers
         self._say("checking the hosts (one that lacks a model of the hub downloads it now)")
         preflight = Preflight(self._cluster, self._links)
         await preflight.run(self._backend.hints)
@@ -161,7 +161,7 @@ class Supervisor:
         await self._serve()
 
     def _serving_runners(self) -> list[ReplicaRunner]:
-        """Return the groups, or the workers if the cluster has only those."""
+        """Return the groups, or the workers if the cluster has no groups."""
         runners = self._shared.runners
         return [runner for runner in runners if runner.replica.service.is_group] or runners
 
@@ -238,7 +238,7 @@ class Supervisor:
         self._silent_hosts = silent_hosts
 
     def _accept(self, request: _Request) -> None:
-        """Take a request, or refuse it during another. In a queue, it would outlive a command that was interrupted."""
+        """Accept a request, or refuse it during a rollout. In a queue, it would outlive an interrupted command."""
         if self._rollout is None:
             self._rollout = request
             return
@@ -265,7 +265,7 @@ class Supervisor:
                 await asyncio.wait_for(asyncio.gather(*sends, return_exceptions=True), SEND_KEY_TIMEOUT_S)
 
     async def _keep_comparing(self) -> None:
-        """Follow the replicas' keys, admit those that have become like the others, and report how they differ."""
+        """Reread the replicas' keys, admit replicas that have become consistent, and report inconsistencies."""
         while True:
             await asyncio.sleep(COMPARE_INTERVAL_S)
             seated = [runner for runner in self._shared.runners if runner.seat is not None and runner.is_serving]

@@ -1,6 +1,6 @@
 """A cluster as systemd units, for hosts that must come up by themselves. No launcher runs then.
 
-The ranks of a broken group all end by themselves, so restarting each unit on its own forms the group again.
+The ranks of a broken group all end by themselves, so restarting each unit separately forms the group again.
 """
 
 import posixpath
@@ -62,17 +62,20 @@ _PREPARE_GPU = "ExecStartPre=-+nvidia-modprobe -c 0 -u"
 _UNUSABLE_IN_PROGRAM = re.compile(r"""[$'"\\*?\[\x00-\x1f\x7f]""")
 """systemd refuses or misreads these in the path of a program, however they are quoted, but takes them in arguments."""
 _USERS = f'u {USER} - "dspark" {HOME}\nm {USER} render\nm {USER} video\n'
-"""The two groups own the devices of AMD's and Intel's GPUs. systemd-sysusers creates a group that is missing."""
+"""The groups render and video give access to AMD's and Intel's GPUs. systemd-sysusers creates a missing group."""
 _TARGET = "[Unit]\nDescription=dspark {name}\nWants={units}\n\n[Install]\nWantedBy=multi-user.target\n"
 
 
 def as_units(cluster: Cluster) -> Cluster:
-    """Return the cluster as its units run it. The local backend puts all hosts on one machine, but units run apart."""
+    """Return the cluster as its units run it.
+
+    The local backend puts all hosts on the same machine, but units run apart.
+    """
     return generated_keys.add_missing(replace(cluster, backend="ssh")) if cluster.backend == "local" else cluster
 
 
 def files(cluster: Cluster) -> dict[str, str]:
-    """Texts by HOST/PATH, where PATH is the place below the host's root. Raises UserError."""
+    """Return the text of each file by HOST/PATH, where PATH is relative to the host's root. Raises UserError."""
     cluster = as_units(cluster)
     sites = {name: _site(cluster, host) for name, host in cluster.hosts.items()}
     layout = Layout(cluster, sites, fixed_ports(cluster.replicas))
@@ -99,8 +102,7 @@ def files(cluster: Cluster) -> dict[str, str]:
 def write_secrets(cluster: Cluster, folder: Path) -> None:
     """Write the generated secrets for each host that needs them, beside the `files` in `folder`.
 
-    They keep their values, so that hosts agree while they get new units one after the other.
-    Raises OSError or UserError.
+    They keep their values, so that hosts agree while they get new units in turn. Raises OSError or UserError.
     """
     cluster = as_units(cluster)
     for name, host in cluster.hosts.items():
@@ -128,7 +130,7 @@ def _site(cluster: Cluster, host: Host) -> Site:
     if host.address is None and len(cluster.hosts) > 1:
         raise UserError(f"--systemd: hosts.{host.name}: give its `address`, because no preflight will find it")
     directory = working_directory(host)
-    wanted = cluster.gpus_on(host.name)  # as if each rank had its own: `gpus` counts them when a unit starts
+    wanted = cluster.gpus_on(host.name)  # assume a GPU per rank: `gpus` counts the real GPUs when a unit starts
     return Site(host.address or "127.0.0.1", f"/etc/dspark/{cluster.name}", directory, HOME, gpus=wanted)
 
 
@@ -141,7 +143,8 @@ def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -
         path = posixpath.join(site.directory, site.expanded(options.pop(flag)[0]))
         name = flag[2:]
         if rank == 0 or flag == "--secret-file":
-            # systemd grants a credential by an ACL, which shows as a group's right; dspark refuses such a key.
+            # systemd grants a credential by an ACL, which looks like group access, and dspark refuses group-readable
+            # keys.
             copy = f"install -m 600 /run/credentials/{unit}.service/{name} /run/{unit}/{name}"
             lines += [f"LoadCredential={name}:{path}", f"ExecStartPre={copy}"]
             options[flag] = (f"/run/{unit}/{name}",)

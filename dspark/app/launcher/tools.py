@@ -1,4 +1,4 @@
-"""Runs a scheduler's own client."""
+"""Runs a scheduler's command-line client."""
 
 import subprocess
 
@@ -6,7 +6,7 @@ from dspark.errors import UserError
 
 
 def run(*words: str, stdin: str = "", show: bool = False) -> str:
-    """Its output, unless that goes to the terminal. Raises UserError with its complaint."""
+    """Run a command, and return its output unless `show` sends it to the terminal. Raises UserError with its stderr."""
     try:
         output = None if show else subprocess.PIPE
         done = subprocess.run(words, input=stdin, text=True, stdout=output, stderr=subprocess.PIPE)

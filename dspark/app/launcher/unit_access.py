@@ -1,8 +1,8 @@
 """Finds the files that a cluster's systemd units need, and that their user cannot reach.
 
-The interpreter and the cluster file often lie in the operator's home, which Debian and Ubuntu close to other users.
-Such a unit fails before Python starts, and is restarted for ever. Only this machine's permissions can be read, and
-neither ACLs nor the real hosts are known, so the result is a warning.
+The interpreter and the cluster file often lie in the operator's home, which Debian and Ubuntu close to other users. A
+unit then fails before Python starts, and is restarted forever. Only this machine's permissions can be read, and neither
+ACLs nor the real hosts are known, so the result is a warning.
 """
 
 import os
@@ -53,13 +53,13 @@ def _needed_paths(cluster: Cluster) -> Iterator[Path]:
 
 
 def _list_paths_in_variables(variables: dict[str, str]) -> list[Path]:
-    """Return the absolute paths in environment variables, except in PATH, whose search skips closed folders."""
+    """Return the absolute paths in environment variables, except in PATH, where unreadable folders are skipped."""
     values = [value for name, value in variables.items() if name != "PATH"]
     return [Path(part) for value in values for part in value.split(":") if part.startswith("/")]
 
 
 def _list_model_paths(model: Path) -> list[Path]:
-    """Return a model's path and, for a folder, its files. Of closed files only the first is listed, to warn once."""
+    """Return a model's path and, for a folder, its first unreadable file, so that there is a single warning."""
     with suppress(OSError, ValueError):
         for file in sorted(model.iterdir()):
             if file.suffix in _MODEL_FILE_SUFFIXES and not file.name.startswith(".") and _find_obstacle(file):
@@ -68,7 +68,7 @@ def _list_model_paths(model: Path) -> list[Path]:
 
 
 def _find_obstacle(path: Path) -> Path | None:
-    """Return the first closed folder or file on the way to `path`, as far as that way exists here, or None."""
+    """Return the first folder or file on the way to `path` that the units' user cannot access, or None."""
     for follows_links in (False, True):  # an environment's Python is a link
         with suppress(OSError, ValueError):
             route = Path(os.path.realpath(path)) if follows_links else path

@@ -25,7 +25,7 @@ CONTROL_SOCKET = "router.sock"
 TARGETS_FILE = "prometheus-targets.json"
 """The addresses of all roles for Prometheus, which the launcher keeps in the router's folder."""
 DSPARK_SCHEME = "dspark"
-"""The URL scheme of a replica that is dspark's own verifier. Any other server, such as vLLM, has `http`."""
+"""The URL scheme of a replica that is a dspark verifier. Any other server, such as vLLM, has `http`."""
 ACCESS_FLAGS = ("--api-key-file", "--allowed-host", "--allowed-origins", "--public-metrics")
 LIMIT_FLAGS = ("--max-requests", "--max-requests-per-key", "--requests-per-minute", "--client-timeout")
 """These two list the options of `dspark serve` that a router has too."""
@@ -37,7 +37,10 @@ _MAX_LISTENERS = 16
 
 
 class SeatStatus(TypedDict):
-    """What the router knows of the replica with one number. It is a dict, because agents send it as JSON."""
+    """What the router knows of a backend.
+
+    It is a dict, because agents send it as JSON, where `seat` is the backend id.
+    """
 
     seat: int
     is_up: bool
@@ -46,14 +49,14 @@ class SeatStatus(TypedDict):
 
 
 class RouterStatus(TypedDict):
-    """A router's load. It has the seat of a withdrawn replica for as long as that has open requests."""
+    """A router's load. `seats` lists its backends, including a withdrawn replica while that has open requests."""
 
     seats: list[SeatStatus]
     waiting_requests: int
 
 
 def arguments(folder: str, host: str, port: int, replicas: Mapping[int, str]) -> list[str]:
-    """Return what follows `python -m` in the command of a router. `replicas` has the URL in each seat."""
+    """Return what follows `python -m` in the command of a router. `replicas` maps backend ids to URLs."""
     seats = [f"--replica={seat}={url}" for seat, url in replicas.items()]
     return [MODULE, "--folder", folder, "--host", host, "--port", str(port), *seats]
 
@@ -64,7 +67,7 @@ def as_dspark_url(http_url: str) -> str:
 
 
 def set_replicas(folder: str, replicas: Iterable[tuple[int, str]]) -> RouterStatus:
-    """Send new requests to exactly these pairs of seat and URL. Running requests go on. Raises OSError."""
+    """Send new requests to exactly these (backend id, URL) pairs. Running requests go on. Raises OSError."""
     return cast(RouterStatus, _call(folder, call="set_replicas", replicas=list(replicas))[0])
 
 

@@ -82,7 +82,7 @@ class Fleet:
         self._placements: dict[Ticket, asyncio.Future[ReplicaLink]] = {}
 
     def set_replicas(self, seats: Iterable[tuple[int, str]]) -> None:
-        """Send new requests only to these pairs of seat and URL. Running requests are not disturbed."""
+        """Send new requests only to these (backend id, URL) pairs. Running requests are not disturbed."""
         self.scheduler.set_replicas(seats)
         listed = {url: replica for url, replica in self.scheduler.replicas.items() if replica.is_listed}
         for url in self._links.keys() - listed.keys():
@@ -100,12 +100,12 @@ class Fleet:
             await event.wait()
 
     def list_links(self) -> dict[int, ReplicaLink]:
-        """Return the link to each replica that is up, by its seat."""
+        """Return the link to each replica that is up, by backend id."""
         return {one.seat: self._links[url] for url, one in self.scheduler.replicas.items() if one.is_up}
 
     def describe(self) -> RouterStatus:
         seats: dict[int, SeatStatus] = {}
-        for replica in self.scheduler.replicas.values():  # a successor may have the seat of a replica that drains
+        for replica in self.scheduler.replicas.values():  # a successor may have the backend id of a replica that drains
             status = seats.setdefault(replica.seat, SeatStatus(seat=replica.seat, is_up=False, open_requests=0))
             status["is_up"] |= replica.is_up
             status["open_requests"] += replica.open_requests

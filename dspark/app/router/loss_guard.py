@@ -26,7 +26,7 @@ class Loss(Enum):
 
 
 MAX_LOSSES_WITHOUT_TOKEN = {Loss.WHILE_RUNNING: 1, Loss.WHILE_WAITING: 3, Loss.PLANNED: 32}
-"""How many losses of each kind a request survives between two tokens. That of planned ones only ends a loop."""
+"""How many losses of each kind a request survives between two tokens. The limit for planned losses only ends a loop."""
 
 
 class LossGuard:

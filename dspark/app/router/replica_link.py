@@ -1,7 +1,7 @@
 """The router's connections to one replica, which it keeps open between requests.
 
-A connection to dspark's own verifier is always TLS, in which both ends prove that they know the router's secret.
-So neither the network nor another user who takes a dead replica's port gets a prompt or a key.
+A connection to a dspark verifier is always TLS, in which both ends prove that they know the router's secret. So neither
+the network nor another user who takes a dead replica's port gets a prompt or a key.
 """
 
 import asyncio

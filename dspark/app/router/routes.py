@@ -86,7 +86,7 @@ class _RouterRoutes:
         return self._route(request, _forwarded_headers(request), body, Ticket(), is_stream=False)
 
     async def render_metrics(self, request: Request) -> Response:
-        """Report the router's series and those of all replicas, or with `?replica=N` only those of one."""
+        """Report the series of the router and all replicas, or with `?replica=N` only that replica's."""
         links = {str(seat): link for seat, link in self._fleet.list_links().items()}
         chosen = request.query_params.get("replica")
         if chosen is not None:

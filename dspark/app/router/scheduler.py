@@ -50,7 +50,7 @@ class Ticket:
     conversation: int | None = None
     is_later_turn: bool = False
     prompt_tokens: int = 0
-    """An estimate."""
+    """An estimate of the prompt's length, from the size of the body."""
     is_moved: bool = False
     avoided_urls: frozenset[str] = frozenset()
     """The replicas that have failed the request, and are its second choice."""
@@ -69,13 +69,13 @@ class ReplicaState:
 
     url: str
     seat: int
-    """The replica's number in metrics, logs and `dspark status`."""
+    """The replica's number in metrics and logs. `dspark status --json` calls it `seat`."""
     is_listed: bool = True
-    """Whether it gets new requests. A withdrawn replica only finishes those that it has."""
+    """Whether it gets new requests. A withdrawn replica only finishes its open requests."""
     report: LoadReport | None = None
     """The latest report, or None while it is down."""
     is_outvoted: bool = False
-    """Whether its weights differ from those that its target's other replicas serve."""
+    """Whether its weights differ from the majority's among its target's replicas."""
     open_requests: int = 0
     slots_by_priority: Counter[int] = field(default_factory=Counter)
     """The slots that this router has given out."""
@@ -120,7 +120,7 @@ class Scheduler:
         self._open_conversations: Counter[int | None] = Counter()
 
     def set_replicas(self, seats: Iterable[tuple[int, str]]) -> None:
-        """Send new requests only to these pairs of seat and URL. A new replica is down until its first report."""
+        """Send new requests only to these (backend id, URL) pairs. A new replica is down until its first report."""
         seat_by_url = {url: seat for seat, url in seats}
         if not seat_by_url:  # the last replicas finish the queue in their drain, or else nobody would
             self._dispatch(ignores_slots=True)

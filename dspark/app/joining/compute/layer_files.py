@@ -1,7 +1,7 @@
 """Lists the files that a guest downloads: all of the target for a rank, and only its layers for a pipeline stage.
 
 The pieces are cut wherever a file passes from one layer to another, whatever layers a guest is to get. So the host
-hashes the target once, and a guest whose range moves finds the pieces of its earlier layers on its own disk.
+hashes the target once, and a guest whose range moves finds the pieces of its earlier layers on its disk.
 """
 
 from collections.abc import Iterator

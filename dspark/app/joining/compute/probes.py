@@ -54,7 +54,7 @@ class LinkSpeed:
 
 
 class MachineSpeed(NamedTuple):
-    """A machine's decode speed, which is bound by memory bandwidth, and its prefill speed, which is bound by compute."""
+    """A machine's speeds in decode, which is bound by memory bandwidth, and in prefill, which is bound by compute."""
 
     weights_per_s: float
     """Decode: the weights per second that it multiplies with the rows of a decode pass."""

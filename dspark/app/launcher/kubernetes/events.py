@@ -12,7 +12,7 @@ FAILED_CREATE = "FailedCreate"
 
 
 def find_refusals(kubectl: Kubectl, running: Iterable[Workload], pods: list[Object]) -> list[str]:
-    """Return a line for each workload whose controller reports that it cannot create a pod that it lacks."""
+    """Return a line for each workload that lacks a pod which its controller reports it cannot create."""
     events: list[Object] | None = None
     refusals = []
     for workload in running:
@@ -49,7 +49,7 @@ def _concerns(event: Object, workload: Workload) -> bool:
         return True
     if workload.kind != "LeaderWorkerSet" or subject.get("kind") != "StatefulSet":
         return False
-    # Its pods are created by one StatefulSet for the leaders, and by one for the other ranks of each replica.
+    # Its pods come from a StatefulSet for the leaders, and a StatefulSet per replica for the other ranks.
     has_its_name = re.fullmatch(re.escape(metadata["name"]) + r"(-\d+)?", subject["name"]) is not None
     return has_its_name and _time_of(event) >= metadata["creationTimestamp"]
 

@@ -13,7 +13,7 @@ REQUEST_TIMEOUT_S = 60
 
 @dataclass(frozen=True, slots=True)
 class Kubectl:
-    """A client for one namespace of one context. `words` begin each of its commands."""
+    """A kubectl client for a fixed context and namespace. `words` is the prefix of every command line."""
 
     words: list[str]
 
@@ -28,7 +28,7 @@ class Kubectl:
 
     @property
     def place(self) -> str:
-        """Where it works, as messages name it."""
+        """The namespace and the context, as messages name them."""
         return f"the namespace {self.option('--namespace')} of {self.option('--context')}"
 
     def run(self, *words: str, stdin: str = "") -> str:
@@ -53,14 +53,14 @@ class Kubectl:
         text = "\n".join(map(json.dumps, manifests))
         output = self.run("create", "--filename=-", "--validate=false", "--output=json", *options, stdin=text)
         created = []
-        while output := output.lstrip():  # unlike `apply`, it prints one document after the other
+        while output := output.lstrip():  # unlike `apply`, it prints a sequence of documents
             document, end = json.JSONDecoder().raw_decode(output)
             created.append(document)
             output = output[end:]
         return created
 
     def get(self, *words: str) -> dict[str, Object]:
-        """Return those of the objects that exist, by name."""
+        """Return the requested objects that exist, by name."""
         return _by_name(self.run("get", *words, "--ignore-not-found", "--output=json"))
 
     def apply(self, manifests: Collection[Object], *options: str) -> dict[str, Object]:
@@ -69,7 +69,7 @@ class Kubectl:
         return _by_name(self.run("apply", "--filename=-", "--output=json", *options, stdin=text))
 
     def patch(self, name: str, fields: Object, expected: Object) -> None:
-        """Replace some fields of an object in one step, or fail if others lack their `expected` values.
+        """Replace some fields of an object atomically, or fail if others lack their `expected` values.
 
         The keys of both are JSON pointers.
         """

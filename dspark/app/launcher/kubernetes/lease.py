@@ -1,7 +1,7 @@
-"""A Lease in Kubernetes, which lets only one command change a cluster at a time, wherever the commands run.
+"""Locks a cluster with a Kubernetes Lease, so that two commands never change it at once, wherever they run.
 
 The holder renews the Lease every few seconds. Another command watches it: a renewal shows that the holder is alive, and
-a whole duration without one that it has died. No two clocks are compared, so they need not agree.
+a whole duration without renewal that it has died. No two clocks are compared, so they need not agree.
 
 A command that has lost its Lease changes nothing more.
 """
@@ -28,7 +28,7 @@ _HOLDER = "/spec/holderIdentity"
 
 
 class Lease:
-    """The lock of one cluster. `command` is the verb of dspark that wants it, which others are told."""
+    """A cluster's lock. `command` is the dspark command that wants it, and is shown to other commands."""
 
     def __init__(self, kubectl: Kubectl, cluster_name: str, command: str) -> None:
         self._kubectl = kubectl
@@ -56,7 +56,7 @@ class Lease:
             yield
         finally:
             released.set()
-            with suppress(UserError):  # it is another's by now, or it will expire
+            with suppress(UserError):  # another command holds it by now, or it will expire
                 self.confirm()
                 self._kubectl.run("delete", self._name, "--ignore-not-found", "--wait=false")
             self._is_held = False

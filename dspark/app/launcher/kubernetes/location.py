@@ -12,7 +12,7 @@ from dspark.app.options import config_file
 from dspark.errors import UserError
 
 MAX_FILE_BYTES = 1 << 20
-"""`dspark stop` also takes the path of a model, which must not be parsed."""
+"""The largest file that is parsed. `dspark stop` also takes the path of a model."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""A cluster as Kubernetes objects: pods of one rank or of several, in a LeaderWorkerSet or in StatefulSets.
+"""A cluster as Kubernetes objects: pods with a single rank or several, in a LeaderWorkerSet or in StatefulSets.
 
 A pod of vLLM has a verifier's delay before its stop, and then finishes its requests within `stop_s`, through
 `--shutdown-timeout`. It instead keeps running for all of `stop_s` if it is not its replica's first, if its image has a
@@ -63,9 +63,9 @@ DRAIN_MARKER = "/dev/shm/dspark-vllm-drains"
 ENDPOINT_DELAY_S = 10
 """How long a deleted pod goes on accepting requests, until every node has removed it from its Service."""
 DNS_DELAY_S = 35
-"""The same behind the router, whose view of the pods may be 30 s old, because CoreDNS caches its answers.
+"""The same delay behind the router. Its list of pods may be 30 s old, because CoreDNS caches its answers.
 
-In a rollout, this also lets the router find the previous replica's new pod before the next one closes its port.
+In a rollout, this also lets the router find the previous replica's new pod before the next replica closes its port.
 """
 ROLLING_UPDATE = {"type": "RollingUpdate", "rollingUpdate": {"partition": 0}}
 LONGEST_NAME = 52
@@ -74,27 +74,27 @@ LONGEST_NAME = 52
 Its pods get a label of the name and a hash, which must fit into 63 characters.
 """
 GROUP = 1000
-"""Owns the volume of the models; any number would do, for every container of a pod gets it."""
+"""The group id that owns the models' volume. Any number would do, since every container of a pod gets it."""
 _GENERATED_NAMES = (generated_keys.LINK_SECRET, generated_keys.API_KEY, generated_keys.ROUTER_SECRET)
 _OWN_DOLLAR = "\0"
-"""Stands for the `$` of dspark's own references until `_escaped` has run. No argument or variable can contain it."""
+"""A placeholder for the `$` of dspark's variable references until `_escaped` has run. No argument can contain it."""
 _SITE = Site(f"{_OWN_DOLLAR}(POD_IP)", WORKERS, directory=MODELS)
 _OWN_ANSWERS_FOLDER = '[ "$DSPARK_REPLICA" = 0 ] || set -- "$@" --answers-folder "$0-$DSPARK_REPLICA"; exec "$@"'
 """A script that runs its arguments, and appends the replica's number to the folder in $0 unless that number is 0."""
 
 
 def in_pods(cluster: Cluster) -> Cluster:
-    """Return the cluster with one role for each pod.
+    """Return the cluster with a role per pod.
 
-    The ranks of one host share a pod. In separate pods they would see neither each other's GPU nor the same /dev/shm,
-    and might not even be on one node. The pods of a service are identical, so all hold the same number of ranks.
+    The ranks of a host share a pod. In separate pods they would see neither each other's GPU nor the same /dev/shm, and
+    might not even be on the same node. The pods of a service are identical, so all hold the same number of ranks.
     """
     services = {name: replace(one, ranks_per_process=math.gcd(*_runs(one))) for name, one in cluster.services.items()}
     return replace(cluster, services=services)
 
 
 def advice(cluster: Cluster) -> list[str]:
-    """Return warnings of replicas that may differ, and of ranks of one host that `in_pods` must separate."""
+    """Return warnings about replicas that may be inconsistent, and about a host's ranks that get separate pods."""
     separated = [
         f"{service.name}: ranks of one host get several pods, and sum over the network: "
         "give every host the same number of ranks, one after the other"
@@ -162,7 +162,7 @@ def text(cluster: Cluster) -> str:
 
 
 class _Component:
-    """The name and labels that all objects of one service share."""
+    """The base of the builders, with the name and labels that all objects of a service share."""
 
     def __init__(self, cluster: Cluster, service: Service) -> None:
         self._cluster = cluster
@@ -180,7 +180,7 @@ class _Component:
 
     def _disruption_budget(self) -> Object:
         spec = {
-            # It covers every rank, because the loss of any one stops a whole replica.
+            # It covers every rank, because losing any rank stops the whole replica.
             "selector": {"matchLabels": self._labels},
             "maxUnavailable": 1,
             "unhealthyPodEvictionPolicy": "AlwaysAllow",  # a pod that serves nobody must not block a node's drain
@@ -214,7 +214,7 @@ class _Component:
 
 
 class _Router(_Component):
-    """Builds the router's objects. Its pods are independent of each other, and share one Service."""
+    """Builds the router's objects. Its pods are independent of each other, and share a Service."""
 
     def objects(self) -> list[Object]:
         same_node = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": self._labels}}
@@ -269,7 +269,7 @@ class _Router(_Component):
             "securityContext": _restrictions(),
             "terminationMessagePolicy": "FallbackToLogsOnError",
             "lifecycle": {"preStop": {"exec": {"command": ["sleep", str(ENDPOINT_DELAY_S)]}}},
-            # A replica answers /health, so a new router takes over only when it has found one.
+            # The router passes /health on to a replica, so a new router takes over only once it has found a backend.
             "startupProbe": {"httpGet": {"path": "/health", "port": "http"}} | _probe_timing(deadlines.load_s),
             "livenessProbe": {"tcpSocket": {"port": "http"}} | _probe_timing(deadlines.health_s),
         }
@@ -381,7 +381,7 @@ class _Service(_Component):
             "volumes": list(volumes.values()),
         }
         if self._keys:
-            # A mounted Secret is root's or the group's to read; dspark wants keys that only their owner can read.
+            # A mounted Secret is readable by root or by a group, and dspark wants keys that only their owner can read.
             paths = sorted(set(self._keys.values()))
             mounts = [*self._mount_keys(spec, paths), {"name": "keys", "mountPath": KEYS}]
             spec["initContainers"] = [self._key_copier(paths, overrides) | {"volumeMounts": mounts}]
@@ -395,7 +395,7 @@ class _Service(_Component):
         copy = ["install", "-m", "600", *paths, KEYS]
         return {
             "name": "keys",
-            # In the role's own image, and so by its user: nobody else may read the copies.
+            # The role's image gives the role's user, who alone may read the copies.
             "image": overrides.get("image", self._settings.image),
             "command": list(map(_escaped, copy)),
             # It ends before the role starts, so the pod needs no more for it.
@@ -407,7 +407,7 @@ class _Service(_Component):
     @property
     def _stop_delay_s(self) -> int:
         """How long a deleted pod goes on accepting requests."""
-        if self._service.kind == WORKER:  # it tells its verifiers itself that it leaves
+        if self._service.kind == WORKER:  # a worker tells its verifiers itself that it is leaving
             return 0
         return DNS_DELAY_S if self._is_routed else ENDPOINT_DELAY_S
 
@@ -419,12 +419,12 @@ class _Service(_Component):
         return ["sh", "-c", script]
 
     def _security_context(self, given: Object) -> Object:
-        """Return what dspark adds to the pod's securityContext. `given` is the one in the cluster file."""
+        """Return what dspark adds to the pod's securityContext. `given` is the cluster file's."""
         rights: Object = {}
         if self._settings.models_claim:  # a new volume is root's, and hides the image's directory
             rights |= {"fsGroup": GROUP, "fsGroupChangePolicy": "OnRootMismatch"}
         if self._settings.rdma and not ("runAsUser" in given or given.get("runAsNonRoot")):
-            rights["runAsUser"] = 0  # any other user loses IPC_LOCK when the command starts; root keeps no other one
+            rights["runAsUser"] = 0  # any other user loses IPC_LOCK at exec; root keeps no other capability
         return rights
 
     def _volumes(self) -> dict[str, Object]:
@@ -500,7 +500,7 @@ class _Service(_Component):
 
     def _probe(self, route: str, within_s: int) -> Object:
         how: Object = {"httpGet": {"path": route, "port": "http"}}
-        if self._in_sets:  # all ranks have one template, and only rank 0 has a port
+        if self._in_sets:  # all ranks share a template, and only rank 0 has a port
             url = f"http://localhost:{self._ports.get('http_port', self._ports['port'])}{route}"
             how = {"exec": {"command": ["sh", "-c", f'[ "$DSPARK_RANK" != 0 ] || curl -fs --noproxy "*" {url}']}}
         return how | _probe_timing(within_s)
@@ -517,12 +517,12 @@ def _secret_volume(volume_name: str, secret_name: str, file_names: list[str]) ->
 
 
 def _escaped(text: str) -> str:
-    """Return an argument or a variable's value so that Kubernetes expands only dspark's own references in it."""
+    """Escape an argument or a variable's value, so that Kubernetes expands only dspark's references in it."""
     return text.replace("$", "$$").replace(_OWN_DOLLAR, "$")
 
 
 def _with_own_answers_folder(words: list[str], first: Replica) -> list[str]:
-    """Turn the command of the first replica into one with which each replica has its own folder of answers."""
+    """Rewrite the first replica's command so that each replica gets a separate answers folder."""
     position = words.index("--answers-folder") + 1
     folder = words[position]
     if first.name == first.service.name:

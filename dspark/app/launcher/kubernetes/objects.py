@@ -1,4 +1,4 @@
-"""Finds the objects of one cluster in Kubernetes, and changes no others.
+"""Finds the objects of a cluster in Kubernetes, and changes no others.
 
 The objects themselves say what belongs to a cluster, through the labels and names that every release has given them.
 """
@@ -17,7 +17,7 @@ from dspark.errors import UserError
 OWNED_KINDS = ("StatefulSet", "LeaderWorkerSet", "Deployment", "Service", "ConfigMap", "PodDisruptionBudget", "Secret")
 """Every kind that `manifests` makes. An object of any other kind would be neither found nor deleted."""
 _ESSENTIAL_KINDS = ("StatefulSet", "Service", "ConfigMap")
-"""An account that may not list these cannot tell whether a cluster runs. The other kinds are optional."""
+"""An account that may not list these kinds cannot tell whether a cluster runs. The other kinds are optional."""
 _NAME_SUFFIXES = {"StatefulSet": r"(-\d+)?", "Service": "(-api|-ready)?"}
 """What may follow CLUSTER-GROUP in an object's name. The router's objects are all named CLUSTER-router."""
 OBJECTS_NOTE = "dspark/objects"
@@ -60,9 +60,9 @@ def read_note(live: Mapping[str, Object], key: str) -> str | None:
 
 
 class ClusterObjects:
-    """The objects of one cluster.
+    """Reads and changes a cluster's objects.
 
-    A rollout takes long, so each change first confirms the lock, and that the object is still the cluster's own.
+    A rollout takes long, so each change first confirms the lock, and that the object still belongs to the cluster.
     """
 
     def __init__(self, kubectl: Kubectl, cluster_name: str) -> None:
@@ -79,7 +79,7 @@ class ClusterObjects:
             yield
 
     def find(self) -> dict[str, Object]:
-        """Return the cluster's objects by name, except those of kinds that the account may not list."""
+        """Return the cluster's objects by name, except for kinds that the account may not list."""
         while True:
             kinds = {f"{kind.lower()}s": kind for kind in self._listable_kinds}
             try:
@@ -91,11 +91,11 @@ class ClusterObjects:
                 self._listable_kinds = [kind for kind in self._listable_kinds if kind not in unlistable]
 
     def can_find(self, name: str) -> bool:
-        """Return whether the last `find` has looked for objects of this one's kind."""
+        """Return whether the last `find` has listed objects of this name's kind."""
         return name.partition("/")[0] in self._listable_kinds
 
     def fetch(self, name: str) -> Object:
-        """Return one object. Raises UserError if it is gone, or is no longer the cluster's."""
+        """Return an object. Raises UserError if it is gone, or is no longer the cluster's."""
         found = self.kubectl.get(name).get(name)
         if found is None:
             raise UserError(f"{name} has been deleted: `dspark apply` creates it again")
@@ -107,7 +107,7 @@ class ClusterObjects:
         return list(self.kubectl.get("pods", selector(self.cluster_name)).values())
 
     def apply(self, manifests: Collection[Object]) -> None:
-        """Create or update objects. Raises UserError, and changes none, if one of them is somebody else's."""
+        """Create or update objects. Raises UserError, and changes nothing, if any of them is somebody else's."""
         self._confirm_lock()
         for name, existing in self.kubectl.get(*map(name_of, manifests)).items():
             if not is_owned(existing, self.cluster_name):
@@ -115,7 +115,7 @@ class ClusterObjects:
         self.kubectl.apply(manifests)
 
     def create_if_missing(self, manifest: Object) -> bool:
-        """Create an object unless one has its name, whoever owns that. Return whether it is new. Raises UserError."""
+        """Create an object unless its name is taken, by whomever. Return whether it is new. Raises UserError."""
         self._confirm_lock()
         with suppress(UserError):  # an account may have the right to create Secrets, and none to read them
             if self.kubectl.run("get", name_of(manifest), "--ignore-not-found", "--output=name").strip():
@@ -141,7 +141,7 @@ class ClusterObjects:
             self.kubectl.run("annotate", "--overwrite", *services, *notes)
 
     def delete(self, names: Collection[str]) -> None:
-        """Delete those of the objects that are the cluster's own, and wait until their pods have drained."""
+        """Delete the named objects that belong to the cluster, and wait until their pods have drained."""
         self._confirm_lock()
         if not (owned := self._fetch_owned(names)):
             return

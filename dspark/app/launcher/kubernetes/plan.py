@@ -22,7 +22,7 @@ _LEADER_WORKER_SET_NAME = "leaderworkerset.sigs.k8s.io/name"
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The change of one object from `before`, which is None for a new one, to `manifest`."""
+    """The change of an object from `before`, which is None for a new object, to `manifest`."""
 
     manifest: Object
     before: Object | None
@@ -42,12 +42,12 @@ class Step:
 
 @dataclass(slots=True)
 class Plan:
-    """What turns the running objects into `manifests`.
+    """The changes that turn the running objects into `manifests`.
 
     Attributes:
         steps_by_service: the steps of each service that changes, all in the order of the rollout.
         removed: the names of the objects to delete after that.
-        obstacles: the changes that cannot be made one replica at a time.
+        obstacles: the changes that cannot be made replica by replica.
         warnings: what clients will notice during the rollout.
     """
 
@@ -70,15 +70,15 @@ class Plan:
 def make(objects: ClusterObjects, cluster: Cluster, live: dict[str, Object]) -> Plan:
     """Return the plan from the cluster's `live` objects to `cluster`, and print any warnings.
 
-    Raises UserError unless every name is free or the cluster's own, the API server accepts every object, and what they
-    mount exists.
+    Raises UserError unless every name is free or belongs to the cluster, the API server accepts every object, and what
+    they mount exists.
     """
     kubectl = objects.kubectl
     wanted = _wanted_manifests(kubectl, cluster)
     namesakes = _fetch_namesakes(kubectl, cluster, wanted)
     live = live | {name: one for name, one in namesakes.items() if is_owned(one, cluster.name)}
     _refuse_conflicts(cluster, namesakes, live)
-    # What a LeaderWorkerSet has made will go with it. A dry run would take its successor for an invalid update.
+    # Skip objects that are deleted with their LeaderWorkerSet. A dry run would reject their replacements as updates.
     _check(kubectl, cluster, {name: one for name, one in wanted.items() if name in live or name not in namesakes})
     autoscaled = _find_autoscaled(kubectl) if live else set()
     for running in workloads.among(live[name] for name in wanted if name in live):
@@ -87,7 +87,7 @@ def make(objects: ClusterObjects, cluster: Cluster, live: dict[str, Object]) -> 
             print(f"{running.name} has an autoscaler, so the file's `replicas` does not apply", flush=True)
             workload = workload.with_spec(replicas=running.spec["replicas"])
         wanted[running.name] = workload.body
-    # A Secret is never among the manifests, and no rollout removes one.
+    # A Secret is never among the manifests, and no rollout removes a Secret.
     removed = [name for name, one in live.items() if name not in wanted and one["kind"] != "Secret"]
     plan = Plan(list(wanted.values()), removed, list(dict.fromkeys(_obstacles(wanted, live))))
     if not live or plan.obstacles:
@@ -169,7 +169,7 @@ def _fetch_namesakes(kubectl: Kubectl, cluster: Cluster, wanted: dict[str, Objec
 
 
 def _refuse_conflicts(cluster: Cluster, namesakes: dict[str, Object], live: dict[str, Object]) -> None:
-    """Refuse to take over somebody else's object, and to update one that is about to vanish."""
+    """Refuse to take over somebody else's object, or to update an object that is being deleted."""
     for name in sorted(namesakes.keys() - live.keys()):
         maker = namesakes[name]["metadata"].get("labels", {}).get(_LEADER_WORKER_SET_NAME)
         if f"LeaderWorkerSet/{maker}" not in live:
@@ -209,7 +209,7 @@ def _check_pod_security(kubectl: Kubectl, wanted: list[Workload]) -> None:
 
 
 def _find_autoscaled(kubectl: Kubectl) -> set[str]:
-    """Return the names of the workloads that a HorizontalPodAutoscaler scales. KEDA works through those too."""
+    """Return the names of the workloads that a HorizontalPodAutoscaler scales. KEDA works through them too."""
     if not kubectl.is_allowed(["list"], "autoscaling", "horizontalpodautoscalers"):
         print("you may not list HorizontalPodAutoscalers, so the file's `replicas` overrides them", flush=True)
         return set()
@@ -232,7 +232,7 @@ def _obstacles(wanted: dict[str, Object], live: dict[str, Object]) -> Iterator[s
 
 
 def _step(manifest: Object, before: Object | None, after: Object, pods: list[Object], is_autoscaled: bool) -> Step:
-    """Return the step for one object, of which `after` is the dry run. It has no descriptions if nothing changes."""
+    """Return an object's change, given its dry run `after`. It has no descriptions if nothing changes."""
     name = name_of(manifest)
     is_workload = manifest["kind"] in workloads.KINDS
     if before is None:
@@ -257,7 +257,7 @@ def _step(manifest: Object, before: Object | None, after: Object, pods: list[Obj
 
 
 def _order_steps(steps: list[Step], pods: list[Object]) -> list[Step]:
-    """Return those steps of a service that must run, so that no replica stops while another is not ready."""
+    """Return a service's necessary steps, ordered so that no replica stops while another is not ready."""
     supporting = [step for step in steps if step.descriptions and not step.is_workload]
     of_workloads = [step for step in steps if step.is_workload]
     added = [step for step in of_workloads if step.before is None]

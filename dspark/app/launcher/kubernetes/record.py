@@ -1,4 +1,4 @@
-"""What a user's home remembers of a cluster in Kubernetes: where it runs, so that commands need not get its file."""
+"""The local record of where a Kubernetes cluster runs, so that commands do not need its cluster file."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,7 +20,7 @@ from dspark.errors import UserError
 class LocalRecord:
     """The record of the cluster that `kubectl` reaches.
 
-    A home has one folder for each name. If that belongs to a namesake in another place, it is left alone.
+    A home has a folder per cluster name. If that belongs to a cluster of the same name elsewhere, it is left alone.
     """
 
     def __init__(self, folder: state.Folder, kubectl: Kubectl) -> None:

@@ -1,10 +1,10 @@
-"""Changes a cluster in Kubernetes one replica at a time, and rolls back a workload whose new pods fail.
+"""Changes a cluster in Kubernetes replica by replica, and rolls back a workload whose new pods fail.
 
-A StatefulSet's own rolling update would stop a healthy pod while another is down, and would replace the ranks of one
-replica one after the other. So during a rollout its strategy is OnDelete, and this module deletes the pods. The
-controllers of LeaderWorkerSets and Deployments keep the right order themselves, and are only watched.
+A StatefulSet's built-in rolling update would stop a healthy pod while another is down, and would replace a replica's
+ranks in sequence. So during a rollout its strategy is OnDelete, and this module deletes the pods. The controllers of
+LeaderWorkerSets and Deployments keep the right order themselves, and are only watched.
 
-A rollout stops in these cases, and its return begins with the failed replica:
+A rollout stops in these cases, and the rollback begins with the failed replica:
 
 - A new pod restarts three times, or its LeaderWorkerSet recreates it that often.
 - It cannot pull its image, or lacks a Secret of its `envFrom`.
@@ -60,7 +60,7 @@ class Rollout:
         self._restore_strategy(before)
 
     def _apply_service(self, steps: list[Step]) -> None:
-        # The steps of Services and the like, for as long as no new pod depends on them.
+        # The applied steps that can still be undone: Services and the like, until a new pod depends on them.
         revocable: list[Step] = []
         for step in steps:
             if not step.is_workload:
@@ -158,7 +158,7 @@ class Rollout:
                 progress.check(workload, all_replicas)
             else:
                 progress.check(workload, awaited)
-                # Until its controller has seen the new template, it would recreate a pod from the old one.
+                # Until its controller has seen the new template, it would recreate a pod from the old template.
                 if workload.body["status"].get("observedGeneration") == workload.body["metadata"]["generation"]:
                     for replica in next_to_replace(kept, count):
                         self._delete_outdated_pods(replica)
@@ -171,7 +171,7 @@ class Rollout:
 
 
 def next_to_replace(replicas: list[PodReplica], count: int) -> list[PodReplica]:
-    """Return the outdated replicas that may stop now: one if all `count` are ready, or else those that are not."""
+    """Return the outdated replicas that may stop now: the last if all `count` are ready, or else all unready."""
     outdated = [replica for replica in replicas if replica.outdated_pods]
     if sum(replica.is_ready for replica in replicas) == count:
         return outdated[-1:]
@@ -202,7 +202,7 @@ class Progress:
     def check(self, workload: Workload, replicas: list[PodReplica]) -> None:
         """Raise NotReadyError if a new pod has failed, or if no further replica has become ready in time."""
         for replica in replicas:
-            if replica.outdated_pods:  # its new ranks cannot start before the old ones have drained
+            if replica.outdated_pods:  # its new ranks cannot start before the old ranks have drained
                 continue
             if not replica.is_ready:
                 self._check_new_pods(replica)
@@ -231,13 +231,13 @@ class Progress:
                 raise NotReadyError(f"a pod does not start: {_describe(pod)}")
 
     def _check_recreations(self, replica: PodReplica) -> None:
-        """Count new pods as restarts. A LeaderWorkerSet replaces all pods of a replica at the first restart of one."""
+        """Count new pods as restarts. A LeaderWorkerSet replaces all pods of a replica as soon as any restarts."""
         stamped = list(filter(workloads.has_stamp, replica.pods))
-        if not stamped:  # the remaining ranks may be those of the old replica
+        if not stamped:  # the remaining ranks may belong to the old replica
             return
         restarted = [pod for pod in replica.pods if workloads.restart_count(pod)]
         failure = workloads.last_failure(restarted or replica.pods)
-        # Ranks that were only stopped along with the one that crashed must not hide the cause.
+        # Ranks that were only stopped along with the crashed rank must not hide the cause.
         if failure and (restarted or replica.name not in self._failures):
             self._failures[replica.name] = failure
         for pod in stamped:

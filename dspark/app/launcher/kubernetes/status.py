@@ -12,7 +12,7 @@ from dspark.app.launcher.kubernetes.objects import ClusterObjects
 def describe(
     objects: ClusterObjects, live: dict[str, Object], pods: list[Object], expected: list[str]
 ) -> dict[str, Any]:
-    """Return the fields of the status that say how a cluster is doing. It should have the `expected` objects."""
+    """Return the status fields on a cluster's health. `expected` names the objects that it should have."""
     running = workloads.among(live.values())
     # The counts come from Kubernetes and not from the file, because an autoscaler may have changed them.
     wanted_pods = sum(workload.replica_count * workload.pods_per_replica for workload in running)

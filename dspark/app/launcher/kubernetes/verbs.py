@@ -1,4 +1,4 @@
-"""The launcher's verbs as calls of kubectl. Kubernetes supervises, so nothing of the launcher keeps running.
+"""The launcher's commands as calls of kubectl. Kubernetes supervises, so nothing of the launcher keeps running.
 
 Kubernetes also knows what a cluster consists of, so the commands work from any home.
 """
@@ -41,7 +41,7 @@ def launch(cluster: Cluster, detach: bool) -> int:
     launched = KubernetesControl(folder, Kubectl.for_settings(cluster.kubernetes))
     if launched.record.has_namesake() and folder.record().get("backend") == "kubernetes":
         with suppress(UserError):
-            KubernetesControl(folder).status()  # it corrects the record if another operator has stopped that one
+            KubernetesControl(folder).status()  # this corrects the record if another operator has stopped that cluster
     if launched.record.has_namesake():
         raise folder.runs_already()
     plan = launched.launch(cluster)
@@ -171,7 +171,7 @@ class KubernetesControl(Control):
         raise UserError("on Kubernetes a rollout ends with its command: press Ctrl-C there")
 
     def restart(self, role: str) -> None:
-        """Replace the replicas of a service one at a time, with the settings that they have. Raises UserError."""
+        """Replace the replicas of a service in turn, with the settings that they have. Raises UserError."""
         with self._claim("restart", "`dspark apply` finishes the change"):
             if self._file:
                 self.record.refuse_other_file(self._file, self._objects.find())

@@ -1,4 +1,4 @@
-"""One view of the Kubernetes objects that own pods: StatefulSets, LeaderWorkerSets and the router's Deployment.
+"""A common view of the Kubernetes objects that own pods: StatefulSets, LeaderWorkerSets and the router's Deployment.
 
 Each rollout writes a timestamp, the *stamp*, into the pod template, as `kubectl rollout restart` does. A pod with
 another stamp than its template is outdated. That holds for every kind of workload, and needs no state outside them.
@@ -17,7 +17,7 @@ STAMP = "kubectl.kubernetes.io/restartedAt"
 
 @dataclass(frozen=True, slots=True)
 class PodReplica:
-    """The pods of one replica. `index` counts within its workload."""
+    """The pods of a replica. `index` counts within its workload."""
 
     name: str
     index: int
@@ -28,7 +28,7 @@ class PodReplica:
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """A manifest, or an object from the API server, of one of the `KINDS`."""
+    """A manifest, or an object from the API server, with a kind in `KINDS`."""
 
     body: Object
 
@@ -47,7 +47,7 @@ class Workload:
 
     @property
     def template_key(self) -> str:
-        """The field of `spec` whose change replaces the pods."""
+        """The field of `spec` that holds the pod template. Changing it replaces the pods."""
         return "leaderWorkerTemplate" if self.kind == "LeaderWorkerSet" else "template"
 
     @property
@@ -67,7 +67,7 @@ class Workload:
 
     @property
     def is_one_replica(self) -> bool:
-        """Whether it is a StatefulSet whose pods are the ranks of one replica."""
+        """Whether it is a StatefulSet that holds the ranks of a single replica."""
         return self.kind == "StatefulSet" and self.spec["serviceName"] != self.body["metadata"]["name"]
 
     @property
@@ -138,7 +138,7 @@ class Workload:
 
 
 def among(objects: Iterable[Object]) -> list[Workload]:
-    """Return those of the objects that are workloads."""
+    """Return the objects that are workloads."""
     return [Workload(one) for one in objects if one["kind"] in KINDS]
 
 
@@ -161,7 +161,7 @@ def restart_count(pod: Object) -> int:
 
 
 def pod_state(pod: Object) -> tuple[str, str]:
-    """Return a pod's state, and Kubernetes' explanation if there is one."""
+    """Return a pod's state, and Kubernetes' explanation, if any."""
     if is_terminating(pod):
         return "draining", last_failure([pod])  # a LeaderWorkerSet deletes a pod as soon as it has crashed
     if is_ready(pod):
@@ -179,7 +179,7 @@ def pod_state(pod: Object) -> tuple[str, str]:
 def last_failure(pods: Iterable[Object]) -> str:
     """Return the last output of the container that has failed first, or "" if none has. The others only followed it."""
     containers = [container for pod in pods for container in _container_statuses(pod)]
-    # A container that has restarted comes first, because one that has only ended may have been stopped by a deletion.
+    # Prefer a container that has restarted, because a container that has only ended may have been deleted.
     for key in ("lastState", "state"):
         ends = [container.get(key, {}).get("terminated") for container in containers]
         if failures := [end for end in ends if end and end.get("exitCode") != 0]:

@@ -180,7 +180,7 @@ class Rules:
         self._target_s = 0.0
 
     def rank(self, name: str) -> float:
-        """Return a sort key that is lower for a faster drafter, and 0 if the next request should measure the drafter."""
+        """Return a sort key: lower for a faster drafter, and 0 if the next request should measure the drafter."""
         expected_wait = self.ranking.expected_wait(name)
         if not expected_wait or name not in self.used or len(self.used) == 1:
             return expected_wait
