@@ -26,7 +26,7 @@ from dspark.startup.stage_caches import CacheSizes
 from dspark.targets.outline import TargetOutline
 from dspark_proto.transports import Security
 from dspark_proto.transports.security import NO_SECURITY
-from dspark_spark.drafting.choice.machines import LocalDrafter, MemberSync, PairedMachine
+from dspark_spark.drafting.choice.machines import DraftingMachine, LocalDrafter, MemberSync
 from dspark_spark.drafting.connect import open_links, open_with_local_drafter
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
@@ -63,7 +63,7 @@ class SparkSettings:
     workers_file: Path | None = None
     """A file of workers that replaces `workers`, and is watched while the verifier runs."""
     local_drafter: LocalDrafter | None = None
-    list_paired_machines: Callable[[], Sequence[PairedMachine]] | None = None
+    list_paired_machines: Callable[[], Sequence[DraftingMachine]] | None = None
     draft_deadline_ms: int = 1000
     security: Security = NO_SECURITY
     allow_v1: bool = False

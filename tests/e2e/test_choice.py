@@ -12,8 +12,8 @@ pytestmark = pytest.mark.system
 
 NEVER_SLOWER = """
 from dspark_spark.drafting.choice import rules
-rules.MIN_TRIAL_GAIN = rules.MIN_KEPT_GAIN = rules.AWAY_S = 0
-rules.ROUNDS = rules.BASELINE_STEPS = 3
+rules.MIN_TRIAL_SPEEDUP = rules.MIN_KEPT_SPEEDUP = rules.LOCAL_RESTART_AFTER_S = 0
+rules.TRIAL_ROUNDS = rules.BASELINE_STEPS = 3
 """
 """The verdict must not depend on this machine's load."""
 

@@ -34,8 +34,8 @@ main()
 IGNORE_TIMINGS = """
 from dspark.app.joining.compute import layouts
 from dspark_spark.drafting.choice import rules
-layouts.MIN_TURN_GAIN = rules.MAX_HIDDEN_WAIT_SHARE = 1e9
-rules.MIN_TRIAL_GAIN = rules.MIN_KEPT_GAIN = rules.MIN_SPEED_GAIN = 0
+layouts.MIN_TURN_SPEEDUP = rules.MAX_HIDDEN_WAIT_SHARE = 1e9
+rules.MIN_TRIAL_SPEEDUP = rules.MIN_KEPT_SPEEDUP = rules.MIN_COMPUTE_GUEST_SPEEDUP = 0
 """
 """Code that keeps the first rank and any remote drafter, however busy the computer is."""
 

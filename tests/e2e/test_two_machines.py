@@ -32,7 +32,7 @@ from dspark.pairing import dialing
 from dspark_proto.join import session
 from dspark_spark.drafting.choice import rules
 dialing.SEARCH_TIMEOUT_S, session.SILENCE_S = 60, 4
-rules.MIN_TRIAL_GAIN = rules.MIN_KEPT_GAIN = 0
+rules.MIN_TRIAL_SPEEDUP = rules.MIN_KEPT_SPEEDUP = 0
 """
 """No measured time may decide who drafts, or whether a machine is found. A lost one is missed sooner."""
 IMPOSTOR = """

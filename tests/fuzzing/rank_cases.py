@@ -229,7 +229,7 @@ def fuzz_negotiation(random):
     sent = random.choice(all_messages)
     body = damage_message(random, msgpack.encode(sent))
     frame = struct.pack("<I", len(body)) + body
-    channel = control.Channel(MemorySocket(damage_bytes(random, frame) if random.random() < 0.1 else frame))
+    channel = control.ControlChannel(MemorySocket(damage_bytes(random, frame) if random.random() < 0.1 else frame))
     try:
         message = channel.receive(type(sent))
         if isinstance(message, control.Invite | control.Offer):

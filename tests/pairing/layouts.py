@@ -2,11 +2,11 @@
 
 from dataclasses import replace
 
-from dspark.app.joining.compute.gains import Baseline, PassWork
-from dspark.app.joining.compute.layouts import LayoutPlanner, Machine
-from dspark.app.joining.compute.model_sizes import ModelSizes, Obstacles
+from dspark.app.joining.compute.layouts import LayoutPlanner, MeasuredGuest
+from dspark.app.joining.compute.model_sizes import LayoutObstacles, ModelSizes
 from dspark.app.joining.compute.pass_log import PassLog, TimedPass
-from dspark.app.joining.compute.probes import LinkSpeed, PassTimes
+from dspark.app.joining.compute.probes import LinkSpeed, ProbedPassTimes
+from dspark.app.joining.compute.speedups import HostBaseline, PassWork
 from dspark.models.engines.layer_ranges import LayerCost, ModelCosts
 from dspark.pairing.host import GuestState
 from dspark.startup.memory_use import CacheShape
@@ -17,7 +17,7 @@ GIB = 2**30
 GIGABIT = LinkSpeed(0.25e-3, 117e6)
 WIFI = LinkSpeed(5e-3, 30e6)
 MODEM = LinkSpeed(0.1, 0.2e6)
-ANY_LAYOUT = Obstacles(None, None)
+ANY_LAYOUT = LayoutObstacles(None, None)
 SIZES = ModelSizes(
     costs=ModelCosts(
         [LayerCost(380e6, GIB / 4, position_bytes=1024, file_bytes=GIB // 4)] * 64,
@@ -28,14 +28,14 @@ SIZES = ModelSizes(
     rank_bytes_per_token=700_000,
     stage_bytes_per_token=20_480,
 )
-WHOLE_TIMES = PassTimes(decode_s=0.33, prefill_s=3.0)
+WHOLE_TIMES = ProbedPassTimes(decode_s=0.33, prefill_s=3.0)
 
 
 def fit_baseline(times=WHOLE_TIMES):
     log = PassLog()
     log.prefill_passes.append(TimedPass(64, 0, times.prefill_s))
     log.decode_passes.append(TimedPass(4, 0, times.decode_s))
-    return Baseline.fit(SIZES.work, log, has_drafter=True)
+    return HostBaseline.fit(SIZES.work, log, has_drafter=True)
 
 
 def make_planner(**changes):
@@ -44,7 +44,7 @@ def make_planner(**changes):
 
 def make_machine(name="laptop", link=GIGABIT, speed=1.0, usable_gib=30, **others):
     speeds = {"decode_speed": speed, "prefill_speed": speed}
-    return Machine(name=name, key=name.encode(), usable_bytes=usable_gib * GIB, link=link, **speeds, **others)
+    return MeasuredGuest(name=name, key=name.encode(), usable_bytes=usable_gib * GIB, link=link, **speeds, **others)
 
 
 def willing_guest(name, address="cable"):

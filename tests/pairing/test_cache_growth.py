@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from dspark.app.joining.compute import planning
-from dspark.app.joining.compute.model_sizes import Obstacles
+from dspark.app.joining.compute.model_sizes import LayoutObstacles
 from dspark.app.options.settings import ModelOptions, Ranks
 from dspark.app.serving import common_kv, model_setup, placement
 from dspark.models.engines.layer_ranges import LayerCost, ModelCosts
@@ -49,7 +49,7 @@ def resolve_on_small_host(target, monkeypatch):
 
 def make_planner(model):
     verifier = SimpleNamespace(model=model, drafts_locally=False)
-    return planning.make_planner(verifier, None, Obstacles("forced", None), is_forced=True)
+    return planning.make_planner(verifier, None, LayoutObstacles("forced", None), is_forced=True)
 
 
 def test_forced_stages_lengthen_the_short_context_of_a_model_that_fits(resolve_on_small_host):

@@ -12,7 +12,7 @@ import pytest
 from dspark.app.joining import joined
 from dspark.app.joining.compute import control, probes, service, shares, tls
 from dspark.app.joining.compute.refusing import refuse_offers
-from dspark.app.joining.compute.roster import Roster
+from dspark.app.joining.compute.roster import GuestRoster
 from dspark.errors import UserError
 from dspark.pairing.addresses import HostAddress
 from dspark.process import progress
@@ -64,10 +64,10 @@ def test_a_server_that_takes_no_further_rank_says_so_on_both_machines():
     near, far = socket.socketpair()
     host = mock.Mock(guests=[willing_guest("third")], open=lambda key, service: near)
     facts = {}
-    with far, refuse_offers(host, Roster(facts), "it has one"):
+    with far, refuse_offers(host, GuestRoster(facts), "it has one"):
         wait_until(lambda: facts)
         with pytest.raises(control.StoppedError, match="it has one"):
-            control.Channel(far).compare_releases()
+            control.ControlChannel(far).compare_releases()
     assert [one["note"] for one in facts["compute"]] == ["third does not compute, because it has one"]
 
 
@@ -106,7 +106,7 @@ def test_a_bad_message_ends_the_negotiation(sent, error):
         far.sendall(sent)
         far.shutdown(socket.SHUT_WR)
         with pytest.raises(control.StoppedError, match=error):
-            control.Channel(near).compare_releases()
+            control.ControlChannel(near).compare_releases()
 
 
 @pytest.mark.parametrize("slow_method", ["send", "recv_into"])
@@ -129,10 +129,10 @@ def test_a_link_that_only_trickles_is_given_up_before_the_watchdog_ends_the_serv
 def test_a_deliberate_stop_is_not_taken_for_a_lost_link():
     near, far = socket.socketpair()
     with near, far:
-        channel = control.Channel(near)
+        channel = control.ControlChannel(near)
         channel.stop("the split is slower")
         channel.stop("a later reason")
-        for end in (channel, control.Channel(far)):
+        for end in (channel, control.ControlChannel(far)):
             with pytest.raises(control.StoppedError, match="the split is slower"):
                 end.check(timeout_s=None)
 
@@ -140,9 +140,12 @@ def test_a_deliberate_stop_is_not_taken_for_a_lost_link():
 def test_each_rank_accepts_only_the_certificate_that_came_over_the_link():
     host, guest, stranger = (TlsIdentity.generate() for _ in range(3))
     context = tls.create_context(host, guest.certificate, is_host=True)
-    with closing(tls.Listener(HostAddress("127.0.0.1", 65534), "127.0.0.1")) as listener, ThreadPoolExecutor() as pool:
+    with (
+        closing(tls.RankListener(HostAddress("127.0.0.1", 65534), "127.0.0.1")) as listener,
+        ThreadPoolExecutor() as pool,
+    ):
         accepted = pool.submit(listener.accept, context, lambda: None)
-        dialer = tls.Dialer("127.0.0.1", listener.port, guest, host.certificate)
+        dialer = tls.RankDialer("127.0.0.1", listener.port, guest, host.certificate)
         with pytest.raises(UserError, match="certificate verify failed"):
             replace(dialer, host_certificate=stranger.certificate).connect()
         with suppress(UserError, OSError), replace(dialer, identity=stranger).connect() as refused:

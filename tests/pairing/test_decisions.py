@@ -6,15 +6,15 @@ from dataclasses import replace
 import pytest
 
 from dspark.app.joining.compute import decisions, steps
-from dspark.app.joining.compute.gains import Gain
 from dspark.app.joining.compute.layouts import RankLayout, StageLayout
-from dspark.app.joining.compute.model_sizes import Obstacles
+from dspark.app.joining.compute.model_sizes import LayoutObstacles
 from dspark.app.joining.compute.probes import LinkSpeed
+from dspark.app.joining.compute.speedups import LayoutSpeedup
 from tests.pairing.layouts import ANY_LAYOUT, GIB, MODEM, WIFI, make_machine, make_planner
 
-ONLY_RANKS = Obstacles(None, "it cannot be cut")
-ONLY_STAGES = Obstacles("it has images", None)
-LOSS = Gain(0.5, 0.5, 0.5, 0.5)
+ONLY_RANKS = LayoutObstacles(None, "it cannot be cut")
+ONLY_STAGES = LayoutObstacles("it has images", None)
+LOSS = LayoutSpeedup(0.5, 0.5, 0.5, 0.5)
 FULL_DISK = "its disk is full"
 
 
@@ -24,7 +24,7 @@ class Server:
     def __init__(self, obstacles=ANY_LAYOUT, *, is_forced=False, host_gib=None):
         memory = {"host_bytes": host_gib * GIB} if host_gib else {}
         planner = make_planner(obstacles=obstacles, is_forced=is_forced, **memory)
-        self.decisions = decisions.Decisions(lambda: planner, is_forced=is_forced, fits_alone=host_gib is None)
+        self.decisions = decisions.LayoutPolicy(lambda: planner, is_forced=is_forced, fits_alone=host_gib is None)
         self.now_s = 0
         self.running = set()
         self.machines = {}
@@ -40,12 +40,12 @@ class Server:
         self.find_refuser = lambda layout: None
         self.find_load_fault = lambda layout: None
         self.find_real_speeds = lambda layout: None
-        self.find_gain = lambda layout: layout.gain
+        self.find_speedup = lambda layout: layout.speedup
 
     def join(self, *machines, link="cable"):
         for machine in machines:
             self.machines[machine.key] = machine
-            self.offers[machine.key] = decisions.Offer(machine.name, link)
+            self.offers[machine.key] = decisions.ComputeOffer(machine.name, link)
         return self.run()
 
     def lose(self, name, *, stays_connected=False):
@@ -68,23 +68,23 @@ class Server:
     def _take(self, step):
         """Take a step, and return whether time has to pass before the next."""
         match step:
-            case steps.Wait(shortage):
+            case steps.WaitStep(shortage):
                 self.shortage = shortage
                 return True
-            case steps.Measure(key):
+            case steps.MeasureStep(key):
                 self._measure(key)
-            case steps.Dismiss(key, state, reason):
+            case steps.DismissStep(key, state, reason):
                 self.states[key.decode()] = state
                 self.reasons[key.decode()] = reason
-            case steps.Fetch(layout):
+            case steps.FetchStep(layout):
                 return self._fetch(layout)
-            case steps.Load(layout):
+            case steps.LoadStep(layout):
                 self._load(layout)
-            case steps.MeasureRealSpeeds(layout):
+            case steps.MeasureRealSpeedsStep(layout):
                 self.decisions.on_real_speeds(self.find_real_speeds(layout))
-            case steps.TimePasses(layout):
-                self.decisions.on_timed(self.now_s, self.find_gain(layout))
-            case steps.Announce(layout):
+            case steps.TimePassesStep(layout):
+                self.decisions.on_timed(self.now_s, self.find_speedup(layout))
+            case steps.AnnounceStep(layout):
                 self.states |= {machine.name: "computing" for machine in layout.guests}
         return False
 
@@ -128,7 +128,7 @@ def test_the_server_splits_only_while_that_is_faster():
     assert not server.fetched_names
     assert server.join(make_machine()) == {"laptop": "computing"}
 
-    server.find_gain = lambda layout: LOSS
+    server.find_speedup = lambda layout: LOSS
     assert server.run(290) == {"laptop": "computing"}
     assert server.run(30) == {"laptop": "declined"}
     assert "passes made only a turn" in server.reasons["laptop"]
@@ -137,7 +137,7 @@ def test_the_server_splits_only_while_that_is_faster():
 
 def test_a_moment_of_slowness_does_not_end_a_split():
     server = Server(ONLY_RANKS)
-    server.find_gain = lambda layout: LOSS if server.now_s < 10 else layout.gain
+    server.find_speedup = lambda layout: LOSS if server.now_s < 10 else layout.speedup
     server.join(make_machine())
     assert server.run(20) == {"laptop": "computing"}
     assert len(server.loads) == 1
@@ -152,7 +152,7 @@ def test_a_moment_of_slowness_does_not_end_a_split():
 )
 def test_a_kind_of_layout_that_does_not_pay_gives_way_to_the_other(machine, kinds):
     server = Server()
-    server.find_gain = lambda layout: LOSS if isinstance(layout, kinds[0]) else layout.gain
+    server.find_speedup = lambda layout: LOSS if isinstance(layout, kinds[0]) else layout.speedup
     server.join(machine)
     assert server.run(20) == {"laptop": "computing"}
     assert list(map(type, server.loads)) == kinds
@@ -183,7 +183,7 @@ def test_machines_on_standby_become_stages_together_with_a_newcomer():
 
 def test_a_newcomer_with_which_the_stages_do_not_pay_is_declined_alone():
     server = Server(ONLY_STAGES)
-    server.find_gain = lambda layout: LOSS if len(layout.guests) == 2 else layout.gain
+    server.find_speedup = lambda layout: LOSS if len(layout.guests) == 2 else layout.speedup
     server.join(make_machine("z", speed=0.9))
     server.join(make_machine("new"))
     assert server.run(20) == {"z": "computing", "new": "declined"}

@@ -11,7 +11,7 @@ import pytest
 
 from dspark.app.joining import joined, task_cache
 from dspark.app.joining.compute import control, offers, probes, service
-from dspark.app.joining.compute.partner import Partner
+from dspark.app.joining.compute.negotiation import GuestNegotiation
 from dspark.app.joining.task_cache import GIB, TaskCache
 from dspark.app.options.settings import ModelOptions
 from dspark.pairing.addresses import HostAddress
@@ -30,7 +30,7 @@ class FakeProcesses:
 
 @pytest.fixture
 def negotiate(monkeypatch, tmp_path):
-    """Return a function that connects a host's `Partner` to a guest's service, on a machine with 8 GiB free."""
+    """Return a function that connects a `GuestNegotiation` to a guest's service, on a machine with 8 GiB free."""
     monkeypatch.setattr(task_cache, "assets_folder", lambda name: tmp_path / name)
     monkeypatch.setattr(service, "RankProcesses", FakeProcesses)
     monkeypatch.setattr(service, "POLL_INTERVAL_S", 0.005)
@@ -47,10 +47,10 @@ def negotiate(monkeypatch, tmp_path):
         guests = mock.Mock()
         guests.host.address = address
         guests.host.open = lambda key, name: guest.connect(None)
-        partner = Partner(guests, mock.Mock(address="127.0.0.1"), stops_drafting=False)
-        stack.callback(partner.close, "the test has ended")
-        partner.connect()
-        return guest, partner
+        negotiation = GuestNegotiation(guests, mock.Mock(address="127.0.0.1"), stops_drafting=False)
+        stack.callback(negotiation.close, "the test has ended")
+        negotiation.connect()
+        return guest, negotiation
 
     with ExitStack() as stack:
         yield connect
@@ -58,8 +58,8 @@ def negotiate(monkeypatch, tmp_path):
 
 @pytest.mark.parametrize(("memory_gib", "offered_gib"), [(2, 2), (9, 8)])
 def test_the_offer_has_the_memory_limit_and_the_disk_space(negotiate, memory_gib, offered_gib):
-    _, partner = negotiate(memory_gib=memory_gib)
-    offer = partner.offer
+    _, negotiation = negotiate(memory_gib=memory_gib)
+    offer = negotiation.offer
     assert offer.free_bytes == offered_gib * GIB
     assert offers.read_offer(offer)["is_memory_capped"] == (memory_gib < 8)
     assert offer.cache_bytes == 3 * GIB
@@ -68,16 +68,16 @@ def test_the_offer_has_the_memory_limit_and_the_disk_space(negotiate, memory_gib
 
 @pytest.mark.parametrize("is_in_group", [True, False])
 def test_the_link_outlasts_an_outage_during_a_download_only_while_the_guest_computes(monkeypatch, is_in_group):
-    monkeypatch.setattr(control, "Channel", mock.Mock())
-    monkeypatch.setattr("dspark.app.joining.compute.partner.encode", lambda task: b"")
-    monkeypatch.setattr(Partner, "_listen", mock.MagicMock())
+    monkeypatch.setattr(control, "ControlChannel", mock.Mock())
+    monkeypatch.setattr("dspark.app.joining.compute.negotiation.encode", lambda task: b"")
+    monkeypatch.setattr(GuestNegotiation, "_listen", mock.MagicMock())
     guests = mock.Mock()
-    partner = Partner(guests, mock.Mock(key=b"laptop"), stops_drafting=False)
-    partner._port = partner._tls_context = None
-    partner.start(None)
+    negotiation = GuestNegotiation(guests, mock.Mock(key=b"laptop"), stops_drafting=False)
+    negotiation._port = negotiation._tls_context = None
+    negotiation.start(None)
     task = mock.Mock(number=1)
-    partner.assign(task, is_in_group=True)
-    partner.assign(task, is_in_group=is_in_group)  # its group may have been lost meanwhile
+    negotiation.assign(task, is_in_group=True)
+    negotiation.assign(task, is_in_group=is_in_group)  # its group may have been lost meanwhile
     guests.host.set_computing.assert_called_with(b"laptop", is_in_group)
 
 
@@ -94,30 +94,30 @@ def test_folders_count_as_free_disk_space_unless_a_process_uses_them(monkeypatch
 
 
 def test_a_guest_computes_on_until_the_host_has_taken_its_caches(negotiate):
-    guest, partner = negotiate()
+    guest, negotiation = negotiate()
     guest._processes.is_computing = True
     is_announced = threading.Event()
-    partner.call_on_leave(is_announced.set)
-    assert partner.leaves_at_s is None
+    negotiation.call_on_leave(is_announced.set)
+    assert negotiation.leaves_at_s is None
 
     departure = guest.leave()
     assert 0 < next(departure) < service.HAND_OVER_S
     assert is_announced.wait(30)
-    partner.check()
-    assert partner.leaves_at_s is not None
+    negotiation.check()
+    assert negotiation.leaves_at_s is not None
     assert next(departure)
     with pytest.raises(OSError, match="was stopped"):
         guest.connect(None)
 
-    partner.stop("its caches have been taken over")
+    negotiation.stop("its caches have been taken over")
     assert 0 not in list(departure)
 
 
 def test_a_guest_whose_caches_nobody_wants_leaves_at_once(negotiate):
-    guest, partner = negotiate()
+    guest, negotiation = negotiate()
     guest._processes.is_computing = True
     reasons = []
-    partner.call_on_stop(reasons.append)
+    negotiation.call_on_stop(reasons.append)
     assert 0 not in list(guest.leave())
     wait_until(lambda: reasons)
     assert reasons == [control.GUEST_LEAVES]
@@ -125,8 +125,8 @@ def test_a_guest_whose_caches_nobody_wants_leaves_at_once(negotiate):
 
 def test_a_guest_waits_for_a_bounded_time_and_only_if_it_computes(negotiate, monkeypatch):
     monkeypatch.setattr(service, "HAND_OVER_S", 0.02)
-    guest, partner = negotiate()
-    partner.call_on_leave(lambda: None)
+    guest, negotiation = negotiate()
+    negotiation.call_on_leave(lambda: None)
     assert list(guest.leave()) == []
     guest._processes.is_computing = True
     assert list(guest.leave())[-1] == 0

@@ -108,11 +108,11 @@ def test_a_part_gives_way_without_the_offer_to_compute_and_for_another_model(mon
 @pytest.fixture
 def client(monkeypatch):
     """A `dspark join --compute` with a clock that the test sets, whose drafter fails while its part is spared."""
-    cache = SimpleNamespace(spares_parts=True)
+    cache = SimpleNamespace(protects_parts=True)
 
     def make_runner(task, *_, **__):
         def run():
-            yield from itertools.repeat(Status(task=task.number, phase="failed" if cache.spares_parts else "ready"))
+            yield from itertools.repeat(Status(task=task.number, phase="failed" if cache.protects_parts else "ready"))
 
         return mock.Mock(task=task, run=run)
 
@@ -144,8 +144,8 @@ def test_a_part_gives_way_once_the_connected_server_has_not_wanted_it_for_a_whil
     client._compute.is_negotiating = True
     assert find_phase(client, 3000) == "failed"
     client._compute.is_negotiating = False
-    assert find_phase(client, 3000 + task_cache.SPARE_PART_S - 1) == "failed"
-    assert find_phase(client, 3000 + task_cache.SPARE_PART_S) == "ready"
+    assert find_phase(client, 3000 + task_cache.PROTECT_PART_S - 1) == "failed"
+    assert find_phase(client, 3000 + task_cache.PROTECT_PART_S) == "ready"
 
 
 @pytest.mark.parametrize("obstacle", [{"release": "0.8.0"}, {"denied_services": (COMPUTE,)}])

@@ -5,11 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.app.joining.compute.gains import ALONE, Baseline
 from dspark.app.joining.compute.layouts import RankLayout, StageLayout
-from dspark.app.joining.compute.model_sizes import Obstacles, find_obstacles
+from dspark.app.joining.compute.model_sizes import LayoutObstacles, find_obstacles
 from dspark.app.joining.compute.pass_log import PassLog, TimedPass
-from dspark.app.joining.compute.probes import LinkSpeed, PassTimes
+from dspark.app.joining.compute.probes import LinkSpeed, ProbedPassTimes
+from dspark.app.joining.compute.speedups import NO_SPEEDUP, HostBaseline
 from dspark.app.options.settings import ComputeMode
 from dspark.startup.cache_limits import CacheLimits
 from dspark.startup.memory_use import CacheShape
@@ -18,7 +18,7 @@ from dspark_spark.engine.batch import Batch
 from tests.pairing.layouts import GIB, GIGABIT, MODEM, SIZES, WIFI, fit_baseline, make_machine, make_planner
 from tests.parallel import pipelines
 
-ONLY_STAGES = Obstacles("forced", None)
+ONLY_STAGES = LayoutObstacles("forced", None)
 
 
 def make_machines(count, **options):
@@ -38,8 +38,8 @@ def make_machines(count, **options):
 def test_the_layout_follows_the_link_and_the_number_of_machines(count, link, kind, guest_count):
     layout = make_planner().choose(make_machines(count, link=link))
     assert (type(layout), len(layout.guests)) == (kind, guest_count)
-    assert layout.gain.turn >= 1.1
-    assert layout.gain.chat >= 0.9
+    assert layout.speedup.turn >= 1.1
+    assert layout.speedup.chat >= 0.9
 
 
 def test_a_server_works_alone_unless_a_layout_is_forced():
@@ -80,11 +80,11 @@ def test_after_a_loss_the_layers_leave_as_much_cache_as_they_can_and_the_pool_sh
 @pytest.mark.parametrize(
     ("machine", "whole_times", "remedy"),
     [
-        (make_machine(link=MODEM), PassTimes(0.33, 2.1), "a direct cable with gigabit Ethernet"),
-        (make_machine(), PassTimes(0.002, 0.01), "a larger model"),
-        (make_machine(speed=0.05), PassTimes(0.33, 2.1), "5% of this machine's speed"),
-        (make_machine(usable_gib=1.5), PassTimes(0.33, 2.1), "more free memory"),
-        (make_machine(usable_gib=1.5, is_memory_capped=True), PassTimes(0.33, 2.1), "a larger --memory-gib"),
+        (make_machine(link=MODEM), ProbedPassTimes(0.33, 2.1), "a direct cable with gigabit Ethernet"),
+        (make_machine(), ProbedPassTimes(0.002, 0.01), "a larger model"),
+        (make_machine(speed=0.05), ProbedPassTimes(0.33, 2.1), "5% of this machine's speed"),
+        (make_machine(usable_gib=1.5), ProbedPassTimes(0.33, 2.1), "more free memory"),
+        (make_machine(usable_gib=1.5, is_memory_capped=True), ProbedPassTimes(0.33, 2.1), "a larger --memory-gib"),
     ],
 )
 def test_a_split_that_would_lose_has_a_remedy(machine, whole_times, remedy):
@@ -133,26 +133,26 @@ def test_the_announced_gain_compares_real_steps_with_those_before_the_split():
         assert not after.log.knows_chats
         before.answer(name, prefill_s=2.3, drafting_s=0.03, pass_s=0.12)
         after.answer(name, prefill_s=1.3, drafting_s=0.03, pass_s=0.07)
-    baseline = Baseline.fit(SIZES.work, before.log, has_drafter=True)
+    baseline = HostBaseline.fit(SIZES.work, before.log, has_drafter=True)
     assert baseline.committed_tokens_per_step == 3
 
-    gain = baseline.compare(after.log, expected=ALONE)
-    assert (gain.chat, gain.prefill) == pytest.approx((1.5, 2.3 / 1.3), abs=0.01)
-    assert gain.chat < gain.turn < gain.prefill
-    assert baseline.compare(after.log, expected=ALONE, max_decode_gain=1).chat == pytest.approx(1)
+    speedup = baseline.compare(after.log, expected=NO_SPEEDUP)
+    assert (speedup.chat, speedup.prefill) == pytest.approx((1.5, 2.3 / 1.3), abs=0.01)
+    assert speedup.chat < speedup.turn < speedup.prefill
+    assert baseline.compare(after.log, expected=NO_SPEEDUP, max_decode_speedup=1).chat == pytest.approx(1)
 
 
 def test_without_earlier_prompts_the_gain_of_stages_follows_the_hosts_own_layers():
     log = PassLog()
     log.prefill_passes.append(TimedPass(1024, 0, pass_s=20, whole_s=36))
-    assert fit_baseline().compare(log, expected=ALONE).prefill == 1.8
+    assert fit_baseline().compare(log, expected=NO_SPEEDUP).prefill == 1.8
 
 
 def test_a_stage_that_speeds_up_a_turn_is_refused_if_a_chat_would_lose_more_than_a_tenth():
     machine = make_machine(link=LinkSpeed(60e-3, 117e6))
-    gain = make_planner().plan_stages([machine]).gain
-    assert gain.turn > 1.1
-    assert gain.chat < 0.9
+    speedup = make_planner().plan_stages([machine]).speedup
+    assert speedup.turn > 1.1
+    assert speedup.chat < 0.9
     assert make_planner().choose([machine]) is None
 
 

@@ -4,8 +4,8 @@ from unittest import mock
 
 import pytest
 
-from dspark.app.joining.compute.partners import Partners
-from dspark.app.joining.compute.steps import Dismiss
+from dspark.app.joining.compute.negotiations import GuestNegotiations
+from dspark.app.joining.compute.steps import DismissStep
 from dspark.pairing.guest import Connected
 from dspark_proto.join.messages import COMPUTE, DRAFTS, MEMORY
 from dspark_proto.join.task import Task
@@ -45,12 +45,12 @@ def test_a_later_offer_is_used_only_while_the_owner_allows_it(machines, caplog, 
 def test_the_status_of_a_guest_that_may_no_longer_compute_does_not_blame_its_link(machines):
     host, _ = machines.paired(guest_services=ALL_SERVICES)
     (guest,) = host.guests
-    partners = Partners(mock.Mock(host=host), mock.Mock(), mock.Mock(), stops_drafting=True)
+    negotiations = GuestNegotiations(mock.Mock(host=host), mock.Mock(), mock.Mock(), stops_drafting=True)
     facts = {}
-    partners.roster.publish_in(facts)
+    negotiations.roster.publish_in(facts)
     run_pairings(machines.first, "--deny-compute", guest.name)
     wait_until(lambda: host.guests[0].denied_services)
-    partners.dismiss(Dismiss(guest.key, "lost", "the link between the machines has ended"))
+    negotiations.dismiss(DismissStep(guest.key, "lost", "the link between the machines has ended"))
     (status,) = facts["compute"]
     assert status["note"].endswith(f"withdrawn: `dspark pairings --allow-compute {guest.name}` grants it again")
 

@@ -4,28 +4,28 @@ from unittest import mock
 
 import pytest
 
-from dspark.app.joining.compute import partners, probes
+from dspark.app.joining.compute import negotiations, probes
 from dspark.app.joining.compute.pass_log import PassLog
-from dspark.app.joining.compute.probes import MachineSpeed, PassTimes
-from dspark.app.joining.compute.trials import Trials
+from dspark.app.joining.compute.probes import MachineSpeed, ProbedPassTimes
+from dspark.app.joining.compute.trials import LayoutTrials
 from dspark.errors import UserError
 from tests.pairing.layouts import SIZES, WHOLE_TIMES, make_machine, make_planner, willing_guest
 
 
-@pytest.mark.parametrize("times", [PassTimes(0.22, 1.7), PassTimes(0.44, 3.4, reference_s=2.0)])
+@pytest.mark.parametrize("times", [ProbedPassTimes(0.22, 1.7), ProbedPassTimes(0.44, 3.4, reference_s=2.0)])
 def test_the_gain_of_a_split_does_not_suffer_if_the_host_has_slowed_down(monkeypatch, times):
     monkeypatch.setattr(probes, "measure_speed", lambda threads: MachineSpeed(1, 1))
     access = mock.Mock(is_busy=False, whole_log=PassLog(), log=PassLog())
     access.call.side_effect = lambda function: function(None)
     access.time_passes.side_effect = [WHOLE_TIMES, times]
     access.time_decode_passes.return_value = [(4, WHOLE_TIMES.decode_s)]
-    trials = Trials(access, mock.Mock(), SIZES.work)
+    trials = LayoutTrials(access, mock.Mock(), SIZES.work)
     trials.measure_here(mock.Mock(), is_first=True)
     layout = make_planner().plan_ranks(make_machine())
     assert trials.time_passes(layout).decode == pytest.approx(1.5, abs=0.02)
 
     guests = mock.Mock()
-    trials.report_gain(layout, guests, is_due=True)
+    trials.report_speedup(layout, guests, is_due=True)
     (_, remark), figures = guests.report_computing.call_args
     assert figures["decode_gain"] == pytest.approx(1.5, abs=0.02)
     assert f"an estimated {figures['turn_gain']:.2f} times as fast" in remark
@@ -33,14 +33,14 @@ def test_the_gain_of_a_split_does_not_suffer_if_the_host_has_slowed_down(monkeyp
 
 
 def test_a_blocked_port_does_not_pause_the_engine(monkeypatch):
-    partner = mock.Mock(is_connected=False)
-    partner.connect.side_effect = UserError("port 7782 cannot be reached")
-    monkeypatch.setattr(partners, "Partner", lambda *arguments, **options: partner)
+    negotiation = mock.Mock(is_connected=False)
+    negotiation.connect.side_effect = UserError("port 7782 cannot be reached")
+    monkeypatch.setattr(negotiations, "GuestNegotiation", lambda *arguments, **options: negotiation)
     guests = mock.Mock()
     guests.host.guests = [willing_guest("laptop")]
     decisions = mock.Mock()
     measure_here = mock.Mock()
-    partners.Partners(guests, mock.Mock(), decisions, stops_drafting=True).measure(b"laptop", measure_here)
+    negotiations.GuestNegotiations(guests, mock.Mock(), decisions, stops_drafting=True).measure(b"laptop", measure_here)
     measure_here.assert_not_called()
     reason = "port 7782 cannot be reached"
     decisions.on_failed.assert_called_once_with(mock.ANY, b"laptop", reason, has_paused_server=False)

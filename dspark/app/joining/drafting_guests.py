@@ -7,7 +7,7 @@ from dspark.pairing.host import GuestState, Host
 from dspark.process import logs
 from dspark.startup.pair import Pair
 from dspark_proto.join.messages import COMPUTE, DRAFTS, Phase, Status
-from dspark_spark.drafting.choice.machines import PairedMachine
+from dspark_spark.drafting.choice.machines import DraftingMachine
 from dspark_spark.drafting.leases import WorkerStatus
 
 logger = logging.getLogger(__name__)
@@ -29,14 +29,14 @@ class DraftingGuests:
         # Each call of `endpoint_for` opens a new listening socket, and a guest needs only a single socket.
         self._endpoint_for = cache(host.endpoint_for)
 
-    def __call__(self) -> list[PairedMachine]:
+    def __call__(self) -> list[DraftingMachine]:
         return [self._describe_guest(guest) for guest in self._host.guests]
 
-    def _describe_guest(self, guest: GuestState) -> PairedMachine:
+    def _describe_guest(self, guest: GuestState) -> DraftingMachine:
         if guest.address is None:
             self._told_unused.discard(guest.key)
             because = f", because {guest.disconnect_reason}" if guest.disconnect_reason else ""
-            return PairedMachine(WorkerStatus(guest.name, "away", 0, None, note=f"It is away{because}."))
+            return DraftingMachine(WorkerStatus(guest.name, "away", 0, None, note=f"It is away{because}."))
 
         task = self._host.task
         phase: Phase = guest.status.phase if task is not None and guest.status.task == task.number else "idle"
@@ -49,7 +49,7 @@ class DraftingGuests:
         endpoint = self._endpoint_for(guest.key, DRAFTS) if phase == "ready" else None
         # Without a worker, the verdict is about an earlier worker, and would hide why this guest has none.
         on_verdict = partial(self._pass_verdict_on, guest) if endpoint else None
-        return PairedMachine(status, endpoint, joined_for_speed=COMPUTE in guest.services, on_verdict=on_verdict)
+        return DraftingMachine(status, endpoint, joined_for_speed=COMPUTE in guest.services, on_verdict=on_verdict)
 
     def _log_failure(self, guest: GuestState, reason: str) -> None:
         """Say why a guest cannot draft, but not again for each of its retries."""

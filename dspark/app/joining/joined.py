@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from dspark import __version__
 from dspark.app.console import say
 from dspark.app.joining.fetching import POLL_INTERVAL_S
-from dspark.app.joining.task_cache import SPARE_PART_S, TaskCache
+from dspark.app.joining.task_cache import PROTECT_PART_S, TaskCache
 from dspark.app.joining.task_runner import DraftTaskRunner
 from dspark.app.options.settings import ModelOptions
 from dspark.errors import UserError
@@ -55,7 +55,7 @@ def run(
     `compute`, this machine also offers to be a rank, with at most `memory_gib`. Raises UserError if the pairing fails
     or is revoked.
     """
-    cache = TaskCache(cache_gib, spares_parts=compute)
+    cache = TaskCache(cache_gib, protects_parts=compute)
     with (
         exit_on_signals(),
         closing(JoinClient(store, options, cache, extra_services, compute=compute, memory_gib=memory_gib)) as client,
@@ -115,7 +115,7 @@ class JoinClient:
                 is_idle = self._runner_steps is None
                 self._handle_event(self._events.get(timeout=POLL_INTERVAL_S if is_idle else 0))
         self._follow_rank()
-        self._spare_part_while_wanted()
+        self._protect_part_while_wanted()
         self.guest.set_computing(self._compute is not None and self._compute.is_computing)
         if self._runner_steps is not None:
             self._report_status(next(self._runner_steps))
@@ -203,7 +203,7 @@ class JoinClient:
         self._shares_cores = not self._shares_cores
         self._restart_task()
 
-    def _spare_part_while_wanted(self) -> None:
+    def _protect_part_while_wanted(self) -> None:
         """Let the drafter evict this machine's part of the model once the host no longer wants it to compute."""
         if self._compute is None or self._host is None:
             return
@@ -213,9 +213,9 @@ class JoinClient:
             self._part_wanted_at_s = -math.inf
         elif self._compute.is_negotiating or not self._is_connected:
             self._part_wanted_at_s = now_s
-        was_spared = self._cache.spares_parts
-        self._cache.spares_parts = now_s < self._part_wanted_at_s + SPARE_PART_S
-        if was_spared and not self._cache.spares_parts and self.status.phase == "failed":
+        was_protected = self._cache.protects_parts
+        self._cache.protects_parts = now_s < self._part_wanted_at_s + PROTECT_PART_S
+        if was_protected and not self._cache.protects_parts and self.status.phase == "failed":
             self._restart_task()
 
     def _restart_task(self) -> None:

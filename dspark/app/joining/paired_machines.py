@@ -24,8 +24,8 @@ from dspark.images.interface import NoImageEncoder
 from dspark_proto.join.messages import COMPUTE
 
 if TYPE_CHECKING:
+    from dspark.app.joining.compute.negotiation import PairedGuests
     from dspark.app.joining.compute.oversized import FixedSplit
-    from dspark.app.joining.compute.partner import Guests
     from dspark.app.joining.drafting_guests import DraftingGuests
     from dspark.pairing.host import Host
     from dspark.startup.described_target import DescribedTarget
@@ -84,7 +84,7 @@ class PairedMachines:
     def serve(self, verifier: Verifier, place: RankPlacement, endpoint: Endpoint) -> None:
         """Load the target and serve it until a signal, split with the guests where that is worthwhile."""
         from dspark.app.joining.compute.model_sizes import find_obstacles
-        from dspark.app.joining.compute.supervisor import Supervisor
+        from dspark.app.joining.compute.supervisor import ComputeSupervisor
 
         mode = self.joining.compute
         has_image_encoder = not isinstance(verifier.model.image_encoder, NoImageEncoder)
@@ -103,20 +103,22 @@ class PairedMachines:
         if has_image_encoder and mode.forces_ranks:
             say(f"warning: with --compute {mode}, images are refused while a machine computes: give --compute stages")
         is_forced = mode is not ComputeMode.AUTO
-        supervisor = Supervisor(self._list_guests(place), verifier, obstacles, self.fixed_split, is_forced=is_forced)
+        supervisor = ComputeSupervisor(
+            self._list_guests(place), verifier, obstacles, self.fixed_split, is_forced=is_forced
+        )
         supervisor.serve(endpoint, self.first_wait.end)
 
     def refuse_compute(self, reason: str, facts: dict[str, object] | None = None) -> AbstractContextManager[None]:
         """Return a context in which offers to compute are refused for `reason`. The refusals are listed in `facts`."""
         from dspark.app.joining.compute.refusing import refuse_offers
-        from dspark.app.joining.compute.roster import Roster
+        from dspark.app.joining.compute.roster import GuestRoster
 
-        return refuse_offers(self.host, Roster({} if facts is None else facts), reason)
+        return refuse_offers(self.host, GuestRoster({} if facts is None else facts), reason)
 
-    def _list_guests(self, place: RankPlacement) -> Guests:
-        from dspark.app.joining.compute.partner import Guests
+    def _list_guests(self, place: RankPlacement) -> PairedGuests:
+        from dspark.app.joining.compute.negotiation import PairedGuests
 
-        return Guests(self.host, self.publisher, place.options)
+        return PairedGuests(self.host, self.publisher, place.options)
 
     @contextmanager
     def offer_drafting(self, model: ResolvedModel, options: VerifierOptions) -> Iterator[DraftingGuests]:

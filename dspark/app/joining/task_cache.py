@@ -29,7 +29,7 @@ GIB = 1 << 30
 MIN_FREE_BYTES = GIB // 2
 """The disk space that a download leaves to other programs."""
 MAX_FOLDERS = 16
-SPARE_PART_S = 120.0
+PROTECT_PART_S = 120.0
 """How long a cached part of the target is safe from eviction while the host, which may be loading, does not use it."""
 _FOLDER_NAME = re.compile(r"[0-9a-f]{32}-(\d{1,19})-\d+")
 """A folder's name: the digest of its files, their size in bytes, and a number that separates concurrent processes."""
@@ -59,10 +59,10 @@ class TaskCache:
     `protects_parts` says that the host may still ask this machine to compute. Otherwise `protect_part` does nothing.
     """
 
-    def __init__(self, capacity_gib: float, *, spares_parts: bool = False) -> None:
+    def __init__(self, capacity_gib: float, *, protects_parts: bool = False) -> None:
         self.root = assets_folder("joined")
         self._capacity_gib = capacity_gib
-        self.spares_parts = spares_parts
+        self.protects_parts = protects_parts
 
     def measure_space(self) -> DiskSpace:
         """Return how large a task may be. The folders that no process uses count as free, since they can be evicted.
@@ -109,12 +109,12 @@ class TaskCache:
                 yield folder
                 return
 
-    def spare_part(self, drafting: Task) -> None:
+    def protect_part(self, drafting: Task) -> None:
         """Keep a drafter's download from evicting the latest part of its target. Call it before `lock_folder`.
 
         Raises UserError if both do not fit, and OSError if the disk fails.
         """
-        if not self.spares_parts or not self.root.is_dir():
+        if not self.protects_parts or not self.root.is_dir():
             return
         parts = (folder for folder in self._list_other_folders(self.root) if _is_part_of(folder, drafting.target))
         part = next(parts, None)
@@ -123,7 +123,7 @@ class TaskCache:
 
         drafter_bytes = _count_task_bytes(drafting, is_sparse=_supports_sparse_files(self.root))
         fault = f"its {drafter_bytes / GIB:.2f} GiB do not fit beside the part of the model that this machine keeps"
-        fault += f" for {SPARE_PART_S:g} s after the server has last wanted it"
+        fault += f" for {PROTECT_PART_S:g} s after the server has last wanted it"
         if drafter_bytes + _folder_bytes(part) > self._capacity_gib * GIB:
             raise RefusedTaskError(
                 f"{fault}: give `dspark join` more than --cache-gib {self._capacity_gib:g}, or leave out --compute"

@@ -140,7 +140,7 @@ class DraftTaskRunner:
             raise RefusedTaskError(
                 "its drafter is of a kind that this release lacks: install the same on both machines"
             )
-        self._cache.spare_part(self.task)
+        self._cache.protect_part(self.task)
         with self._cache.lock_folder(self.task) as folder:
             yield from self._download(folder)
             yield from self._run_worker(folder)

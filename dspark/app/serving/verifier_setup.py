@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from dspark.startup.cache_limits import CacheLimits
     from dspark.startup.pair import Pair
     from dspark_spark.build import Spark, SparkSettings
-    from dspark_spark.drafting.choice.machines import PairedMachine
+    from dspark_spark.drafting.choice.machines import DraftingMachine
     from dspark_spark.engine.runner import EngineRunner
     from dspark_spark.engine.settings import EngineSettings
     from dspark_spark.requests.defaults import SamplingDefaults
@@ -80,7 +80,7 @@ class Verifier:
         options: VerifierOptions,
         sampling_defaults: SamplingDefaults,
         local_workers: Sequence[LocalWorker] = (),
-        list_paired_machines: Callable[[], Sequence[PairedMachine]] | None = None,
+        list_paired_machines: Callable[[], Sequence[DraftingMachine]] | None = None,
     ) -> None:
         self.model = model
         self.options = options

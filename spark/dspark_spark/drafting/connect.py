@@ -15,7 +15,7 @@ from dspark_proto.transports import Security, TransportError
 from dspark_proto.transports.security import NO_SECURITY
 from dspark_spark.drafting import workers_file
 from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
-from dspark_spark.drafting.choice.machines import LocalDrafter, MemberSync, PairedMachine
+from dspark_spark.drafting.choice.machines import DraftingMachine, LocalDrafter, MemberSync
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
@@ -120,7 +120,7 @@ def open_with_local_drafter(
     maker: MemberMaker,
     local_drafter: LocalDrafter | None,
     named: Sequence[str],
-    joined: Callable[[], Sequence[PairedMachine]] | None,
+    joined: Callable[[], Sequence[DraftingMachine]] | None,
 ) -> tuple[DraftLink | DraftPool, MemberSync | None]:
     """Open the links of `dspark serve`, which may have both a local drafter and remote ones.
 

@@ -15,13 +15,19 @@ from dspark_spark.engine import engine
 from dspark_spark.engine.image_embeddings import ImageEmbeddings
 from tests.lab.steady_depth import steady_depth
 
-WAITS_S = {"AWAY_S": 1.0, "STAY_S": 1.0, "LONGEST_STAY_S": 1.0, "RETRY_S": 3.0, "LONGEST_RETRY_S": 3.0}
+WAITS_S = {
+    "LOCAL_RESTART_AFTER_S": 1.0,
+    "FIRST_UPTIME_S": 1.0,
+    "LONGEST_UPTIME_S": 1.0,
+    "RETRY_S": 3.0,
+    "LONGEST_RETRY_S": 3.0,
+}
 """Shortened waits between changes of drafter. The production values would allow only a few changes in an hour."""
 EMBEDDING_BUDGET_BYTES = 64 << 10
 REMEMBERED_IMAGE_FILES = 16
 
 
-class SteadyRules(rules.Rules):
+class SteadyRules(rules.ChoiceRules):
     """Rules under which only lost rounds make a drafter count as slow.
 
     Next to a tiny target every link would count as slow, and no paired machine would be tried.
@@ -45,7 +51,7 @@ class FewEmbeddings(ImageEmbeddings):
 if __name__ == "__main__":
     with (
         steady_depth(),
-        mock.patch.object(drafter_choice, "Rules", SteadyRules),
+        mock.patch.object(drafter_choice, "ChoiceRules", SteadyRules),
         mock.patch.dict(vars(rules), WAITS_S),
         mock.patch.object(rules, "BASELINE_STEPS", 0),  # a fault of the paired machine would miss it meanwhile
         mock.patch.object(engine, "ImageEmbeddings", FewEmbeddings),

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from dspark.app.joining.compute import backoffs
-from dspark.app.joining.compute.decisions import Decisions
+from dspark.app.joining.compute.decisions import LayoutPolicy
 from dspark.app.joining.compute.layouts import LayoutPlanner
 from dspark.startup.stage_caches import CacheSizes
 from tests.lab.sim.households.drawing import draw_household
@@ -68,10 +68,10 @@ PLANTS = {
         lambda sizes, held_tokens: sizes.planned.context_tokens,
         "short context",
     ),
-    "a refused part is not made smaller": (Decisions, "on_refused", take_a_refusal_for_a_failure, None),
+    "a refused part is not made smaller": (LayoutPolicy, "on_refused", take_a_refusal_for_a_failure, None),
     "a refusal is forgotten": (LayoutPlanner, "after_refusal", forget_a_refusal, None),
-    "a loss is blamed on all": (Decisions, "on_lost", blame_all_guests, "dropped"),
-    "a guest on standby is never woken": (backoffs.Backoffs, "wake_standby", lambda self: None, None),
+    "a loss is blamed on all": (LayoutPolicy, "on_lost", blame_all_guests, "dropped"),
+    "a guest on standby is never woken": (backoffs.GuestBackoffs, "wake_standby", lambda self: None, None),
     "a full disk is blamed on memory": (LayoutPlanner, "find_disk_faults", lambda *_: {}, "wrong reason"),
     "no layout is ever better": (LayoutPlanner, "is_better", lambda *_: False, None),
 }

@@ -62,11 +62,11 @@ RANK_DELAY_US = (20, 300)
 SHORT_PAUSES: dict[str, Any] = {"MIN_PAUSE_STEPS": 2, "MAX_PAUSE_STEPS": 8}
 """The lengths of pauses in speculation. A server's pause would outlast a world, and hide its faults."""
 FICKLE: dict[str, Any] = {
-    "ROUNDS": 2,
+    "TRIAL_ROUNDS": 2,
     "BASELINE_STEPS": 4,
     "STEPS_BEFORE_BASELINE": 4,
-    "MIN_TRIAL_GAIN": 1.0,
-    "MIN_KEPT_GAIN": 1.0,
+    "MIN_TRIAL_SPEEDUP": 1.0,
+    "MIN_KEPT_SPEEDUP": 1.0,
     "RETRY_S": 0.5,
     "LONGEST_RETRY_S": 0.5,
 }
@@ -317,7 +317,7 @@ class World:
             with (
                 mock.patch.multiple(account, **SHORT_PAUSES),
                 mock.patch.multiple(rules, **FICKLE),
-                mock.patch.object(waits, "ERRORS", 0.0),
+                mock.patch.object(waits, "STANDARD_ERRORS", 0.0),
             ):
                 self._run()
         except Exception:

@@ -8,7 +8,7 @@ import pytest
 
 from dspark_spark.drafting.choice import rules
 from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
-from dspark_spark.drafting.choice.machines import MemberSync, PairedMachine
+from dspark_spark.drafting.choice.machines import DraftingMachine, MemberSync
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.leases import WorkerStatus, WorkerTotals
 from dspark_spark.engine.engine import Engine
@@ -50,7 +50,7 @@ class Served:
 
     def joined(self):
         row = WorkerStatus("laptop", "away" if self.is_away else "connecting", 0, None, note="Not yet.")
-        return [PairedMachine(row, None if self.is_away else "laptop")]
+        return [DraftingMachine(row, None if self.is_away else "laptop")]
 
     def member_at(self, endpoint):
         self.wires[endpoint] = Wire(self.parts.worker(step_deadline_ms=600_000))
@@ -86,8 +86,8 @@ def alone(parts):
 
 @pytest.mark.parametrize("groups", [1, 2])
 def test_there_and_back(parts, alone, groups, monkeypatch):
-    monkeypatch.setattr(rules, "ROUNDS", 4)
-    monkeypatch.setattr(rules, "AWAY_S", 0.5)
+    monkeypatch.setattr(rules, "TRIAL_ROUNDS", 4)
+    monkeypatch.setattr(rules, "LOCAL_RESTART_AFTER_S", 0.5)
     served = Served(parts, request_groups=groups)
     readers, rig = served.ask(), served.rig
     served.until(lambda: not served.is_ready)
@@ -110,8 +110,8 @@ def test_there_and_back(parts, alone, groups, monkeypatch):
 
 def test_the_status_has_the_gain_that_the_engine_s_steps_show(parts, alone, monkeypatch):
     monkeypatch.setattr(rules, "BASELINE_STEPS", 64)
-    monkeypatch.setattr(rules, "MIN_TRIAL_GAIN", 0)
-    monkeypatch.setattr(rules, "MIN_KEPT_GAIN", 0)
+    monkeypatch.setattr(rules, "MIN_TRIAL_SPEEDUP", 0)
+    monkeypatch.setattr(rules, "MIN_KEPT_SPEEDUP", 0)
     served = Served(parts, link_ms=5)
     served.until(lambda: [row.state for row in served.rows().values()] == ["up", "up"])
     for _ in range(4):
@@ -139,17 +139,17 @@ def test_a_trial_ends_although_each_lost_round_shares_its_turn_with_the_local_dr
     answered = SimpleNamespace(worker=WorkerTotals("own", "own"), steps=2, asked_ns=None)
     unanswered = SimpleNamespace(worker=WorkerTotals("laptop"), steps=1, asked_ns=1)
     choice.rules.update(0.0, up)
-    for _ in range(rules.ROUNDS):
+    for _ in range(rules.TRIAL_ROUNDS):
         assert choice.rules.trial == "laptop"
         choice.record_wait([answered], 0.001, 0.01, 4, is_lost=False)
         choice.record_wait([answered, unanswered], 0.3, 0.01, 4, is_lost=True)
         choice.rules.update(0.0, up)
-    assert (choice.rules.standings["laptop"].verdict, choice.rules.used) == ("aside", {rules.LOCAL})
+    assert (choice.rules.records["laptop"].verdict, choice.rules.used) == ("aside", {rules.LOCAL})
 
 
 def test_after_a_farewell_the_local_drafter_starts_at_once_and_each_event_has_one_line(parts, monkeypatch, caplog):
-    monkeypatch.setattr(rules, "ROUNDS", 4)
-    monkeypatch.setattr(rules, "AWAY_S", float("inf"))
+    monkeypatch.setattr(rules, "TRIAL_ROUNDS", 4)
+    monkeypatch.setattr(rules, "LOCAL_RESTART_AFTER_S", float("inf"))
     served = Served(parts)
     readers = served.ask()
     with caplog.at_level(logging.INFO):
@@ -173,8 +173,8 @@ def test_after_a_farewell_the_local_drafter_starts_at_once_and_each_event_has_on
 def test_of_two_idle_machines_the_faster_gets_a_request(parts, faster):
     served = Served(parts)
     choice = served.rig.pool.choice
-    choice.rules = rules.Rules(has_local=False, in_passes=False)
-    machines = [PairedMachine(WorkerStatus(name, "connecting", 0, None), name) for name in ("laptop", "mini")]
+    choice.rules = rules.ChoiceRules(has_local=False, in_passes=False)
+    machines = [DraftingMachine(WorkerStatus(name, "connecting", 0, None), name) for name in ("laptop", "mini")]
     served.machines = MemberSync(served.rig.pool, None, [], lambda: machines, served.member_at)
     for name in ("laptop", "mini"):
         choice.rules.record_wait({name}, 0.002 if name == faster else 0.008, 0.01, 3, is_lost=False)

@@ -6,8 +6,8 @@ from random import Random
 import pytest
 
 from dspark_spark.drafting.choice import rules
-from dspark_spark.drafting.choice.rules import LOCAL, Rules
-from dspark_spark.drafting.choice.throughput import Estimate, StepSample
+from dspark_spark.drafting.choice.rules import LOCAL, ChoiceRules
+from dspark_spark.drafting.choice.throughput import NoisyEstimate, StepSample
 
 PASS_S, DRAFT_S, LOADING_S = 0.35, 0.015, 4.0
 
@@ -16,7 +16,7 @@ class Server:
     """A simulated server. `links` holds each machine's round trip in ms, and `slowness` scales its passes."""
 
     def __init__(self, seed=0, *, pings=True, has_local=True):
-        self.rules, self.rng, self.pings = Rules(has_local=has_local, in_passes=True), Random(seed), pings
+        self.rules, self.rng, self.pings = ChoiceRules(has_local=has_local, in_passes=True), Random(seed), pings
         self.links, self.slowness, self.asked = {}, {}, []
         self.now_s, self.own_from_s, self.starts, self.changes = 1e4, 0.0 if has_local else None, 0, 0
         self.max_depths = {}
@@ -59,7 +59,7 @@ class Server:
 
     def kept(self, name="far"):
         self.links[name] = 1
-        self.rounds(3 * rules.ROUNDS)
+        self.rounds(3 * rules.TRIAL_ROUNDS)
         if self.asked.count(LOCAL) < rules.BASELINE_STEPS:
             self.rounds(rules.STEPS_BEFORE_BASELINE + rules.BASELINE_STEPS)
         assert (name in self.rules.used, self.rules.wants_local) == (True, False)
@@ -70,7 +70,7 @@ class Server:
 def test_an_equal_machine_drafts_first_and_for_good(seed):
     server = Server(seed).kept().rounds(1500)
     assert (server.asked[0], server.asked.count(LOCAL), server.starts) == ("far", rules.BASELINE_STEPS, 0)
-    assert server.rules.standings["far"].meter.reading.gain == pytest.approx(1, abs=0.06)
+    assert server.rules.records["far"].meter.reading.shown_speedup == pytest.approx(1, abs=0.06)
 
 
 @pytest.mark.parametrize(("round_trip_ms", "slowness"), [(100, 1), (1, 3)])
@@ -79,7 +79,7 @@ def test_a_slower_one_is_tried_rarely_and_explained_once(round_trip_ms, slowness
     server.links["far"], server.slowness["far"] = round_trip_ms, slowness
     with caplog.at_level(logging.INFO):
         server.seconds(3600)
-    assert server.asked.count("far") == 3 * rules.ROUNDS  # at once, after ten minutes, and twenty more
+    assert server.asked.count("far") == 3 * rules.TRIAL_ROUNDS  # at once, after ten minutes, and twenty more
     assert (server.rules.used, server.rules.wants_local, server.starts) == ({LOCAL}, True, 0)
     (line,) = caplog.messages
     assert line.startswith("far is not used, because its drafts cost a round")
@@ -92,14 +92,14 @@ def test_a_long_round_trip_costs_no_round_and_a_short_one_brings_the_machine_in(
     server.links["far"] = 120
     server.rounds(500)
     assert "far" not in server.asked
-    assert "takes 120 ms" in server.rules.standings["far"].rejection_reason
-    assert server.kept().rules.standings["far"].rejection_reason is None
+    assert "takes 120 ms" in server.rules.records["far"].rejection_reason
+    assert server.kept().rules.records["far"].rejection_reason is None
 
 
 def test_a_machine_that_was_set_aside_is_tried_soon_once_its_link_is_better():
     server = Server()
     server.links["far"], server.slowness["far"] = 10, 3
-    assert server.seconds(60).rules.standings["far"].verdict == "aside"
+    assert server.seconds(60).rules.records["far"].verdict == "aside"
     server.slowness.clear()
     assert server.seconds(60).rules.used == {LOCAL}
     server.kept()
@@ -108,12 +108,12 @@ def test_a_machine_that_was_set_aside_is_tried_soon_once_its_link_is_better():
 def test_the_local_drafter_starts_only_if_the_machine_stays_away():
     server = Server().kept()
     server.links.clear()
-    server.seconds(rules.AWAY_S - 1).kept()
+    server.seconds(rules.LOCAL_RESTART_AFTER_S - 1).kept()
     assert server.starts == 0
     server.links.clear()
-    server.seconds(rules.AWAY_S + LOADING_S + 2)
+    server.seconds(rules.LOCAL_RESTART_AFTER_S + LOADING_S + 2)
     assert (server.starts, server.asked[-1]) == (1, LOCAL)
-    server.seconds(rules.STAY_S).kept()
+    server.seconds(rules.FIRST_UPTIME_S).kept()
 
 
 def test_a_machine_that_keeps_leaving_starts_the_local_drafter_ever_more_rarely():
@@ -174,7 +174,7 @@ def test_a_machine_that_joined_for_speed_gets_no_trial_that_its_round_trip_rules
     server.links["far"] = round_trip_ms
     server.slowness["far"] = 0.7
     asked = server.rounds(300).asked
-    assert asked[: rules.ROUNDS] == [LOCAL] * rules.ROUNDS
+    assert asked[: rules.TRIAL_ROUNDS] == [LOCAL] * rules.TRIAL_ROUNDS
     assert ("far" in asked) == is_tried
 
 
@@ -183,13 +183,13 @@ def test_a_gain_is_announced_only_once_it_is_precise_and_then_follows_the_machin
     server.links["far"] = 1
     server.slowness["far"] = 0
     with caplog.at_level(logging.INFO):
-        meter = server.rounds(100).rules.standings["far"].meter
-        assert (meter.reading.gain, len(caplog.messages)) == (None, 1)
+        meter = server.rounds(100).rules.records["far"].meter
+        assert (meter.reading.shown_speedup, len(caplog.messages)) == (None, 1)
         server.rounds(600)
-        assert meter.reading.gain == pytest.approx(1 + 3.5 * DRAFT_S / PASS_S, abs=0.07)
+        assert meter.reading.shown_speedup == pytest.approx(1 + 3.5 * DRAFT_S / PASS_S, abs=0.07)
         server.slowness["far"] = 1
         server.rounds(1500)
-    assert meter.reading.gain == pytest.approx(1, abs=0.07)
+    assert meter.reading.shown_speedup == pytest.approx(1, abs=0.07)
     announcements = [line for line in caplog.messages if line.startswith("with far drafting, answers are")]
     assert 2 <= len(announcements) <= 3
 
@@ -198,32 +198,32 @@ def test_a_slowdown_of_the_target_counts_if_it_comes_with_the_machine_and_not_if
     server = Server()
     server.slowness["far"] = 0
     server.target_slowness["far"] = 1 + 3.5 * DRAFT_S / PASS_S
-    meter = server.kept().rounds(1000).rules.standings["far"].meter
-    assert meter.reading.gain == pytest.approx(1, abs=0.07)
+    meter = server.kept().rounds(1000).rules.records["far"].meter
+    assert meter.reading.shown_speedup == pytest.approx(1, abs=0.07)
     server.target_slowness["far"] *= 1.5
     server.rounds(1100)
-    assert meter.reading.gain == pytest.approx(1, abs=0.07)
+    assert meter.reading.shown_speedup == pytest.approx(1, abs=0.07)
 
 
 @pytest.mark.parametrize(("gain", "verdict"), [(0.86, "aside"), (0.93, "kept")])
 def test_a_machine_is_set_aside_if_its_announced_gain_is_too_low_even_within_the_error(gain, verdict):
     server = Server().kept().rounds(1000)
-    meter = server.rules.standings["far"].meter
-    meter.reading = meter.reading._replace(over_local=Estimate(gain, 0.035), gain=gain)
-    assert server.rounds(1).rules.standings["far"].verdict == verdict
+    meter = server.rules.records["far"].meter
+    meter.reading = meter.reading._replace(over_local=NoisyEstimate(gain, 0.035), shown_speedup=gain)
+    assert server.rounds(1).rules.records["far"].verdict == verdict
 
 
 def test_a_machine_with_short_waits_but_few_drafts_is_set_aside():
     server = Server()
     server.max_depths["far"] = 1
     assert server.kept().rounds(200).rules.used == {LOCAL}
-    assert "answers were at most 0." in server.rules.standings["far"].rejection_reason
+    assert "answers were at most 0." in server.rules.records["far"].rejection_reason
 
 
 def test_another_target_earns_a_new_trial():
     server = Server()
     server.links["far"] = 1
     server.slowness["far"] = 3
-    assert server.rounds(50).rules.standings["far"].verdict == "aside"
+    assert server.rounds(50).rules.records["far"].verdict == "aside"
     server.rules.change_target()
     assert server.look() == ["far"]

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 MIN_RETRY_S = 2.0
 MAX_RETRY_S = 3600.0
 DECLINED_RETRY_S = 600.0
-_GROWTH = 4
+_BACKOFF_FACTOR = 4
 
 
 @dataclass(slots=True)
-class _Backoff:
+class _GuestBackoff:
     since_s: float
     wait_s: float
     link: str | None
@@ -23,22 +23,24 @@ class _Backoff:
     """Whether the guest waits until it is needed. `wait_s` then only remembers its previous backoff."""
 
 
-class Backoffs:
+class GuestBackoffs:
     """The retry backoffs, by guest key. Reconnecting clears most, since a new link may be faster or pass a firewall."""
 
     def __init__(self) -> None:
-        self._backoffs: dict[bytes, _Backoff] = {}
+        self._backoffs: dict[bytes, _GuestBackoff] = {}
         self._links: Mapping[bytes, str] = {}
 
     def note_links(self, links: Mapping[bytes, str]) -> None:
         """Record the address of each connected guest that offers to compute, and clear the backoffs of closed links."""
         self._links = dict(links)
-        self._backoffs = {key: one for key, one in self._backoffs.items() if one.link in (None, links.get(key))}
+        self._backoffs = {
+            key: backoff for key, backoff in self._backoffs.items() if backoff.link in (None, links.get(key))
+        }
 
     def list_due(self, now_s: float, max_wait_s: float = math.inf) -> list[bytes]:
         """Return the connected guests that may be tried now, with every backoff capped at `max_wait_s`."""
 
-        def is_due(backoff: _Backoff | None) -> bool:
+        def is_due(backoff: _GuestBackoff | None) -> bool:
             if backoff is None:
                 return True
             return not backoff.is_standby and now_s >= backoff.since_s + min(backoff.wait_s, max_wait_s)
@@ -48,18 +50,20 @@ class Backoffs:
     def add_failure(self, now_s: float, key: bytes, *, outlasts_link: bool) -> None:
         """Back off from a guest after a failure. With `outlasts_link`, reconnecting does not clear the backoff."""
         link = None if outlasts_link else self._links.get(key, "")
-        self._backoffs[key] = _Backoff(now_s, self._grow_wait_s(key), link)
+        self._backoffs[key] = _GuestBackoff(now_s, self._grow_wait_s(key), link)
 
     def add_refusal(self, now_s: float, key: bytes, *, is_hopeless: bool) -> bool:
         """Back off from a guest with too low a speedup, and return whether this is its first refusal in a row."""
         is_first = self._read_wait_s(key) < DECLINED_RETRY_S
         wait_s = math.inf if is_hopeless else max(self._grow_wait_s(key), DECLINED_RETRY_S)
-        self._backoffs[key] = _Backoff(now_s, wait_s, self._links.get(key, ""))
+        self._backoffs[key] = _GuestBackoff(now_s, wait_s, self._links.get(key, ""))
         return is_first
 
     def add_standby(self, key: bytes) -> None:
         """Leave a guest untried until `wake_standby` is called."""
-        self._backoffs[key] = _Backoff(-math.inf, self._read_wait_s(key), self._links.get(key, ""), is_standby=True)
+        self._backoffs[key] = _GuestBackoff(
+            -math.inf, self._read_wait_s(key), self._links.get(key, ""), is_standby=True
+        )
 
     def wake_standby(self) -> None:
         for backoff in self._backoffs.values():
@@ -72,4 +76,4 @@ class Backoffs:
         return self._backoffs[key].wait_s if key in self._backoffs else 0.0
 
     def _grow_wait_s(self, key: bytes) -> float:
-        return min(max(_GROWTH * self._read_wait_s(key), MIN_RETRY_S), MAX_RETRY_S)
+        return min(max(_BACKOFF_FACTOR * self._read_wait_s(key), MIN_RETRY_S), MAX_RETRY_S)

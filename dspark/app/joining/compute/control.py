@@ -62,22 +62,22 @@ class StoppedError(UserError):
     """The other machine has ended the negotiation, or cannot be reached. The text says why."""
 
 
-class Message(msgspec.Struct, tag=True, frozen=True):
+class ComputeMessage(msgspec.Struct, tag=True, frozen=True):
     """The base of all messages."""
 
 
-class Release(Message, frozen=True):
+class Release(ComputeMessage, frozen=True):
     name: str
 
 
-class Invite(Message, frozen=True):
+class Invite(ComputeMessage, frozen=True):
     """The host's certificate, and the port to which the guest must connect."""
 
     certificate: str
     port: Annotated[int, Meta(ge=1, le=65535)]
 
 
-class Offer(Message, frozen=True):
+class Offer(ComputeMessage, frozen=True):
     """The guest's certificate, and the memory, speed and disk space that it offers."""
 
     certificate: str
@@ -165,42 +165,42 @@ class StageSettings(GroupSettings, frozen=True, kw_only=True):
         )
 
 
-class Assign(Message, frozen=True):
+class Assign(ComputeMessage, frozen=True):
     """The request to download. `task` is an encoded TASK of the join protocol, which lists the target's files."""
 
     task: bytes
 
 
-class Progress(Message, frozen=True):
+class Progress(ComputeMessage, frozen=True):
     done_bytes: Count
 
 
-class Fetched(Message, frozen=True):
+class Fetched(ComputeMessage, frozen=True):
     """The guest has all files of the task with this number."""
 
     task_number: Count
 
 
-class Refused(Message, frozen=True):
+class Refused(ComputeMessage, frozen=True):
     """The guest cannot download the task with this number, and says why. Its running process is not affected."""
 
     task_number: Count
     reason: str
 
 
-class Start(Message, frozen=True):
+class Start(ComputeMessage, frozen=True):
     """The request to start a process on the files that were fetched last."""
 
     settings: RankSettings | StageSettings
 
 
-class Leaving(Message, frozen=True):
+class Leaving(ComputeMessage, frozen=True):
     """The guest will end its link. Its process computes until the host sends `Stop`, or for `within_s` at most."""
 
     within_s: Seconds
 
 
-class Stop(Message, frozen=True):
+class Stop(ComputeMessage, frozen=True):
     reason: str
 
 
@@ -210,7 +210,7 @@ _DECODER = msgspec.msgpack.Decoder(
 _LINK_ENDED = "the link between the machines has ended"
 
 
-class Channel:
+class ControlChannel:
     """An end of the stream to the `compute` service. Sending and receiving raise StoppedError."""
 
     def __init__(self, stream: socket.socket) -> None:
@@ -231,7 +231,7 @@ class Channel:
         if remote != local:
             raise StoppedError(f"the machines run different commits of dspark {__version__}: install the same on both")
 
-    def send(self, message: Message) -> None:
+    def send(self, message: ComputeMessage) -> None:
         try:
             self._stream.sendall(_frame(message))
         except OSError:
@@ -239,12 +239,12 @@ class Channel:
                 self.check()  # the peer may have said why before it left
             raise StoppedError(self._stop_reason or _LINK_ENDED) from None
 
-    def notify(self, message: Message) -> None:
+    def notify(self, message: ComputeMessage) -> None:
         """Send a short message from any thread. If the stream has ended, the thread that receives finds that out."""
         with suppress(OSError):
             self._stream.sendall(_frame(message))
 
-    def receive[Expected: Message](self, *kinds: type[Expected]) -> Expected:
+    def receive[Expected: ComputeMessage](self, *kinds: type[Expected]) -> Expected:
         """Return the next message, which must have a type in `kinds`."""
         (length,) = _LENGTH.unpack(self._read(_LENGTH.size))
         if length > _MAX_MESSAGE_BYTES:
@@ -295,6 +295,6 @@ class Channel:
         return data
 
 
-def _frame(message: Message) -> bytes:
+def _frame(message: ComputeMessage) -> bytes:
     body = msgspec.msgpack.encode(message)
     return _LENGTH.pack(len(body)) + body

@@ -24,20 +24,20 @@ from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from dspark.app.joining.compute import explanations
-from dspark.app.joining.compute.backoffs import Backoffs
+from dspark.app.joining.compute.backoffs import GuestBackoffs
 from dspark.app.joining.compute.control import GUEST_LEAVES
-from dspark.app.joining.compute.gains import MIN_TURN_GAIN, Gain
-from dspark.app.joining.compute.layouts import Layout, LayoutPlanner, Machine, RankLayout, StageLayout
+from dspark.app.joining.compute.layouts import Layout, LayoutPlanner, MeasuredGuest, RankLayout, StageLayout
+from dspark.app.joining.compute.speedups import MIN_TURN_SPEEDUP, LayoutSpeedup
 from dspark.app.joining.compute.steps import (
-    Announce,
-    Dismiss,
-    Fetch,
-    Load,
-    Measure,
-    MeasureRealSpeeds,
-    Step,
-    TimePasses,
-    Wait,
+    AnnounceStep,
+    DismissStep,
+    FetchStep,
+    LayoutStep,
+    LoadStep,
+    MeasureRealSpeedsStep,
+    MeasureStep,
+    TimePassesStep,
+    WaitStep,
 )
 from dspark.errors import UserError
 
@@ -53,7 +53,7 @@ REMEASURING_INTERVAL_S = 60.0
 """The time after which a target that is down tries its guests again, since their owners may have made room."""
 GATHERING_S = 10.0
 """The time for which a starting server still waits for other guests that have computed for it before."""
-HOPELESS_GAIN = 0.6
+HOPELESS_SPEEDUP = 0.6
 """The predicted chat speedup below which a refusal is not attributed to measurement noise."""
 MAX_FAILED_LOADS = 2
 """The number of loads in a row that may fail with a guest, before the other kind of layout is tried with it."""
@@ -62,7 +62,7 @@ _FETCHING_SHARE = 0.25
 
 
 @dataclass(frozen=True, slots=True)
-class Offer:
+class ComputeOffer:
     """A connected guest that offers to compute."""
 
     name: str
@@ -71,7 +71,7 @@ class Offer:
 
 
 @dataclass(frozen=True, slots=True)
-class _Hold:
+class _RequestHold:
     """A wait that lasts until all of `requests` have finished, or until `until_s`."""
 
     requests: frozenset[Hashable]
@@ -85,23 +85,23 @@ class _RequestWaits:
     """Delays steps that would pause the server, until the running requests have finished."""
 
     def __init__(self) -> None:
-        self.holds: dict[type[Step], _Hold] = {}
+        self.holds: dict[type[LayoutStep], _RequestHold] = {}
         self.newly_lost_keys: list[bytes] = []
         self._running: frozenset[Hashable] = frozenset()
-        self._interruptions: dict[bytes, _Hold] = {}
+        self._interruptions: dict[bytes, _RequestHold] = {}
         """The requests that each guest's latest loss has interrupted."""
 
     def note_requests(self, now_s: float, running: frozenset[Hashable]) -> bool:
         """Record the running requests, and return whether any request has finished since the last call."""
         while self.newly_lost_keys:
-            self._interruptions[self.newly_lost_keys.pop()] = _Hold(running, now_s + INTERRUPTED_WAIT_S)
+            self._interruptions[self.newly_lost_keys.pop()] = _RequestHold(running, now_s + INTERRUPTED_WAIT_S)
         has_ended = not self._running <= running
         self._running = running
         return has_ended
 
-    def must_wait(self, now_s: float, step: type[Step]) -> bool:
+    def must_wait(self, now_s: float, step: type[LayoutStep]) -> bool:
         """Return whether a step still waits for the requests that ran when it became due."""
-        hold = self.holds.setdefault(step, _Hold(self._running, now_s + IDLE_WAIT_S))
+        hold = self.holds.setdefault(step, _RequestHold(self._running, now_s + IDLE_WAIT_S))
         return not hold.is_over(now_s, self._running)
 
     def would_interrupt_again(self, now_s: float, keys: Collection[bytes]) -> bool:
@@ -111,7 +111,7 @@ class _RequestWaits:
 
 
 @dataclass(slots=True)
-class _Change:
+class _LayoutChange:
     """A pending change of layout. If `layout` is None, the current group only has to end."""
 
     layout: Layout | None
@@ -119,7 +119,7 @@ class _Change:
 
 
 @dataclass(slots=True)
-class _Split:
+class _CurrentSplit:
     """The current layout, and the progress of its trials."""
 
     layout: Layout
@@ -135,7 +135,7 @@ class _Split:
     """The deadline at which the split ends even if the next layout is not ready. It is infinite unless it must end."""
 
 
-class Decisions:
+class LayoutPolicy:
     """The layout policy for a target.
 
     `make_planner` is called only once a guest has been measured. With `is_forced`, the target is split even if that is
@@ -143,28 +143,28 @@ class Decisions:
     """
 
     def __init__(self, make_planner: Callable[[], LayoutPlanner], *, is_forced: bool, fits_alone: bool) -> None:
-        self.machines: dict[bytes, Machine] = {}
+        self.machines: dict[bytes, MeasuredGuest] = {}
         """The measured guests with an open negotiation, by key."""
         self._make_planner = make_planner
         self._fits_alone = fits_alone
-        self._needs_gain = fits_alone and not is_forced
-        self._backoffs = Backoffs()
-        self._dismissals: deque[Dismiss] = deque()
-        self._split: _Split | None = None
-        self._change: _Change | None = None
-        self._last_guests: Sequence[Machine] = ()
+        self._needs_speedup = fits_alone and not is_forced
+        self._backoffs = GuestBackoffs()
+        self._dismissals: deque[DismissStep] = deque()
+        self._split: _CurrentSplit | None = None
+        self._change: _LayoutChange | None = None
+        self._last_guests: Sequence[MeasuredGuest] = ()
         """The guests of the most recently loaded layout, even after its group has ended."""
         self._is_choice_due = False
         self._measured_at_s = -math.inf
         self._waits = _RequestWaits()
-        self._departures: dict[bytes, Dismiss] = {}
+        self._departures: dict[bytes, DismissStep] = {}
         """The pending dismissal of each guest that computes only until the next change of layout."""
         self._faults: dict[bytes, str] = {}
         """The reason for each guest's latest failure, until the guest works again."""
         self._refusals: dict[bytes, str] = {}
         """The reason given by each guest that has refused to download its part."""
         self._failed_loads: Counter[tuple[bytes, type[Layout]]] = Counter()
-        self._corrected_keys: set[bytes] = set()
+        self._rebalanced_keys: set[bytes] = set()
 
     @property
     def layout(self) -> Layout | None:
@@ -180,22 +180,27 @@ class Decisions:
     @property
     def is_settled(self) -> bool:
         """Whether no change is pending, and no choice or measurement that could lead to a change."""
-        return self._change is None and not self._is_choice_due and Measure not in self._waits.holds
+        return self._change is None and not self._is_choice_due and MeasureStep not in self._waits.holds
 
     @property
     def _is_down(self) -> bool:
         return self._split is None and not self._fits_alone
 
     def decide(
-        self, now_s: float, offers: Mapping[bytes, Offer], running: Collection[Hashable] = (), *, awaits: bool = False
-    ) -> Step:
+        self,
+        now_s: float,
+        offers: Mapping[bytes, ComputeOffer],
+        running: Collection[Hashable] = (),
+        *,
+        awaits: bool = False,
+    ) -> LayoutStep:
         """Return the next step. `running` has the ids of the requests that run or wait.
 
         With `awaits`, a further guest is expected soon, for which the choice of a layout waits a little.
         """
         self._backoffs.note_links({key: offer.link for key, offer in offers.items()})
         has_answered = self._waits.note_requests(now_s, frozenset(running))
-        if self._split and (now_s >= self._split.stable_at_s or (has_answered and not self._needs_gain)):
+        if self._split and (now_s >= self._split.stable_at_s or (has_answered and not self._needs_speedup)):
             for key in set(_list_keys(self.layout)) - self._departures.keys():  # the split is stable
                 self._backoffs.reset(key)
         if self._dismissals:
@@ -211,14 +216,14 @@ class Decisions:
         if self._change is not None:
             return self._decide_change(now_s, self._change)
         if self._is_choice_due or not self._is_down:
-            return Wait()
+            return WaitStep()
         missing = [machine for machine in self._last_guests if machine.key not in self.machines]
         faults = {offer.name: self._faults[key] for key, offer in offers.items() if key in self._faults}
-        return Wait(explanations.explain_shortage(self.machines.values(), missing, faults))
+        return WaitStep(explanations.explain_shortage(self.machines.values(), missing, faults))
 
     # Events of a guest.
 
-    def on_measured(self, now_s: float, machine: Machine) -> None:
+    def on_measured(self, now_s: float, machine: MeasuredGuest) -> None:
         self.machines[machine.key] = machine
         self._measured_at_s = now_s
         self._choose_again()  # together with the newcomer, a guest on standby may be worth a stage
@@ -236,7 +241,7 @@ class Decisions:
         """Record that a guest is leaving, and computes for at most `within_s` more."""
         if key not in self.machines or key in self._departures:
             return
-        dismissal = _bid_farewell(key)
+        dismissal = _dismiss_departing(key)
         if self._split is not None and key in _list_keys(self.layout):
             self._departures[key] = dismissal
             self._split.end_by_s = min(self._split.end_by_s, now_s + _FETCHING_SHARE * within_s)
@@ -271,7 +276,7 @@ class Decisions:
             self._faults[key] = reason
             self._dismiss(_decline(self._backoffs, now_s, key, reason))
         self._is_choice_due = False
-        self._change = _Change(None) if self._split and math.isfinite(self._split.end_by_s) else None
+        self._change = _LayoutChange(None) if self._split and math.isfinite(self._split.end_by_s) else None
         if self._split is not None:
             self._split.is_announced = False  # its guests' statuses still describe their downloads
 
@@ -284,12 +289,12 @@ class Decisions:
             self._choose_again()
             return
         self._last_guests = layout.guests
-        self._split = _Split(
+        self._split = _CurrentSplit(
             layout,
             earlier_keys,
             stable_at_s=now_s + RECHECK_INTERVAL_S,
             timing_at_s=now_s if self._fits_alone else math.inf,  # only an unsplit target gives a baseline
-            is_balance_due=self._fits_alone and not self._corrected_keys.issuperset(_list_keys(layout)),
+            is_balance_due=self._fits_alone and not self._rebalanced_keys.issuperset(_list_keys(layout)),
             is_accepted=not self._fits_alone,
         )
         for machine in layout.guests:
@@ -308,7 +313,7 @@ class Decisions:
         `key` is the guest at fault. If that guest `is_leaving`, the failure counts against neither it nor the layout.
         """
         if key is not None and is_leaving:
-            self._departures[key] = _bid_farewell(key)
+            self._departures[key] = _dismiss_departing(key)
         else:
             for blamed_key in _list_keys(layout) if key is None else [key]:
                 self._failed_loads[blamed_key, type(layout)] += 1
@@ -329,77 +334,79 @@ class Decisions:
         split = self._split
         assert split is not None
         split.is_balance_due = False
-        if speeds is not None and (better := _correct(self._make_planner(), split.layout, speeds)):
-            self._corrected_keys.update(_list_keys(better))
+        if speeds is not None and (better := _rebalance(self._make_planner(), split.layout, speeds)):
+            self._rebalanced_keys.update(_list_keys(better))
             self.machines |= {machine.key: machine for machine in better.guests}
-            self._change = _Change(better)
+            self._change = _LayoutChange(better)
             return True
         return False
 
-    def on_timed(self, now_s: float, gain: Gain) -> None:
+    def on_timed(self, now_s: float, speedup: LayoutSpeedup) -> None:
         """Record the measured speedup of the split target, and accept, retime or end the split."""
         split = self._split
         assert split is not None
-        if gain.pays or not self._needs_gain:
+        if speedup.is_worthwhile or not self._needs_speedup:
             split.is_accepted = True
             split.failed_timings = 0
-            split.timing_at_s = now_s + RECHECK_INTERVAL_S if self._needs_gain else math.inf
+            split.timing_at_s = now_s + RECHECK_INTERVAL_S if self._needs_speedup else math.inf
         elif split.failed_timings < len(RETIMING_PAUSES_S):
             split.timing_at_s = now_s + RETIMING_PAUSES_S[split.failed_timings]
             split.failed_timings += 1
         else:
-            self._blame_slowness(now_s, split, gain)
+            self._end_slow_split(now_s, split, speedup)
 
     # The next step.
 
-    def _decide_trial(self, now_s: float) -> Step | None:
+    def _decide_trial(self, now_s: float) -> LayoutStep | None:
         split = self._split
         if split is None:
             return None
         if split.is_balance_due:
-            return MeasureRealSpeeds(split.layout)
+            return MeasureRealSpeedsStep(split.layout)
         if split.is_accepted and not split.is_announced:
             split.is_announced = True
-            return Announce(split.layout)
+            return AnnounceStep(split.layout)
         if now_s < split.timing_at_s:
-            return None if split.is_accepted else Wait()
-        if split.is_accepted and not split.failed_timings and self._waits.must_wait(now_s, TimePasses):
+            return None if split.is_accepted else WaitStep()
+        if split.is_accepted and not split.failed_timings and self._waits.must_wait(now_s, TimePassesStep):
             return None
-        self._waits.holds.pop(TimePasses, None)
-        return TimePasses(split.layout)
+        self._waits.holds.pop(TimePassesStep, None)
+        return TimePassesStep(split.layout)
 
-    def _decide_measurement(self, now_s: float) -> Step | None:
+    def _decide_measurement(self, now_s: float) -> LayoutStep | None:
         are_too_few = self._is_down and bool(self.machines) and not self._is_choice_due
         if are_too_few and now_s >= self._measured_at_s + REMEASURING_INTERVAL_S:
             for key in list(self.machines):
-                self._dismiss(Dismiss(key, "standby", "the model does not fit yet, so its memory is measured again"))
+                self._dismiss(
+                    DismissStep(key, "standby", "the model does not fit yet, so its memory is measured again")
+                )
             return self._dismissals.popleft()
         max_wait_s = REMEASURING_INTERVAL_S if self._is_down else math.inf
         due_keys = [key for key in self._backoffs.list_due(now_s, max_wait_s) if key not in self.machines]
         if not due_keys:
-            self._waits.holds.pop(Measure, None)
+            self._waits.holds.pop(MeasureStep, None)
             return None
-        if self._needs_gain and self._waits.must_wait(now_s, Measure):
-            return Wait()
-        return Measure(due_keys[0])
+        if self._needs_speedup and self._waits.must_wait(now_s, MeasureStep):
+            return WaitStep()
+        return MeasureStep(due_keys[0])
 
-    def _decide_change(self, now_s: float, change: _Change) -> Step:
+    def _decide_change(self, now_s: float, change: _LayoutChange) -> LayoutStep:
         end_by_s = self._split.end_by_s if self._split else math.inf
         if change.layout is None or (now_s >= end_by_s and not change.is_fetched):
-            return Load(None)
+            return LoadStep(None)
         if not change.is_fetched:
-            return Fetch(change.layout)
+            return FetchStep(change.layout)
         if self._is_down or math.isfinite(end_by_s):
-            return Load(change.layout)
+            return LoadStep(change.layout)
         keys = _list_keys(change.layout)
         if self._waits.would_interrupt_again(now_s, keys):
-            return Wait()
+            return WaitStep()
         # A loss or a load has just interrupted the requests, so the same guests may as well go on at once.
         has_newcomers = not {machine.key for machine in self._last_guests}.issuperset(keys)
         is_fresh = self._split is None or not self._split.is_accepted
-        if (has_newcomers or not is_fresh) and self._waits.must_wait(now_s, Load):
-            return Wait()
-        return Load(change.layout)
+        if (has_newcomers or not is_fresh) and self._waits.must_wait(now_s, LoadStep):
+            return WaitStep()
+        return LoadStep(change.layout)
 
     # Choosing the layout.
 
@@ -408,7 +415,7 @@ class Decisions:
         if self._change is not None and self._split is not None:
             self._split.is_announced = False  # if it stays, its guests' statuses must say so again
         self._change = None
-        self._waits.holds.pop(Load, None)
+        self._waits.holds.pop(LoadStep, None)
         self._is_choice_due = True
         self._backoffs.wake_standby()
 
@@ -425,13 +432,13 @@ class Decisions:
         if current and may_stay and not (best and planner.is_better(best, current)):
             best = current
         if best is not current:
-            self._change = _Change(best)
+            self._change = _LayoutChange(best)
         if best is not None:
             self._put_others_on_standby(now_s, best, [*_list_keys(best), *_list_keys(current)])
         elif current is None:
-            self._turn_all_away(now_s, planner)
+            self._decline_all(now_s, planner)
 
-    def _turn_all_away(self, now_s: float, planner: LayoutPlanner) -> None:
+    def _decline_all(self, now_s: float, planner: LayoutPlanner) -> None:
         """Dismiss the guests when no layout is possible with them. A target that is down keeps them."""
         disk_faults = planner.find_disk_faults(list(self.machines.values()))
         for key, machine in list(self.machines.items()):
@@ -442,13 +449,13 @@ class Decisions:
                 self._faults[key] = fault
             elif self._fits_alone:
                 best = planner.predict_best(machine)
-                is_hopeless = best is not None and best.gain.chat < HOPELESS_GAIN
+                is_hopeless = best is not None and best.speedup.chat < HOPELESS_SPEEDUP
                 reason = explanations.explain_refusal(planner, machine)
                 self._dismiss(_decline(self._backoffs, now_s, key, reason, is_hopeless=is_hopeless))
             else:
                 self._faults.pop(key, None)
 
-    def _blame_slowness(self, now_s: float, split: _Split, gain: Gain) -> None:
+    def _end_slow_split(self, now_s: float, split: _CurrentSplit, speedup: LayoutSpeedup) -> None:
         """End a layout that is too slow. Decline its newest and slowest guest, unless the other kind may be faster."""
         layout = split.layout
         suspect = min(layout.guests, key=lambda guest: (guest.key in split.earlier_keys, guest.prefill_speed))
@@ -456,7 +463,7 @@ class Decisions:
         if len(layout.guests) == 1 and self._make_planner().choose([suspect]):
             self.machines[suspect.key] = suspect
         else:
-            reason = f"the split model's passes made only {gain}: a faster link or idle machines would help"
+            reason = f"the split model's passes made only {speedup}: a faster link or idle machines would help"
             self._departures[suspect.key] = _decline(self._backoffs, now_s, suspect.key, reason)
         split.end_by_s = min(split.end_by_s, now_s + IDLE_WAIT_S)
         self._choose_again()
@@ -490,19 +497,19 @@ class Decisions:
             else:
                 self._backoffs.add_standby(key)
                 reason = explanations.explain_standby(self._make_planner(), machine, layout)
-                self._dismiss(Dismiss(key, "standby", reason))
+                self._dismiss(DismissStep(key, "standby", reason))
 
     def _dismiss_failed(self, now_s: float, key: bytes, reason: str, *, has_paused_server: bool = True) -> None:
         # A machine that keeps coming and going must not pause a server again and again, unless its user asks for that.
-        self._backoffs.add_failure(now_s, key, outlasts_link=self._needs_gain and has_paused_server)
+        self._backoffs.add_failure(now_s, key, outlasts_link=self._needs_speedup and has_paused_server)
         self._faults[key] = reason
-        self._dismiss(Dismiss(key, "lost", reason))
+        self._dismiss(DismissStep(key, "lost", reason))
 
-    def _dismiss(self, dismissal: Dismiss) -> None:
+    def _dismiss(self, dismissal: DismissStep) -> None:
         self.machines.pop(dismissal.key, None)
         self._departures.pop(dismissal.key, None)
         self._refusals.pop(dismissal.key, None)
-        self._corrected_keys.discard(dismissal.key)  # its next negotiation begins with the probe's speed again
+        self._rebalanced_keys.discard(dismissal.key)  # its next negotiation begins with the probe's speed again
         self._dismissals.append(dismissal)
 
 
@@ -510,26 +517,28 @@ def _list_keys(layout: Layout | None) -> list[bytes]:
     return [machine.key for machine in layout.guests] if layout else []
 
 
-def _bid_farewell(key: bytes) -> Dismiss:
+def _dismiss_departing(key: bytes) -> DismissStep:
     """Return the dismissal of a guest that has announced its departure."""
-    return Dismiss(key, "lost", GUEST_LEAVES, is_news=False)
+    return DismissStep(key, "lost", GUEST_LEAVES, is_news=False)
 
 
-def _decline(backoffs: Backoffs, now_s: float, key: bytes, reason: str, *, is_hopeless: bool = False) -> Dismiss:
+def _decline(
+    backoffs: GuestBackoffs, now_s: float, key: bytes, reason: str, *, is_hopeless: bool = False
+) -> DismissStep:
     """Back off from a guest with too low a speedup, and return its dismissal."""
     is_first = backoffs.add_refusal(now_s, key, is_hopeless=is_hopeless)
-    return Dismiss(key, "declined", reason, is_news=is_first)
+    return DismissStep(key, "declined", reason, is_news=is_first)
 
 
 def _find_best_layout(
     planner: LayoutPlanner,
-    machines: list[Machine],
+    machines: list[MeasuredGuest],
     current: Layout | None,
     failed_loads: Counter[tuple[bytes, type[Layout]]],
 ) -> Layout | None:
     """Return the best layout, if possible of a kind that has not kept failing to load with its guests."""
 
-    def avoid_failing_kind(machine: Machine) -> Machine:
+    def avoid_failing_kind(machine: MeasuredGuest) -> MeasuredGuest:
         ranks = failed_loads[machine.key, RankLayout]
         stages = failed_loads[machine.key, StageLayout]
         if abs(ranks - stages) < MAX_FAILED_LOADS:
@@ -542,7 +551,7 @@ def _find_best_layout(
     return planner.choose(machines, current)
 
 
-def _correct(planner: LayoutPlanner, layout: Layout, speeds: Sequence[float]) -> Layout | None:
+def _rebalance(planner: LayoutPlanner, layout: Layout, speeds: Sequence[float]) -> Layout | None:
     """Return a rebalanced layout of the same kind and guests for these speeds, if it is clearly better."""
     if isinstance(layout, RankLayout):
         guest = replace(layout.guests[0], decode_speed=speeds[0], remembered_parts=layout.guest_parts)
@@ -557,6 +566,6 @@ def _correct(planner: LayoutPlanner, layout: Layout, speeds: Sequence[float]) ->
 
     guests = [replace(machine, prefill_speed=speed) for machine, speed in zip(layout.guests, speeds, strict=True)]
     stages = planner.plan_stages(guests, planner.limit_caches(layout).context_tokens)
-    if stages is None or find_bottleneck(layout.layers) < MIN_TURN_GAIN * find_bottleneck(stages.layers):
+    if stages is None or find_bottleneck(layout.layers) < MIN_TURN_SPEEDUP * find_bottleneck(stages.layers):
         return None
     return stages

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from dspark.app.joining.compute import probes
 from dspark.app.joining.compute.layouts import Layout, StageLayout
-from dspark.app.joining.compute.partners import STOPPED
+from dspark.app.joining.compute.negotiations import STOPPED
 from dspark.app.joining.compute.pass_log import PassLog
 from dspark.errors import GroupBrokenError, UserError
 from dspark.models.segments import Target
@@ -58,7 +58,7 @@ class EngineAccess:
 
         return self._await(self._runner.call_with_target(run, probes.EXPECTED_DURATION_S))
 
-    def time_passes(self, decode_tokens: int, threads: int) -> probes.PassTimes:
+    def time_passes(self, decode_tokens: int, threads: int) -> probes.ProbedPassTimes:
         return self.call(lambda target: probes.time_passes(target, decode_tokens, threads))
 
     def time_decode_passes(self, token_counts: Sequence[int]) -> list[tuple[int, float]]:

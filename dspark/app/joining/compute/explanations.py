@@ -5,21 +5,21 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from dspark.app.joining.compute.control import MAX_GUESTS
-from dspark.app.joining.compute.layouts import Layout, LayoutPlanner, Machine, RankLayout, list_names
+from dspark.app.joining.compute.layouts import Layout, LayoutPlanner, MeasuredGuest, RankLayout, list_names
 from dspark.startup.memory_use import GIB
 
 _JOIN = "to run `dspark join --compute`"
 
 
-def explain_refusal(planner: LayoutPlanner, machine: Machine) -> str:
+def explain_refusal(planner: LayoutPlanner, machine: MeasuredGuest) -> str:
     """Return why no layout with this guest is worthwhile, and what would help."""
     best = planner.predict_best(machine)
     if best is None:
         return f"no part of the model fits its {machine.usable_bytes / GIB:.1f} GiB: it needs {machine.memory_remedy}"
-    return f"with {machine.link}, splitting the model would make {best.gain}: {planner.suggest_remedy(machine)}"
+    return f"with {machine.link}, splitting the model would make {best.speedup}: {planner.suggest_remedy(machine)}"
 
 
-def explain_standby(planner: LayoutPlanner, machine: Machine, layout: Layout) -> str:
+def explain_standby(planner: LayoutPlanner, machine: MeasuredGuest, layout: Layout) -> str:
     """Return why `layout` does not include this guest."""
     reason = "this one would add too little"
     if isinstance(layout, RankLayout) and planner.obstacles.stages:
@@ -34,7 +34,9 @@ def explain_standby(planner: LayoutPlanner, machine: Machine, layout: Layout) ->
     return f"the model is split into {layout}, and {reason}"
 
 
-def explain_shortage(present: Collection[Machine], missing: Collection[Machine], faults: Mapping[str, str]) -> str:
+def explain_shortage(
+    present: Collection[MeasuredGuest], missing: Collection[MeasuredGuest], faults: Mapping[str, str]
+) -> str:
     """Return why a target that fits no single machine is down.
 
     The `present` guests are too few, and the `missing` guests were in its last layout. `faults` says, by guest name,

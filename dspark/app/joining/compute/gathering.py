@@ -7,10 +7,10 @@ from contextlib import closing, suppress
 
 from dspark.app.console import say
 from dspark.app.joining.compute import steps
-from dspark.app.joining.compute.decisions import Decisions
-from dspark.app.joining.compute.layouts import Layout, LayoutPlanner, Machine
-from dspark.app.joining.compute.partner import Guests
-from dspark.app.joining.compute.partners import Partners
+from dspark.app.joining.compute.decisions import LayoutPolicy
+from dspark.app.joining.compute.layouts import Layout, LayoutPlanner, MeasuredGuest
+from dspark.app.joining.compute.negotiation import PairedGuests
+from dspark.app.joining.compute.negotiations import GuestNegotiations
 from dspark.app.joining.compute.probes import MachineSpeed
 from dspark.models.engines.engine import ModelEngine
 from dspark.pairing.host import Host
@@ -20,7 +20,7 @@ from dspark_proto.join.messages import COMPUTE, MEMORY
 POLL_INTERVAL_S = 0.2
 
 
-class Gathering:
+class StartupGuestSearch:
     """Waits for enough guests to hold the target.
 
     With `invites`, a new pairing code is printed after each new guest that is not enough. `report_wait` gets the reason
@@ -28,7 +28,7 @@ class Gathering:
     """
 
     def __init__(
-        self, guests: Guests, planner: LayoutPlanner, report_wait: Callable[[str], None], *, invites: bool
+        self, guests: PairedGuests, planner: LayoutPlanner, report_wait: Callable[[str], None], *, invites: bool
     ) -> None:
         self._guests = guests
         self._host = guests.host
@@ -46,22 +46,22 @@ class Gathering:
         It also gives up once no pairing code has been open for `patience_s`.
         """
         give_up_at_s = time.monotonic() + patience_s
-        decisions = Decisions(lambda: self._planner, is_forced=self._planner.is_forced, fits_alone=False)
-        partners = Partners(self._guests, engine, decisions, stops_drafting=False)
-        with closing(partners):
+        decisions = LayoutPolicy(lambda: self._planner, is_forced=self._planner.is_forced, fits_alone=False)
+        negotiations = GuestNegotiations(self._guests, engine, decisions, stops_drafting=False)
+        with closing(negotiations):
             while True:
-                partners.watch()
+                negotiations.watch()
                 awaits = any(COMPUTE in guest.last_services and guest.address is None for guest in self._host.guests)
-                match step := decisions.decide(time.monotonic(), partners.list_offers(), awaits=awaits):
-                    case steps.Fetch(layout):
-                        partners.close("the server is still preparing the model")
+                match step := decisions.decide(time.monotonic(), negotiations.list_offers(), awaits=awaits):
+                    case steps.FetchStep(layout):
+                        negotiations.close("the server is still preparing the model")
                         return layout
-                    case steps.Measure(key):
-                        partners.measure(key, lambda partner: (partner.measure_link(), host_speed))
-                        self._introduce(decisions.machines.values())
-                    case steps.Dismiss():
-                        partners.dismiss(step)
-                    case steps.Wait(shortage):
+                    case steps.MeasureStep(key):
+                        negotiations.measure(key, lambda negotiation: (negotiation.measure_link(), host_speed))
+                        self._announce_new_guests(decisions.machines.values())
+                    case steps.DismissStep():
+                        negotiations.dismiss(step)
+                    case steps.WaitStep(shortage):
                         if self._host.code:
                             give_up_at_s = time.monotonic() + patience_s
                         if shortage is not None:
@@ -78,7 +78,7 @@ class Gathering:
         may_come = time.monotonic() < self._arrival_deadline_s or any(COMPUTE in guest.allowed for guest in guests)
         return may_come and not any(MEMORY in guest.services for guest in guests)
 
-    def _introduce(self, machines: Collection[Machine]) -> None:
+    def _announce_new_guests(self, machines: Collection[MeasuredGuest]) -> None:
         """Print the speed and link of each guest that is new."""
         for machine in machines:
             if machine.key not in self._introduced_keys:

@@ -21,9 +21,16 @@ from itertools import combinations
 
 from dspark.app.joining.compute import shares
 from dspark.app.joining.compute.control import MAX_GUESTS, SHARE_PARTS
-from dspark.app.joining.compute.gains import ALONE, MIN_CHAT_GAIN, MIN_TURN_GAIN, TURN_PROMPT_TOKENS, Baseline, Gain
-from dspark.app.joining.compute.model_sizes import ModelSizes, Obstacles
+from dspark.app.joining.compute.model_sizes import LayoutObstacles, ModelSizes
 from dspark.app.joining.compute.probes import PREFILL_TOKENS, LinkSpeed
+from dspark.app.joining.compute.speedups import (
+    MIN_CHAT_SPEEDUP,
+    MIN_TURN_SPEEDUP,
+    NO_SPEEDUP,
+    TURN_PROMPT_TOKENS,
+    HostBaseline,
+    LayoutSpeedup,
+)
 from dspark.errors import UserError
 from dspark.startup import stage_caches
 from dspark.startup.cache_limits import CacheLimits
@@ -48,7 +55,7 @@ _CABLES = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Machine:
+class MeasuredGuest:
     """A guest with its measured link and resources. Its speeds are relative to the host's."""
 
     name: str
@@ -84,10 +91,10 @@ class Machine:
 class RankLayout:
     """The host and a guest as two tensor-parallel ranks."""
 
-    guests: tuple[Machine]
+    guests: tuple[MeasuredGuest]
     guest_parts: int
-    gain: Gain
-    trial_prefill_gain: float
+    speedup: LayoutSpeedup
+    trial_prefill_speedup: float
     """The predicted speedup of a prefill of `PREFILL_TOKENS`. A short trial checks the prediction against it."""
 
     def __str__(self) -> str:
@@ -98,10 +105,10 @@ class RankLayout:
 class StageLayout:
     """The guests and then the host as pipeline stages. `layers` has a range for each guest, and last the host's."""
 
-    guests: tuple[Machine, ...]
+    guests: tuple[MeasuredGuest, ...]
     layers: tuple[range, ...]
-    gain: Gain
-    trial_prefill_gain: float
+    speedup: LayoutSpeedup
+    trial_prefill_speedup: float
 
     def __str__(self) -> str:
         return f"{len(self.layers)} pipeline stages with {list_names(self.guests)}"
@@ -110,7 +117,7 @@ class StageLayout:
 Layout = RankLayout | StageLayout
 
 
-def list_names(machines: Iterable[Machine]) -> str:
+def list_names(machines: Iterable[MeasuredGuest]) -> str:
     *others, last = [machine.name for machine in machines]
     return f"{', '.join(others)} and {last}" if others else last
 
@@ -120,8 +127,8 @@ class LayoutPlanner:
     """Chooses a target's layout. With `is_forced`, it uses every guest that it can, even if that is slower."""
 
     sizes: ModelSizes
-    baseline: Baseline
-    obstacles: Obstacles
+    baseline: HostBaseline
+    obstacles: LayoutObstacles
     is_forced: bool = False
     host_bytes: float = math.inf
     """The memory that the host can give the target. It is infinite if all caches fit there at their largest."""
@@ -135,7 +142,7 @@ class LayoutPlanner:
         """Whether the target does not fit the host, so that any layout is better than none."""
         return math.isfinite(self.host_bytes) and not self.fits_host
 
-    def choose(self, machines: Sequence[Machine], current: Layout | None = None) -> Layout | None:
+    def choose(self, machines: Sequence[MeasuredGuest], current: Layout | None = None) -> Layout | None:
         """Return the best layout with some of the machines, or None if no layout is worthwhile or fits.
 
         It holds the context of the `current` layout if it can, since running requests may need that.
@@ -144,8 +151,14 @@ class LayoutPlanner:
         if self.is_starting:
             wanted_tokens = max(wanted_tokens, self._count_tokens_of_largest(machines))
         takes_any = self.is_forced or self.needs_guests
-        layouts = [layout for layout in self._list_layouts(machines, wanted_tokens) if takes_any or layout.gain.pays]
-        return max(layouts, key=lambda one: (self._rate_context(one, wanted_tokens), _score(one)), default=None)
+        layouts = [
+            layout
+            for layout in self._list_layouts(machines, wanted_tokens)
+            if takes_any or layout.speedup.is_worthwhile
+        ]
+        return max(
+            layouts, key=lambda layout: (self._rate_context(layout, wanted_tokens), _score(layout)), default=None
+        )
 
     def is_better(self, layout: Layout, current: Layout) -> bool:
         """Return whether `layout` is worth loading the target again."""
@@ -157,16 +170,16 @@ class LayoutPlanner:
             return True
         # The baseline may have changed since the current layout was planned.
         now = self.plan_ranks(*current.guests) if isinstance(current, RankLayout) else self.plan_stages(current.guests)
-        return layout.gain.turn >= MIN_TURN_GAIN * (now or current).gain.turn
+        return layout.speedup.turn >= MIN_TURN_SPEEDUP * (now or current).speedup.turn
 
-    def plan_ranks(self, guest: Machine) -> RankLayout:
+    def plan_ranks(self, guest: MeasuredGuest) -> RankLayout:
         """Return two ranks with this guest. Raises UserError if their memory or its disk is too small."""
         if guest.disk_bytes < self.sizes.file_bytes:
             raise UserError(_describe_disk_shortage(guest, self.sizes.file_bytes))
         guest_parts = shares.choose_parts(guest.decode_speed, self._find_fitting_parts(guest), guest.remembered_parts)
         baseline = self.baseline
 
-        def predict_gain(alone_s: float, tokens: float, guest_speed: float, overlap: float) -> float:
+        def predict_speedup(alone_s: float, tokens: float, guest_speed: float, overlap: float) -> float:
             def predict_rank_s(parts: int, speed: float) -> float:
                 return alone_s * (_UNSPLIT_FRACTION + (1 - _UNSPLIT_FRACTION) * parts / SHARE_PARTS) / speed
 
@@ -178,19 +191,19 @@ class LayoutPlanner:
             transfer_s = tokens * self.sizes.rank_bytes_per_token / guest.link.bytes_per_s
             return alone_s / (compute_s + latency_s + transfer_s - overlap * min(compute_s, transfer_s))
 
-        def predict_prefill_gain(tokens: int) -> float:
+        def predict_prefill_speedup(tokens: int) -> float:
             # Prefill hides between a third of its transfer and nearly all of it behind computing.
-            return predict_gain(baseline.predict_prefill_s(tokens), tokens, guest.prefill_speed, overlap=0.5)
+            return predict_speedup(baseline.predict_prefill_s(tokens), tokens, guest.prefill_speed, overlap=0.5)
 
-        decode_gain = predict_gain(baseline.usual_decode_s, baseline.step_tokens, guest.decode_speed, overlap=0.0)
+        decode_speedup = predict_speedup(baseline.usual_decode_s, baseline.step_tokens, guest.decode_speed, overlap=0.0)
         return RankLayout(
             guests=(guest,),
             guest_parts=guest_parts,
-            gain=baseline.judge(decode_gain, predict_prefill_gain(baseline.work.chunk_tokens)),
-            trial_prefill_gain=predict_prefill_gain(PREFILL_TOKENS),
+            speedup=baseline.combine_speedups(decode_speedup, predict_prefill_speedup(baseline.work.chunk_tokens)),
+            trial_prefill_speedup=predict_prefill_speedup(PREFILL_TOKENS),
         )
 
-    def plan_stages(self, machines: Iterable[Machine], wanted_tokens: int = 0) -> StageLayout | None:
+    def plan_stages(self, machines: Iterable[MeasuredGuest], wanted_tokens: int = 0) -> StageLayout | None:
         """Return pipeline stages with all these machines, or None if the target does not fit or has too few layers.
 
         The partition of the layers leaves KV cache for the context that the machines can hold, or for `wanted_tokens`
@@ -203,12 +216,14 @@ class LayoutPlanner:
             return None
         division = stage_caches.divide_for_caches(sizes.costs, capacities, sizes.caches, wanted_tokens)
         pipeline = _PipelineTimes(sizes, self.baseline, guests, division.layers)
-        decode_gain = self.baseline.usual_decode_s / pipeline.predict_decode_s()
+        decode_speedup = self.baseline.usual_decode_s / pipeline.predict_decode_s()
         return StageLayout(
             guests=guests,
             layers=tuple(division.layers),
-            gain=self.baseline.judge(decode_gain, pipeline.predict_prefill_gain(TURN_PROMPT_TOKENS)),
-            trial_prefill_gain=pipeline.predict_prefill_gain(PREFILL_TOKENS),
+            speedup=self.baseline.combine_speedups(
+                decode_speedup, pipeline.predict_prefill_speedup(TURN_PROMPT_TOKENS)
+            ),
+            trial_prefill_speedup=pipeline.predict_prefill_speedup(PREFILL_TOKENS),
         )
 
     def limit_caches(self, layout: Layout | None) -> CacheLimits:
@@ -230,19 +245,19 @@ class LayoutPlanner:
             return max(0, self.host_bytes - self.sizes.weight_bytes)
         return max(0, self._list_spaces(layout)[-1].spare_bytes)
 
-    def count_file_bytes(self, machine: Machine, layout: Layout) -> int:
+    def count_file_bytes(self, machine: MeasuredGuest, layout: Layout) -> int:
         """Return the disk space that `machine` needs in this layout."""
         if isinstance(layout, RankLayout) or not machine.has_sparse_files:
             return self.sizes.file_bytes
         layers = layout.layers[[guest.key for guest in layout.guests].index(machine.key)]
         return sum(self.sizes.costs.layers[index].file_bytes for index in layers)
 
-    def after_refusal(self, machine: Machine, layout: Layout, reason: str = "") -> Machine:
+    def after_refusal(self, machine: MeasuredGuest, layout: Layout, reason: str = "") -> MeasuredGuest:
         """Return a copy of `machine` with less disk space than the part of `layout` that it has refused."""
         disk_bytes = min(machine.disk_bytes, self.count_file_bytes(machine, layout)) - 1
         return replace(machine, disk_bytes=disk_bytes, disk_note=f"it has refused a part, because {reason}")
 
-    def find_disk_faults(self, machines: Sequence[Machine]) -> dict[str, str]:
+    def find_disk_faults(self, machines: Sequence[MeasuredGuest]) -> dict[str, str]:
         """Return the disk shortage of each guest by name, if only disk space keeps every layout from fitting."""
         forced = replace(self, is_forced=True)
         if forced.choose(machines):
@@ -252,14 +267,16 @@ class LayoutPlanner:
             return {}
         keys = {guest.key for guest in layout.guests}
         needs = [(machine, self.count_file_bytes(machine, layout)) for machine in machines if machine.key in keys]
-        return {one.name: _describe_disk_shortage(one, size) for one, size in needs if size > one.disk_bytes}
+        return {
+            machine.name: _describe_disk_shortage(machine, size) for machine, size in needs if size > machine.disk_bytes
+        }
 
-    def predict_best(self, machine: Machine) -> Layout | None:
+    def predict_best(self, machine: MeasuredGuest) -> Layout | None:
         """Return the layout with this guest alone that has the best turn speedup, or None if none fits."""
         layouts = replace(self, is_forced=True)._list_layouts([machine], self._find_wanted_context(None))
-        return max(layouts, key=lambda layout: layout.gain.turn, default=None)
+        return max(layouts, key=lambda layout: layout.speedup.turn, default=None)
 
-    def suggest_remedy(self, machine: Machine) -> str:
+    def suggest_remedy(self, machine: MeasuredGuest) -> str:
         """Return a clause that says what would make a layout with this machine worthwhile."""
         if self.choose([replace(machine, disk_bytes=math.inf)]):
             return f"a larger part of the model would help, but {machine.disk_note}"
@@ -275,7 +292,7 @@ class LayoutPlanner:
 
     # The search.
 
-    def _list_layouts(self, machines: Sequence[Machine], wanted_tokens: int) -> list[Layout]:
+    def _list_layouts(self, machines: Sequence[MeasuredGuest], wanted_tokens: int) -> list[Layout]:
         """Return a tensor-parallel layout for each machine that can be a rank, and the best pipeline layout."""
         layouts: list[Layout] = []
         for machine in machines:
@@ -287,7 +304,7 @@ class LayoutPlanner:
             layouts.append(stages)
         return layouts
 
-    def _choose_stages(self, machines: Sequence[Machine], wanted_tokens: int) -> StageLayout | None:
+    def _choose_stages(self, machines: Sequence[MeasuredGuest], wanted_tokens: int) -> StageLayout | None:
         """Return the best pipeline stages with any subset of the machines."""
         rated = []
         for group in _list_groups(machines):
@@ -299,22 +316,25 @@ class LayoutPlanner:
         longest_tokens = max((tokens for tokens, _ in rated), default=0)
         layouts = [layout for tokens, layout in rated if tokens == longest_tokens]
         if self.is_forced:
-            return max(layouts, key=lambda layout: (len(layout.guests), layout.gain.turn), default=None)
+            return max(layouts, key=lambda layout: (len(layout.guests), layout.speedup.turn), default=None)
 
-        layouts.sort(key=lambda layout: (len(layout.guests), -layout.gain.turn))
+        layouts.sort(key=lambda layout: (len(layout.guests), -layout.speedup.turn))
         best = layouts[0] if layouts and self.needs_guests else None
-        first_gain = best.gain if best else ALONE
+        first_speedup = best.speedup if best else NO_SPEEDUP
         for layout in layouts:
             further_guests = len(layout.guests) - (len(best.guests) if best else 0)
-            needed_turn_gain = (best.gain if best else ALONE).turn * MIN_TURN_GAIN**further_guests
-            if layout.gain.turn > needed_turn_gain and layout.gain.chat >= MIN_CHAT_GAIN * first_gain.chat:
+            needed_turn_speedup = (best.speedup if best else NO_SPEEDUP).turn * MIN_TURN_SPEEDUP**further_guests
+            if (
+                layout.speedup.turn > needed_turn_speedup
+                and layout.speedup.chat >= MIN_CHAT_SPEEDUP * first_speedup.chat
+            ):
                 best = layout
         return best
 
     def _find_wanted_context(self, current: Layout | None) -> int:
         return max(self.sizes.caches.wanted_context_tokens, self.limit_caches(current).context_tokens)
 
-    def _count_tokens_of_largest(self, machines: Sequence[Machine]) -> int:
+    def _count_tokens_of_largest(self, machines: Sequence[MeasuredGuest]) -> int:
         """Return the KV cache tokens that the fewest and largest machines hold, as far as that lengthens the context.
 
         At start-up, context length is not traded for speed: a user who prefers speed gives a shorter --max-context.
@@ -332,7 +352,7 @@ class LayoutPlanner:
 
     # The machines' memory and disks.
 
-    def _list_capacities(self, guests: Sequence[Machine]) -> list[StageCapacity]:
+    def _list_capacities(self, guests: Sequence[MeasuredGuest]) -> list[StageCapacity]:
         capacities = []
         for guest in guests:
             disk_bytes = guest.disk_bytes
@@ -350,7 +370,7 @@ class LayoutPlanner:
             return self._list_rank_spaces(layout.guests[0], layout.guest_parts)
         return stage_caches.list_stage_spaces(self.sizes.costs, self._list_capacities(layout.guests), layout.layers)
 
-    def _list_rank_spaces(self, guest: Machine, guest_parts: int) -> list[CacheSpace]:
+    def _list_rank_spaces(self, guest: MeasuredGuest, guest_parts: int) -> list[CacheSpace]:
         sizes = self.sizes
         guest_share = guest_parts / SHARE_PARTS
         host_kv_share, guest_kv_share = sizes.kv_shares_by_parts.get(guest_parts, (1 - guest_share, guest_share))
@@ -369,7 +389,7 @@ class LayoutPlanner:
         host = host._replace(position_bytes=host.position_bytes + sizes.costs.ends.position_bytes)
         return [find_space(guest.usable_bytes, guest.margin_bytes, guest_share, guest_kv_share), host]
 
-    def _find_fitting_parts(self, guest: Machine) -> range:
+    def _find_fitting_parts(self, guest: MeasuredGuest) -> range:
         """Return the guest's shares as a rank that both machines hold. Raises UserError if there is none."""
         needed_bytes = self.sizes.needed_bytes
         fitting = shares.find_fitting_parts(needed_bytes, min(self.host_bytes, needed_bytes), guest.usable_bytes)
@@ -384,12 +404,12 @@ class LayoutPlanner:
         return fitting
 
 
-def _sort_stages(machines: Iterable[Machine]) -> tuple[Machine, ...]:
+def _sort_stages(machines: Iterable[MeasuredGuest]) -> tuple[MeasuredGuest, ...]:
     """Return the machines in a fixed order, so that each keeps most of its layers when another guest comes or goes."""
     return tuple(sorted(machines, key=lambda machine: (machine.name, machine.key)))
 
 
-def _list_groups(machines: Sequence[Machine]) -> Iterator[Sequence[Machine]]:
+def _list_groups(machines: Sequence[MeasuredGuest]) -> Iterator[Sequence[MeasuredGuest]]:
     """Yield the subsets of the machines, the largest subsets first.
 
     With more than `MAX_GUESTS` machines, yield only the subsets of the fastest, and the groups with the most memory.
@@ -401,13 +421,13 @@ def _list_groups(machines: Sequence[Machine]) -> Iterator[Sequence[Machine]]:
         yield from _list_largest_groups(machines)
 
 
-def _list_largest_groups(machines: Sequence[Machine]) -> list[list[Machine]]:
+def _list_largest_groups(machines: Sequence[MeasuredGuest]) -> list[list[MeasuredGuest]]:
     """Return the machine with the most memory, the two with the most, and so on."""
     largest = sorted(machines, key=lambda machine: -machine.usable_bytes)[:MAX_GUESTS]
     return [largest[:count] for count in range(1, len(largest) + 1)]
 
 
-def _describe_disk_shortage(machine: Machine, file_bytes: int) -> str:
+def _describe_disk_shortage(machine: MeasuredGuest, file_bytes: int) -> str:
     return f"its part of the model takes {file_bytes / GIB:.2f} GiB of disk space, and {machine.disk_note}"
 
 
@@ -420,7 +440,7 @@ def _score(layout: Layout) -> float:
         is_usual = any(guest.was_stage for guest in layout.guests)
     else:
         is_usual = layout.guests[0].remembered_parts is not None and not layout.guests[0].was_stage
-    return layout.gain.turn * (MIN_TURN_GAIN if is_usual else 1)
+    return layout.speedup.turn * (MIN_TURN_SPEEDUP if is_usual else 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -428,8 +448,8 @@ class _PipelineTimes:
     """Predicts the pass times of pipeline stages with these `layers`."""
 
     sizes: ModelSizes
-    baseline: Baseline
-    guests: Sequence[Machine]
+    baseline: HostBaseline
+    guests: Sequence[MeasuredGuest]
     layers: Sequence[range]
 
     def predict_decode_s(self) -> float:
@@ -440,7 +460,7 @@ class _PipelineTimes:
         compute_s = self.baseline.usual_decode_s * products / (ends_products + self.sizes.layer_products)
         return compute_s + sum(self._predict_trip_s(guest, self.baseline.step_tokens) for guest in self.guests)
 
-    def predict_prefill_gain(self, prompt_tokens: int) -> float:
+    def predict_prefill_speedup(self, prompt_tokens: int) -> float:
         pass_tokens = LONE_PROMPT_FACTOR * len(self.layers) * self.baseline.work.chunk_tokens
         total_s = sum(
             self._predict_prefill_s(min(pass_tokens, prompt_tokens - position), position)
@@ -468,8 +488,8 @@ class _PipelineTimes:
             for layers, speed in zip(self.layers, [*guest_speeds, 1.0], strict=True)
         ]
 
-    def _predict_trip_s(self, guest: Machine, tokens: float) -> float:
+    def _predict_trip_s(self, guest: MeasuredGuest, tokens: float) -> float:
         return guest.link.round_trip_s + 2 * self._predict_transfer_s(guest, tokens) + _STAGE_OVERHEAD_S
 
-    def _predict_transfer_s(self, guest: Machine, tokens: float) -> float:
+    def _predict_transfer_s(self, guest: MeasuredGuest, tokens: float) -> float:
         return tokens * self.sizes.stage_bytes_per_token / guest.link.bytes_per_s

@@ -7,7 +7,7 @@ from typing import NamedTuple, cast
 
 from dspark import system
 from dspark.app.joining.compute.control import SHARE_PARTS
-from dspark.app.joining.compute.gains import PassWork
+from dspark.app.joining.compute.speedups import PassWork
 from dspark.app.options.settings import ComputeMode
 from dspark.errors import UserError
 from dspark.models.config import DecoderConfig
@@ -25,7 +25,7 @@ _ATTENTION_PRODUCT_COST = 2
 """The cost of a multiplication in attention, relative to a multiplication with a packed weight."""
 
 
-class Obstacles(NamedTuple):
+class LayoutObstacles(NamedTuple):
     """Why each kind of layout is ruled out, or None if it is possible."""
 
     ranks: str | None
@@ -39,10 +39,10 @@ class Obstacles(NamedTuple):
         return self.ranks if self.ranks == self.stages else f"{self.ranks}, and {self.stages}"
 
 
-def find_obstacles(engine: ModelEngine, mode: ComputeMode, *, has_image_encoder: bool = False) -> Obstacles:
+def find_obstacles(engine: ModelEngine, mode: ComputeMode, *, has_image_encoder: bool = False) -> LayoutObstacles:
     """Return what rules out the layouts of this engine's target."""
     if common := _find_common_obstacle(engine):
-        return Obstacles(common, common)
+        return LayoutObstacles(common, common)
     ranks = None
     stages = None
     try:
@@ -56,12 +56,12 @@ def find_obstacles(engine: ModelEngine, mode: ComputeMode, *, has_image_encoder:
 
     forced = f"the server was started with --compute {mode}"
     if mode.forces_ranks:
-        return Obstacles(ranks, forced)
+        return LayoutObstacles(ranks, forced)
     if mode is ComputeMode.STAGES:
-        return Obstacles(forced, stages)
+        return LayoutObstacles(forced, stages)
     if has_image_encoder:
-        return Obstacles(ranks or "ranks take no images", stages)
-    return Obstacles(ranks, stages)
+        return LayoutObstacles(ranks or "ranks take no images", stages)
+    return LayoutObstacles(ranks, stages)
 
 
 def _find_common_obstacle(engine: ModelEngine) -> str | None:
@@ -150,7 +150,7 @@ def _add_file_bytes(costs: ModelCosts, config: DecoderConfig, stored: Mapping[st
     return ModelCosts(layers, costs.ends._replace(file_bytes=file_bytes[None]))
 
 
-class _OneOfTwo(NamedTuple):
+class _RanksStub(NamedTuple):
     """A stand-in for `Ranks`, with only the fields that a `Share` needs in order to divide the heads."""
 
     rank: int
@@ -159,10 +159,10 @@ class _OneOfTwo(NamedTuple):
 
 def _list_kv_shares(config: DecoderConfig, stored: Mapping[str, StoredTensor]) -> dict[int, tuple[float, float]]:
     try:
-        host = Share.of(config, cast(Ranks, _OneOfTwo(0)), compact=True).aligned_to(stored)
+        host = Share.of(config, cast(Ranks, _RanksStub(0)), compact=True).aligned_to(stored)
     except UserError:  # the target cannot have ranks
         return {}
-    guest = replace(host, ranks=cast(Ranks, _OneOfTwo(1)))
+    guest = replace(host, ranks=cast(Ranks, _RanksStub(1)))
 
     def find_kv_share(share: Share, guest_parts: int) -> float:
         return len(replace(share, weights=(SHARE_PARTS - guest_parts, guest_parts)).kv_heads) / config.kv_heads

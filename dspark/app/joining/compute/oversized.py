@@ -10,11 +10,11 @@ from dataclasses import dataclass, replace
 from dspark.app.console import say
 from dspark.app.joining.compute import probes
 from dspark.app.joining.compute.control import SHARE_PARTS
-from dspark.app.joining.compute.gains import estimate_baseline
-from dspark.app.joining.compute.gathering import Gathering, format_join
+from dspark.app.joining.compute.gathering import StartupGuestSearch, format_join
 from dspark.app.joining.compute.layouts import Layout, LayoutPlanner, RankLayout
 from dspark.app.joining.compute.model_sizes import ModelSizes, find_obstacles
-from dspark.app.joining.compute.partner import NO_DRAFTING, Guests
+from dspark.app.joining.compute.negotiation import NO_DRAFTING, PairedGuests
+from dspark.app.joining.compute.speedups import estimate_baseline
 from dspark.app.options.settings import ComputeMode, Joining
 from dspark.models.engines.engine import ModelEngine
 from dspark.models.engines.footprint import Footprint
@@ -68,7 +68,7 @@ def _bound_caches(footprint: Footprint, request: MemoryRequest) -> CacheSizes:
 
 
 def wait_for_guests(
-    guests: Guests,
+    guests: PairedGuests,
     engine: ModelEngine,
     request: MemoryRequest,
     joining: Joining,
@@ -117,7 +117,7 @@ def wait_for_guests(
         is_starting=True,
     )
     fits_ram = needed_bytes <= spread.local_capacity_bytes(footprint, memory.free_memory("cpu", total=True))
-    gathering = Gathering(guests, planner, report_wait, invites=joining.invite)
+    gathering = StartupGuestSearch(guests, planner, report_wait, invites=joining.invite)
     layout = gathering.find_layout(engine, host_speed, PATIENCE_S if fits_ram else math.inf)
     if layout is None:
         return None

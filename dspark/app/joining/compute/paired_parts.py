@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from dspark.app.joining.compute.engine_access import EngineAccess
 from dspark.app.joining.compute.layouts import Layout, StageLayout
-from dspark.app.joining.compute.roster import Roster
+from dspark.app.joining.compute.roster import GuestRoster
 from dspark.app.serving.split_server import RETRY_INTERVAL_S, Parts, PartSource, SplitServer
 from dspark.errors import GroupBrokenError
 from dspark.models.config import ModelConfigError
@@ -32,7 +32,7 @@ POLL_INTERVAL_S = 0.2
 
 
 @dataclass(slots=True)
-class Delivery:
+class GroupDelivery:
     """A group on its way to the loading thread. Without a `layout`, the current group only has to end."""
 
     layout: Layout | None
@@ -42,22 +42,22 @@ class Delivery:
     """Resolves to the reason why the load has failed, or to None once it has succeeded."""
     replacement: Future[None] | None = None
     """The engine's task that would fetch this delivery, unless a load that is under way does so first."""
-    _abandonment: str | None = None
+    _abort_reason: str | None = None
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def abandon(self, reason: str, rank_at_fault: int | None = None) -> None:
         """Make the load fail as soon as it can, unless it has ended. Any thread may call this."""
         with self._lock:
             if self.group is not None and not self.failure.done():
-                self._abandonment = reason
+                self._abort_reason = reason
                 self.group.heartbeats.end(reason, rank_at_fault)
 
     def confirm(self) -> None:
         """Report a successful load. After `abandon` it raises GroupBrokenError, so the engine keeps its prefixes."""
         with self._lock:
-            self.report(self._abandonment)
-        if self._abandonment is not None:
-            raise GroupBrokenError(self._abandonment)
+            self.report(self._abort_reason)
+        if self._abort_reason is not None:
+            raise GroupBrokenError(self._abort_reason)
 
     def report(self, failure: str | None) -> None:
         if not self.failure.done():
@@ -70,7 +70,7 @@ class PairedParts(PartSource):
     `whole_limits` are the unsplit target's cache limits, if it fits.
     """
 
-    def __init__(self, roster: Roster, whole_limits: CacheLimits | None, load_deadline_s: float) -> None:
+    def __init__(self, roster: GuestRoster, whole_limits: CacheLimits | None, load_deadline_s: float) -> None:
         self.can_serve_alone = whole_limits is not None
         self.max_wait_s = load_deadline_s
         self._roster = roster
@@ -85,10 +85,10 @@ class PairedParts(PartSource):
         self.settled_load_count: int | None = None
         """The `load_count` at which the supervisor found the layout settled, or None if it may still change."""
         self._whole_limits = whole_limits
-        self._delivery: Delivery | None = None
+        self._delivery: GroupDelivery | None = None
         self._delivered = threading.Condition()
 
-    def deliver(self, delivery: Delivery, server: SplitServer, hand_over: HandOverLimits | None) -> None:
+    def deliver(self, delivery: GroupDelivery, server: SplitServer, hand_over: HandOverLimits | None) -> None:
         """Ask the loading thread to load the target in the delivery's layout, and to take over its group."""
         with self._delivered:
             self._delivery = delivery
@@ -119,11 +119,11 @@ class PairedParts(PartSource):
             if group is not None:
                 group.close()
 
-    def _await_delivery(self, server: SplitServer) -> Delivery:
+    def _await_delivery(self, server: SplitServer) -> GroupDelivery:
         while True:
             with self._delivered:
                 if self._delivery is None and self._whole_limits is not None:
-                    return Delivery(None, None, self._whole_limits)
+                    return GroupDelivery(None, None, self._whole_limits)
                 if self._delivery is None:
                     server.report_wait(self.shortage or self.progress, refuses_requests=self.shortage is not None)
                     self._delivered.wait(POLL_INTERVAL_S)

@@ -5,9 +5,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from dspark.app.joining.compute import probes
-from dspark.app.joining.compute.gains import estimate_baseline
 from dspark.app.joining.compute.layouts import LayoutPlanner
-from dspark.app.joining.compute.model_sizes import ModelSizes, Obstacles
+from dspark.app.joining.compute.model_sizes import LayoutObstacles, ModelSizes
+from dspark.app.joining.compute.speedups import estimate_baseline
 from dspark.app.serving import process_setup
 from dspark.startup.memory_use import CacheShape
 from dspark.startup.stage_cuts import count_layer_bytes
@@ -22,7 +22,7 @@ _TAP_BYTES = 4
 
 
 def make_planner(
-    verifier: Verifier, start: FixedSplit | None, obstacles: Obstacles, *, is_forced: bool
+    verifier: Verifier, start: FixedSplit | None, obstacles: LayoutObstacles, *, is_forced: bool
 ) -> LayoutPlanner:
     """Return the planner of a server's target. `start` is given if the target does not fit this machine.
 

@@ -63,7 +63,7 @@ class MachineSpeed(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class PassTimes:
+class ProbedPassTimes:
     """The durations of a decode pass and of a prefill of `PREFILL_TOKENS`."""
 
     decode_s: float
@@ -71,10 +71,10 @@ class PassTimes:
     reference_s: float = 1.0
     """The duration of a fixed matrix product between the passes, which shows the machine's speed at that moment."""
 
-    def at_speed_of(self, later: PassTimes) -> PassTimes:
+    def at_speed_of(self, later: ProbedPassTimes) -> ProbedPassTimes:
         """Rescale these times to the machine's speed at `later`, which heat and other programs change."""
         slowdown = later.reference_s / self.reference_s
-        return PassTimes(slowdown * self.decode_s, slowdown * self.prefill_s, later.reference_s)
+        return ProbedPassTimes(slowdown * self.decode_s, slowdown * self.prefill_s, later.reference_s)
 
 
 def measure_link(connection: socket.socket) -> LinkSpeed:
@@ -158,7 +158,7 @@ def _prepare_reference_product(threads: int) -> Callable[[], object]:
     return lambda: panels.product(next(matrices), values, threads)
 
 
-def time_passes(target: Target, decode_tokens: int, threads: int) -> PassTimes:
+def time_passes(target: Target, decode_tokens: int, threads: int) -> ProbedPassTimes:
     """Time prefill and decode passes in a scratch KV cache. Only the thread that owns `target` may call this."""
     multiply = _prepare_reference_product(threads)
     run_pass = _prepare_passes(target)
@@ -172,7 +172,7 @@ def time_passes(target: Target, decode_tokens: int, threads: int) -> PassTimes:
 
     _time_calls(sample_decode_pass, max_calls=32, budget_s=3.0)
     # The minimum would flatter a split, because it is the rare pass in which neither machine is held up.
-    return PassTimes(statistics.median_low(decode_s), min(prefill_s), statistics.median(reference_s))
+    return ProbedPassTimes(statistics.median_low(decode_s), min(prefill_s), statistics.median(reference_s))
 
 
 def time_decode_passes(target: Target, token_counts: Sequence[int]) -> list[tuple[int, float]]:

@@ -16,7 +16,7 @@ import msgspec
 
 from dspark import system
 from dspark.app.joining.compute.control import SHARE_PARTS, RankSettings, StageSettings
-from dspark.app.joining.compute.tls import Dialer
+from dspark.app.joining.compute.tls import RankDialer
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup, process_setup
 from dspark.errors import GroupBrokenError, UserError
@@ -26,20 +26,20 @@ from dspark.startup.memory_use import GIB
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class RankJob:
     """The target's path, this machine's resources, and how to connect to rank 0."""
 
     target: str
     threads: int
     free_bytes: int
-    dialer: Dialer
+    dialer: RankDialer
     settings: RankSettings | StageSettings
 
 
 def main() -> None:
     # systemd sends SIGTERM to all processes of a unit, but this process must last until the host has taken its caches.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    job = msgspec.json.decode(sys.stdin.buffer.readline(), type=Job)
+    job = msgspec.json.decode(sys.stdin.buffer.readline(), type=RankJob)
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     try:
         with system.prevent_idle_sleep("it computes a part of a model for another machine"):
@@ -48,7 +48,7 @@ def main() -> None:
         sys.exit(" ".join(str(error).split()))
 
 
-def _follow_host(job: Job) -> None:
+def _follow_host(job: RankJob) -> None:
     settings = job.settings
     options = ModelOptions(
         target=job.target,
@@ -68,7 +68,7 @@ def _follow_host(job: Job) -> None:
         _follow_as_stage(job, settings, engine)
 
 
-def _follow_as_rank(job: Job, settings: RankSettings, engine: ModelEngine) -> None:
+def _follow_as_rank(job: RankJob, settings: RankSettings, engine: ModelEngine) -> None:
     from dspark_spark.ranks import group_target
 
     cache_bytes = _count_spare_bytes(job, engine.weight_bytes() * settings.guest_parts / SHARE_PARTS)
@@ -77,7 +77,7 @@ def _follow_as_rank(job: Job, settings: RankSettings, engine: ModelEngine) -> No
         group_target.follow(group, engine.source.config, settings.sampler, engine.load, max_bytes=cache_bytes)
 
 
-def _follow_as_stage(job: Job, settings: StageSettings, whole: ModelEngine) -> None:
+def _follow_as_stage(job: RankJob, settings: StageSettings, whole: ModelEngine) -> None:
     from dspark.models.engines.packed.engine import PackedEngine
     from dspark_spark.stages import follower
 
@@ -90,7 +90,7 @@ def _follow_as_stage(job: Job, settings: StageSettings, whole: ModelEngine) -> N
         follower.follow(group, engine, max_bytes=cache_bytes, fetched_layers=settings.layers)
 
 
-def _count_spare_bytes(job: Job, weight_bytes: float) -> float:
+def _count_spare_bytes(job: RankJob, weight_bytes: float) -> float:
     """Return the memory that is left beside the weights. Raises UserError if they do not fit."""
     if weight_bytes > job.free_bytes:
         raise UserError(f"its part takes {weight_bytes / GIB:.1f} GiB, and it has {job.free_bytes / GIB:.1f} free")

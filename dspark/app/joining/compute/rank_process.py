@@ -32,7 +32,7 @@ class RankProcesses:
         """Whether any process still runs. Any thread may read this."""
         return not all(process.has_ended for process in list(self._processes))
 
-    def start(self, job: rank_main.Job) -> None:
+    def start(self, job: rank_main.RankJob) -> None:
         """Start a process. Raises OSError."""
         ended = [process for process in self._processes if process.has_ended]
         # The host gives up a group that has not loaded, so of several that still run, only the oldest can be computing.
@@ -53,7 +53,7 @@ class RankProcesses:
 
 
 class _RankProcess:
-    def __init__(self, job: rank_main.Job) -> None:
+    def __init__(self, job: rank_main.RankJob) -> None:
         command = [sys.executable, "-P", "-m", rank_main.__name__]
         environment = {**os.environ, **OFFLINE_ENVIRONMENT}
         with ExitStack() as stack:

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
 from dspark.app.joining.compute import control
-from dspark.app.joining.compute.roster import Roster
-from dspark.app.joining.compute.steps import Dismiss
+from dspark.app.joining.compute.roster import GuestRoster
+from dspark.app.joining.compute.steps import DismissStep
 from dspark.pairing.host import Host
 from dspark_proto.join.messages import COMPUTE
 
@@ -14,7 +14,7 @@ POLL_INTERVAL_S = 0.5
 
 
 @contextmanager
-def refuse_offers(host: Host, roster: Roster, reason: str) -> Iterator[None]:
+def refuse_offers(host: Host, roster: GuestRoster, reason: str) -> Iterator[None]:
     """Give `reason` to each guest that offers to compute during the block, once for each of its links."""
     stop = threading.Event()
 
@@ -25,9 +25,9 @@ def refuse_offers(host: Host, roster: Roster, reason: str) -> Iterator[None]:
             roster.forget_absent(paired)
             offers = {(guest.key, guest.address): guest for guest in paired if COMPUTE in guest.services}
             for guest in (offers[link] for link in offers.keys() - answered_links):
-                with closing(control.Channel(host.open(guest.key, COMPUTE))) as channel:
+                with closing(control.ControlChannel(host.open(guest.key, COMPUTE))) as channel:
                     channel.stop(reason)
-                roster.report_dismissal(guest, Dismiss(guest.key, "declined", reason))
+                roster.report_dismissal(guest, DismissStep(guest.key, "declined", reason))
             answered_links = set(offers)
 
     thread = threading.Thread(target=answer_offers, name="compute", daemon=True)

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
-from dspark.app.joining.compute.status import FACTS_KEY, FIGURES_OF_A_SPLIT, ComputeStatus
-from dspark.app.joining.compute.steps import Dismiss
+from dspark.app.joining.compute.status import FACTS_KEY, LAYOUT_FIELDS, ComputeStatus
+from dspark.app.joining.compute.steps import DismissStep
 from dspark.pairing.host import GuestState
 from dspark.process import logs
 from dspark_proto.join.messages import COMPUTE
@@ -14,7 +14,7 @@ from dspark_proto.join.messages import COMPUTE
 logger = logging.getLogger(__name__)
 
 
-class Roster:
+class GuestRoster:
     """The guests' statuses, published in `facts` for /ready and /version. Only a single thread may change them."""
 
     def __init__(self, facts: dict[str, object]) -> None:
@@ -40,10 +40,10 @@ class Roster:
         self._statuses[guest.key] = replace(previous, **changes)
         self._publish()
 
-    def report_dismissal(self, guest: GuestState, dismissal: Dismiss) -> None:
+    def report_dismissal(self, guest: GuestState, dismissal: DismissStep) -> None:
         """Say why a guest does not compute, in its status and in the log."""
         note = f"{guest.name} does not compute, because {dismissal.reason}"
-        self.report(guest, state=dismissal.state, note=note, **dict.fromkeys(FIGURES_OF_A_SPLIT))
+        self.report(guest, state=dismissal.state, note=note, **dict.fromkeys(LAYOUT_FIELDS))
         level = logging.WARNING if dismissal.is_news and dismissal.state != "standby" else logging.INFO
         if dismissal.state == "declined" and not dismissal.is_news:
             level = logging.DEBUG

@@ -56,11 +56,11 @@ class ComputeService:
         self._open_stream = open_stream
         self._get_host = get_host
         self._max_memory_bytes = memory_gib * GIB
-        self._negotiations: dict[threading.Thread, control.Channel] = {}
+        self._negotiations: dict[threading.Thread, control.ControlChannel] = {}
         self._lock = threading.Lock()
         self._processes = RankProcesses()
         self._is_closed = False
-        self._departing_channels: list[control.Channel] = []
+        self._departing_channels: list[control.ControlChannel] = []
         self.is_rank_running = False
 
     @property
@@ -81,7 +81,7 @@ class ComputeService:
         if len(running) >= _MAX_NEGOTIATIONS:
             raise OSError("this machine is computing already")
         service_end, link_end = socket.socketpair()
-        channel = control.Channel(service_end)
+        channel = control.ControlChannel(service_end)
         thread = threading.Thread(target=self._serve, args=(channel,), name="compute", daemon=True)
         thread.start()
         self._negotiations = {**running, thread: channel}
@@ -118,7 +118,7 @@ class ComputeService:
             channel.stop(control.GUEST_STOPPED)
             thread.join(timeout=2.0)  # the rank also ends by itself, when its standard input closes
 
-    def _serve(self, channel: control.Channel) -> None:
+    def _serve(self, channel: control.ControlChannel) -> None:
         with closing(channel), self._lock:
             try:
                 self._negotiate(channel)
@@ -129,7 +129,7 @@ class ComputeService:
             finally:
                 self.is_rank_running = False
 
-    def _negotiate(self, channel: control.Channel) -> None:
+    def _negotiate(self, channel: control.ControlChannel) -> None:
         """Follow the host from its first message until it dismisses this machine. This ends only by raising."""
         channel.compare_releases()
         invite = channel.receive(control.Invite)
@@ -140,7 +140,7 @@ class ComputeService:
         while (host := self._get_host()) is None:  # the main thread may not have heard of the link yet
             channel.check(POLL_INTERVAL_S)
         # The host names only a port, so it cannot make this machine connect to a third machine.
-        dialer = tls.Dialer(host.address.host, invite.port, identity, invite.certificate)
+        dialer = tls.RankDialer(host.address.host, invite.port, identity, invite.certificate)
         with dialer.connect() as connection:
             connection.settimeout(control.ANSWER_TIMEOUT_S)  # the host measures between two of its steps
             probes.answer_link_probe(connection)
@@ -158,7 +158,9 @@ class ComputeService:
                 task, target = downloads.take_latest()
                 say(f"computing {_describe_part(message.settings)} of {task.target} for {host.name}")
                 self.is_rank_running = True
-                processes.start(rank_main.Job(str(target), self._threads, offer.free_bytes, dialer, message.settings))
+                processes.start(
+                    rank_main.RankJob(str(target), self._threads, offer.free_bytes, dialer, message.settings)
+                )
 
     def _make_offer(self, identity: TlsIdentity) -> control.Offer:
         free_bytes = memory.free_memory("cpu")
@@ -206,7 +208,7 @@ class _Downloads:
             with suppress(OSError):
                 self._cache.evict_over_capacity(kept.folder)
 
-    def fetch(self, task: object, channel: control.Channel) -> None:
+    def fetch(self, task: object, channel: control.ControlChannel) -> None:
         """Download a task, and tell the host whether that has worked. Return early if the host sends anything."""
         if not isinstance(task, Task) or not task.target_files:
             raise UserError("the server has named no model")
@@ -247,7 +249,7 @@ class _Downloads:
         self._cache.evict_over_capacity(latest.folder)
         return latest.task, model_path(latest.folder / "target", latest.task.target_files)
 
-    def _download(self, task: Task, folder: Path, channel: control.Channel) -> bool:
+    def _download(self, task: Task, folder: Path, channel: control.ControlChannel) -> bool:
         files = TaskDownload(task, self._cache, folder, self._open_stream)
         report_at_s = 0.0
         with download.bar(task.size) as show_progress, closing(files.run()) as progress:

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 FACTS_KEY = "compute"
-FIGURES_OF_A_SPLIT = ("share", "layers", "decode_gain", "prefill_gain", "chat_gain", "turn_gain", "exchange_seconds")
+LAYOUT_FIELDS = ("share", "layers", "decode_gain", "prefill_gain", "chat_gain", "turn_gain", "exchange_seconds")
 """The status fields that apply only to the current layout."""
 
 

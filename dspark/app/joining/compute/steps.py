@@ -7,21 +7,21 @@ from dspark.app.joining.compute.layouts import Layout
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class WaitStep:
     """Do nothing for a moment. `shortage` says why the target is down, if the guests cannot hold it."""
 
     shortage: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Measure:
+class MeasureStep:
     """Open a negotiation with a guest, and measure it. Report `on_measured` or `on_failed`."""
 
     key: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class Dismiss:
+class DismissStep:
     """End the negotiation with a guest, and say why on both machines. Nothing is reported."""
 
     key: bytes
@@ -32,7 +32,7 @@ class Dismiss:
 
 
 @dataclass(frozen=True, slots=True)
-class Fetch:
+class FetchStep:
     """Have the guests download their parts, while any current layout computes. This step repeats until they finish.
 
     Report `on_fetched` once all have them, or else `on_refused`, `on_failed` or `on_host_failed`.
@@ -42,7 +42,7 @@ class Fetch:
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
+class LoadStep:
     """Hand the cached prefixes over, end the current group, and load the target in `layout`.
 
     Without a layout, the host loads the target unsplit if it fits, and otherwise leaves it down. Report `on_loaded` or
@@ -53,24 +53,26 @@ class Load:
 
 
 @dataclass(frozen=True, slots=True)
-class MeasureRealSpeeds:
+class MeasureRealSpeedsStep:
     """Find the guests' speeds relative to the host in real passes. Report `on_real_speeds` or `on_lost`."""
 
     layout: Layout
 
 
 @dataclass(frozen=True, slots=True)
-class TimePasses:
+class TimePassesStep:
     """Time the passes of the split target. Report `on_timed` or `on_lost`."""
 
     layout: Layout
 
 
 @dataclass(frozen=True, slots=True)
-class Announce:
+class AnnounceStep:
     """Say that the guests compute in this layout, which has passed its trials. Nothing is reported."""
 
     layout: Layout
 
 
-Step = Wait | Measure | Dismiss | Fetch | Load | MeasureRealSpeeds | TimePasses | Announce
+LayoutStep = (
+    WaitStep | MeasureStep | DismissStep | FetchStep | LoadStep | MeasureRealSpeedsStep | TimePassesStep | AnnounceStep
+)

@@ -36,7 +36,7 @@ def create_context(identity: TlsIdentity, peer_certificate: str, *, is_host: boo
 
 
 @dataclass(frozen=True, slots=True)
-class Dialer:
+class RankDialer:
     """Everything that a guest needs to connect to the host's `RankListener`."""
 
     host: str
@@ -58,7 +58,7 @@ class Dialer:
             ) from None
 
 
-class Listener:
+class RankListener:
     """The host's port for the guest at `guest_ip`, next to the link's port at `link_address`. Raises OSError.
 
     With `port`, it opens the port of an earlier listener again.

@@ -9,11 +9,11 @@ from dspark import system
 from dspark.app.joining.compute import probes
 from dspark.app.joining.compute.control import SHARE_PARTS
 from dspark.app.joining.compute.engine_access import EngineAccess
-from dspark.app.joining.compute.gains import ALONE, Baseline, Gain, PassWork
 from dspark.app.joining.compute.layouts import Layout, RankLayout
-from dspark.app.joining.compute.partner import Partner
-from dspark.app.joining.compute.partners import Partners
+from dspark.app.joining.compute.negotiation import GuestNegotiation
+from dspark.app.joining.compute.negotiations import GuestNegotiations
 from dspark.app.joining.compute.pass_log import PassLog, TimedPass
+from dspark.app.joining.compute.speedups import NO_SPEEDUP, HostBaseline, LayoutSpeedup, PassWork
 from dspark.app.serving.model_setup import ResolvedModel
 
 logger = logging.getLogger(__name__)
@@ -25,7 +25,7 @@ _TRIAL_DECODE_TOKENS = (1, 2, 3, 4, 6)
 
 
 @dataclass(slots=True)
-class _Report:
+class _SpeedupReportState:
     """What was last reported about a pass log, and when the next report is due."""
 
     log: PassLog
@@ -36,11 +36,11 @@ class _Report:
     has_logged_chats: bool = False
 
 
-class Trials:
+class LayoutTrials:
     """Times an engine's passes. Its methods pause the engine, and raise GroupBrokenError if its group is lost."""
 
     def __init__(self, access: EngineAccess, model: ResolvedModel, work: PassWork) -> None:
-        self.expected_gain = ALONE
+        self.expected_speedup = NO_SPEEDUP
         """The speedup by the prediction and the latest trial, which applies until real requests have measured it."""
         self._access = access
         self._work = work
@@ -48,13 +48,15 @@ class Trials:
         self._has_drafter = model.pair.drafter is not None
         self._decode_tokens = probes.VERIFIED_TOKENS if self._has_drafter else 1
         self._host_speed: probes.MachineSpeed | None = None
-        self._whole_times: probes.PassTimes | None = None
-        self._report = _Report(access.log)
+        self._whole_times: probes.ProbedPassTimes | None = None
+        self._report = _SpeedupReportState(access.log)
 
-    def measure_here(self, partner: Partner, *, is_first: bool) -> tuple[probes.LinkSpeed, probes.MachineSpeed]:
+    def measure_here(
+        self, negotiation: GuestNegotiation, *, is_first: bool
+    ) -> tuple[probes.LinkSpeed, probes.MachineSpeed]:
         """Return the speeds of a guest's link and of the host. For the first guest, also time the unsplit target."""
         access = self._access
-        link = access.call(lambda target: partner.measure_link())
+        link = access.call(lambda target: negotiation.measure_link())
         if is_first or self._host_speed is None:
             log = access.whole_log
             self._whole_times = access.time_passes(self._decode_tokens, self._threads)
@@ -65,8 +67,8 @@ class Trials:
             self._host_speed = access.call(lambda target: probes.measure_speed(self._threads))
         return link, self._host_speed
 
-    def fit_baseline(self) -> Baseline:
-        return Baseline.fit(self._work, self._access.whole_log, has_drafter=self._has_drafter)
+    def fit_baseline(self) -> HostBaseline:
+        return HostBaseline.fit(self._work, self._access.whole_log, has_drafter=self._has_drafter)
 
     def measure_real_speeds(self, layout: Layout) -> list[float] | None:
         """Return each guest's speed relative to the host in real passes, or None if that cannot be measured."""
@@ -75,25 +77,27 @@ class Trials:
         imbalance = self._access.measure_imbalance(self._decode_tokens)
         return None if imbalance is None else [layout.guest_parts / (SHARE_PARTS - layout.guest_parts) / imbalance]
 
-    def time_passes(self, layout: Layout) -> Gain:
+    def time_passes(self, layout: Layout) -> LayoutSpeedup:
         """Time the passes of the split target, and return the expected speedup."""
         assert self._whole_times is not None
-        predicted = layout.gain
+        predicted = layout.speedup
         times = self._access.time_passes(self._decode_tokens, self._threads)
         whole = self._whole_times.at_speed_of(times)
-        prefill_gain = predicted.prefill * whole.prefill_s / times.prefill_s / layout.trial_prefill_gain
+        prefill_speedup = predicted.prefill * whole.prefill_s / times.prefill_s / layout.trial_prefill_speedup
         # A short trial is noisy, and the prediction is optimistic, so take the lower of the two.
-        decode_gain = min(predicted.decode, whole.decode_s / times.decode_s)
-        self.expected_gain = self.fit_baseline().judge(decode_gain, min(predicted.prefill, prefill_gain))
+        decode_speedup = min(predicted.decode, whole.decode_s / times.decode_s)
+        self.expected_speedup = self.fit_baseline().combine_speedups(
+            decode_speedup, min(predicted.prefill, prefill_speedup)
+        )
         system.trim_heap()  # the probes and the transfer leave freed buffers behind
-        return self.expected_gain
+        return self.expected_speedup
 
-    def report_gain(self, layout: Layout, partners: Partners, *, is_due: bool) -> None:
+    def report_speedup(self, layout: Layout, negotiations: GuestNegotiations, *, is_due: bool) -> None:
         """Update the speedups in the guests' statuses: if `is_due`, after requests, and periodically during them."""
         access = self._access
         log = access.log
         if self._report.log is not log:
-            self._report = _Report(log)
+            self._report = _SpeedupReportState(log)
         report = self._report
         report.is_due |= access.is_busy
         latest_passes = [passes[-1] for passes in (log.decode_passes, log.prefill_passes) if passes]
@@ -104,17 +108,17 @@ class Trials:
         report.is_due = access.is_busy
         report.next_at_s = time.monotonic() + BUSY_REPORT_INTERVAL_S
         # Pipeline stages run a decode pass in sequence, so their speeds bound its speedup.
-        max_decode_gain = math.inf if isinstance(layout, RankLayout) else layout.gain.decode
-        gain = self.fit_baseline().compare(log, self.expected_gain, max_decode_gain)
-        partners.report_computing(
+        max_decode_speedup = math.inf if isinstance(layout, RankLayout) else layout.speedup.decode
+        speedup = self.fit_baseline().compare(log, self.expected_speedup, max_decode_speedup)
+        negotiations.report_computing(
             layout,
-            f", which makes {gain}",
-            decode_gain=round(gain.decode, 2),
-            prefill_gain=round(gain.prefill, 2),
-            chat_gain=round(gain.chat, 2) if log.knows_chats else None,
-            turn_gain=round(gain.turn, 2),
+            f", which makes {speedup}",
+            decode_gain=round(speedup.decode, 2),
+            prefill_gain=round(speedup.prefill, 2),
+            chat_gain=round(speedup.chat, 2) if log.knows_chats else None,
+            turn_gain=round(speedup.turn, 2),
             exchange_seconds=access.gather_exchange_times() if isinstance(layout, RankLayout) else None,
         )
         if log.knows_chats and not report.has_logged_chats:
-            logger.info("by the first answers, %s make %s", layout, gain)
+            logger.info("by the first answers, %s make %s", layout, speedup)
             report.has_logged_chats = True

@@ -3,10 +3,10 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from dspark_spark.drafting.choice.gain_meter import Reading
-from dspark_spark.drafting.choice.rules import LOCAL, Rules
+from dspark_spark.drafting.choice.rules import LOCAL, ChoiceRules
+from dspark_spark.drafting.choice.speedup_meter import SpeedupReading
 from dspark_spark.drafting.choice.throughput import StepSample
-from dspark_spark.drafting.choice.waits import ERRORS
+from dspark_spark.drafting.choice.waits import STANDARD_ERRORS
 from dspark_spark.drafting.leases import NS, DraftLease, WorkerStatus, WorkerTotals
 from dspark_spark.drafting.pool_members import PoolWorker
 
@@ -22,7 +22,7 @@ class DrafterChoice:
     """
 
     def __init__(self, *, has_local: bool, in_passes: bool) -> None:
-        self.rules = Rules(has_local=has_local, in_passes=in_passes)
+        self.rules = ChoiceRules(has_local=has_local, in_passes=in_passes)
         self.outside: Mapping[str, WorkerStatus] = {}
         self.freed_bytes: int | None = None
 
@@ -86,24 +86,24 @@ class DrafterChoice:
             is_used = LOCAL in rules.used
             note = status.note or (None if is_used else "It is not used, because another machine drafts.")
             return replace(status, is_used=is_used, note=note)
-        record = rules.standings.get(status.address)
+        record = rules.records.get(status.address)
         is_used = status.address in rules.used
         note = status.note
         if note is None and not is_used and status.state in ("up", "late"):
             why = record and record.rejection_reason
             note = f"It is not used, because {why or 'another drafter is being measured'}."
         is_kept = is_used and record is not None and record.verdict == "kept"
-        reading = record.meter.reading if record else Reading()
+        reading = record.meter.reading if record else SpeedupReading()
         if note is None and is_kept:
             note = _describe_reading(reading)
         freed = self.freed_bytes if is_kept else None
-        return replace(status, is_used=is_used, note=note, gain=reading.gain, freed_bytes=freed)
+        return replace(status, is_used=is_used, note=note, gain=reading.shown_speedup, freed_bytes=freed)
 
 
-def _describe_reading(reading: Reading) -> str | None:
+def _describe_reading(reading: SpeedupReading) -> str | None:
     """Describe the confidence interval of a speedup that is still too uncertain to show as a figure."""
-    if reading.gain is None and (gain := reading.over_local) is not None:
-        return f"It has a gain between {gain.bound(-ERRORS):.2f} and {gain.bound(ERRORS):.2f}."
+    if reading.shown_speedup is None and (speedup := reading.over_local) is not None:
+        return f"It has a gain between {speedup.bound(-STANDARD_ERRORS):.2f} and {speedup.bound(STANDARD_ERRORS):.2f}."
     return None
 
 

@@ -14,20 +14,20 @@ from statistics import median
 
 import numpy as np
 
-from dspark_spark.drafting.choice.throughput import Estimate, Floats, StepLog
+from dspark_spark.drafting.choice.throughput import Floats, NoisyEstimate, StepLog
 
 CONTEXT_BUCKET_TOKENS = 256
 BLOCK_STEPS = 16
 """The number of consecutive steps that count as one observation, since neighbouring passes are slow together."""
 MIN_BLOCKS = 3
 STANDARD_DEVIATIONS_PER_MAD = 1.48
-NO_SLOWDOWN = Estimate(1.0, 0.0)
+NO_SLOWDOWN = NoisyEstimate(1.0, 0.0)
 
 PassKind = tuple[float, float, float]
 """The number of requests, the number of batch tokens, and the bucket of the context length."""
 
 
-def estimate_slowdown(remote: StepLog, local: StepLog) -> Estimate:
+def estimate_slowdown(remote: StepLog, local: StepLog) -> NoisyEstimate:
     """Return the target's pass time with `remote` divided by that with `local`, or 1 if too few passes match."""
     local_passes = _list_passes(local)
     times_by_kind = defaultdict(list)
@@ -40,7 +40,7 @@ def estimate_slowdown(remote: StepLog, local: StepLog) -> Estimate:
         return NO_SLOWDOWN
     # Medians ignore the seconds in which the host hashes a model or stops its drafter. Faster passes are only drift.
     slowdown = max(1.0, exp(np.median(remote_blocks)))
-    return Estimate(slowdown, hypot(_standard_error(remote_blocks), _standard_error(local_blocks)))
+    return NoisyEstimate(slowdown, hypot(_standard_error(remote_blocks), _standard_error(local_blocks)))
 
 
 def _list_passes(log: StepLog) -> list[tuple[PassKind, float]]:

@@ -41,7 +41,7 @@ class LocalDrafter(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class PairedMachine:
+class DraftingMachine:
     """A machine that can draft, with its status in `row`. `endpoint` is None until its worker is ready."""
 
     row: WorkerStatus
@@ -64,7 +64,7 @@ class MemberSync:
         pool: DraftPool,
         local_drafter: LocalDrafter | None,
         named: Sequence[Member],
-        joined: Callable[[], Sequence[PairedMachine]],
+        joined: Callable[[], Sequence[DraftingMachine]],
         member_at: Callable[[str], Member],
     ) -> None:
         """Add the `named` members to the pool. Raises TransportError if one of them cannot be used."""
@@ -102,17 +102,23 @@ class MemberSync:
     def sync(self) -> None:
         """Start or stop the local drafter as the rules ask, and update the pool's members."""
         machines = [*self._sync_local_drafter(), *self._joined()]
-        listed = {one.row.address: self._member_for(one, one.endpoint) for one in machines if one.endpoint is not None}
-        self._choice.outside = {one.row.address: one.row for one in machines}
-        self._choice.rules.joined_for_speed = frozenset(one.row.address for one in machines if one.joined_for_speed)
+        listed = {
+            machine.row.address: self._member_for(machine, machine.endpoint)
+            for machine in machines
+            if machine.endpoint is not None
+        }
+        self._choice.outside = {machine.row.address: machine.row for machine in machines}
+        self._choice.rules.joined_for_speed = frozenset(
+            machine.row.address for machine in machines if machine.joined_for_speed
+        )
         if listed != self._listed:
             self._pool.set_members([*self._named, *listed.values()])
             self._listed = listed
         for machine in machines:
-            if machine.on_verdict and (record := self._choice.rules.standings.get(machine.row.address)):
+            if machine.on_verdict and (record := self._choice.rules.records.get(machine.row.address)):
                 machine.on_verdict(record.rejection_reason)
 
-    def _member_for(self, machine: PairedMachine, endpoint: str) -> Member:
+    def _member_for(self, machine: DraftingMachine, endpoint: str) -> Member:
         row = machine.row
         member = self._listed.get(row.address)
         if member is not None:
@@ -120,7 +126,7 @@ class MemberSync:
         member = self._member_at(endpoint)
         return replace(member, address=row.address, place=row.place, is_attended=True)
 
-    def _sync_local_drafter(self) -> list[PairedMachine]:
+    def _sync_local_drafter(self) -> list[DraftingMachine]:
         """Start or stop the local drafter, and return its workers.
 
         It is stopped only after it has left the pool, so that no round is lost.
@@ -142,8 +148,8 @@ class MemberSync:
         note = "It is starting." if is_wanted else "It is ended, since another machine drafts."
         row = WorkerStatus("", "connecting" if is_wanted else "ended", 0, None, place="own", note=note)
         return [
-            PairedMachine(replace(row, address=one), one if is_wanted and local.is_ready else None)
-            for one in local.endpoints
+            DraftingMachine(replace(row, address=endpoint), endpoint if is_wanted and local.is_ready else None)
+            for endpoint in local.endpoints
         ]
 
     def _is_member(self, address: str) -> bool:

@@ -33,27 +33,34 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from dspark.process import logs
-from dspark_spark.drafting.choice.gain_meter import UPDATE_STEPS, GainMeter
+from dspark_spark.drafting.choice.speedup_meter import UPDATE_STEPS, SpeedupMeter
 from dspark_spark.drafting.choice.throughput import StepLog, StepSample
-from dspark_spark.drafting.choice.waits import ERRORS, Ranking, Wait, Waits, estimate_gain, mean_share
+from dspark_spark.drafting.choice.waits import (
+    STANDARD_ERRORS,
+    DrafterRanking,
+    DraftWait,
+    RecentWaits,
+    estimate_wait_speedup,
+    mean_share,
+)
 
 logger = logging.getLogger(__name__)
 logger.addHandler(logging.NullHandler())  # the simulator sets up no log
 
 LOCAL = ""
 """The drafter name that stands for all local workers. A remote drafter's name is its address."""
-MIN_TRIAL_GAIN = 0.95
+MIN_TRIAL_SPEEDUP = 0.95
 """The speedup over the local drafter that passes a trial. A few percent are a fair price for the freed memory."""
-MIN_KEPT_GAIN = 0.90
+MIN_KEPT_SPEEDUP = 0.90
 """The speedup below which a kept machine gets a new trial."""
-MIN_SPEED_GAIN = 0.99
+MIN_COMPUTE_GUEST_SPEEDUP = 0.99
 """Replaces both thresholds for a machine that has joined to add speed, where freed memory excuses no loss."""
 MAX_HIDDEN_WAIT_SHARE = 1 / 3
 """The share of the local drafter's wait that a remote drafter can be expected to hide by working ahead.
 
 A machine that has joined to add speed gets no trial if its round trip is longer, since the trial would cost speed.
 """
-ROUNDS = 12
+TRIAL_ROUNDS = 12
 """The number of rounds in a measurement, and between two reviews of a kept machine."""
 BASELINE_STEPS = 192
 """The number of the local drafter's steps that measure its speed to about 2 %."""
@@ -67,13 +74,13 @@ FRESH_ROUNDS = 64
 """The number of remote rounds for which a measurement of the local drafter is fresh enough to reject a machine."""
 LOST_ROUND_PENALTY = 0.5
 """The cost of an unanswered round beyond its wait, in target passes: the drafts that would have been accepted."""
-FAR_MS = 20.0
+FAR_ROUND_TRIP_MS = 20.0
 """The round-trip time above which the local drafter is measured first, since that may make the trial unnecessary."""
-AWAY_S = 5.0
+LOCAL_RESTART_AFTER_S = 5.0
 """The time without a usable machine after which the local drafter restarts."""
-STAY_S = 30.0
-"""The local drafter's minimum uptime after a restart. It doubles up to `LONGEST_STAY_S`."""
-LONGEST_STAY_S = 3600.0
+FIRST_UPTIME_S = 30.0
+"""The local drafter's minimum uptime after a restart. It doubles up to `LONGEST_UPTIME_S`."""
+LONGEST_UPTIME_S = 3600.0
 RETRY_S = 600.0
 """The time until a rejected machine gets a new trial. It doubles up to `LONGEST_RETRY_S`."""
 LONGEST_RETRY_S = 4 * 3600.0
@@ -89,8 +96,8 @@ class MachineRecord:
     """
 
     verdict: Literal["untried", "kept", "aside"] = "untried"
-    waits: Waits = field(default_factory=Waits)
-    meter: GainMeter = field(default_factory=GainMeter)
+    waits: RecentWaits = field(default_factory=RecentWaits)
+    meter: SpeedupMeter = field(default_factory=SpeedupMeter)
     rejection_reason: str | None = None
     set_aside_at_s: float = 0.0
     pause_s: float = 0.0
@@ -98,7 +105,7 @@ class MachineRecord:
     was_away: bool = False
 
 
-class Rules:
+class ChoiceRules:
     """The state machine that chooses between drafters.
 
     `used` holds the drafters that should get requests, and `trial` the machine on trial. `wants_local` says whether the
@@ -110,16 +117,16 @@ class Rules:
         self.wants_local = self._has_local = has_local
         self.used: frozenset[str] = frozenset([LOCAL])
         self.trial: str | None = None
-        self.standings: dict[str, MachineRecord] = {}
+        self.records: dict[str, MachineRecord] = {}
         self.joined_for_speed: frozenset[str] = frozenset()
-        """The machines that must reach `MIN_SPEED_GAIN`. Any thread may replace this set."""
-        self.ranking = Ranking(ROUNDS)
+        """The machines that must reach `MIN_COMPUTE_GUEST_SPEEDUP`. Any thread may replace this set."""
+        self.ranking = DrafterRanking(TRIAL_ROUNDS)
         self.on_change: Callable[[], None] = lambda: None
         self._in_passes = in_passes
         self._local_steps = StepLog()
         self._baseline_steps = 0  # the steps in `_local_steps` that are not neutral
         self._remote_steps = 0
-        self._local_waits = Waits()
+        self._local_waits = RecentWaits()
         self._target_s = 0.0  # moving average of the target's time per step
         self._remote_seen_s = 0.0
         self._local_changed_s = 0.0
@@ -137,19 +144,19 @@ class Rules:
             return
         penalty = LOST_ROUND_PENALTY if is_lost else 0.0
         passes = max(1, depth) if self._in_passes else 1
-        wait = Wait(wait_s / target_s + penalty, passes)
+        wait = DraftWait(wait_s / target_s + penalty, passes)
         self.ranking.record(drafters, wait)
         self._draftless_steps = 0
         self._rounds += 1
-        self._target_s += (target_s - self._target_s) / ROUNDS if self._target_s else target_s
+        self._target_s += (target_s - self._target_s) / TRIAL_ROUNDS if self._target_s else target_s
         if LOCAL in drafters and self._local_age_rounds > FRESH_ROUNDS:
             self._local_waits.clear()
         self._local_age_rounds = 0 if LOCAL in drafters else self._local_age_rounds + 1
         for name in drafters:
             waits = self._waits(name)
             waits.seen.append(wait)
-            waits.is_measured |= len(waits.seen) >= ROUNDS
-            if name != LOCAL and self._rounds % ROUNDS == 0:
+            waits.is_measured |= len(waits.seen) >= TRIAL_ROUNDS
+            if name != LOCAL and self._rounds % TRIAL_ROUNDS == 0:
                 self._review_kept(name, 0)
 
     def record_step(self, drafters: set[str], sample: StepSample) -> None:
@@ -166,12 +173,12 @@ class Rules:
         self._remote_steps += 1
         if len(drafters) == 1:
             (name,) = drafters
-            self.standings[name].meter.record(name, sample, self._local_steps)
+            self.records[name].meter.record(name, sample, self._local_steps)
 
     def change_target(self) -> None:
         """Forget all measurements and give every machine a new trial, because the target's speed has changed."""
-        self.standings = {name: MachineRecord() for name in self.standings}
-        self.ranking = Ranking(ROUNDS)
+        self.records = {name: MachineRecord() for name in self.records}
+        self.ranking = DrafterRanking(TRIAL_ROUNDS)
         self.trial = None
         self._local_waits.clear()
         self._local_steps = StepLog()
@@ -185,8 +192,8 @@ class Rules:
         if not expected_wait or name not in self.used or len(self.used) == 1:
             return expected_wait
         # Waits alone would favour a worker with a smaller model.
-        gains = {one: gain for one in self.used if (gain := self.standings[one].meter.reading.over_local)}
-        return 1 / gains[name].value if len(gains) == len(self.used) else expected_wait
+        speedups = {other: speedup for other in self.used if (speedup := self.records[other].meter.reading.over_local)}
+        return 1 / speedups[name].value if len(speedups) == len(self.used) else expected_wait
 
     def record_draftless_step(self) -> None:
         """Record a step that asked for no drafts, because speculation is paused or the worker is not ready."""
@@ -207,7 +214,7 @@ class Rules:
         """
         before = self.used, self.trial
         remotes = {name: self._record_of(name) for name in up if name != LOCAL}
-        for name, record in self.standings.items():
+        for name, record in self.records.items():
             if name not in up:
                 record.was_away = True
             elif not self._has_local:
@@ -216,18 +223,20 @@ class Rules:
                 record.verdict = "untried"
                 record.meter.restart()
             elif record.verdict == "kept":
-                self._review_gain(name, now_s, up[name])
+                self._review_speedup(name, now_s, up[name])
         if self.trial not in remotes or not remotes[self.trial].waits.seen:
-            self.trial = next((name for name, one in remotes.items() if self._try_begin_trial(name, one, up)), None)
+            self.trial = next(
+                (name for name, record in remotes.items() if self._try_begin_trial(name, record, up)), None
+            )
         if self.trial is not None:
             self._finish_trial_if_decided(self.trial, now_s, up)
         # If the machine on trial is measured and the trial goes on, it lacks only a measurement of the local drafter.
-        needs_local = self.trial is not None and self.standings[self.trial].waits.is_measured
+        needs_local = self.trial is not None and self.records[self.trial].waits.is_measured
         kept = frozenset(name for name, record in remotes.items() if record.verdict == "kept")
         lacks_baseline = self.wants_local and LOCAL in up and self._baseline_steps < BASELINE_STEPS
-        is_spare = bool(kept) and not lacks_baseline
+        is_redundant = bool(kept) and not lacks_baseline
         self._update_local_drafter(
-            now_s, leaving, is_needed=needs_local, has_remotes=bool(kept or self.trial), is_spare=is_spare
+            now_s, leaving, is_needed=needs_local, has_remotes=bool(kept or self.trial), is_redundant=is_redundant
         )
         if lacks_baseline and self.trial is None and self._remote_steps >= STEPS_BEFORE_BASELINE:
             self.used = frozenset([LOCAL])
@@ -249,13 +258,13 @@ class Rules:
             return up  # any machine is better than none until the local drafter is up
         return frozenset([LOCAL])
 
-    def _waits(self, name: str) -> Waits:
+    def _waits(self, name: str) -> RecentWaits:
         return self._local_waits if name == LOCAL else self._record_of(name).waits
 
     def _record_of(self, name: str) -> MachineRecord:
-        if name not in self.standings:
-            self.standings[name] = MachineRecord()
-        return self.standings[name]
+        if name not in self.records:
+            self.records[name] = MachineRecord()
+        return self.records[name]
 
     @property
     def _is_local_fresh(self) -> bool:
@@ -267,13 +276,13 @@ class Rules:
             return False
         round_trip_ms = up[name]
         must_add_speed = name in self.joined_for_speed
-        may_need_no_trial = must_add_speed or (round_trip_ms or 0) > FAR_MS
+        may_need_no_trial = must_add_speed or (round_trip_ms or 0) > FAR_ROUND_TRIP_MS
         if may_need_no_trial and LOCAL in up and not self._local_waits.is_measured:
             return False
         if round_trip_ms is not None and self._is_local_fresh:
             wait_ms = 1e3 * self._target_s * mean_share(self._local_waits.seen)
             target_ms = 1e3 * self._target_s
-            is_clearly_slower = (target_ms + wait_ms) / (target_ms + round_trip_ms) < MIN_TRIAL_GAIN
+            is_clearly_slower = (target_ms + wait_ms) / (target_ms + round_trip_ms) < MIN_TRIAL_SPEEDUP
             if is_clearly_slower or (must_add_speed and round_trip_ms > MAX_HIDDEN_WAIT_SHARE * wait_ms):
                 why = f"a round trip to it takes {round_trip_ms:.3g} ms, and the local drafter only {wait_ms:.3g} ms"
                 _record_rejection(name, record, why)
@@ -283,21 +292,21 @@ class Rules:
 
     def _finish_trial_if_decided(self, name: str, now_s: float, up: Mapping[str, float | None]) -> None:
         """Keep the machine or set it aside, if the measurements suffice for that."""
-        record = self.standings[name]
+        record = self.records[name]
         if not (record.waits.is_measured and self._local_waits.is_measured):
             return
-        gain = estimate_gain(self._local_waits.seen, record.waits.seen)
+        speedup = estimate_wait_speedup(self._local_waits.seen, record.waits.seen)
         if name in self.joined_for_speed:
-            has_passed = gain.measured >= MIN_SPEED_GAIN
+            has_passed = speedup.measured >= MIN_COMPUTE_GUEST_SPEEDUP
         else:
-            has_passed = gain.upper_bound >= MIN_TRIAL_GAIN
+            has_passed = speedup.upper_bound >= MIN_TRIAL_SPEEDUP
         if has_passed:
             record.verdict = "kept"
             record.rejection_reason = None
             logger.info(
                 "%s drafts from now on: its gain is being measured", name, extra=logs.event("chosen", worker=name)
             )
-        elif self._is_local_fresh or any(self.standings[one].verdict == "kept" for one in up if one != LOCAL):
+        elif self._is_local_fresh or any(self.records[other].verdict == "kept" for other in up if other != LOCAL):
             remote_ms = 1e3 * self._target_s * mean_share(record.waits.seen)
             local_ms = 1e3 * self._target_s * mean_share(self._local_waits.seen)
             why = f"its drafts cost a round {remote_ms:.1f} ms, and the local drafter's {local_ms:.1f} ms"
@@ -307,46 +316,52 @@ class Rules:
             return
         self.trial = None
 
-    def _min_kept_gain(self, name: str) -> float:
-        return MIN_SPEED_GAIN if name in self.joined_for_speed else MIN_KEPT_GAIN
+    def _min_kept_speedup(self, name: str) -> float:
+        return MIN_COMPUTE_GUEST_SPEEDUP if name in self.joined_for_speed else MIN_KEPT_SPEEDUP
 
-    def _review_gain(self, name: str, now_s: float, round_trip_ms: float | None) -> None:
+    def _review_speedup(self, name: str, now_s: float, round_trip_ms: float | None) -> None:
         """Set a kept machine aside if answers are clearly slower with it, although its waits are short."""
-        record = self.standings[name]
-        gain = record.meter.reading.over_local
-        shown_gain = record.meter.reading.gain
-        if gain is not None and gain.bound(ERRORS) < self._min_kept_gain(name):
-            why = f"with it answers were at most {gain.bound(ERRORS):.2f} times as fast"
+        record = self.records[name]
+        speedup = record.meter.reading.over_local
+        shown_speedup = record.meter.reading.shown_speedup
+        if speedup is not None and speedup.bound(STANDARD_ERRORS) < self._min_kept_speedup(name):
+            why = f"with it answers were at most {speedup.bound(STANDARD_ERRORS):.2f} times as fast"
             _set_aside(name, record, why, now_s, round_trip_ms)
-        elif shown_gain is not None and shown_gain < MIN_KEPT_GAIN:
+        elif shown_speedup is not None and shown_speedup < MIN_KEPT_SPEEDUP:
             # The baseline is measured once, so more steps would never remove the remaining doubt.
-            _set_aside(name, record, f"with it answers were {shown_gain:.2f} times as fast", now_s, round_trip_ms)
+            _set_aside(name, record, f"with it answers were {shown_speedup:.2f} times as fast", now_s, round_trip_ms)
 
     def _review_kept(self, name: str, first: int) -> None:
         """Schedule a new trial for a kept machine if its waits from index `first` on are too long."""
-        record = self.standings[name]
+        record = self.records[name]
         if record.verdict == "kept" and self._local_waits.is_measured and len(record.waits.seen) > 1:
-            gain = estimate_gain(self._local_waits.seen, list(record.waits.seen)[first:])
-            if gain.upper_bound < self._min_kept_gain(name):
+            speedup = estimate_wait_speedup(self._local_waits.seen, list(record.waits.seen)[first:])
+            if speedup.upper_bound < self._min_kept_speedup(name):
                 record.verdict = "untried"
 
     def _update_local_drafter(
-        self, now_s: float, leaving: Sequence[str], *, is_needed: bool, has_remotes: bool, is_spare: bool
+        self, now_s: float, leaving: Sequence[str], *, is_needed: bool, has_remotes: bool, is_redundant: bool
     ) -> None:
         """Decide whether the local drafter should run. A trial may need it, and a kept machine makes it redundant."""
         if has_remotes:
             self._remote_seen_s = now_s
         last_leaving = None if has_remotes else next((name for name in leaving if name in self.used), None)
         if self.wants_local:
-            if is_spare and self.trial is None and now_s - self._local_changed_s >= self._min_uptime_s:
+            if is_redundant and self.trial is None and now_s - self._local_changed_s >= self._min_uptime_s:
                 self.wants_local = False
                 self._local_changed_s = now_s
-        elif self._has_local and (is_needed or last_leaving or now_s - self._remote_seen_s > AWAY_S):
-            was_calm = now_s - self._local_changed_s >= LONGEST_STAY_S
-            self._min_uptime_s = STAY_S if was_calm else min(LONGEST_STAY_S, max(STAY_S, 2 * self._min_uptime_s))
+        elif self._has_local and (is_needed or last_leaving or now_s - self._remote_seen_s > LOCAL_RESTART_AFTER_S):
+            was_calm = now_s - self._local_changed_s >= LONGEST_UPTIME_S
+            self._min_uptime_s = (
+                FIRST_UPTIME_S if was_calm else min(LONGEST_UPTIME_S, max(FIRST_UPTIME_S, 2 * self._min_uptime_s))
+            )
             self.wants_local = True
             self._local_changed_s = now_s
-            why = f"{self.trial} may be slower" if is_needed else f"no other machine has been of use for {AWAY_S:g} s"
+            why = (
+                f"{self.trial} may be slower"
+                if is_needed
+                else f"no other machine has been of use for {LOCAL_RESTART_AFTER_S:g} s"
+            )
             why = f"{last_leaving} is leaving" if last_leaving else why
             logger.info("restarting the local drafter, because %s", why, extra=logs.event("own_started"))
 

@@ -53,7 +53,7 @@ class StepSample(NamedTuple):
     """The mean context length of the requests."""
 
 
-class Estimate(NamedTuple):
+class NoisyEstimate(NamedTuple):
     """A positive quantity with its relative standard error."""
 
     value: float
@@ -62,8 +62,8 @@ class Estimate(NamedTuple):
     def bound(self, standard_errors: float) -> float:
         return self.value * exp(standard_errors * self.relative_error)
 
-    def divided_by(self, other: Estimate) -> Estimate:
-        return Estimate(self.value / other.value, hypot(self.relative_error, other.relative_error))
+    def divided_by(self, other: NoisyEstimate) -> NoisyEstimate:
+        return NoisyEstimate(self.value / other.value, hypot(self.relative_error, other.relative_error))
 
 
 class StepLog:
@@ -88,7 +88,7 @@ class StepLog:
         return {load: steps[loads == load] for load, count in enumerate(counts) if count >= MIN_STEPS}
 
 
-def estimate_speedup(subject: StepLog, reference: StepLog) -> Estimate | None:
+def estimate_speedup(subject: StepLog, reference: StepLog) -> NoisyEstimate | None:
     """Estimate the speedup of `subject` over the speed that `reference` would have had on the same texts.
 
     The result holds for the subject's most frequent load that both logs contain. It is None without a common load.
@@ -128,7 +128,7 @@ def _group_means(values: Floats, groups: NDArray[np.int64]) -> Floats:
     return means
 
 
-def _compare(subject: Steps, reference: Steps) -> Estimate | None:
+def _compare(subject: Steps, reference: Steps) -> NoisyEstimate | None:
     total_s = subject["step_s"].sum()
     subject = subject[subject["is_neutral"] == 0]
     reference = reference[reference["is_neutral"] == 0]
@@ -152,7 +152,7 @@ def _compare(subject: Steps, reference: Steps) -> Estimate | None:
     # Users also wait for the neutral steps, which dilute the speedup.
     affected_share = float(subject["step_s"].sum() / total_s)
     overall = 1 + affected_share * (speedup - 1)
-    return Estimate(overall, relative_error * affected_share * speedup / overall)
+    return NoisyEstimate(overall, relative_error * affected_share * speedup / overall)
 
 
 def _rejection_counts(steps: Steps) -> Floats:
@@ -165,7 +165,7 @@ def _rejection_rates(steps: Steps) -> Floats:
     return rates
 
 
-def _estimate_time_per_token(steps: Steps, rates: Floats) -> Estimate | None:
+def _estimate_time_per_token(steps: Steps, rates: Floats) -> NoisyEstimate | None:
     """Estimate the seconds per committed token on a text with these rejection rates, or None if the fit fails."""
     # At these rates the control variates have the mean 0, so a regression's intercept is the wanted mean.
     controls = _rejection_counts(steps) - np.outer(steps["judged_drafts"], rates)
@@ -179,4 +179,4 @@ def _estimate_time_per_token(steps: Steps, rates: Floats) -> Estimate | None:
     token_s = mean_s / mean_tokens
     excess_s = steps["step_s"] - token_s * steps["committed_tokens"]
     residuals_s = excess_s - design @ (solver @ excess_s)
-    return Estimate(token_s, float(np.linalg.norm(weights * residuals_s)) / mean_s)
+    return NoisyEstimate(token_s, float(np.linalg.norm(weights * residuals_s)) / mean_s)

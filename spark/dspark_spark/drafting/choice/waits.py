@@ -14,32 +14,32 @@ from collections.abc import Sequence
 from math import fsum, sqrt
 from typing import NamedTuple
 
-KEPT = 64
+WINDOW_ROUNDS = 64
 RANKING_LIFE_ROUNDS = 8192
 """The number of other drafters' rounds after which a slower drafter is measured again, since it may have recovered."""
-ERRORS = 2.0
+STANDARD_ERRORS = 2.0
 """The half-width of a confidence interval, in standard errors. A remote drafter gets the benefit of that doubt."""
 
 
-class Wait(NamedTuple):
+class DraftWait(NamedTuple):
     """A round's wait as a `share` of the target's time, and the number of sequential draft `passes` in it."""
 
     share: float
     passes: int
 
 
-class Gain(NamedTuple):
+class WaitSpeedup(NamedTuple):
     """A speedup over the local drafter: the measured value, and the upper end of its confidence interval."""
 
     measured: float
     upper_bound: float
 
 
-class Waits:
+class RecentWaits:
     """A drafter's recent waits. `is_measured` says that they suffice for a verdict, or that no more will come."""
 
     def __init__(self) -> None:
-        self.seen: deque[Wait] = deque(maxlen=KEPT)
+        self.seen: deque[DraftWait] = deque(maxlen=WINDOW_ROUNDS)
         self.is_measured = False
 
     def clear(self) -> None:
@@ -47,24 +47,24 @@ class Waits:
         self.is_measured = False
 
 
-class _Average(NamedTuple):
+class _AverageWait(NamedTuple):
     share_per_pass: float
     samples: int
     last_round: int
 
 
-_UNMEASURED = _Average(0.0, 0, 0)
+_UNMEASURED = _AverageWait(0.0, 0, 0)
 
 
-class Ranking:
+class DrafterRanking:
     """Ranks drafters by a moving average of their waits over about `rounds` rounds."""
 
     def __init__(self, rounds: int) -> None:
         self._window_rounds = rounds
         self._rounds = 0
-        self._averages: dict[str, _Average] = {}
+        self._averages: dict[str, _AverageWait] = {}
 
-    def record(self, drafters: set[str], wait: Wait) -> None:
+    def record(self, drafters: set[str], wait: DraftWait) -> None:
         """Record a round, unless it waited for several `drafters` and so does not show which was slow."""
         if len(drafters) != 1:
             return
@@ -73,22 +73,22 @@ class Ranking:
         samples = min(previous.samples + 1, self._window_rounds)
         change = (wait.share / wait.passes - previous.share_per_pass) / samples
         self._rounds += 1
-        self._averages[name] = _Average(previous.share_per_pass + change, samples, self._rounds)
+        self._averages[name] = _AverageWait(previous.share_per_pass + change, samples, self._rounds)
 
     def expected_wait(self, name: str) -> float:
         """Return a drafter's wait per pass. It is 0 for an unmeasured drafter, so that the next request measures it."""
         return self._fresh_average(name).share_per_pass
 
-    def _fresh_average(self, name: str) -> _Average:
+    def _fresh_average(self, name: str) -> _AverageWait:
         average = self._averages.get(name, _UNMEASURED)
         return average if self._rounds - average.last_round <= RANKING_LIFE_ROUNDS else _UNMEASURED
 
 
-def mean_share(waits: Sequence[Wait]) -> float:
+def mean_share(waits: Sequence[DraftWait]) -> float:
     return fsum(wait.share for wait in waits) / len(waits)
 
 
-def estimate_gain(local: Sequence[Wait], remote: Sequence[Wait]) -> Gain:
+def estimate_wait_speedup(local: Sequence[DraftWait], remote: Sequence[DraftWait]) -> WaitSpeedup:
     """Estimate the speedup of `remote` over `local` at the remote's chain length. Each needs at least two waits."""
     local_passes = sum(wait.passes for wait in local) / len(local)
     remote_passes = sum(wait.passes for wait in remote) / len(remote)
@@ -98,11 +98,11 @@ def estimate_gain(local: Sequence[Wait], remote: Sequence[Wait]) -> Gain:
     )
     local_step = 1 + share_per_pass * remote_passes
     remote_step = 1 + mean_share(remote)
-    return Gain(local_step / remote_step, local_step / max(1.0, remote_step - ERRORS * error))
+    return WaitSpeedup(local_step / remote_step, local_step / max(1.0, remote_step - STANDARD_ERRORS * error))
 
 
-def _variance(waits: Sequence[Wait], share_per_pass: float) -> float:
+def _variance(waits: Sequence[DraftWait], share_per_pass: float) -> float:
     """Return the variance of the mean wait, after subtracting `share_per_pass` for each pass."""
     residuals = [wait.share - share_per_pass * wait.passes for wait in waits]
     mean = fsum(residuals) / len(residuals)
-    return fsum((one - mean) ** 2 for one in residuals) / (len(residuals) - 1) / len(residuals)
+    return fsum((residual - mean) ** 2 for residual in residuals) / (len(residuals) - 1) / len(residuals)

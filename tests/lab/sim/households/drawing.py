@@ -5,10 +5,10 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from random import Random
 
-from dspark.app.joining.compute.gains import PassWork, estimate_baseline
 from dspark.app.joining.compute.layouts import LayoutPlanner
-from dspark.app.joining.compute.model_sizes import ModelSizes, Obstacles
+from dspark.app.joining.compute.model_sizes import LayoutObstacles, ModelSizes
 from dspark.app.joining.compute.probes import LinkSpeed, MachineSpeed
+from dspark.app.joining.compute.speedups import PassWork, estimate_baseline
 from dspark.models.engines.layer_ranges import LayerCost, ModelCosts
 from dspark.startup.cache_limits import CacheLimits
 from dspark.startup.memory_use import GIB, CacheShape
@@ -21,10 +21,10 @@ HEADER_BYTES = 20 << 20
 """What each download has beside its tensors. The planner does not know of it."""
 _LINKS = (LinkSpeed(0.08e-3, 1170e6), LinkSpeed(0.25e-3, 117e6), LinkSpeed(5e-3, 30e6), LinkSpeed(30e-3, 1.2e6))
 _OBSTACLES_BY_MODE = {
-    "auto": Obstacles(None, None),
-    "auto with images": Obstacles("ranks take no images", None),
-    "stages": Obstacles("the server was started with --compute stages", None),
-    "ranks": Obstacles(None, "the server was started with --compute ranks"),
+    "auto": LayoutObstacles(None, None),
+    "auto with images": LayoutObstacles("ranks take no images", None),
+    "stages": LayoutObstacles("the server was started with --compute stages", None),
+    "ranks": LayoutObstacles(None, "the server was started with --compute ranks"),
 }
 
 

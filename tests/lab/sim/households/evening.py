@@ -1,11 +1,11 @@
-"""Runs one household: it takes each step that `Decisions` asks for on toy machines, and reports the outcome."""
+"""Runs one household: it takes each step that `LayoutPolicy` asks for on toy machines, and reports the outcome."""
 
 from collections import Counter, deque
 from dataclasses import dataclass
 
 from dspark.app.joining.compute import control, offers, steps
-from dspark.app.joining.compute.decisions import Decisions, Offer
-from dspark.app.joining.compute.layouts import Layout, Machine, RankLayout
+from dspark.app.joining.compute.decisions import ComputeOffer, LayoutPolicy
+from dspark.app.joining.compute.layouts import Layout, MeasuredGuest, RankLayout
 from tests.lab.sim.households import rules
 from tests.lab.sim.households.drawing import EVENTFUL_S, Event, Guest, Happening, Household
 from tests.lab.sim.households.rules import BrokenRuleError
@@ -47,7 +47,9 @@ class Evening:
         self.trace: list[str] = []
         self._household = household
         self._planner = planner
-        self._decisions = Decisions(lambda: planner, is_forced=planner.is_forced, fits_alone=not planner.needs_guests)
+        self._decisions = LayoutPolicy(
+            lambda: planner, is_forced=planner.is_forced, fits_alone=not planner.needs_guests
+        )
         self._events = deque(household.events)
         self._visits: dict[bytes, _Visit] = {}
         self._now_s = 0.0
@@ -61,7 +63,7 @@ class Evening:
         while self._now_s < END_S:
             self._apply_events()
             started_s = self._now_s
-            offers = {key: Offer(visit.guest.name, visit.link) for key, visit in self._visits.items()}
+            offers = {key: ComputeOffer(visit.guest.name, visit.link) for key, visit in self._visits.items()}
             period = int(self._now_s / self._household.request_s)
             self._take(self._decisions.decide(self._now_s, offers, [period] if period % 2 else []))
             steps_at_once = steps_at_once + 1 if self._now_s == started_s else 0
@@ -92,15 +94,15 @@ class Evening:
             if not is_known:
                 continue
             alone = self._planner.plan_stages([_measure(guest)])
-            if alone is None or alone.gain.turn < _CLEARLY_FASTER * layout.gain.turn:
+            if alone is None or alone.speedup.turn < _CLEARLY_FASTER * layout.speedup.turn:
                 continue
-            if not (alone.gain.pays or self._planner.needs_guests):
+            if not (alone.speedup.is_worthwhile or self._planner.needs_guests):
                 continue
             caches = self._planner.sizes.caches
             wanted_tokens = max(caches.wanted_context_tokens, self._planner.limit_caches(layout).context_tokens)
             if self._planner.limit_caches(alone).pool_tokens > wanted_tokens:
                 raise BrokenRuleError(
-                    "slow", f"{layout} gain {layout.gain.turn:.2f}, and {alone} {alone.gain.turn:.2f}"
+                    "slow", f"{layout} gain {layout.speedup.turn:.2f}, and {alone} {alone.speedup.turn:.2f}"
                 )
 
     # The world.
@@ -132,32 +134,32 @@ class Evening:
 
     # The steps.
 
-    def _take(self, step: steps.Step) -> None:
+    def _take(self, step: steps.LayoutStep) -> None:
         self.counts[type(step).__name__] += 1
         decisions = self._decisions
         match step:
-            case steps.Wait(shortage):
+            case steps.WaitStep(shortage):
                 if shortage is not None and shortage != self._shortage:
                     self._shortage = shortage
                     rules.check_reason(self._planner, [self._visits[key].guest for key in decisions.machines], shortage)
                 self._wait()
-            case steps.Measure(key):
+            case steps.MeasureStep(key):
                 self._note(f"measure {key.decode()}")
                 self._now_s += _MEASURING_S
                 self._visits[key].refusal_count = 0
                 decisions.on_measured(self._now_s, _measure(self._visits[key].guest))
-            case steps.Dismiss():
+            case steps.DismissStep():
                 self._dismiss(step)
-            case steps.Fetch(layout):
+            case steps.FetchStep(layout):
                 self._fetch(layout)
-            case steps.Load(layout):
+            case steps.LoadStep(layout):
                 self._load(layout)
-            case steps.MeasureRealSpeeds(layout):
+            case steps.MeasureRealSpeedsStep(layout):
                 decisions.on_real_speeds([self._visits[guest.key].guest.real_speed for guest in layout.guests])
-            case steps.TimePasses(layout):
+            case steps.TimePassesStep(layout):
                 self._now_s += _MEASURING_S
-                decisions.on_timed(self._now_s, layout.gain)
-            case steps.Announce(layout):
+                decisions.on_timed(self._now_s, layout.speedup)
+            case steps.AnnounceStep(layout):
                 self._note(f"announce {layout}")
 
     def _wait(self) -> None:
@@ -167,7 +169,7 @@ class Evening:
         stride_s = 1.0 if is_leaving else min(max(next_event_s - self._now_s, 1.0), 7.0 if self._events else 61.0)
         self._now_s += stride_s
 
-    def _dismiss(self, step: steps.Dismiss) -> None:
+    def _dismiss(self, step: steps.DismissStep) -> None:
         self._note(f"dismiss {step.key.decode()} as {step.state}: {step.reason}")
         visit = self._visits.get(step.key)
         if visit is None or _LINK_ENDED in step.reason:  # the reason is about its previous visit
@@ -221,12 +223,12 @@ class Evening:
         return next((event.guest.key for event in due if event.guest in guests), None)
 
 
-def _measure(guest: Guest) -> Machine:
+def _measure(guest: Guest) -> MeasuredGuest:
     """Return what a server learns of a guest from its offer and its probes."""
     offer = control.Offer("", guest.free_bytes, weights_per_s=1, products_per_s=1)
     if guest.knows_disk:
         offer = control.Offer("", guest.free_bytes, weights_per_s=1, products_per_s=1, free_disk_bytes=guest.disk_bytes)
-    return Machine(
+    return MeasuredGuest(
         name=guest.name,
         key=guest.key,
         decode_speed=guest.probed_speed,

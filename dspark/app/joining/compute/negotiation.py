@@ -21,7 +21,7 @@ NO_DRAFTING = "the plan is to compute with this one"
 
 
 @dataclass(frozen=True, slots=True)
-class Guests:
+class PairedGuests:
     """A server's paired machines, and the options with which they become its ranks."""
 
     host: Host
@@ -33,7 +33,7 @@ class TaskRefusedError(UserError):
     """The guest cannot download its part. The negotiation stays open."""
 
 
-class Partner:
+class GuestNegotiation:
     """The control session with a guest that may compute a part of the target. Call `connect` and `measure_link` first.
 
     The methods raise UserError or OSError. With `stops_drafting`, the guest does not draft between `connect` and
@@ -42,7 +42,7 @@ class Partner:
 
     offer: control.Offer
 
-    def __init__(self, guests: Guests, guest: GuestState, *, stops_drafting: bool) -> None:
+    def __init__(self, guests: PairedGuests, guest: GuestState, *, stops_drafting: bool) -> None:
         self.guest = guest
         self.is_connected = False
         self.fetched_bytes = 0
@@ -63,7 +63,7 @@ class Partner:
         self._on_leave: Callable[[], None] | None = None
         self._leave_lock = threading.Lock()
         self._stack = ExitStack()
-        self._channel = self._stack.enter_context(closing(control.Channel(guests.host.open(guest.key, COMPUTE))))
+        self._channel = self._stack.enter_context(closing(control.ControlChannel(guests.host.open(guest.key, COMPUTE))))
         self._set_waiting(True)
 
     def close(self, reason: str) -> None:
@@ -170,10 +170,10 @@ class Partner:
         """Let the link survive an outage only while the guest has a process, and the host awaits no reply from it."""
         self._guests.host.set_computing(self.guest.key, self._has_started and not is_waiting)
 
-    def _listen(self, port: int | None = None) -> closing[tls.Listener]:
+    def _listen(self, port: int | None = None) -> closing[tls.RankListener]:
         """Open the group's port. It is closed between its uses, since other guests need it too."""
         assert self.guest.address is not None
-        return closing(tls.Listener(self._guests.host.address, self.guest.address, port))
+        return closing(tls.RankListener(self._guests.host.address, self.guest.address, port))
 
     def _read_messages(self) -> None:
         try:

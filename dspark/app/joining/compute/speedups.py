@@ -28,9 +28,9 @@ from dspark.models.engines.layer_ranges import ModelCosts
 
 TURN_PROMPT_TOKENS = 2000
 TURN_ANSWER_TOKENS = 300
-MIN_TURN_GAIN = 1.1
+MIN_TURN_SPEEDUP = 1.1
 """The turn speedup for which the server adds a machine, or reloads the target in another layout."""
-MIN_CHAT_GAIN = 0.9
+MIN_CHAT_SPEEDUP = 0.9
 """The lowest chat speedup that a layout may have."""
 _USUAL_TOKENS_PER_STEP = 2.5
 _USUAL_DRAFTING_SHARE = 0.25
@@ -39,7 +39,7 @@ _USUAL_SAMPLING_SHARE = 0.03
 
 
 @dataclass(frozen=True, slots=True)
-class Gain:
+class LayoutSpeedup:
     """The speedups of a layout over the host alone."""
 
     decode: float
@@ -50,9 +50,9 @@ class Gain:
     turn: float
 
     @property
-    def pays(self) -> bool:
+    def is_worthwhile(self) -> bool:
         """Whether turns become fast enough, and chats do not become too slow."""
-        return self.turn >= MIN_TURN_GAIN and self.chat >= MIN_CHAT_GAIN
+        return self.turn >= MIN_TURN_SPEEDUP and self.chat >= MIN_CHAT_SPEEDUP
 
     def __str__(self) -> str:
         return (
@@ -61,7 +61,7 @@ class Gain:
         )
 
 
-ALONE = Gain(1, 1, 1, 1)
+NO_SPEEDUP = LayoutSpeedup(1, 1, 1, 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +85,7 @@ class PassWork:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Baseline:
+class HostBaseline:
     """The pass times of the unsplit target on the host, and the shape of a typical decode step."""
 
     work: PassWork
@@ -102,19 +102,19 @@ class Baseline:
     """The time between two decode passes, which splitting does not shorten."""
 
     @classmethod
-    def fit(cls, work: PassWork, log: PassLog, *, has_drafter: bool) -> Baseline:
+    def fit(cls, work: PassWork, log: PassLog, *, has_drafter: bool) -> HostBaseline:
         """Fit a baseline to the unsplit target's log, which must have a prefill pass and a decode pass."""
         prefill_passes = log.prefill_passes.copy()
-        total_work = sum(work.count_prefill(one.tokens, one.position) for one in prefill_passes)
-        token_s = sum(one.pass_s for one in prefill_passes) / total_work
+        total_work = sum(work.count_prefill(timed.tokens, timed.position) for timed in prefill_passes)
+        token_s = sum(timed.pass_s for timed in prefill_passes) / total_work
         times_s: dict[int, list[float]] = defaultdict(list)
-        for one in log.decode_passes.copy():
-            attention_s = token_s * work.count_attention(one.tokens, one.position)
-            times_s[one.tokens].append(max(one.pass_s - attention_s, one.pass_s / 2))
+        for timed in log.decode_passes.copy():
+            attention_s = token_s * work.count_attention(timed.tokens, timed.position)
+            times_s[timed.tokens].append(max(timed.pass_s - attention_s, timed.pass_s / 2))
         baseline = cls(
             work=work,
             token_s=token_s,
-            knows_prompts=any(one.tokens >= MIN_PROMPT_TOKENS for one in prefill_passes),
+            knows_prompts=any(timed.tokens >= MIN_PROMPT_TOKENS for timed in prefill_passes),
             decode_s_by_tokens={tokens: statistics.median(times_s[tokens]) for tokens in sorted(times_s)},
             step_tokens=VERIFIED_TOKENS if has_drafter else 1,
             committed_tokens_per_step=_USUAL_TOKENS_PER_STEP if has_drafter else 1,
@@ -127,7 +127,7 @@ class Baseline:
     def usual_decode_s(self) -> float:
         return self.predict_decode_s(self.step_tokens, position=0)
 
-    def with_chats_of(self, log: PassLog) -> Baseline:
+    def with_chats_of(self, log: PassLog) -> HostBaseline:
         """Return a copy with the log's mean decode step as the typical step, if the log has enough steps."""
         if not log.knows_chats:
             return self
@@ -148,34 +148,36 @@ class Baseline:
     def predict_prefill_s(self, tokens: int, position: int = 0) -> float:
         return self.token_s * self.work.count_prefill(tokens, position)
 
-    def judge(self, decode_gain: float, prefill_gain: float, chat_gain: float | None = None) -> Gain:
+    def combine_speedups(
+        self, decode_speedup: float, prefill_speedup: float, chat_speedup: float | None = None
+    ) -> LayoutSpeedup:
         """Combine pass speedups into chat and turn speedups. Give `chat_speedup` if it has been measured."""
         pass_s = self.predict_decode_s(self.step_tokens, TURN_PROMPT_TOKENS)
         step_s = pass_s + self.unsplit_s
-        chat_gain = chat_gain or step_s / (pass_s / decode_gain + self.unsplit_s)
+        chat_speedup = chat_speedup or step_s / (pass_s / decode_speedup + self.unsplit_s)
         prompt_s = self.predict_prefill_s(TURN_PROMPT_TOKENS)
         answer_s = step_s * TURN_ANSWER_TOKENS / self.committed_tokens_per_step
-        turn_gain = (prompt_s + answer_s) / (prompt_s / prefill_gain + answer_s / chat_gain)
-        return Gain(decode_gain, prefill_gain, chat_gain, turn_gain)
+        turn_speedup = (prompt_s + answer_s) / (prompt_s / prefill_speedup + answer_s / chat_speedup)
+        return LayoutSpeedup(decode_speedup, prefill_speedup, chat_speedup, turn_speedup)
 
-    def compare(self, split: PassLog, expected: Gain, max_decode_gain: float = math.inf) -> Gain:
+    def compare(self, split: PassLog, expected: LayoutSpeedup, max_decode_speedup: float = math.inf) -> LayoutSpeedup:
         """Return the speedups that a split target's log shows, with `expected` for phases that it lacks.
 
         The decode speedup is capped at `max_decode_speedup`, since more can only mean that the host has become faster.
         """
-        prefill_gain = expected.prefill
+        prefill_speedup = expected.prefill
         if prefill_passes := split.prefill_passes.copy():
             alone_s = sum(map(self._estimate_prefill_s, prefill_passes))
-            prefill_gain = alone_s / sum(one.pass_s for one in prefill_passes)
+            prefill_speedup = alone_s / sum(timed.pass_s for timed in prefill_passes)
         if not split.knows_chats:
-            return self.judge(expected.decode, prefill_gain)
+            return self.combine_speedups(expected.decode, prefill_speedup)
 
         steps = split.chat_steps.copy()
         split_s = sum(step.timed.pass_s for step in steps)
-        alone_s = min(sum(self._predict_s(step.timed) for step in steps), max_decode_gain * split_s)
+        alone_s = min(sum(self._predict_s(step.timed) for step in steps), max_decode_speedup * split_s)
         unsplit_s = sum(step.unsplit_s for step in steps)
-        chat_gain = (alone_s + unsplit_s) / (split_s + unsplit_s)
-        return self.with_chats_of(split).judge(alone_s / split_s, prefill_gain, chat_gain)
+        chat_speedup = (alone_s + unsplit_s) / (split_s + unsplit_s)
+        return self.with_chats_of(split).combine_speedups(alone_s / split_s, prefill_speedup, chat_speedup)
 
     def _estimate_prefill_s(self, timed: TimedPass) -> float:
         """Return the unsplit time of a prefill pass. Extrapolating from the host's stage beats a short trial."""
@@ -187,7 +189,7 @@ class Baseline:
         return self.predict_decode_s(timed.tokens, timed.position)
 
 
-def estimate_baseline(work: PassWork, costs: ModelCosts, speed: MachineSpeed) -> Baseline:
+def estimate_baseline(work: PassWork, costs: ModelCosts, speed: MachineSpeed) -> HostBaseline:
     """Return a hypothetical baseline for a target that does not fit the host, by which to compare its layouts."""
     layer_products = sum(layer.products for layer in costs.layers)
     log = PassLog()
@@ -195,4 +197,4 @@ def estimate_baseline(work: PassWork, costs: ModelCosts, speed: MachineSpeed) ->
     log.prefill_passes.append(TimedPass(PREFILL_TOKENS, 0, prefill_s))
     decode_s = (layer_products + costs.ends.products) / speed.weights_per_s
     log.decode_passes.append(TimedPass(VERIFIED_TOKENS, 0, decode_s))
-    return Baseline.fit(work, log, has_drafter=True)
+    return HostBaseline.fit(work, log, has_drafter=True)

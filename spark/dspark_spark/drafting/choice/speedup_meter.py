@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from dspark.process import logs
 from dspark_spark.drafting.choice import interference, throughput
-from dspark_spark.drafting.choice.throughput import Estimate, StepLog, StepSample
+from dspark_spark.drafting.choice.throughput import NoisyEstimate, StepLog, StepSample
 
 logger = logging.getLogger(__name__)
 
@@ -19,34 +19,34 @@ MAX_ANNOUNCED_ERROR = 0.035
 """The relative standard error below which a speedup is announced."""
 MAX_SHOWN_ERROR = 0.045
 """The error up to which an announced speedup stays in the status, so that it does not flicker."""
-CORRECTED_CHANGE = 0.07
+REANNOUNCE_CHANGE = 0.07
 """The change in speedup that is announced again. The pause between two announcements doubles."""
 
 
-class Reading(NamedTuple):
+class SpeedupReading(NamedTuple):
     """The latest estimate of a remote drafter's speedup."""
 
-    over_local: Estimate | None = None
+    over_local: NoisyEstimate | None = None
     """The speedup over the local drafter, with its standard error."""
-    gain: float | None = None
+    shown_speedup: float | None = None
     """The value of `over_local`, if it is precise enough to show. The status calls it `gain`."""
 
 
-class GainMeter:
+class SpeedupMeter:
     """Estimates a remote drafter's speedup from its steps. The engine thread owns it; any thread may read `reading`."""
 
     def __init__(self) -> None:
-        self.reading = Reading()
+        self.reading = SpeedupReading()
         self._steps = StepLog()
         self._slowdown = interference.NO_SLOWDOWN
-        self._announced_gain = 0.0
+        self._announced_speedup = 0.0
         self._announced_at_step = 0
 
     def restart(self) -> None:
         """Begin a new measurement."""
-        self.reading = Reading()
+        self.reading = SpeedupReading()
         self._steps = StepLog()
-        self._announced_gain = 0.0
+        self._announced_speedup = 0.0
         self._announced_at_step = 0
 
     def record(self, name: str, sample: StepSample, local_steps: StepLog) -> None:
@@ -59,16 +59,19 @@ class GainMeter:
         over_local = throughput.estimate_speedup(self._steps, local_steps)
         if over_local is not None:
             over_local = over_local.divided_by(self._slowdown)
-        max_error = MAX_ANNOUNCED_ERROR if self.reading.gain is None else MAX_SHOWN_ERROR
-        gain = None
+        max_error = MAX_ANNOUNCED_ERROR if self.reading.shown_speedup is None else MAX_SHOWN_ERROR
+        speedup = None
         if over_local is not None and over_local.relative_error <= max_error:
-            gain = round(over_local.value, 3)
-            self._announce(name, gain)
-        self.reading = Reading(over_local, gain)
+            speedup = round(over_local.value, 3)
+            self._announce(name, speedup)
+        self.reading = SpeedupReading(over_local, speedup)
 
-    def _announce(self, name: str, gain: float) -> None:
-        if abs(gain - self._announced_gain) > CORRECTED_CHANGE and self._steps.count >= 2 * self._announced_at_step:
+    def _announce(self, name: str, speedup: float) -> None:
+        if (
+            abs(speedup - self._announced_speedup) > REANNOUNCE_CHANGE
+            and self._steps.count >= 2 * self._announced_at_step
+        ):
             text = "with %s drafting, answers are %.2f times as fast as with the local drafter"
-            logger.info(text, name, gain, extra=logs.event("gain", worker=name))
-            self._announced_gain = gain
+            logger.info(text, name, speedup, extra=logs.event("gain", worker=name))
+            self._announced_speedup = speedup
             self._announced_at_step = self._steps.count
