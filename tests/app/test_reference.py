@@ -19,21 +19,33 @@ def test_the_page_is_up_to_date():
     assert (ROOT / "docs/reference/commands.md").read_text("utf-8") == PAGE, "run `make reference`"
 
 
-def test_every_command_names_each_of_its_options_and_no_hidden_one():
+def section(page, heading):
+    return page.partition(f"### {heading}\n")[2].split("\n#")[0]
+
+
+def options_named_for(command_name):
+    """Return the options that a reader finds for a command: in its section, and in the groups that this names."""
+    page = PAGE if section(PAGE, command_name) else DEVELOPERS_PAGE
+    own_options, _, shared_options = section(page, command_name).partition("\nShared options: ")
+    named = set(re.findall(r"\[`(--[\w-]+)`\]", shared_options)) | set(re.findall(r"^- `(--[\w-]+)", own_options, re.M))
+    for group, left_out in re.findall(r"\[([^`\]]+)\]\(#[\w-]+\)(?: \(without (.*?)\))?", shared_options):
+        in_group = re.findall(r"^- `(--[\w-]+)", section(page, group), re.M)
+        named |= {flag for flag in in_group if f"`{flag}`" not in left_out}
+    return named
+
+
+def test_every_command_names_each_of_its_options_and_no_other():
     for path, command in walk(COMMANDS):
         if not hasattr(command, "commands"):
-            _, from_heading = (PAGE + DEVELOPERS_PAGE).split(f"### dspark {' '.join(path)}\n")
-            section = from_heading.split("\n#")[0]
-            for option in command.params:
-                if option.param_type_name == "option":
-                    assert bool(re.search(rf"`{option.opts[0]}[ `]", section)) != option.hidden, (path, option.name)
+            shown = {one.opts[0] for one in command.params if one.param_type_name == "option" and not one.hidden}
+            assert options_named_for(f"dspark {' '.join(path)}") == shown, path
 
 
 def test_a_shared_option_stands_once_with_its_aliases_and_each_command_s_default():
-    (row,) = [line for line in PAGE.splitlines() if "`--max-num-seqs`" in line and "both sides" not in line]
-    assert row.startswith("| `--slots N` | up to 8 as memory allows, and 16 on a worker |")
-    serve_section = PAGE.split("### dspark serve\n")[1].split("\n#")[0]
-    assert "`--target` (default `HuggingFaceTB/SmolLM2-360M-Instruct`)" in serve_section
+    (line,) = [line for line in PAGE.splitlines() if "`--max-num-seqs`" in line]
+    assert line.startswith("- `--slots N` (1 to 256; default up to 8 as memory allows, and 16 on a worker): ")
+    assert PAGE.count("`--speculative-draft-model-path`") == 1
+    assert "[`--target`](#model-and-machine) (default `HuggingFaceTB/SmolLM2-360M" in section(PAGE, "dspark serve")
 
 
 def test_every_variable_of_ours_is_listed():

@@ -8,7 +8,7 @@ import re
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
@@ -21,14 +21,11 @@ from dspark.app.options import aliases, command_line, conflicts, help_pages
 _HEAD = """\
 # Commands and options
 
-This page lists the commands of `dspark` with their options. `dspark COMMAND --help-all` prints the same text.
-`dspark --help-all` and `dspark bench --help-all` also list the commands that test dspark itself.
-`make reference` writes the page from the declarations in `dspark/app/`, so make changes there.
+`make reference` writes this page from the declarations in `dspark/app/`. `dspark COMMAND --help-all` has its text.
 
-An option that several commands take is explained once, under [shared options](#shared-options). Each command lists
-which of those it takes. The names after "Also" are mostly those of vLLM, SGLang and llama.cpp, and they work in files
-too. In a `--config` file, a key is an option's name without the leading dashes. Some settings come from
-[environment variables](#environment-variables)."""
+An option that several commands take is explained once, under [shared options](#shared-options). The names after "Also"
+are mostly those of vLLM, SGLang and llama.cpp. They are listed once, and work in other commands and in files too.
+In a `--config` file, a key is an option's name without the leading dashes."""
 _DEVELOPERS_HEAD = """\
 # Commands that test dspark
 
@@ -81,7 +78,7 @@ VARIABLES = {
     "UCX_TLS": "It chooses UCX's transports for `ucx://` links.",
 }
 _CONFLICTS_HEAD = "`dspark serve` and `dspark spark` refuse these combinations before they download anything."
-_CONFLICT_COLUMNS = ("this", "does not work with", "remedy")
+_CONFLICT_COLUMNS = ("any of these", "does not work with", "remedy")
 _OTHERS = "Other shared options"
 _VALUES = {int: "N", float: "X", Path: "PATH"}
 _CODE = re.compile(r"`[^`]*`|(?<!\w)'([^']+)'(?!\w)|(?<![\w-])(--[a-z][a-z0-9-]*)")
@@ -94,6 +91,8 @@ class Entry:
     flag: str
     spelling: str
     meaning: str
+    other_names: tuple[str, ...]
+    bounds: str
     default: str = field(compare=False)
     heading: str = field(compare=False)
 
@@ -126,10 +125,13 @@ def _describe_commands(root: Any, *, for_developers: bool) -> list[str]:
         for topic, commands in topics.items()
     ]
     parts = [_table(("topic", "commands"), index)]
+    listed_names = {(entry.flag, entry.other_names) for entry in shared}
     for topic, commands in topics.items():
         parts.append(f"## {topic}")
         for path, command in commands.items():
-            parts += _section(path, command, entries[path], shared)
+            own_entries = [entry for entry in entries[path] if entry not in shared]
+            parts += _section(path, command, _without_listed_names(own_entries, listed_names))
+            parts += _shared_options_of(entries[path], shared)
     parts.append("## Shared options")
     for heading, members in _by_heading(shared.values()).items():
         parts += [f"### {heading}", _options(members)]
@@ -140,10 +142,13 @@ def _list_conflicts() -> list[tuple[str, str, str]]:
     def as_code(text: str) -> str:
         return f"`{text}`" if text.startswith("--") else text
 
-    return [
-        (as_code(conflict.first.name), as_code(conflict.second.name), _as_markdown(conflict.remedy))
-        for conflict in conflicts.CONFLICTS
-    ]
+    seconds: dict[tuple[str, str], list[str]] = defaultdict(list)
+    for conflict in conflicts.CONFLICTS:
+        seconds[as_code(conflict.first.name), _as_markdown(conflict.remedy)].append(as_code(conflict.second.name))
+    firsts: dict[tuple[str, str], list[str]] = defaultdict(list)
+    for (first, remedy), names in seconds.items():
+        firsts[", ".join(names), remedy].append(first)
+    return [(", ".join(names), second, remedy) for (second, remedy), names in firsts.items()]
 
 
 def _leaves(command: Any, path: str) -> Iterator[tuple[str, Any]]:
@@ -160,18 +165,18 @@ def _entries(command: Any) -> Iterator[Entry]:
         if one.hidden:
             continue
         if one.param_type_name == "argument":
-            yield Entry(one.name.upper(), f"`{one.name.upper()}`", _as_markdown(one.help), _default(one), "")
+            yield Entry(one.name.upper(), f"`{one.name.upper()}`", _as_markdown(one.help), (), "", _default(one), "")
             continue
         flag, *own_names = one.opts
         kind, option = get_args(declared[one.name].annotation)
-        meaning = _as_markdown(one.help) + _bounds(option.min, option.max)
-        if others := [*own_names, *aliases.other_names(flag, offered)]:
-            meaning += f" Also {', '.join(f'`{other}`' for other in others)}."
+        meaning = _as_markdown(one.help)
+        other_names = (*own_names, *aliases.other_names(flag, offered))
         if one.envvar:
             meaning += f" The variable `{one.envvar}` sets it too."
         value = "" if one.is_flag else f" {option.metavar or _value(kind)}"
         spelling = ", ".join(f"`{name}`" for name in (flag + value, *one.secondary_opts))
-        yield Entry(flag, spelling, meaning, _default(one), one.rich_help_panel or "")
+        bounds = _bounds(option.min, option.max)
+        yield Entry(flag, spelling, meaning, other_names, bounds, _default(one), one.rich_help_panel or "")
 
 
 def _value(kind: Any) -> str:
@@ -186,7 +191,7 @@ def _bounds(low: float | None, high: float | None) -> str:
     """Describe an option's range if it has an upper bound. A lower bound alone mostly says that a count is positive."""
     if high is None:
         return ""
-    return f" It is at most {high:,g}." if low is None else f" The range is {low:,g} to {high:,g}."
+    return f"at most {high:,g}" if low is None else f"{low:,g} to {high:,g}"
 
 
 def _default(one: Any) -> str:
@@ -222,7 +227,7 @@ def _shared(commands: Iterable[Sequence[Entry]]) -> dict[Entry, Entry]:
         usual = max((other for other in uses if other.flag == entry.flag), key=lambda other: len(uses[other]))
         if len(alike) > 1 and entry == usual and entry.flag.startswith("-"):
             default = Counter(one.default for one in alike).most_common(1)[0][0]
-            shared[entry] = Entry(entry.flag, entry.spelling, entry.meaning, default, entry.heading or _OTHERS)
+            shared[entry] = replace(entry, default=default, heading=entry.heading or _OTHERS)
     return shared
 
 
@@ -233,22 +238,38 @@ def _by_heading(entries: Iterable[Entry]) -> dict[str, list[Entry]]:
     return found
 
 
-def _section(path: str, command: Any, entries: Sequence[Entry], shared: Mapping[Entry, Entry]) -> list[str]:
-    arguments = [one for one in entries if not one.flag.startswith("-")]
-    usage = [path, *(one.flag if one.default == "required" else f"[{one.flag}]" for one in arguments)]
+def _without_listed_names(entries: Iterable[Entry], listed_names: set[tuple[str, tuple[str, ...]]]) -> list[Entry]:
+    """Return the entries without the other names that the page has elsewhere, and add theirs to `listed_names`."""
+    shortened = []
+    for entry in entries:
+        names = (entry.flag, entry.other_names)
+        shortened.append(replace(entry, other_names=()) if names in listed_names else entry)
+        listed_names.add(names)
+    return shortened
+
+
+def _section(path: str, command: Any, own_entries: Sequence[Entry]) -> list[str]:
+    """Return a command's heading, its help, and its arguments and unshared options."""
     parts = [f"### {path}", _as_markdown(inspect.cleandoc(command.help))]
-    if arguments:
-        if len(entries) > len(arguments):
-            usage.append("[OPTIONS]")
-        parts.append(f"Usage: `{' '.join(usage)}`")
-    if unshared := [*arguments, *(one for one in entries if one not in shared and one not in arguments)]:
-        parts.append(_options(unshared))
-    defaults = {one: one.default for one in entries}
-    lines = []
-    for heading, members in _by_heading(shared[one] for one in entries if one in shared).items():
-        names = [f"`{one.flag}`{_other_default(defaults[one], one.default)}" for one in members]
-        lines.append(f"- {_link(heading, heading)}: {', '.join(names)}")
-    return [*parts, "It takes these shared options:", "\n".join(lines)] if lines else parts
+    arguments_first = sorted(own_entries, key=lambda entry: entry.flag.startswith("-"))
+    return [*parts, _options(arguments_first)] if own_entries else parts
+
+
+def _shared_options_of(entries: Sequence[Entry], shared: Mapping[Entry, Entry]) -> list[str]:
+    """Return the paragraph on a command's shared options. It names a whole group where that is shorter."""
+    defaults = {entry: entry.default for entry in entries}
+    groups = _by_heading(shared.values())
+    whole_groups, single_options = [], []
+    for heading, taken in _by_heading(shared[entry] for entry in entries if entry in shared).items():
+        left_out = [f"`{entry.flag}`" for entry in groups[heading] if entry not in taken]
+        if heading != _OTHERS and len(left_out) + 1 < len(taken):
+            whole_groups.append(_link(heading, heading) + (f" (without {', '.join(left_out)})" if left_out else ""))
+            taken = [entry for entry in taken if defaults[entry] != entry.default]
+        single_options += [
+            _link(f"`{entry.flag}`", heading) + _other_default(defaults[entry], entry.default) for entry in taken
+        ]
+    names = [*whole_groups, *single_options]
+    return [f"Shared options: {', '.join(names)}."] if names else []
 
 
 def _other_default(here: str, usual: str) -> str:
@@ -267,7 +288,15 @@ def _link(text: str, heading: str) -> str:
 
 
 def _options(entries: Iterable[Entry]) -> str:
-    return _table(("option", "default", "meaning"), [(one.spelling, one.default, one.meaning) for one in entries])
+    lines = []
+    for entry in entries:
+        default = entry.default if entry.default in ("", "required") else f"default {entry.default}"
+        details = "; ".join(filter(None, (entry.bounds, default)))
+        line = f"- {entry.spelling} ({details}): {entry.meaning}" if details else f"- {entry.spelling}: {entry.meaning}"
+        if entry.other_names:
+            line += f" Also {', '.join(f'`{name}`' for name in entry.other_names)}."
+        lines.append(line)
+    return "\n".join(lines)
 
 
 def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
