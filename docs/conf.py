@@ -31,7 +31,7 @@ project = "dspark"
 extensions = ["myst_parser"]
 root_doc = "docs/index"
 include_patterns = ["docs/**.md", "README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "proto/SPEC.md"]
-include_patterns += ["tests/README.md", *UNLISTED_PAGES]
+include_patterns += ["tests/README.md", "tests/TOOLS.md", "tests/reports/*.md", *UNLISTED_PAGES]
 exclude_patterns = [".*", "build"]
 
 myst_heading_anchors = 6

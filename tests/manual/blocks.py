@@ -10,7 +10,8 @@ from tests.support.processes import ROOT
 SITE_ONLY_PAGE = ROOT / "docs/internals/testing-commands.md"
 """`make docs` writes this page, which is not in git."""
 DOCUMENTS = [
-    *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "tests/README.md")),
+    *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "tests/README.md", "tests/TOOLS.md")),
+    *sorted((ROOT / "tests/reports").glob("*.md")),
     *sorted(set((ROOT / "docs").rglob("*.md")) - {SITE_ONLY_PAGE}),
 ]
 FURTHER_DOCUMENTS = [ROOT / "CHANGELOG.md", ROOT / "proto" / "SPEC.md"]

@@ -337,7 +337,7 @@ def counts_on_a_device(terminal, command):
     """Check that the manual has exactly the printed table, whose counts are deterministic."""
     table = terminal.run(f"{command} 2>/dev/null")
     assert "| verifier" in table
-    assert table in (ROOT / "docs" / "internals" / "test-reports.md").read_text("utf-8")
+    assert table in (ROOT / "tests" / "TOOLS.md").read_text("utf-8")
 
 
 def a_capture(terminal):

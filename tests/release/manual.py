@@ -35,7 +35,7 @@ RESULTS
 - passed on other code, and the like: The result is of another product, or of one with uncommitted changes. It does not
   count for this commit.
 
-`--write-status` writes the rows into docs/reports/release-checks.json, and their verdict into the manual. There, a
+`--write-status` writes the rows into tests/reports/release-checks.json, and their verdict beside it. There, a
 check that has not run in this clone keeps its row, with the commit on which it ran. A published failure stays too,
 until the check passes or partly runs on a descendant of its commit, or in a clean checkout of that commit or of the
 current one. On the same product, the note then still names the failure.
@@ -72,7 +72,7 @@ Some checks need what `make optional` does not install, and `--list` shows what 
 - `published-templates`, `published-orders`: a folder of chat templates in `DSPARK_TEST_TEMPLATES`, such as llama.cpp's
   `models/templates`
 - `published-weights`, `published-models`: 10 GB of downloads, and 15 GB of memory
-- `vllm-*`: the CPU rig of docs/internals/test-reports.md in `DSPARK_VLLM_RIG`
+- `vllm-*`: the CPU rig of tests/TOOLS.md in `DSPARK_VLLM_RIG`
 - some of `slow-models`: a GPU that llama.cpp can use, and granite-3.1-1b-a400m-instruct in Q8_0 in
   `DSPARK_TEST_GRANITE_GGUF`
 - `client-open-webui`: the program of the PyPI package `open-webui` in `DSPARK_TEST_OPEN_WEBUI`, from an environment of

@@ -5,7 +5,7 @@ import re
 import sys
 from pathlib import Path
 
-PROOF_DATA = Path(__file__).resolve().parents[2] / "docs/reports/losslessness.json"
+PROOF_DATA = Path(__file__).resolve().parents[2] / "tests/reports/losslessness.json"
 
 
 def split_cells(line: str) -> list[str]:

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from tests.release import product
 
-RESULTS_PAGE = "docs/internals/release-checks.md"
-RESULTS_DATA = "docs/reports/release-checks.json"
+RESULTS_PAGE = "tests/reports/release-checks.md"
+RESULTS_DATA = "tests/reports/release-checks.json"
 
 
 class Status(StrEnum):

@@ -181,7 +181,7 @@ def test_a_result_stays_valid_while_only_tests_and_documents_change(project):
         "mkdir -p new/tests && touch new/tests/README.md",
         "chmod +x code",
         "git mv code other-name",
-        "git mv code docs/code",
+        "git mv code tests/code",
     ],
 )
 def test_any_other_change_makes_another_product(project, change):
@@ -205,7 +205,7 @@ def test_whatever_a_wheel_holds_is_part_of_the_product():
 
 
 def test_a_result_counts_and_is_marked_if_only_tests_were_uncommitted(project):
-    project.add("edits", "mkdir tests && touch tests/test_new.py")
+    project.add("edits", "touch tests/test_new.py")
     project.add("later")
     commit = project.commit()
     assert project.run() == (0, ["edits", "later"])
