@@ -131,7 +131,7 @@ def test_without_a_name_it_shows_the_server_unless_a_cluster_is_meant(monkeypatc
     record = {"name": "c", "backend": "local", "state": cluster, "replicas": {}, "healthy": False}
     asked = serving(monkeypatch, server, server)
     monkeypatch.setattr(control, "find", find)
-    monkeypatch.setattr(control.Control, "status", lambda self: record)
+    monkeypatch.setattr(control.ClusterControl, "status", lambda self: record)
     assert shown in CliRunner().invoke(app, ["status"]).stdout
     assert set(asked) <= {DEFAULT_URL}
 

@@ -85,7 +85,7 @@ class User:
         return (self.home / f"{name}.out").read_text()
 
     def record(self, name="test"):
-        return state.Folder(name).record()
+        return state.ClusterFolder(name).record()
 
     def replica(self, name="main"):
         return self.record()["replicas"][name]
@@ -115,7 +115,7 @@ def user(tmp_path, packed_pair, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     user = User(tmp_path, packed_pair)
     yield user
-    if state.is_locked(state.Folder("test").lock_file):
+    if state.is_locked(state.ClusterFolder("test").lock_file):
         os.kill(user.record()["pid"], 9)
     for launcher in user.launchers:
         if launcher.poll() is None:

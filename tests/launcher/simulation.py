@@ -10,8 +10,8 @@ from pathlib import Path
 import yaml
 
 from dspark.app.launcher import control, probes, protocol, starting, state
-from dspark.app.launcher.backends import Backend
-from dspark.app.launcher.supervisor import Supervisor
+from dspark.app.launcher.backends import LaunchBackend
+from dspark.app.launcher.supervisor import ClusterSupervisor
 from dspark.app.serving.ports import INHERITED_PORT_VARIABLE
 from dspark.process import secret_files
 from tests.launcher.conftest import PATIENT, read
@@ -216,8 +216,8 @@ class Simulation:
         self.file = home / "test.yaml"
         self.hosts = {name: Host(home / name, number) for number, name in enumerate("abc", 1)}
         self.a, self.b, self.c = self.hosts.values()
-        self.folder = state.Folder("test")
-        self.control = control.Control(self.folder)
+        self.folder = state.ClusterFolder("test")
+        self.control = control.ClusterControl(self.folder)
         self.supervising = None
 
     def write(self, **fields):
@@ -226,10 +226,10 @@ class Simulation:
     async def launch(self, **fields):
         """Return when the cluster runs or has failed."""
         self.write(**fields)
-        backend = Backend(read(self.file))
+        backend = LaunchBackend(read(self.file))
         backend.connect = self._connect
         starting.begin_record(backend.cluster, self.folder)
-        self.supervising = asyncio.create_task(Supervisor(backend, self.folder, read).run())
+        self.supervising = asyncio.create_task(ClusterSupervisor(backend, self.folder, read).run())
         await self.until(lambda: self.folder.record()["state"] in ("running", "failed"))
 
     async def _connect(self, host):

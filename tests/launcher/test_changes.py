@@ -6,8 +6,8 @@ from collections import defaultdict
 import pytest
 
 from dspark.app.launcher import changes, starting, state, systemd
-from dspark.app.launcher.replica_runner import Shared
-from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
+from dspark.app.launcher.replica_runner import ClusterContext
+from dspark.app.launcher.role_commands import ClusterLayout, HostSite, fixed_ports
 from dspark.app.launcher.router_runner import add_runner
 from dspark.errors import UserError
 from tests.launcher.conftest import PATIENT, read
@@ -25,9 +25,9 @@ RUNNING = {
 
 
 def runners_of(cluster, address="10.0.0.1"):
-    sites = {host: Site(address, "/state", gpus=4) for host in cluster.hosts}
-    layout = Layout(cluster, sites, fixed_ports(cluster.replicas))
-    shared = Shared(defaultdict(object), None, print, print)
+    sites = {host: HostSite(address, "/state", gpus=4) for host in cluster.hosts}
+    layout = ClusterLayout(cluster, sites, fixed_ports(cluster.replicas))
+    shared = ClusterContext(defaultdict(object), None, print, print)
     return [add_runner(replica, layout, shared) for replica in cluster.replicas]
 
 
@@ -136,7 +136,7 @@ def test_apply_asks_neither_a_namesake_nor_a_launcher_of_another_version(user):
     namesake = user.home / "elsewhere" / file.name
     namesake.parent.mkdir()
     namesake.write_text(file.read_text())
-    folder = state.Folder("test")
+    folder = state.ClusterFolder("test")
     with folder.claim():
         starting.begin_record(read(file), folder, state="running")  # without a protocol version
         with pytest.raises(UserError, match="add `name: test`"):
@@ -201,7 +201,7 @@ def test_units_can_reach_a_gpu_after_a_reboot(user):
 
 
 def test_a_launcher_of_another_version_is_not_asked_to_abort(user):
-    folder = state.Folder("test")
+    folder = state.ClusterFolder("test")
     with folder.claim():
         starting.begin_record(read(user.write()), folder, state="running", protocol=1)
         with pytest.raises(UserError, match="`dspark stop test`, and launch it again"):

@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 from dspark.app.cli import app
 from dspark.app.launcher import vllm_role
 from dspark.app.launcher.preflight import Preflight, choose_address
-from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
-from dspark.app.launcher.start_checks import Demands
+from dspark.app.launcher.role_commands import ClusterLayout, HostSite, fixed_ports
+from dspark.app.launcher.start_checks import ModelRequirements
 from dspark.app.serving import cores, worker_setup
 from dspark.errors import UserError
 from tests.launcher.conftest import EXAMPLES, read
@@ -34,10 +34,10 @@ def cluster(tmp_path):
 
 def commands(cluster, **site):
     sites = {
-        host: Site(f"fd00::{number}", "/state", "/cwd", "/home/u", f"if{number}", cores=8, gpus=2, **site)
+        host: HostSite(f"fd00::{number}", "/state", "/cwd", "/home/u", f"if{number}", cores=8, gpus=2, **site)
         for number, host in enumerate(cluster.hosts, 1)
     }
-    layout = Layout(cluster, sites, fixed_ports(cluster.replicas))
+    layout = ClusterLayout(cluster, sites, fixed_ports(cluster.replicas))
     return {role: layout.command(one, rank) for one in cluster.replicas for rank, role in enumerate(one.roles)}
 
 
@@ -147,7 +147,7 @@ def test_the_ranks_of_a_group_can_be_pipeline_stages(cluster):
     staged = cluster("groups: {g: {ranks: 2, pipeline_parallel_size: 2.0}}\nworkers: {p: {}}")
     rank = parsed(commands(staged)["g.rank1"])
     assert [rank[key] for key in ("pipeline_parallel_size", "tensor_parallel_size", "nnodes")] == [2, None, 2]
-    options = Demands.of(staged.services["g"]).engine_options()
+    options = ModelRequirements.of(staged.services["g"]).engine_options()
     assert (options.pipeline_stages, options.ranks) == (2, 1)
 
 
@@ -206,7 +206,7 @@ def test_the_plugin_is_told_of_the_method_mtp(cluster, config, pool, drafter):
     described = cluster(f"groups: {{g: {{engine: vllm, speculative_config: {config}}}}}\nworkers: {{p: {pool}}}")
     made = speculative(commands(described)["g"])
     assert (made["method"], made["speculator_options"]["drafter"]) == ("dspark_remote", drafter)
-    assert Demands.of(described.services["g"]).method == "mtp"
+    assert ModelRequirements.of(described.services["g"]).method == "mtp"
 
 
 def test_vllm_gets_its_own_mtp_through_args(cluster):
@@ -304,7 +304,7 @@ def test_options_of_llama_cpp_reach_their_roles_and_the_checks(cluster):
     group, worker = (parsed(command) for _, command in sorted(commands(found).items()))
     assert [group[name] for name in ("n_gpu_layers", "tensor_split", "cpu_moe")] == [-2, "3,1", True]
     assert (worker["n_gpu_layers_draft"], worker["cache_type_v"]) == (3, "q4_0")
-    group, worker = (Demands.of(found.services[name]).engine_options() for name in "gp")
+    group, worker = (ModelRequirements.of(found.services[name]).engine_options() for name in "gp")
     assert (group.n_gpu_layers, group.n_cpu_moe > 0, group.cache_type_k, worker.n_gpu_layers) == (-2, True, "q8_0", 3)
     with pytest.raises(UserError, match=r"line 2: groups\.g\.ranks: .*--n-gpu-layers 9 needs, runs on one rank"):
         cluster("groups: {g: {ngl: 9, ranks: 2}}")
@@ -331,7 +331,7 @@ def test_lenders_dial_their_group_with_its_secret(cluster):
 
 
 def test_a_group_takes_batch_sizes_as_numbers(cluster):
-    options = Demands.of(cluster("groups: {g: {ub: 1024, moe_cache_mib: 64}}").services["g"]).engine_options()
+    options = ModelRequirements.of(cluster("groups: {g: {ub: 1024, moe_cache_mib: 64}}").services["g"]).engine_options()
     assert (options.ubatch_size, options.moe_cache_mib) == (1024, 64)
 
 

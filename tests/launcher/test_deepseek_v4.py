@@ -13,7 +13,7 @@ import yaml
 
 from dspark.app.launcher import inspection
 from dspark.app.launcher.preflight import Preflight
-from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
+from dspark.app.launcher.role_commands import ClusterLayout, HostSite, fixed_ports
 from tests.drafters.deepseek_v4.miniature import LAG, LETTERS, V4, V41, WINDOW, continue_greedily, write_pair
 from tests.hub.local_hub import hub  # noqa: F401
 from tests.launcher.conftest import EXAMPLES, PATIENCE_S, PATIENT, SECRET, gone, read
@@ -32,10 +32,12 @@ MIN_ACCEPTANCE = 0.8
 def test_the_example_gives_both_ends_the_drafter_and_each_rank_a_gpu():
     cluster = read(EXAMPLE)
     sites = {
-        host: Site(f"192.168.1.{number}", "/state", "/cwd", "/home/u", "eth0", cores=8, gpus=2 if host == "desk" else 1)
+        host: HostSite(
+            f"192.168.1.{number}", "/state", "/cwd", "/home/u", "eth0", cores=8, gpus=2 if host == "desk" else 1
+        )
         for number, host in enumerate(cluster.hosts, 1)
     }
-    layout = Layout(cluster, sites, fixed_ports(cluster.replicas))
+    layout = ClusterLayout(cluster, sites, fixed_ports(cluster.replicas))
     commands = {role: layout.command(one, rank) for one in cluster.replicas for rank, role in enumerate(one.roles)}
     assert commands.keys() == {"main", "main-lender-0", "pool-0.rank0", "pool-0.rank1"}
     for role in ("main", "pool-0.rank0", "pool-0.rank1"):

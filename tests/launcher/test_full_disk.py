@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from dspark.app.launcher import state
-from dspark.app.launcher.control import Control
+from dspark.app.launcher.control import ClusterControl
 from dspark.errors import UserError
 
 pytestmark = pytest.mark.system
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.system
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    with (folder := state.Folder("mine")).claim():
+    with (folder := state.ClusterFolder("mine")).claim():
         yield folder
 
 
@@ -36,12 +36,12 @@ def test_status_stays_true_or_says_that_it_cannot_know_and_stop_works(folder, mo
     folder.write(state="starting")
     fill(monkeypatch)
     folder.write(state="running", why="x" * 1000)
-    assert Control(folder).status()["state"] == "running"
+    assert ClusterControl(folder).status()["state"] == "running"
     with pytest.raises(UserError, match="No space left"):
         folder.write(state="running", why="x" * 2 * state.RECORD_PADDING_BYTES)
-    assert [Control(folder).status()[key] for key in ("state", "healthy")] == ["unknown", False]
+    assert [ClusterControl(folder).status()[key] for key in ("state", "healthy")] == ["unknown", False]
     folder.write(state="running")
-    assert Control(folder).status()["healthy"]
+    assert ClusterControl(folder).status()["healthy"]
     folder.ask("stop")
     assert len(folder.take_requests()) == 1
     with pytest.raises(UserError, match="No space left"):

@@ -10,7 +10,7 @@ import pytest
 
 from dspark.app.launcher import gpus, inspection, resources, systemd, vllm_role
 from dspark.app.launcher.preflight import Preflight
-from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
+from dspark.app.launcher.role_commands import ClusterLayout, HostSite, fixed_ports
 from dspark.app.serving import rank_process
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.models.engines.engine import ModelEngine
@@ -69,7 +69,9 @@ def test_units_take_the_gpus_of_their_host_in_turn(user, cards, started, count, 
 
 
 def commands(cluster, count):
-    layout = Layout(cluster, {"local": Site("127.0.0.1", "/state", gpus=count)}, fixed_ports(cluster.replicas))
+    layout = ClusterLayout(
+        cluster, {"local": HostSite("127.0.0.1", "/state", gpus=count)}, fixed_ports(cluster.replicas)
+    )
     return [layout.command(replica, 0) for replica in cluster.replicas]
 
 
@@ -127,7 +129,7 @@ def test_preflight_weighs_the_model_against_its_gpus(user, cards, monkeypatch, f
     cards(*free)
     weigh(monkeypatch, 16 * GIB)
     cluster = read(user.write(device="cuda", groups={"main": group}))
-    found = [one for one in resources.findings(Layout(cluster), "local", facts_of(cluster)) if one[0] == "gpus"]
+    found = [one for one in resources.findings(ClusterLayout(cluster), "local", facts_of(cluster)) if one[0] == "gpus"]
     assert [verdict for *_, verdict in found] == verdicts, found
 
 
@@ -135,7 +137,7 @@ def test_weights_on_a_gpu_without_memory_of_its_own_count_as_the_hosts(user, car
     cards(("[N/A]", "[N/A]"))
     weigh(monkeypatch, 16 * GIB)
     cluster = read(user.write(device="cuda", workers={"pool": {}}))
-    found = resources.findings(Layout(cluster), "local", facts_of(cluster) | {"memory": 20 * GIB})
+    found = resources.findings(ClusterLayout(cluster), "local", facts_of(cluster) | {"memory": 20 * GIB})
     assert list(found) == [("memory", "20.0 GiB available, weights take at least 32.0", "FAIL")]
 
 

@@ -6,7 +6,7 @@ import psutil
 import pytest
 
 from dspark.app.launcher import systemd
-from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
+from dspark.app.launcher.role_commands import ClusterLayout, HostSite, fixed_ports
 from dspark.app.serving import cores, host_share
 from dspark.errors import UserError
 from dspark.models.engines.footprint import Footprint
@@ -21,7 +21,9 @@ GIB = 1 << 30
 def commands(user, text):
     (user.home / "shared.yaml").write_text(f"target: model\nsecrets: {{secret_file: secret}}\n{text}")
     cluster = read(user.home / "shared.yaml")
-    layout = Layout(cluster, dict.fromkeys(cluster.hosts, Site("::1", "/", cores=12)), fixed_ports(cluster.replicas))
+    layout = ClusterLayout(
+        cluster, dict.fromkeys(cluster.hosts, HostSite("::1", "/", cores=12)), fixed_ports(cluster.replicas)
+    )
     return {replica.name: layout.command(replica, 0) for replica in cluster.replicas}
 
 

@@ -12,9 +12,9 @@ import psutil
 import pytest
 
 from dspark.app.launcher import awake_clock, control, host_link, state
-from dspark.app.launcher.backends import Ssh
-from dspark.app.launcher.host_link import HostLink, Process
-from dspark.app.launcher.role_commands import Command
+from dspark.app.launcher.backends import SshBackend
+from dspark.app.launcher.host_link import HostLink, RoleProcess
+from dspark.app.launcher.role_commands import RoleCommand
 from dspark.errors import UserError
 from tests.launcher.conftest import PATIENCE_S, PATIENT, complete, gone, read
 from tests.launcher.simulation import simulated
@@ -46,7 +46,7 @@ def reset_connection(launcher):
 
 @asynccontextmanager
 async def connected(user):
-    backend = Ssh(read(user.write(**OVER_SSH)))
+    backend = SshBackend(read(user.write(**OVER_SSH)))
     link = HostLink(backend.cluster.hosts["a"], backend)
     await link.connect()
     try:
@@ -56,8 +56,8 @@ async def connected(user):
 
 
 async def start(link, script):
-    role = Process("role", link, lambda role, line: None)
-    await link.start(role, Command(["sh", "-c", script], {}))
+    role = RoleProcess("role", link, lambda role, line: None)
+    await link.start(role, RoleCommand(["sh", "-c", script], {}))
     return role
 
 
@@ -73,14 +73,14 @@ async def test_resets_lose_no_role_line_or_exit_and_repeat_no_call(user, ssh):
             await wait_until_async(marks.exists, PATIENCE_S)
             (ssh / "down").touch()
             reset_connection(psutil.Process())
-            await wait_until_async(lambda: "No route to host" in link.doubt, PATIENCE_S)
+            await wait_until_async(lambda: "No route to host" in link.unknown_reason, PATIENCE_S)
             asked_meanwhile = asyncio.create_task(link.call("ping"))
             (ssh / "lossy").unlink()
             (ssh / "down").unlink()
             role = await starting
             assert await role.ended == "ended with code 7"
             assert await asked_meanwhile
-            assert (list(role.tail), marks.read_text(), link.doubt) == (["one", "two"], "started\n", "")
+            assert (list(role.tail), marks.read_text(), link.unknown_reason) == (["one", "two"], "started\n", "")
         assert not gone([server])
     await wait_until_async(lambda: gone([server]), PATIENT["host_s"] / 2)
 
@@ -160,12 +160,12 @@ def test_a_launcher_that_is_killed_after_a_reset_ends_its_roles_before_host_s(us
 def test_an_old_record_is_current_only_if_its_launcher_never_renews_one(tmp_path, monkeypatch, fields, shown):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(control, "RENEWAL_WAIT_S", 0)
-    with (folder := state.Folder("mine")).claim():
+    with (folder := state.ClusterFolder("mine")).claim():
         folder.write(state="running", pid=os.getpid(), **fields)
         os.utime(folder.path / "run.json", (1, 1))
-        assert control.Control(folder).status()["state"] == shown
+        assert control.ClusterControl(folder).status()["state"] == shown
         folder.renew()
-        assert control.Control(folder).status()["state"] == "running"
+        assert control.ClusterControl(folder).status()["state"] == "running"
 
 
 def test_the_awake_clock_leaves_out_a_pause(monkeypatch):

@@ -292,13 +292,13 @@ def test_a_lease_keeps_others_out_until_its_holder_dies(operator, monkeypatch):
     monkeypatch.setattr(kubernetes_lease, "RENEWAL_S", 1)
 
     def compete_with_a_live_holder():
-        with kubernetes_lease.Lease(kubectl, "chat", "restart").held():
+        with kubernetes_lease.ClusterLease(kubectl, "chat", "restart").held():
             for command in ("apply", "stop"):
                 with pytest.raises(UserError, match=r"`dspark restart` of \S+ on .* has been changing chat since"):
                     operator.run(command, operator.write())
 
     def outlive_a_suspended_holder():
-        suspended = kubernetes_lease.Lease(kubectl, "chat", "restart")
+        suspended = kubernetes_lease.ClusterLease(kubectl, "chat", "restart")
         with suspended.held():
             assert "taking over from `dspark restart`" in operator.apply()
             with pytest.raises(UserError, match="has lost its lock on chat"):

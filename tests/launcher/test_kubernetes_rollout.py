@@ -10,7 +10,7 @@ from dspark.app.launcher.kubernetes import manifests, workloads
 from dspark.app.launcher.kubernetes import rollout as kubernetes_rollout
 from dspark.app.launcher.kubernetes.events import find_refusals
 from dspark.app.launcher.kubernetes.objects import is_owned
-from dspark.app.launcher.kubernetes.rollout import NotReadyError, Progress, next_to_replace
+from dspark.app.launcher.kubernetes.rollout import NotReadyError, RolloutProgress, next_to_replace
 from tests.launcher.conftest import EXAMPLES, read
 
 pytestmark = pytest.mark.system
@@ -58,7 +58,7 @@ def test_each_replica_gets_the_time_to_drain_and_to_load(group, monkeypatch):
     now_s = 0
     monkeypatch.setattr(kubernetes_rollout, "monotonic", lambda: now_s)
     allowed_s = 340 + 900
-    progress = Progress()
+    progress = RolloutProgress()
     for pods in (["old ready", "new loading"], ["old ready", "new ready"], ["new loading", "new ready"]):
         now_s += allowed_s
         progress.check(group, replicas(group, *pods))
@@ -68,13 +68,13 @@ def test_each_replica_gets_the_time_to_drain_and_to_load(group, monkeypatch):
 
 
 def test_only_failures_during_the_rollout_end_it(group):
-    progress = Progress()
+    progress = RolloutProgress()
     for restarts in (7, 9):
         progress.check(group, replicas(group, "old ImagePullBackOff", "new crashing", restarts=restarts))
     with pytest.raises(NotReadyError, match="chat-main-1: crashing"):
         progress.check(group, replicas(group, "old ready", "new crashing", restarts=10))
     with pytest.raises(NotReadyError, match="ImagePullBackOff"):
-        Progress().check(group, replicas(group, "new ImagePullBackOff"))
+        RolloutProgress().check(group, replicas(group, "new ImagePullBackOff"))
 
 
 @pytest.fixture(scope="module")
@@ -105,7 +105,7 @@ def ranks(leader_worker_set, generation, *container_statuses):
 def test_recreated_pods_count_as_restarts_and_their_error_is_kept(leader_worker_set, end, cause):
     crashed = {"restartCount": 1, "lastState": {"terminated": {"exitCode": 137} | end}}
     stopped = {"state": {"terminated": {"exitCode": 143, "message": "stopping"}}}
-    progress = Progress()
+    progress = RolloutProgress()
     for generation in range(3):
         for containers in (({}, {}), (stopped, crashed), (stopped,)):
             progress.check(leader_worker_set, ranks(leader_worker_set, generation, *containers))

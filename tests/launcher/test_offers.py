@@ -3,7 +3,7 @@
 import pytest
 
 from dspark.app.launcher import offers
-from dspark.app.launcher.offers import Offer
+from dspark.app.launcher.offers import RouterOffer
 from dspark.errors import UserError
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.targets.source import locate
@@ -19,7 +19,7 @@ def routed(user, groups=GROUPS, **fields):
 
 
 def replicas(*names, count=2, key_file=None):
-    return [Offer(names, "target", key_file)] * count
+    return [RouterOffer(names, "target", key_file)] * count
 
 
 @pytest.mark.parametrize(

@@ -133,4 +133,4 @@ def test_prometheus_follows_a_cluster_and_alerts_of_a_lost_stream(user, tmp_path
 
         launcher.terminate()
         launcher.wait()
-        assert json.loads((state.Folder("test").path / TARGETS_FILE).read_text()) == []
+        assert json.loads((state.ClusterFolder("test").path / TARGETS_FILE).read_text()) == []

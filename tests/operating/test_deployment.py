@@ -13,7 +13,7 @@ import yaml
 
 from dspark.app.diagnostics import pool_table
 from dspark.app.router.metrics import RouterMetrics
-from dspark.app.router.scheduler import Scheduler
+from dspark.app.router.scheduler import RouterScheduler
 from dspark.bench.endpoint_view import Metrics
 from dspark.errors import UserError
 from dspark_spark import ui
@@ -110,7 +110,7 @@ def test_a_taken_health_port_names_the_option(deployment):
 @pytest.mark.parametrize("name", ["dashboard.json", "alerts.yml"])
 def test_monitoring_files_name_series_that_exist(deployment, answer, name):
     pages = deployment.client.get("/metrics").text + httpx.get(f"{deployment.worker_url}/metrics").text
-    pages += RouterMetrics(Scheduler(print)).render().decode()
+    pages += RouterMetrics(RouterScheduler(print)).render().decode()
     series = re.compile(r"(?:dspark:|process_)\w+")
     assert set() < set(series.findall((MONITORING / name).read_text())) <= set(series.findall(pages))
 

@@ -234,7 +234,7 @@ def test_vllm_serves_behind_the_router_and_finishes_its_stream_at_a_stop(pair, t
     cluster = {"target": str(pair.target), "router": {"port": port}, "groups": {"main": group}}
     file.write_text(json.dumps(cluster | {"deadlines": {"health_s": 120, "stop_s": 600}}))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    folder = state.Folder("cluster")
+    folder = state.ClusterFolder("cluster")
     body = {"model": "tiny", "prompt": PROMPTS[0], "max_tokens": 40, "temperature": 0, "ignore_eos": True}
     with in_rig(["python", "-m", "dspark.cli", "launch", file], port) as server:
         wait_until(lambda: folder.record()["state"] == "running", PATIENCE_S, interval_s=1)

@@ -14,7 +14,7 @@ import httpx
 import pytest
 
 from dspark.app.router import control, routes
-from dspark.app.router.fleet import Fleet
+from dspark.app.router.fleet import ReplicaFleet
 from dspark_spark.http import make_server
 from dspark_spark.requests.router_protocol import SECRET_VARIABLE
 from tests.lab.two_hosts import Machine
@@ -66,11 +66,11 @@ def running_router(command, port, ready_route="/health"):
 
 @contextmanager
 def router_in_thread(urls, settings, limits=None, **options):
-    """Run a router whose `Fleet` has these `options`, and yield its port, its server and that fleet."""
+    """Run a router whose `ReplicaFleet` has these `options`, and yield its port, its server and that fleet."""
     started = queue.Queue()
 
     async def serve():
-        fleet = Fleet(SECRET, **options)
+        fleet = ReplicaFleet(SECRET, **options)
         fleet.set_replicas(enumerate(urls))
         await fleet.wait_for_reports()
 

@@ -227,7 +227,7 @@ def chaos(operator, options, rng):
         long = make_sender(operator.client, TOPICS[:1], long_tokens, rng)
     with operator.cluster(replicas=2, workers=1):
         around_replica, lost_with_replica = kill_under_load(operator, "main-0", [medium] * 6)
-        moves = state.Folder("test").log("router").read_text().count(" has moved")
+        moves = state.ClusterFolder("test").log("router").read_text().count(" has moved")
         counts = f"{len(lost_with_replica)} of {len(around_replica)}, and {moves} streams have moved"
         report("failed or cut requests when a replica is killed", counts)
         assert moves > 0, "the killed replica had no open stream"

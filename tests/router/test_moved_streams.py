@@ -17,7 +17,7 @@ import pytest
 
 from dspark.app.options.settings import ModelOptions
 from dspark.app.router import loss_guard
-from dspark.app.router.fleet import Timing
+from dspark.app.router.fleet import RouterTiming
 from dspark.app.serving import standalone
 from dspark.models.text import chat_template
 from dspark_spark.engine.api import EngineUnavailableError
@@ -114,7 +114,7 @@ class Rig:
         port, _ = stack.enter_context(serve_in_thread(self.route, router_secret=SECRET))
         self.direct = stack.enter_context(httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60))
         timeouts = {"max_silence_s": 5, "move_timeout_s": 2, "retry_interval_s": 0.01, "no_replica_s": 5} | timeouts
-        self.timing = Timing(report_interval_s=0.01, **timeouts)
+        self.timing = RouterTiming(report_interval_s=0.01, **timeouts)
         urls = [f"dspark://127.0.0.1:{port}/{number}" for number in range(REPLICA_COUNT)]
         router = router_in_thread(urls, EndpointSettings(), timing=self.timing, moves_streams=moves_streams)
         router_port, _, self.fleet = stack.enter_context(router)
@@ -353,7 +353,7 @@ def test_a_moved_stream_reaches_the_engine_only_after_its_headers_have_left(rig)
 def test_replicas_that_die_before_a_stream_runs_there_do_not_count_against_it(rig, full):
     expected = assemble(rig.stream(CHAT, UNDRAFTED))
     dies = Turn(rig.app, 3)
-    limit = loss_guard.MAX_LOSSES_WITHOUT_TOKEN[loss_guard.Loss.WHILE_WAITING]
+    limit = loss_guard.MAX_LOSSES_WITHOUT_TOKEN[loss_guard.ReplicaLoss.WHILE_WAITING]
     for bystander in (Turn(die), Turn(full.die_with_a_queue)):
         assert assemble(rig.stream(CHAT, UNDRAFTED, dies, *[bystander] * limit, dies, bystander)) == expected
         assert "error" in read_events(rig.stream(CHAT, UNDRAFTED, dies, *[bystander] * 99))[-1]
@@ -506,7 +506,7 @@ def test_a_stream_stays_with_a_silent_replica_if_the_others_die(rig):
     with ExitStack() as stack:
         hasty = Rig(rig.spark, stack, max_silence_s=0.5)
         answer = hasty.stream(CHAT, PLAIN, Turn(pause_and_finish), *[Turn(die)] * 99)
-        assert hasty.request_count == 2 + loss_guard.MAX_LOSSES_WITHOUT_TOKEN[loss_guard.Loss.WHILE_WAITING]
+        assert hasty.request_count == 2 + loss_guard.MAX_LOSSES_WITHOUT_TOKEN[loss_guard.ReplicaLoss.WHILE_WAITING]
     assert "error" not in read_events(answer)[-1]
 
 

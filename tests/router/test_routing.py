@@ -9,7 +9,7 @@ import httpx
 import pytest
 from starlette.responses import JSONResponse
 
-from dspark.app.router.fleet import Timing
+from dspark.app.router.fleet import RouterTiming
 from dspark_spark.http import EndpointSettings
 from dspark_spark.requests.errors import unavailable
 from dspark_spark.requests.router_protocol import SECRET_VARIABLE
@@ -85,7 +85,7 @@ def test_a_request_without_an_answer_is_sent_again_but_ends_only_two_replicas(cl
 @pytest.mark.parametrize("has_other_replica", [True, False])
 def test_a_request_without_an_answer_leaves_a_frozen_replica_if_another_is_up(cluster, has_other_replica):
     urls = cluster.urls if has_other_replica else cluster.urls[:1]
-    routing = router_in_thread(urls, EndpointSettings(), timing=Timing(report_timeout_s=2))
+    routing = router_in_thread(urls, EndpointSettings(), timing=RouterTiming(report_timeout_s=2))
     cluster.port, _, fleet = cluster.stack.enter_context(routing)
     frozen = cluster.replicas[0]
     frozen.is_frozen = True

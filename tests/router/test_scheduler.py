@@ -7,7 +7,7 @@ from starlette.datastructures import Headers
 
 from dspark.app.router import scheduler as policy
 from dspark.app.router.model_vote import ServedModel
-from dspark.app.router.scheduler import LoadReport, Scheduler, Ticket
+from dspark.app.router.scheduler import LoadReport, RouterScheduler, Ticket
 from dspark.app.router.tickets import read_ticket
 
 
@@ -18,7 +18,7 @@ class Rig:
         self.now_s = 0.0
         self.slots = slots
         self.placed = []
-        self.scheduler = Scheduler(self.placed.append, lambda: self.now_s)
+        self.scheduler = RouterScheduler(self.placed.append, lambda: self.now_s)
         self.scheduler.set_replicas(enumerate(slots))
         for url in slots:
             self.report(url)

@@ -39,7 +39,7 @@ SURVIVORS = {ENDPOINT: 1, "worker 0": 0, "router": 2, "launcher": 0, "agent": 0}
 
 def read_replica(role):
     """Return what the launcher has recorded about the replica that consists of this role."""
-    return state.Folder(CLUSTER_NAME).record()["replicas"][role]
+    return state.ClusterFolder(CLUSTER_NAME).record()["replicas"][role]
 
 
 def read_pid(role):
@@ -108,7 +108,7 @@ def running_replicas(options, pair, say):
         stack.callback(launcher.stop, 60)
         launcher.start()
         url = launcher.wait_ready(900).split()[0]
-        record = state.Folder(CLUSTER_NAME).record
+        record = state.ClusterFolder(CLUSTER_NAME).record
         launcher.wait_until(lambda: launcher.ended(0.1) is None and record().get("state") == "running", 120)
         pids = _find_survivors(launcher)
         yield ReplicaCluster(

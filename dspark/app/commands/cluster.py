@@ -17,8 +17,8 @@ from dspark.app.options.common import DEFAULT_URL, Json
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
-    from dspark.app.launcher.cluster import Cluster
-    from dspark.app.launcher.control import Control
+    from dspark.app.launcher.cluster import ClusterSpec
+    from dspark.app.launcher.control import ClusterControl
 
 _WHICH = "The cluster's name or file; not needed while only one runs."
 Which = Annotated[str | None, Option("--cluster", "-c", help=_WHICH)]
@@ -61,7 +61,7 @@ def launch(
     The exit code is 2 if the file is wrong, 3 if a host fails its checks (nothing is started then), and 1 if a process
     has failed for good.
     """
-    from dspark.app.launcher import cluster_file, likeness, slurm, starting
+    from dspark.app.launcher import cluster_file, consistency, slurm, starting
     from dspark.app.launcher.cluster import BACKENDS
     from dspark.app.launcher.kubernetes import manifests
     from dspark.app.launcher.kubernetes import verbs as kubernetes
@@ -77,7 +77,7 @@ def launch(
     printed = {"slurm": slurm.script, "kubernetes": manifests.text}.get(cluster.backend, starting.dry_run)
     if check:
         printed(cluster)
-        _warn(likeness.describe_unlike_groups(cluster))
+        _warn(consistency.describe_inconsistent_groups(cluster))
         roles = sum(len(replica.roles) for replica in cluster.replicas)
         typer.echo(f"{file} is valid: {roles} role(s) on {len(cluster.hosts)} host(s), backend {cluster.backend}")
         if unchecked:
@@ -132,8 +132,8 @@ def _warn(warnings: list[str]) -> None:
         typer.echo(f"warning: {warning}", err=True)
 
 
-def _write_units(cluster: Cluster, folder: Path) -> None:
-    from dspark.app.launcher import alignment, generated_keys, likeness, systemd, unit_access
+def _write_units(cluster: ClusterSpec, folder: Path) -> None:
+    from dspark.app.launcher import alignment, consistency, generated_keys, systemd, unit_access
 
     try:
         for name, text in systemd.files(cluster).items():
@@ -143,7 +143,7 @@ def _write_units(cluster: Cluster, folder: Path) -> None:
     except OSError as error:
         raise UserError(f"--systemd {folder}: {error.strerror}") from None
     _warn(unit_access.list_warnings(cluster))
-    _warn(likeness.describe_unlike_groups(cluster))
+    _warn(consistency.describe_inconsistent_groups(cluster))
     _warn(alignment.warn_without_launcher(cluster))
     key_file = generated_keys.original(cluster.name, generated_keys.API_KEY)
     for line in generated_keys.describe_access(systemd.as_units(cluster), f"in {key_file}"):
@@ -154,7 +154,7 @@ def _write_units(cluster: Cluster, folder: Path) -> None:
     )
 
 
-def _preflight(cluster: Cluster, in_allocation: bool) -> None:
+def _preflight(cluster: ClusterSpec, in_allocation: bool) -> None:
     import asyncio
 
     from dspark.app.launcher import slurm, starting, supervisor, tools
@@ -172,7 +172,7 @@ def _preflight(cluster: Cluster, in_allocation: bool) -> None:
         raise typer.Exit(supervisor.PREFLIGHT_FAILED if result.failed else 0)
 
 
-def _control(which: str | None) -> Control:
+def _control(which: str | None) -> ClusterControl:
     systems.need_posix("the launcher, which knows clusters by name,")
     from dspark.app.launcher import control
     from dspark.app.launcher.kubernetes import verbs as kubernetes
@@ -180,10 +180,12 @@ def _control(which: str | None) -> Control:
     if which and (in_kubernetes := kubernetes.control_for_file(Path(which))):
         return in_kubernetes
     folder = control.find(which)
-    return (kubernetes.KubernetesControl if folder.record()["backend"] == "kubernetes" else control.Control)(folder)
+    return (kubernetes.KubernetesControl if folder.record()["backend"] == "kubernetes" else control.ClusterControl)(
+        folder
+    )
 
 
-def _find_cluster(which: str | None) -> Control | None:
+def _find_cluster(which: str | None) -> ClusterControl | None:
     """Return the cluster with this name, by default the running or latest one, or None if there is no such cluster."""
     if not system.IS_POSIX:
         return None
@@ -195,7 +197,7 @@ def _find_cluster(which: str | None) -> Control | None:
         return None
 
 
-def _find_server(given: str | None, cluster: Control | None, command: str) -> registry.Instance | None:
+def _find_server(given: str | None, cluster: ClusterControl | None, command: str) -> registry.Instance | None:
     """Return the server that `command` is meant for, or None if it is meant for the `cluster`.
 
     A running cluster comes first, then a running server, then whichever ran last.
@@ -311,7 +313,7 @@ def _server_status(url: str, *, show_url: bool) -> Status:
     return facts, "\n".join(lines), view.is_healthy(facts)
 
 
-def _cluster_status(control: Control) -> Status:
+def _cluster_status(control: ClusterControl) -> Status:
     from dspark.app.launcher.control import status_text
 
     facts = control.status()

@@ -14,10 +14,10 @@ from typing import Any
 
 from dspark.app import console
 from dspark.app.launcher import probes
-from dspark.app.launcher.backends import Backend
-from dspark.app.launcher.cluster import Cluster
-from dspark.app.launcher.host_link import HostLink, Process
-from dspark.app.launcher.role_commands import Command
+from dspark.app.launcher.backends import LaunchBackend
+from dspark.app.launcher.cluster import ClusterSpec
+from dspark.app.launcher.host_link import HostLink, RoleProcess
+from dspark.app.launcher.role_commands import RoleCommand
 from dspark.app.router import control
 from dspark.errors import UserError
 from dspark.process import handover, logs
@@ -35,13 +35,13 @@ class ChildLink(HostLink):
 
     def __init__(
         self,
-        cluster: Cluster,
+        cluster: ClusterSpec,
         files: Mapping[str, SettingsFile],
         cpus: Mapping[str, Sequence[int]],
         load_deadline_s: float,
     ) -> None:
         (host,) = cluster.hosts.values()
-        super().__init__(host, Backend(cluster))
+        super().__init__(host, LaunchBackend(cluster))
         self.children: dict[str, Child] = {}
         """The latest process of each role."""
         self._files = files
@@ -51,7 +51,7 @@ class ChildLink(HostLink):
     async def connect(self) -> None:
         """Do nothing, since this process is always there."""
 
-    async def start(self, process: Process, command: Command) -> None:
+    async def start(self, process: RoleProcess, command: RoleCommand) -> None:
         loop = asyncio.get_running_loop()
 
         def report_end() -> None:
@@ -79,7 +79,7 @@ class ChildLink(HostLink):
             raise UserError(f"{process.role} cannot be started: {error}") from None
         process.pid = child.pid
         self.children[process.role] = child
-        self._processes = {number: one for number, one in self._processes.items() if not one.ended.done()}
+        self._processes = {number: child for number, child in self._processes.items() if not child.ended.done()}
         self._processes[process.number] = process
 
     async def call(self, name: str, **arguments: Any) -> Any:

@@ -11,16 +11,16 @@ from dspark.app.forwarding.exchange import LOOPBACK
 from dspark.app.launcher.cluster import (
     ROUTER,
     SPARK,
-    Cluster,
+    ClusterSpec,
     Deadlines,
-    Host,
-    Kubernetes,
-    Ray,
-    Replica,
-    Restart,
-    Service,
+    HostSpec,
+    KubernetesSettings,
+    RaySettings,
+    ReplicaSpec,
+    RestartLimit,
+    ServiceSpec,
 )
-from dspark.app.launcher.role_commands import Command, Layout, Site
+from dspark.app.launcher.role_commands import ClusterLayout, HostSite, RoleCommand
 from dspark.app.options.settings import Http, Logs
 from dspark.app.router import control
 from dspark.process import child_processes
@@ -32,25 +32,30 @@ _NO_DEADLINE_S = 7 * 24 * 3600
 
 
 @dataclass(slots=True, kw_only=True)
-class LocalLayout(Layout):
+class LocalLayout(ClusterLayout):
     """A layout whose commands are given, instead of following from a cluster file."""
 
-    replica_commands: Sequence[Command] = field(default_factory=list)
+    replica_commands: Sequence[RoleCommand] = field(default_factory=list)
     http: Http
     logs: Logs
     folder: Path
 
-    def command(self, replica: Replica, rank: int, instead: Mapping[str, str] | None = None) -> Command:
+    def command(self, replica: ReplicaSpec, rank: int, instead: Mapping[str, str] | None = None) -> RoleCommand:
         return self.replica_commands[replica.index]
 
-    def router_folder(self, router: Replica) -> str:
+    def router_folder(self, router: ReplicaSpec) -> str:
         return str(self.folder)
 
     def router_command(
-        self, router: Replica, seats: Mapping[int, str], folder: str | None = None, *, take_over: bool = False
-    ) -> Command:
+        self,
+        router: ReplicaSpec,
+        backend_urls: Mapping[int, str],
+        folder: str | None = None,
+        *,
+        take_over: bool = False,
+    ) -> RoleCommand:
         http = self.http
-        words = control.arguments(str(self.folder), http.host, http.port, seats)
+        words = control.arguments(str(self.folder), http.host, http.port, backend_urls)
         words += [f"--parent-pid={os.getpid()}", f"--shutdown-timeout={self.cluster.deadlines.stop_s}"]
         words += [f"--log-level={self.logs.log_level.value}", f"--log-format={self.logs.log_format.value}"]
         words += ["--access-log"] if self.logs.access_log else []
@@ -59,29 +64,32 @@ class LocalLayout(Layout):
             for value in filter(None, given if isinstance(given, list) else [given]):
                 words.append(flag if value is True else f"{flag}={value}")
         hashes = " ".join(f"sha256:{digest.hex()}" for digest in key_digests(http.api_key or ()))
-        return Command(child_processes.module_command(*words), {control.KEYS_VARIABLE: hashes})
+        return RoleCommand(child_processes.module_command(*words), {control.KEYS_VARIABLE: hashes})
 
 
 def lay_out(
-    target: str, commands: Sequence[Command], replica_ports: Sequence[int], http: Http, logs: Logs, folder: Path
+    target: str, commands: Sequence[RoleCommand], replica_ports: Sequence[int], http: Http, logs: Logs, folder: Path
 ) -> LocalLayout:
     """Return the layout of replicas with these commands and loopback ports, behind a router with the options `http`."""
-    group = Service("replica", SPARK, ((HOST,),) * len(commands), {"--target": (target,)}, ports={}, env={})
-    router = Service(ROUTER, ROUTER, ((HOST,),), {}, ports={}, env={}, routes_to=(group.name,))
-    cluster = Cluster(
+    group = ServiceSpec("replica", SPARK, ((HOST,),) * len(commands), {"--target": (target,)}, ports={}, env={})
+    router = ServiceSpec(ROUTER, ROUTER, ((HOST,),), {}, ports={}, env={}, routes_to=(group.name,))
+    cluster = ClusterSpec(
         file=Path(),
         name="replicas",
         backend="local",
-        hosts={HOST: Host(HOST, sys.executable, ".")},
+        hosts={HOST: HostSpec(HOST, sys.executable, ".")},
         services={group.name: group, ROUTER: router},
         network=None,
         deadlines=Deadlines(load_s=_NO_DEADLINE_S, health_s=_NO_DEADLINE_S, stop_s=http.shutdown_timeout + CLEAN_UP_S),
-        restart=Restart(),
+        restart=RestartLimit(),
         slurm={},
-        ray=Ray(),
-        kubernetes=Kubernetes(),
+        ray=RaySettings(),
+        kubernetes=KubernetesSettings(),
         pods={},
     )
-    ports = {one.name: {"port": port} for one, port in zip(cluster.replicas, [*replica_ports, http.port], strict=True)}
-    sites = {HOST: Site(LOOPBACK, state="")}
+    ports = {
+        replica.name: {"port": port}
+        for replica, port in zip(cluster.replicas, [*replica_ports, http.port], strict=True)
+    }
+    sites = {HOST: HostSite(LOOPBACK, state="")}
     return LocalLayout(cluster, sites, ports, replica_commands=commands, http=http, logs=logs, folder=folder)

@@ -4,13 +4,13 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from dspark.app.data_parallel.shares import Share
+from dspark.app.data_parallel.shares import ReplicaShare
 from dspark.app.options.settings import Joining, ModelOptions
 from dspark.models.engines.engine import AUTO_LAYERS
 
 
 def replica_arguments(
-    given: Sequence[str], number: int, port: int, share: Share, model: ModelOptions, answers_folder: Path | None
+    given: Sequence[str], number: int, port: int, share: ReplicaShare, model: ModelOptions, answers_folder: Path | None
 ) -> list[str]:
     """Return the `given` arguments of `dspark serve`, and the options that override them in one replica.
 

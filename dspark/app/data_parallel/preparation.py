@@ -16,7 +16,7 @@ from pydantic import TypeAdapter
 
 from dspark import system
 from dspark.app.console import say
-from dspark.app.data_parallel.shares import Share, divide_cores, divide_gpus, divide_llama_gpus
+from dspark.app.data_parallel.shares import ReplicaShare, divide_cores, divide_gpus, divide_llama_gpus
 from dspark.app.instances import children, lifetime
 from dspark.app.options.settings import Logs, ModelOptions
 from dspark.app.serving import model_setup, process_setup
@@ -54,14 +54,14 @@ class Deployment:
 
 
 @dataclass(frozen=True, slots=True)
-class Prepared:
+class PreparedDeployment:
     """The replicas' shares of the machine, and the kind of their model."""
 
-    shares: list[Share]
+    shares: list[ReplicaShare]
     serves_embeddings: bool = False
 
 
-def prepare(deployment: Deployment) -> Prepared:
+def prepare(deployment: Deployment) -> PreparedDeployment:
     """Download what the replicas will load, and divide the machine. Raises UserError."""
     with exit_on_signals():
         # The child keeps the terminal, for its progress bar.
@@ -77,10 +77,12 @@ def prepare(deployment: Deployment) -> Prepared:
             children.stop(child)
     if "error" in result:
         raise UserError(result["error"])
-    return Prepared([Share(**fields) for fields in result["shares"]], result.get("serves_embeddings", False))
+    return PreparedDeployment(
+        [ReplicaShare(**fields) for fields in result["shares"]], result.get("serves_embeddings", False)
+    )
 
 
-def _divide_and_download(deployment: Deployment) -> Prepared:
+def _divide_and_download(deployment: Deployment) -> PreparedDeployment:
     place = deployment.place
     threads = choose_threads(deployment)  # before `process_setup.prepare` sets OMP_NUM_THREADS
     options = place.share_of(deployment.model)
@@ -103,19 +105,19 @@ def _divide_and_download(deployment: Deployment) -> Prepared:
             has_remote_workers=deployment.names_workers,
             draft_shortlist=deployment.draft_shortlist,
         )
-    return Prepared(shares)
+    return PreparedDeployment(shares)
 
 
-def _prepare_embedding_model(deployment: Deployment, options: ModelOptions, threads: int) -> Prepared:
+def _prepare_embedding_model(deployment: Deployment, options: ModelOptions, threads: int) -> PreparedDeployment:
     from dspark.app.serving.embedding_server import EmbeddingServer
 
     model = EmbeddingServer(options, deployment.place, "workers" if deployment.names_workers else None).plan()
     shares = _divide_cores_and_ram(divide_llama_gpus(model.gpus, deployment.replica_count), threads, ranks=1)
     _announce(shares)
-    return Prepared(shares, serves_embeddings=True)
+    return PreparedDeployment(shares, serves_embeddings=True)
 
 
-def _announce(shares: list[Share]) -> None:
+def _announce(shares: list[ReplicaShare]) -> None:
     for number, share in enumerate(shares):
         say(f"replica {number} gets {share.describe()}")
 
@@ -128,7 +130,7 @@ def choose_threads(deployment: Deployment) -> int:
     return max(1, threads // (deployment.replica_count * deployment.place.size))
 
 
-def divide_machine(engine: ModelEngine, replica_count: int, threads: int) -> list[Share]:
+def divide_machine(engine: ModelEngine, replica_count: int, threads: int) -> list[ReplicaShare]:
     """Return the share of each replica that runs `engine` with `threads` for each rank. Raises UserError."""
     gpus = divide_gpus(engine, replica_count)
     if not gpus[0] and engine.name != LLAMA:  # llama.cpp can map the file, and then replicas share its pages
@@ -136,7 +138,7 @@ def divide_machine(engine: ModelEngine, replica_count: int, threads: int) -> lis
     return _divide_cores_and_ram(gpus, threads, engine.options.ranks)
 
 
-def _divide_cores_and_ram(gpus: list[list[str]], threads: int, ranks: int) -> list[Share]:
+def _divide_cores_and_ram(gpus: list[list[str]], threads: int, ranks: int) -> list[ReplicaShare]:
     """Complete the share of each replica, whose GPUs are given."""
     replica_count = len(gpus)
     is_on_cpu = not gpus[0]
@@ -153,7 +155,7 @@ def _divide_cores_and_ram(gpus: list[list[str]], threads: int, ranks: int) -> li
     cpus = divide_cores(cores if is_pinned else [], replica_count)
     ram_bytes = host_memory.free_bytes() // replica_count
     return [
-        Share(threads=threads, ram_bytes=ram_bytes, cpus=cpus[number], gpus=gpus[number])
+        ReplicaShare(threads=threads, ram_bytes=ram_bytes, cpus=cpus[number], gpus=gpus[number])
         for number in range(replica_count)
     ]
 

@@ -16,7 +16,7 @@ _DIVISIBLE_BACKENDS = ("CUDA", "ROCm")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Share:
+class ReplicaShare:
     """What one replica may use."""
 
     threads: int

@@ -29,8 +29,8 @@ from dspark.app.instances import children, head_start, loaded_model, registry
 from dspark.app.launcher import alignment, state
 from dspark.app.launcher.held_ports import HeldPorts
 from dspark.app.launcher.membership import IN_FLIGHT_S
-from dspark.app.launcher.replica_runner import Shared, admit, start_together
-from dspark.app.launcher.role_commands import Command
+from dspark.app.launcher.replica_runner import ClusterContext, admit, start_together
+from dspark.app.launcher.role_commands import RoleCommand
 from dspark.app.launcher.router_runner import RouterRunner, add_runner
 from dspark.app.serving import endpoints, ports
 from dspark.errors import UserError
@@ -63,7 +63,7 @@ def serve(
     for number, (share, port) in enumerate(zip(prepared.shares, replica_ports, strict=True)):
         words = options.replica_arguments(arguments, number, port, share, deployment.model, answers_folder)
         gpus = {gpu_variable(): ",".join(share.gpus)} if share.gpus else {}
-        commands.append(Command([*head_start.SERVE_COMMAND, *words], gpus))
+        commands.append(RoleCommand([*head_start.SERVE_COMMAND, *words], gpus))
     loaded_model.record_for_this_server()
     with ExitStack() as stack, garbage.freeze_existing_objects():
         instance = registry.find_this_server()
@@ -86,8 +86,8 @@ class ReplicaServer:
         self._layout = layout
         self._link = link
         self._endpoint = endpoint
-        no_files = state.Folder(f"_{layout.cluster.name}")  # the children's output goes to this process's own
-        self._shared = Shared({local_cluster.HOST: link}, no_files, _log, log=lambda role, line: None)
+        no_files = state.ClusterFolder(f"_{layout.cluster.name}")  # the children's output goes to this process's own
+        self._shared = ClusterContext({local_cluster.HOST: link}, no_files, _log, log=lambda role, line: None)
         self._shared.remedy = "restart the server"
         *self._replicas, router = [add_runner(replica, layout, self._shared) for replica in layout.cluster.replicas]
         assert isinstance(router, RouterRunner)

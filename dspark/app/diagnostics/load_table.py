@@ -13,7 +13,7 @@ class ReplicaLoad(NamedTuple):
     load: Mapping[str, float] | None
     """The field `engine.load` of its /ready route. vLLM has none."""
     seat: Mapping[str, Any] | None
-    """Its `SeatStatus`, if a router uses it."""
+    """Its `BackendStatus`, if a router uses it."""
 
 
 def render(replicas: Iterable[ReplicaLoad]) -> str:

@@ -18,7 +18,7 @@ from typing import IO
 
 from dspark import __version__
 from dspark.app.launcher import probes, protocol, state
-from dspark.app.launcher.agent_session import Message, Session, forward_to_first_agent, in_thread
+from dspark.app.launcher.agent_session import AgentMessage, AgentSession, forward_to_first_agent, in_thread
 from dspark.app.launcher.held_ports import HeldPorts
 from dspark.app.router import control
 from dspark.errors import UserError
@@ -78,7 +78,7 @@ class GuardedProcess:
 
 class Agent:
     def __init__(self) -> None:
-        self._session = Session()
+        self._session = AgentSession()
         self._children: dict[int, GuardedProcess] = {}
         self._lock: IO[bytes] | None = None
         ports = HeldPorts()
@@ -119,15 +119,15 @@ class Agent:
             for thread in [in_thread(child.stop, ORPHAN_GRACE_S) for child in list(self._children.values())]:
                 thread.join()
 
-    def _answer(self, call: Message) -> None:
+    def _answer(self, call: AgentMessage) -> None:
         try:
             answer = {"result": (self._in_order | self._slow)[call["call"]](**call["with"])}
         except Exception as error:  # a failed call must not take down the host's roles
             answer = {"error": str(error) or repr(error)}
         self._session.send({"id": call["id"], **answer})
 
-    def _hello(self, cluster: str, host: str, directory: str, silence_s: float) -> Message:
-        folder = state.Folder(cluster).path
+    def _hello(self, cluster: str, host: str, directory: str, silence_s: float) -> AgentMessage:
+        folder = state.ClusterFolder(cluster).path
         file = folder / f"{host}.host-lock"
         self._lock = state.lock(file)
         self._session.silence_s = silence_s
@@ -156,7 +156,7 @@ class Agent:
         if child := self._children.get(number):
             child.stop(grace_s)
 
-    def _inspect(self, python: str, env: dict[str, str], questions: Message) -> object:
+    def _inspect(self, python: str, env: dict[str, str], questions: AgentMessage) -> object:
         """Run `inspection` in a new process, which sees what a role will see, even after an upgrade of the package."""
         assert self._lock is not None
         program = [os.path.expanduser(python), "-P", "-m", "dspark.app.launcher.inspection"]

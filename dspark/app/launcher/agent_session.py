@@ -32,10 +32,10 @@ RESUME_CALL_S = 5.0
 """The time in which a process that has connected to the socket must send its `resume`."""
 AGENT_GONE = "its agent has ended"
 
-Message = dict[str, Any]
+AgentMessage = dict[str, Any]
 
 
-def encode(message: Message) -> bytes:
+def encode(message: AgentMessage) -> bytes:
     return json.dumps({"agent": protocol.VERSION, **message}).encode() + b"\n"
 
 
@@ -55,7 +55,7 @@ def _remove(file: Path) -> None:
         file.unlink()
 
 
-class _Connection:
+class _LauncherConnection:
     """A connection to the launcher: the agent's stdio, or the socket `peer` of a process that resumes."""
 
     def __init__(self, peer: socket.socket | None = None) -> None:
@@ -72,7 +72,7 @@ class _Connection:
         except OSError:
             return b""
 
-    def split_calls(self, data: bytes) -> list[Message]:
+    def split_calls(self, data: bytes) -> list[AgentMessage]:
         *lines, self._partial_line = (self._partial_line + data.replace(lifeline.ALIVE, b"")).split(b"\n")
         return [json.loads(line) for line in lines]
 
@@ -92,15 +92,15 @@ class _Connection:
             self._peer.close()
 
 
-class Session:
+class AgentSession:
     """Yields the launcher's calls, and delivers messages to it. Any thread may `send`, and that never blocks."""
 
     def __init__(self) -> None:
         self.silence_s = 600.0
-        self._connection: _Connection | None = _Connection()
+        self._connection: _LauncherConnection | None = _LauncherConnection()
         self._changed = threading.Condition()
-        self._unsent: deque[Message] = deque()
-        self._unconfirmed: deque[Message] = deque()
+        self._unsent: deque[AgentMessage] = deque()
+        self._unconfirmed: deque[AgentMessage] = deque()
         self._message_count = 0
         self._last_call_id = -1
         self._listener: socket.socket | None = None
@@ -112,7 +112,7 @@ class Session:
         """The number of messages that are unsent or unacknowledged."""
         return len(self._unsent) + len(self._unconfirmed)
 
-    def send(self, message: Message) -> None:
+    def send(self, message: AgentMessage) -> None:
         with self._changed:
             self._message_count += 1
             self._unsent.append({**message, "serial": self._message_count})
@@ -131,7 +131,7 @@ class Session:
         self._listener = listener
         return self._token
 
-    def calls(self) -> Iterator[Message]:
+    def calls(self) -> Iterator[AgentMessage]:
         """Yield each call once, until the session ends."""
         with suppress(OSError):
             _write_stdout(b"\n")  # a login script may have left a line open
@@ -154,7 +154,7 @@ class Session:
                 elif self._listener and ready and self._accept(self._listener):
                     heard_at_s = clock.now_s()
 
-    def _select_new(self, calls: list[Message]) -> Iterator[Message]:
+    def _select_new(self, calls: list[AgentMessage]) -> Iterator[AgentMessage]:
         for call in calls:
             self._confirm(call.get("received", 0))
             if call["id"] > self._last_call_id:
@@ -181,13 +181,13 @@ class Session:
         except OSError, ValueError, LookupError, TypeError:
             peer.close()
             return False
-        connection = _Connection(peer)
+        connection = _LauncherConnection(peer)
         self._confirm(call["received"])
         self._switch_to(connection)
         in_thread(self._keep_sending, connection, encode({"id": call["id"], "result": None}))
         return True
 
-    def _switch_to(self, connection: _Connection | None) -> None:
+    def _switch_to(self, connection: _LauncherConnection | None) -> None:
         if self._connection:
             self._connection.hang_up()
         with self._changed:
@@ -197,7 +197,7 @@ class Session:
                 self._unconfirmed.clear()
             self._changed.notify_all()
 
-    def _keep_sending(self, connection: _Connection, greeting: bytes = b"") -> None:
+    def _keep_sending(self, connection: _LauncherConnection, greeting: bytes = b"") -> None:
         """Send messages on a connection. Each has a separate thread, since a write to a dead peer may block forever."""
         with suppress(OSError):
             connection.write(greeting)
@@ -207,7 +207,7 @@ class Session:
             self._changed.wait_for(lambda: self._connection is not connection)
         connection.close()
 
-    def _take_unsent(self, connection: _Connection) -> Message | None:
+    def _take_unsent(self, connection: _LauncherConnection) -> AgentMessage | None:
         """Wait for the next message, or return None when `connection` has been replaced."""
         with self._changed:
             self._changed.wait_for(lambda: self._unsent or self._connection is not connection)
@@ -219,7 +219,7 @@ class Session:
             return message
 
 
-def forward_to_first_agent(call: Message) -> None:
+def forward_to_first_agent(call: AgentMessage) -> None:
     """Carry out a `resume`: copy bytes between stdio and the agent that has the roles, until either side ends."""
     file = Path(call["with"]["path"])
     with socket.socket(socket.AF_UNIX) as agent:

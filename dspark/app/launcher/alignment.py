@@ -10,15 +10,15 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from dspark.app.launcher.advising import list_serving
-from dspark.app.launcher.cluster import SPARK, Cluster
-from dspark.app.launcher.replica_runner import ReplicaRunner, Shared, start_together
+from dspark.app.launcher.cluster import SPARK, ClusterSpec
+from dspark.app.launcher.replica_runner import ClusterContext, ReplicaRunner, start_together
 from dspark.app.serving.common_kv import Advice, KvSettings, find_common, takes_advice
 
 if TYPE_CHECKING:
-    from dspark.app.launcher.changes import Changes
+    from dspark.app.launcher.changes import ClusterChanges
 
 
-async def align_at_launch(shared: Shared) -> None:
+async def align_at_launch(shared: ClusterContext) -> None:
     """Restart the replicas that have chosen more than the common settings, before any gets requests.
 
     Raises UserError.
@@ -53,12 +53,12 @@ def describe_restart(common: KvSettings | None, misaligned: Sequence[ReplicaRunn
     )
 
 
-def describe_context_changes(changes: Changes) -> list[str]:
+def describe_context_changes(changes: ClusterChanges) -> list[str]:
     """Return a warning if a rollout brings a context length that the running router backends do not have."""
     routed = changes.cluster.routed_replicas
     given_tokens = {replica.service.max_context for replica in changes.starting if replica in routed} - {0}
     matches = [match for match in changes.matches if match.replica in routed and match.runner.is_routed]
-    running_tokens = {one.runner: tokens for one in matches if (tokens := one.runner.engine.get("max_context"))}
+    running_tokens = {match.runner: tokens for match in matches if (tokens := match.runner.engine.get("max_context"))}
     left_behind = [
         match.runner.name
         for match in matches
@@ -72,7 +72,9 @@ def describe_context_changes(changes: Changes) -> list[str]:
             "may fit only some replicas: give `max_context` once, at the top of the file"
         ]
     is_changing = any(given != running for given in given_tokens for running in running_tokens.values())
-    is_reopened = any(one.runner.replica.service.max_context and not one.replica.service.max_context for one in matches)
+    is_reopened = any(
+        match.runner.replica.service.max_context and not match.replica.service.max_context for match in matches
+    )
     if len(routed) > 1 and (is_changing or is_reopened):
         return ["the contexts may differ while the rollout lasts, so one prompt may fit only some replicas"]
     return []
@@ -95,7 +97,7 @@ def describe_remaining_difference(runners: Iterable[ReplicaRunner]) -> list[str]
     ]
 
 
-def warn_without_launcher(cluster: Cluster) -> list[str]:
+def warn_without_launcher(cluster: ClusterSpec) -> list[str]:
     """Return a warning if the replicas could choose different contexts where no launcher aligns them."""
     verifiers = [replica.service for replica in cluster.routed_replicas if replica.service.kind == SPARK]
     if len(verifiers) < 2 or all(service.max_context for service in verifiers):

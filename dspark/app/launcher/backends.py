@@ -8,14 +8,14 @@ from contextlib import suppress
 from typing import Protocol
 
 from dspark.app.launcher import lifeline
-from dspark.app.launcher.cluster import Cluster, Host
+from dspark.app.launcher.cluster import ClusterSpec, HostSpec
 from dspark.errors import UserError
 
 AGENT_MODULE = "dspark.app.launcher.agent"
 CLOSE_S = 3.0
 
 
-class Channel(Protocol):
+class AgentChannel(Protocol):
     """An agent's stdin and stdout."""
 
     def write(self, line: bytes) -> None: ...
@@ -113,7 +113,7 @@ class ProcessChannel:
             await asyncio.wait_for(self._process.wait(), CLOSE_S)
 
 
-class Backend:
+class LaunchBackend:
     """The local launch backend, where every host is this machine, and the base class of the others.
 
     `hints` holds the addresses by which the backend knows each host.
@@ -122,33 +122,33 @@ class Backend:
     can_resume = False
     """Whether an agent outlives a broken connection, so that a new connection can resume its session."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: ClusterSpec) -> None:
         self.cluster = cluster
         self.hints: dict[str, list[str]] = {}
 
     async def allocate(self) -> None:
         """Allocate the hosts, if a scheduler manages them."""
 
-    async def add_host(self, cluster: Cluster, host: str) -> None:
+    async def add_host(self, cluster: ClusterSpec, host: str) -> None:
         """Allocate another host, which `cluster` describes, for the running cluster. Raises UserError."""
 
     def release_host(self, host: str) -> None:
         """Release a host that no longer runs anything."""
 
-    def words(self, host: Host) -> list[str]:
+    def words(self, host: HostSpec) -> list[str]:
         """Return the command that starts a host's agent."""
         return [host.python, "-P", "-m", AGENT_MODULE]
 
-    async def connect(self, host: Host) -> Channel:
+    async def connect(self, host: HostSpec) -> AgentChannel:
         return await ProcessChannel.start(self.words(host))
 
 
-class Ssh(Backend):
+class SshBackend(LaunchBackend):
     """Reaches agents through the system's ssh client, with the user's configuration, keys and known hosts."""
 
     can_resume = True
 
-    def words(self, host: Host) -> list[str]:
+    def words(self, host: HostSpec) -> list[str]:
         python = "~/" + shlex.quote(host.python[2:]) if host.python.startswith("~/") else shlex.quote(host.python)
         *options, destination = map(os.path.expanduser, host.ssh)
         ours = ["-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10"]

@@ -11,45 +11,45 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 
-from dspark.app.launcher.cluster import NO_MOVES, ROUTER, SPARK, VLLM, Cluster, Replica
+from dspark.app.launcher.cluster import NO_MOVES, ROUTER, SPARK, VLLM, ClusterSpec, ReplicaSpec
 from dspark.app.launcher.replica_runner import ReplicaRunner
-from dspark.app.launcher.role_commands import Layout
+from dspark.app.launcher.role_commands import ClusterLayout
 from dspark.errors import UserError
 
 
 @dataclass(frozen=True, slots=True)
-class Match:
+class ReplicaMatch:
     """A replica in the file, paired with its runner. The runner must be replaced if there are `differences`."""
 
-    replica: Replica
+    replica: ReplicaSpec
     runner: ReplicaRunner
     differences: list[str]
 
 
 @dataclass(slots=True)
-class Changes:
+class ClusterChanges:
     """The changes that turn the running cluster into `cluster`."""
 
-    cluster: Cluster
-    added: list[Replica] = field(default_factory=list)
-    matches: list[Match] = field(default_factory=list)
+    cluster: ClusterSpec
+    added: list[ReplicaSpec] = field(default_factory=list)
+    matches: list[ReplicaMatch] = field(default_factory=list)
     removed: list[ReplicaRunner] = field(default_factory=list)
 
     @property
-    def replaced(self) -> list[Match]:
+    def replaced(self) -> list[ReplicaMatch]:
         return [match for match in self.matches if match.differences]
 
     @property
-    def getting_first_drafter(self) -> list[Match]:
+    def getting_first_drafter(self) -> list[ReplicaMatch]:
         """The groups that go from the default drafter to a named drafter. Preflight decides if they must restart."""
         return [
-            one
-            for one in self.matches
-            if not one.differences and _gets_first_drafter(self.cluster, one.replica, one.runner)
+            match
+            for match in self.matches
+            if not match.differences and _gets_first_drafter(self.cluster, match.replica, match.runner)
         ]
 
     @property
-    def starting(self) -> list[Replica]:
+    def starting(self) -> list[ReplicaSpec]:
         return [*self.added, *(match.replica for match in self.replaced)]
 
     @property
@@ -60,7 +60,7 @@ class Changes:
         """Return a line for each change."""
         lines = [f"add {replica.name} (on {', '.join(replica.ranks)})" for replica in self.added]
         lines += [f"replace {match.runner.name} ({', '.join(match.differences)})" for match in self.replaced]
-        lines += [f"drain and remove {one.name} (on {', '.join(one.replica.ranks)})" for one in self.removed]
+        lines += [f"drain and remove {runner.name} (on {', '.join(runner.replica.ranks)})" for runner in self.removed]
         for match in self.matches:
             if not match.differences and (updates := self._updates_in_place(match)):
                 lines.append(f"update {match.runner.name} while it runs ({', '.join(updates)})")
@@ -70,7 +70,7 @@ class Changes:
         ]
         return lines
 
-    def find_port_holders(self, replica: Replica) -> list[ReplicaRunner]:
+    def find_port_holders(self, replica: ReplicaSpec) -> list[ReplicaRunner]:
         """Return the other running replicas that listen on a port which the file gives to `replica`."""
         others = [*self.removed, *(match.runner for match in self.matches if match.replica != replica)]
         wanted = _fixed_ports(self.cluster, replica)
@@ -91,26 +91,28 @@ class Changes:
                     )
         return list(lines.values())
 
-    def _updates_in_place(self, match: Match) -> list[str]:
+    def _updates_in_place(self, match: ReplicaMatch) -> list[str]:
         runner = match.runner
         before = runner.layout.cluster
         is_routed = self.cluster.router is not None and match.replica.service.name in self.cluster.router.routes_to
         differs = {
             f"now named {match.replica.name}": runner.name != match.replica.name,
             "workers": runner.pools != match.replica.service.pools,
-            "joins the router": is_routed and runner.seat is None,
-            "leaves the router": not is_routed and runner.seat is not None,
+            "joins the router": is_routed and runner.backend_id is None,
+            "leaves the router": not is_routed and runner.backend_id is not None,
             "deadlines": before.deadlines != self.cluster.deadlines,
             "restart": before.restart != self.cluster.restart,
         }
         return [text for text, is_different in differs.items() if is_different]
 
-    def inherit_layout(self) -> Layout:
+    def inherit_layout(self) -> ClusterLayout:
         """Return the layout of `cluster`, with the addresses, ports and GPUs that its replicas have already."""
-        layout = Layout(self.cluster)
+        layout = ClusterLayout(self.cluster)
         for runner in self._runners:
             layout.sites |= {host: runner.layout.sites[host] for host in runner.replica.ranks}
-        layout.ports = {one.replica.name: usable_ports(self.cluster, one.replica, one.runner) for one in self.matches}
+        layout.ports = {
+            match.replica.name: usable_ports(self.cluster, match.replica, match.runner) for match in self.matches
+        }
         # Preflight cannot reserve a port on which a running role still listens. Its agent holds it already.
         held = {port for runner in self._runners for port in _held_ports(self.cluster, runner)}
         for replica in self.cluster.replicas:
@@ -141,19 +143,19 @@ class Changes:
         return indices
 
 
-def plan(runners: Sequence[ReplicaRunner], cluster: Cluster) -> Changes:
+def plan(runners: Sequence[ReplicaRunner], cluster: ClusterSpec) -> ClusterChanges:
     """Return the changes from `runners` to `cluster`. Raises UserError if a change needs a new launch."""
     for runner in runners:
         if fixed := _changed_fixed_setting(runner, cluster) or _moved_endpoint(runners, cluster):
             raise UserError(f"{cluster.file}: {fixed} cannot change while the cluster runs: stop and launch again")
-    changes = Changes(cluster)
+    changes = ClusterChanges(cluster)
     unmatched = defaultdict(list)
     for runner in runners:
         unmatched[_identity(runner.replica)].append(runner)
     for replica in cluster.replicas:
         if candidates := unmatched[_identity(replica)]:
             runner = candidates.pop(0)
-            changes.matches.append(Match(replica, runner, _differences(cluster, replica, runner)))
+            changes.matches.append(ReplicaMatch(replica, runner, _differences(cluster, replica, runner)))
         else:
             changes.added.append(replica)
     changes.removed = [runner for candidates in unmatched.values() for runner in candidates]
@@ -161,7 +163,7 @@ def plan(runners: Sequence[ReplicaRunner], cluster: Cluster) -> Changes:
     return changes
 
 
-def usable_ports(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> dict[str, int]:
+def usable_ports(cluster: ClusterSpec, replica: ReplicaSpec, runner: ReplicaRunner) -> dict[str, int]:
     """Return the ports of a running replica that the file still allows it, and gives to no other role."""
     ports = runner.layout.ports.get(runner.replica.name, {})
     machine = _machine(cluster, replica)
@@ -170,21 +172,21 @@ def usable_ports(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> d
     return {key: port for key, port in ports.items() if replica.ports.get(key) == (port if port in fixed else 0)}
 
 
-def _machine(cluster: Cluster, replica: Replica) -> str:
+def _machine(cluster: ClusterSpec, replica: ReplicaSpec) -> str:
     """Return a name for the machine that has a replica's ports. All hosts of the local backend are the same machine."""
     return "" if cluster.backend == "local" else replica.ranks[0]
 
 
-def _fixed_ports(cluster: Cluster, replica: Replica) -> set[tuple[str, int]]:
+def _fixed_ports(cluster: ClusterSpec, replica: ReplicaSpec) -> set[tuple[str, int]]:
     return {(_machine(cluster, replica), port) for port in replica.ports.values() if port}
 
 
-def _held_ports(cluster: Cluster, runner: ReplicaRunner) -> set[tuple[str, int]]:
+def _held_ports(cluster: ClusterSpec, runner: ReplicaRunner) -> set[tuple[str, int]]:
     ports = runner.layout.ports.get(runner.replica.name, {})
     return {(_machine(cluster, runner.replica), port) for port in ports.values()}
 
 
-def _check_port_handovers(changes: Changes) -> None:
+def _check_port_handovers(changes: ClusterChanges) -> None:
     """Raise UserError unless each port that goes to another role can be freed first, without losing a replica."""
     file = changes.cluster.file
     remedy = "apply the file with another port or `port: 0` first"
@@ -201,12 +203,12 @@ def _check_port_handovers(changes: Changes) -> None:
         raise UserError(f"{file}: {names} would swap their ports: {remedy}") from None
 
 
-def _identity(replica: Replica) -> tuple[object, ...]:
+def _identity(replica: ReplicaSpec) -> tuple[object, ...]:
     service = replica.service
     return service.name, service.is_group, replica.ranks
 
 
-def _changed_fixed_setting(runner: ReplicaRunner, cluster: Cluster) -> str | None:
+def _changed_fixed_setting(runner: ReplicaRunner, cluster: ClusterSpec) -> str | None:
     """Return the name of a setting that `cluster` changes, although the running replica depends on it."""
     before = runner.layout.cluster
     for key in ("name", "network", "slurm", "ray"):
@@ -222,7 +224,7 @@ def _changed_fixed_setting(runner: ReplicaRunner, cluster: Cluster) -> str | Non
     return None
 
 
-def _moved_endpoint(runners: Sequence[ReplicaRunner], cluster: Cluster) -> str | None:
+def _moved_endpoint(runners: Sequence[ReplicaRunner], cluster: ClusterSpec) -> str | None:
     """Name the router's host as a fixed setting if `cluster` keeps no running router, since clients have its URL."""
     running = [runner.replica.ranks for runner in runners if runner.replica.service.kind == ROUTER]
     if running and cluster.router and not set(running) & set(cluster.router.placements):
@@ -230,7 +232,7 @@ def _moved_endpoint(runners: Sequence[ReplicaRunner], cluster: Cluster) -> str |
     return None
 
 
-def _differences(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> list[str]:
+def _differences(cluster: ClusterSpec, replica: ReplicaSpec, runner: ReplicaRunner) -> list[str]:
     """Return the reasons to replace a running replica, which are mostly keys of the file."""
     before = _settings(runner.layout.cluster, runner.replica)
     after = _settings(cluster, replica)
@@ -244,14 +246,14 @@ def _differences(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> l
     return differences
 
 
-def _gets_first_drafter(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> bool:
+def _gets_first_drafter(cluster: ClusterSpec, replica: ReplicaSpec, runner: ReplicaRunner) -> bool:
     """Return whether a group has used the default drafter so far, and `cluster` names a drafter."""
     service = replica.service
-    had_usual_drafter = None in runner.layout.drafters(runner.replica.service)
-    return service.is_group and had_usual_drafter and not cluster.chooses_drafter(service) and bool(service.pools)
+    had_default_drafter = None in runner.layout.drafters(runner.replica.service)
+    return service.is_group and had_default_drafter and not cluster.chooses_drafter(service) and bool(service.pools)
 
 
-def _needs_restart_for_drafter(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> bool:
+def _needs_restart_for_drafter(cluster: ClusterSpec, replica: ReplicaSpec, runner: ReplicaRunner) -> bool:
     """Return whether a group must restart because its workers file cannot switch to or from the default drafter."""
     service = replica.service
     if _gets_first_drafter(cluster, replica, runner):
@@ -261,7 +263,7 @@ def _needs_restart_for_drafter(cluster: Cluster, replica: Replica, runner: Repli
     return service.is_group and cluster.chooses_drafter(service) and any(started_for[:1])
 
 
-def _settings(cluster: Cluster, replica: Replica) -> dict[str, object]:
+def _settings(cluster: ClusterSpec, replica: ReplicaSpec) -> dict[str, object]:
     """Return the settings that a replica reads only when it starts, by their keys in the file."""
     service = replica.service
     settings: dict[str, object] = {flag[2:].replace("-", "_"): values for flag, values in service.options.items()}

@@ -47,7 +47,7 @@ def is_prompt_lookup(fields: Mapping[str, Any]) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Host:
+class HostSpec:
     """A machine of the cluster.
 
     `ssh` holds the client's options and its destination. `target` is the model's path on this host, if it differs.
@@ -63,7 +63,7 @@ class Host:
 
 
 @dataclass(frozen=True, slots=True)
-class Service:
+class ServiceSpec:
     """A group of verifiers, a pool of workers, a group's lenders, or the router.
 
     Attributes:
@@ -152,13 +152,13 @@ class Service:
         return {"auto": "NCCL" if self.on_gpu else None, "nccl": "NCCL", "gloo": "gloo"}.get(backend)
 
     @property
-    def replicas(self) -> list[Replica]:
-        return [Replica(self, index) for index in range(len(self.placements))]
+    def replicas(self) -> list[ReplicaSpec]:
+        return [ReplicaSpec(self, index) for index in range(len(self.placements))]
 
 
 @dataclass(frozen=True, slots=True)
-class Replica:
-    service: Service
+class ReplicaSpec:
+    service: ServiceSpec
     index: int
 
     @property
@@ -212,7 +212,7 @@ class Deadlines:
 
 
 @dataclass(frozen=True, slots=True)
-class Restart:
+class RestartLimit:
     """The limit on a replica's restarts. It applies only if the file gives it, which `is_limited` says."""
 
     attempts: int = 5
@@ -221,13 +221,13 @@ class Restart:
 
 
 @dataclass(frozen=True, slots=True)
-class Ray:
+class RaySettings:
     address: str = "auto"
     cpus: int = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Kubernetes:
+class KubernetesSettings:
     image: str = ""
     namespace: str = "default"
     context: str = ""
@@ -238,7 +238,7 @@ class Kubernetes:
 
 
 @dataclass(frozen=True, slots=True)
-class Cluster:
+class ClusterSpec:
     """A validated cluster file.
 
     `slurm` holds long options of sbatch, and `pods` the Kubernetes fields for each service's pods.
@@ -247,22 +247,22 @@ class Cluster:
     file: Path
     name: str
     backend: str
-    hosts: Mapping[str, Host]
-    services: Mapping[str, Service]
+    hosts: Mapping[str, HostSpec]
+    services: Mapping[str, ServiceSpec]
     network: str | None
     deadlines: Deadlines
-    restart: Restart
+    restart: RestartLimit
     slurm: Mapping[str, str]
-    ray: Ray
-    kubernetes: Kubernetes
+    ray: RaySettings
+    kubernetes: KubernetesSettings
     pods: Mapping[str, Mapping[str, Any]]
 
     @property
-    def replicas(self) -> list[Replica]:
+    def replicas(self) -> list[ReplicaSpec]:
         return [replica for service in self.services.values() for replica in service.replicas]
 
     @property
-    def router(self) -> Service | None:
+    def router(self) -> ServiceSpec | None:
         return next((service for service in self.services.values() if service.kind == ROUTER), None)
 
     @property
@@ -270,69 +270,73 @@ class Cluster:
         """Whether its roles may run on different machines."""
         return self.backend == "kubernetes" or (self.backend != "local" and len(self.hosts) > 1)
 
-    def needs_router_secret(self, service: Service) -> bool:
+    def needs_router_secret(self, service: ServiceSpec) -> bool:
         """Whether a service is the router, or a group of dspark verifiers behind it."""
         if self.router is None:
             return False
         return service.kind == ROUTER or (service.kind == SPARK and service.name in self.router.routes_to)
 
-    def uses_ucx(self, service: Service) -> bool:
+    def uses_ucx(self, service: ServiceSpec) -> bool:
         """Whether a service is a pool with the UCX transport, or a group that uses a UCX pool."""
         return any(self.services[name].transport == "ucx" for name in (service.name, *service.pools))
 
     @property
-    def routed_replicas(self) -> list[Replica]:
+    def routed_replicas(self) -> list[ReplicaSpec]:
         """The replicas behind the router."""
         groups = self.router.routes_to if self.router else ()
         return [replica for group in groups for replica in self.services[group].replicas]
 
-    def ranks_on(self, host: str) -> list[tuple[Replica, int]]:
+    def ranks_on(self, host: str) -> list[tuple[ReplicaSpec, int]]:
         """Return the replica and rank of everything that computes on a host. The router is left out."""
         computing = [replica for replica in self.replicas if replica.service.kind != ROUTER]
-        return [(one, rank) for one in computing for rank, where in enumerate(one.ranks) if where == host]
+        return [(replica, rank) for replica in computing for rank, where in enumerate(replica.ranks) if where == host]
 
-    def count_sharing(self, service: Service, host: str) -> int:
+    def count_sharing(self, service: ServiceSpec, host: str) -> int:
         """Return the number of replicas that share a host's cores and RAM with a replica of `service`, itself included.
 
         Groups are counted apart from workers, because a verifier and its worker take turns to compute.
         """
         if self.backend == "kubernetes" or service.kind in (LENDER, ROUTER):  # Kubernetes limits each pod
             return 1
-        rivals = [one for one in self.services.values() if (one.is_group if service.is_group else one.kind == WORKER)]
-        return len([ranks for one in rivals for ranks in one.placements if self.backend == "local" or host in ranks])
+        rivals = [
+            other for other in self.services.values() if (other.is_group if service.is_group else other.kind == WORKER)
+        ]
+        return len(
+            [ranks for rival in rivals for ranks in rival.placements if self.backend == "local" or host in ranks]
+        )
 
     def gpus_on(self, host: str) -> int:
         return sum(replica.service.on_gpu for replica, _ in self.ranks_on(host))
 
-    def visible_gpus(self, service: Service, host: str) -> str | None:
+    def visible_gpus(self, service: ServiceSpec, host: str) -> str | None:
         """The file's CUDA_VISIBLE_DEVICES for the service's roles on that host."""
         return {**service.env, **self.hosts[host].env}.get(VISIBLE)
 
-    def gpu_index(self, replica: Replica, rank: int) -> int:
+    def gpu_index(self, replica: ReplicaSpec, rank: int) -> int:
         """The rank's index among its host's ranks that see the same GPUs."""
         host = replica.ranks[rank]
         visible = self.visible_gpus(replica.service, host)
         sharing = [
-            (one.name, number)
-            for one, number in self.ranks_on(host)
-            if one.service.on_gpu and self.visible_gpus(one.service, host) == visible
+            (other.name, number)
+            for other, number in self.ranks_on(host)
+            if other.service.on_gpu and self.visible_gpus(other.service, host) == visible
         ]
         return sharing.index((replica.name, rank))
 
-    def workers_of(self, group: Service) -> list[Replica]:
+    def workers_of(self, group: ServiceSpec) -> list[ReplicaSpec]:
         return [replica for pool in group.pools for replica in self.services[pool].replicas]
 
-    def borrower(self, lenders: Service) -> Replica:
+    def borrower(self, lenders: ServiceSpec) -> ReplicaSpec:
         return self.services[lenders.lends_to].replicas[0]
 
-    def target(self, service: Service, host: str) -> str:
+    def target(self, service: ServiceSpec, host: str) -> str:
         return self.hosts[host].target or service.options["--target"][0]
 
-    def drafted_target(self, service: Service, host: str) -> str:
+    def drafted_target(self, service: ServiceSpec, host: str) -> str:
         """The target as its workers know it. vLLM may serve a requantised copy, with a drafter dspark cannot read."""
         return service.original or self.target(service, host)
 
-    def drafters(self, service: Service) -> list[str]:
+    def drafters(self, service: ServiceSpec) -> list[str]:
         """The named drafters that a service reads. A verifier needs the digests of its workers' drafters."""
         if service.uses_prompt_lookup:
             return []
@@ -340,7 +344,7 @@ class Cluster:
         named = [configured, *(self.services[pool].option("--drafter") for pool in service.pools)]
         return [path for path in dict.fromkeys(named) if path]
 
-    def chooses_drafter(self, service: Service) -> bool:
+    def chooses_drafter(self, service: ServiceSpec) -> bool:
         """Whether it uses the target's default drafter, as a group does if any of its pools names none."""
         if service.kind == WORKER:
             return not self.drafters(service)
@@ -350,6 +354,6 @@ class Cluster:
             return False
         return any(not self.drafters(self.services[pool]) for pool in service.pools)
 
-    def expected_drafters(self, group: Service) -> list[str | None]:
+    def expected_drafters(self, group: ServiceSpec) -> list[str | None]:
         """The drafters of a group's workers, with None for the default. The group is configured with the first."""
         return [None, *self.drafters(group)] if self.chooses_drafter(group) else [*self.drafters(group)]

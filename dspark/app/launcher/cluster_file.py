@@ -23,15 +23,15 @@ from dspark.app.launcher.cluster import (
     SPARK,
     VLLM,
     WORKER,
-    Cluster,
+    ClusterSpec,
     Deadlines,
-    Host,
-    Kubernetes,
-    Ray,
-    Restart,
-    Service,
+    HostSpec,
+    KubernetesSettings,
+    RaySettings,
+    RestartLimit,
+    ServiceSpec,
 )
-from dspark.app.launcher.file_section import Section, checked_listen_host, checked_name, written
+from dspark.app.launcher.file_section import FileSection, checked_listen_host, checked_name, written
 from dspark.app.launcher.role_options import RoleOptions
 from dspark.app.options import config_file
 from dspark.errors import UserError
@@ -46,25 +46,25 @@ MAX_WORKERS = 64
 MAX_LENDERS = 15
 
 
-def read(context: typer.Context, path: Path, backend: str | None = None) -> Cluster:
+def read(context: typer.Context, path: Path, backend: str | None = None) -> ClusterSpec:
     """Read a cluster file, or raise UserError. `backend` overrides the file's `backend`."""
-    return _Reader(context, path, backend).cluster()
+    return _ClusterFileReader(context, path, backend).cluster()
 
 
-def read_to_run(context: typer.Context, path: Path, backend: str | None = None) -> Cluster:
+def read_to_run(context: typer.Context, path: Path, backend: str | None = None) -> ClusterSpec:
     """Read a cluster file as `read` does, and refuse it if its links would be unprotected."""
-    reader = _Reader(context, path, backend)
+    reader = _ClusterFileReader(context, path, backend)
     cluster = reader.cluster()
     reader.check_encryption(cluster)
     return cluster
 
 
-def check(context: typer.Context, path: Path, backend: str | None = None) -> tuple[Cluster, list[str]]:
+def check(context: typer.Context, path: Path, backend: str | None = None) -> tuple[ClusterSpec, list[str]]:
     """Read a cluster file, and check it against the models and files that this machine has.
 
     Return the cluster, and the names of the models and files that could not be checked.
     """
-    reader = _Reader(context, path, backend)
+    reader = _ClusterFileReader(context, path, backend)
     cluster = reader.cluster()
     reader.check_encryption(cluster)
     elsewhere = []
@@ -84,14 +84,14 @@ def default_name(path: Path) -> str:
 
 def read_name(path: Path) -> str | None:
     """Return the `name` that a cluster file gives, if any. Raises UserError."""
-    named = Section(config_file.read(path, "cluster file")).take("name")
+    named = FileSection(config_file.read(path, "cluster file")).take("name")
     return checked_name(written(named), named) if named else None
 
 
-class _Reader:
+class _ClusterFileReader:
     def __init__(self, context: typer.Context, path: Path, backend: str | None) -> None:
         self._path = path.absolute()
-        self._top = top = Section(config_file.read(path, "cluster file"))
+        self._top = top = FileSection(config_file.read(path, "cluster file"))
         top.choice("version", ["1"])
         in_file = top.choice("backend", BACKENDS)
         self._backend = backend or in_file
@@ -103,16 +103,16 @@ class _Reader:
         self._host_sections = top.named("hosts")
         self._groups = top.named("groups")
         self._pools = top.named("workers")
-        self._router = Section(value) if (value := top.take(ROUTER)) else None
+        self._router = FileSection(value) if (value := top.take(ROUTER)) else None
         self._routed_groups = router_section.read_groups(self._router, self._groups) if self._router else ()
         self._secrets = top.section("secrets")
         self._secrets.finish([flag.removeprefix("--").replace("-", "_") for flag in KEY_FILES])
         self._pods: dict[str, dict[str, Any]] = {}
         self._places: dict[str, dict[str, config_file.Value]] = {}
-        self._lenders: dict[str, Service] = {}
+        self._lenders: dict[str, ServiceSpec] = {}
 
     @contextmanager
-    def at_its_line(self, service: Service) -> Iterator[None]:
+    def at_its_line(self, service: ServiceSpec) -> Iterator[None]:
         """Attach a line of the file to a UserError: that of the flag that begins its message, or else the service's."""
         try:
             yield
@@ -129,7 +129,7 @@ class _Reader:
                 raise section.error(key, rest) from None
             raise section.value.error(text) from None
 
-    def cluster(self) -> Cluster:
+    def cluster(self) -> ClusterSpec:
         top = self._top
         named = top.take("name")
         name = checked_name(written(named), named) if named else default_name(self._path)
@@ -137,7 +137,7 @@ class _Reader:
         slurm = self._slurm()
         kubernetes = self._kubernetes()
         deadlines = top.section("deadlines").fill(Deadlines())
-        ray = top.section("ray").fill(Ray())
+        ray = top.section("ray").fill(RaySettings())
         restart = self._restart()
         top.finish([key for kind in (SPARK, WORKER, LENDER) for key in self._options[kind].by_key], role_options.hint)
         if not self._groups and not self._pools:
@@ -155,8 +155,8 @@ class _Reader:
             services[ROUTER] = self._router_service(self._router, services)
         described = {name: self._host(name, section) for name, section in self._host_sections.items()}
         used = [host for service in services.values() for ranks in service.placements for host in ranks]
-        hosts = {host: described.get(host) or Host(host, self._python, self._directory, (host,)) for host in used}
-        cluster = Cluster(
+        hosts = {host: described.get(host) or HostSpec(host, self._python, self._directory, (host,)) for host in used}
+        cluster = ClusterSpec(
             self._path,
             name,
             self._backend,
@@ -172,22 +172,22 @@ class _Reader:
         )
         self._check_names_and_ports(cluster)
         self._check_links(cluster)
-        for service in (one for one in services.values() if one.kind not in (LENDER, ROUTER)):
+        for service in (service for service in services.values() if service.kind not in (LENDER, ROUTER)):
             with self.at_its_line(service):
                 start_checks.check_options(service)
         return generated_keys.add_missing(offers.with_one_model_name(cluster))
 
-    def _restart(self) -> Restart:
+    def _restart(self) -> RestartLimit:
         section = self._top.section("restart")
-        restart = Restart(
+        restart = RestartLimit(
             is_limited=bool(section.rest),
-            attempts=section.number("attempts", Restart().attempts, low=0),
-            within_s=section.number("within_s", Restart().within_s, low=0),
+            attempts=section.number("attempts", RestartLimit().attempts, low=0),
+            within_s=section.number("within_s", RestartLimit().within_s, low=0),
         )
         section.finish()
         return restart
 
-    def _router_service(self, section: Section, services: dict[str, Service]) -> Service:
+    def _router_service(self, section: FileSection, services: dict[str, ServiceSpec]) -> ServiceSpec:
         if ROUTER in services:
             raise (self._groups | self._pools)[ROUTER].value.error("the router has this name: choose another")
         self._pods[ROUTER] = json.loads(written(section.section("pod").value))
@@ -211,20 +211,20 @@ class _Reader:
                 raise value.error("give a long option of sbatch and its value, on one line")
         return {key.replace("_", "-"): written(value) for key, value in fields.items()}
 
-    def _kubernetes(self) -> Kubernetes:
+    def _kubernetes(self) -> KubernetesSettings:
         section = self._top.section("kubernetes")
-        settings = section.fill(Kubernetes(kind=section.choice("kind", ("LeaderWorkerSet", "StatefulSet"))))
+        settings = section.fill(KubernetesSettings(kind=section.choice("kind", ("LeaderWorkerSet", "StatefulSet"))))
         if self._backend == "kubernetes" and not settings.image:
             raise section.error("image", "name the image that you built from deploy/containers/Containerfile")
         return settings
 
-    def _host(self, name: str, section: Section) -> Host:
+    def _host(self, name: str, section: FileSection) -> HostSpec:
         address = section.text("address")
         try:
             address = address and str(ipaddress.ip_address(address.strip("[]")))
         except ValueError:
             raise section.error("address", "give an IP address: a host's name often means loopback there") from None
-        host = Host(
+        host = HostSpec(
             name,
             section.text("python") or self._python,
             section.text("directory") or self._directory,
@@ -236,7 +236,7 @@ class _Reader:
         section.finish()
         return host
 
-    def _group(self, name: str, section: Section) -> Service:
+    def _group(self, name: str, section: FileSection) -> ServiceSpec:
         named = section.rest.get("engine")
         engine = section.choice("engine", ("dspark", VLLM, AUTO, *ENGINES))
         kind = VLLM if engine == VLLM else SPARK
@@ -272,7 +272,7 @@ class _Reader:
             return group
         return replace(group, pools=tuple(dict.fromkeys(self._pools if pools is None else pools)))
 
-    def _lenders_of(self, name: str, section: Section) -> tuple[str, ...]:
+    def _lenders_of(self, name: str, section: FileSection) -> tuple[str, ...]:
         """Return the host of each of a group's lenders."""
         listed = section.texts("lenders") or ()
         counted = len(listed) == 1 and listed[0].isdecimal()
@@ -284,7 +284,7 @@ class _Reader:
             self._placements(f"{name}-lender", section, "lenders", () if counted else listed, size)[0] if size else ()
         )
 
-    def _add_lenders(self, group: Service, section: Section, hosts: tuple[str, ...]) -> None:
+    def _add_lenders(self, group: ServiceSpec, section: FileSection, hosts: tuple[str, ...]) -> None:
         if len(group.placements) > 1 or len(group.placements[0]) > 1 or group.option("--rpc"):
             raise section.error("lenders", "they serve a group of one rank and one replica, and without `rpc`")
         name = f"{group.name}-lender"
@@ -292,9 +292,9 @@ class _Reader:
         if secret := group.options.get("--secret-file"):
             options["--secret-file"] = secret
         placements = tuple((host,) for host in hosts)
-        self._lenders[name] = Service(name, LENDER, placements, options, {}, self._env, lends_to=group.name)
+        self._lenders[name] = ServiceSpec(name, LENDER, placements, options, {}, self._env, lends_to=group.name)
 
-    def _pool(self, name: str, section: Section) -> Service:
+    def _pool(self, name: str, section: FileSection) -> ServiceSpec:
         size = section.number("ranks_per_worker", 1, high=MAX_RANKS)
         listed = section.texts("hosts") or ()
         if len(listed) % size:
@@ -304,7 +304,7 @@ class _Reader:
         return self._service(name, WORKER, section, placements, {"port": 0, "http_port": 0}, transport=transport)
 
     def _placements(
-        self, name: str, section: Section, key: str, listed: tuple[str, ...], size: int
+        self, name: str, section: FileSection, key: str, listed: tuple[str, ...], size: int
     ) -> tuple[tuple[str, ...], ...]:
         replicas = section.number("replicas", 1, high=MAX_REPLICAS)
         for host in listed:
@@ -323,11 +323,11 @@ class _Reader:
         self,
         name: str,
         kind: str,
-        section: Section,
+        section: FileSection,
         placements: tuple[tuple[str, ...], ...],
         ports: dict[str, int],
         **other_fields: Any,
-    ) -> Service:
+    ) -> ServiceSpec:
         highest = 65536 - len(placements)
         ports = {key: section.number(key, port, 0, highest) for key, port in (ports | {"master_port": 0}).items()}
         env = self._env | section.environment()
@@ -337,9 +337,9 @@ class _Reader:
         options, self._places[name] = self._options[kind].read(self._top.rest | self._secrets.rest, section.rest)
         if "--target" not in options:
             raise section.error("target", "name the model, here or at the top of the file")
-        return Service(name, kind, placements, options, ports, env, **other_fields)
+        return ServiceSpec(name, kind, placements, options, ports, env, **other_fields)
 
-    def _check_names_and_ports(self, cluster: Cluster) -> None:
+    def _check_names_and_ports(self, cluster: ClusterSpec) -> None:
         owners: dict[tuple[str, int], str] = {}
         sections = self._groups | self._pools | ({ROUTER: self._router} if self._router else {})
         for replica in cluster.replicas:
@@ -353,7 +353,7 @@ class _Reader:
                     raise section.error(key, f"{owners[host, port]} has {port} on {host} too: give another, or 0")
                 owners[host, port] = replica.name
 
-    def _check_links(self, cluster: Cluster) -> None:
+    def _check_links(self, cluster: ClusterSpec) -> None:
         for host in cluster.hosts.values():
             if cluster.spans_hosts and host.address and ipaddress.ip_address(host.address).is_loopback:
                 raise self._host_sections[host.name].error("address", "other hosts cannot reach it: give another")
@@ -362,7 +362,7 @@ class _Reader:
             self._check_method(cluster, group, section)
             self._check_pools(cluster, group, section)
 
-    def check_encryption(self, cluster: Cluster) -> None:
+    def check_encryption(self, cluster: ClusterSpec) -> None:
         """Refuse links between hosts that cannot be encrypted, unless the file states that the network is private."""
         for name, section in (self._groups | self._pools).items():
             service = cluster.services[name]
@@ -380,7 +380,7 @@ class _Reader:
                         f"the router's link to vLLM cannot be encrypted: {_STATE_PRIVATE_NETWORK}"
                     )
 
-    def _check_method(self, cluster: Cluster, group: Service, section: Section) -> None:
+    def _check_method(self, cluster: ClusterSpec, group: ServiceSpec, section: FileSection) -> None:
         """Refuse a group whose speculative method lacks its workers or its drafter."""
         method = group.method if group.speculative.get("num_speculative_tokens") != 0 else None
         if method == "mtp" and not group.pools:
@@ -392,7 +392,7 @@ class _Reader:
             if cluster.chooses_drafter(group):
                 raise section.value.error("give its pool a `drafter`, or leave `method` out to let dspark choose")
 
-    def _check_pools(self, cluster: Cluster, group: Service, section: Section) -> None:
+    def _check_pools(self, cluster: ClusterSpec, group: ServiceSpec, section: FileSection) -> None:
         """Refuse a group that has too many workers, or disagrees with a pool on the keys or the drafter."""
         if len(cluster.workers_of(group)) > MAX_WORKERS:
             raise section.error("workers", f"a group uses at most {MAX_WORKERS} workers: name fewer pools")

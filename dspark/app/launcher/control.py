@@ -12,7 +12,7 @@ from dspark.app.diagnostics import load_table, pool_table
 from dspark.app.instances.log_view import LogView
 from dspark.app.instances.registry import state_root
 from dspark.app.launcher import protocol, slurm, state, tools
-from dspark.app.launcher.cluster import Cluster
+from dspark.app.launcher.cluster import ClusterSpec
 from dspark.errors import UserError
 from dspark.reports.tables import as_columns
 from dspark_spark.monitoring import pool_view
@@ -28,16 +28,16 @@ class NoClusterError(UserError):
     """No cluster, or none of the given name, was ever launched on this machine."""
 
 
-def list_folders() -> list[state.Folder]:
+def list_folders() -> list[state.ClusterFolder]:
     """Return the folders of all clusters that were launched here, the latest last."""
     try:
         files = sorted(state_root().glob("*/run.json"), key=lambda file: file.stat().st_mtime)
     except RuntimeError:  # a user without a home has launched none
         return []
-    return [folder for file in files if (folder := state.Folder(file.parent.name)).record()]
+    return [folder for file in files if (folder := state.ClusterFolder(file.parent.name)).record()]
 
 
-def find(given: str | None) -> state.Folder:
+def find(given: str | None) -> state.ClusterFolder:
     """Return the folder of the cluster with this name or file, or raise UserError.
 
     By default, that is the running cluster, or else the cluster that ran last.
@@ -48,17 +48,19 @@ def find(given: str | None) -> state.Folder:
     known = ", ".join(folder.name for folder in folders)
     if given:
         path = Path(given).resolve()
-        folders = [one for one in folders if one.name == given or Path(one.record()["file"]).resolve() == path]
+        folders = [
+            folder for folder in folders if folder.name == given or Path(folder.record()["file"]).resolve() == path
+        ]
         if not folders:
             raise NoClusterError(f"no cluster {given} was launched here: use {known}")
-    alive = [folder for folder in folders if Control(folder).is_alive()]
+    alive = [folder for folder in folders if ClusterControl(folder).is_alive()]
     if len(alive) > 1:
-        raise UserError(f"several clusters run: choose with --cluster {' or '.join(one.name for one in alive)}")
+        raise UserError(f"several clusters run: choose with --cluster {' or '.join(folder.name for folder in alive)}")
     return (alive or folders)[-1]
 
 
-class Control:
-    def __init__(self, folder: state.Folder) -> None:
+class ClusterControl:
+    def __init__(self, folder: state.ClusterFolder) -> None:
         self.folder = folder
         self._queued_until = 0.0
 
@@ -81,16 +83,16 @@ class Control:
             if any(map(state.is_locked, self.folder.path.glob("*.host-lock"))):
                 why += ", and processes of it are still alive"
             record |= {"state": "failed", "why": why, "replicas": {}}
-        elif alive and (why := self._find_doubt(record)):
+        elif alive and (why := self._find_stale_reason(record)):
             record |= {"state": "unknown", "why": why, "replicas": {}}
         replicas = record.setdefault("replicas", {}).values()
         _name_pools(record["replicas"])
-        well = all(one["state"] == "running" and pool_table.is_healthy(one["engine"]) for one in replicas)
-        are_routed = all(seat["is_up"] for replica in replicas for seat in replica.get("seats", ()))
-        are_alike = not record.get("differences") and not any(replica.get("objection") for replica in replicas)
-        return record | {"healthy": record["state"] == "running" and well and are_routed and are_alike}
+        well = all(replica["state"] == "running" and pool_table.is_healthy(replica["engine"]) for replica in replicas)
+        are_routed = all(backend["is_up"] for replica in replicas for backend in replica.get("seats", ()))
+        are_consistent = not record.get("differences") and not any(replica.get("objection") for replica in replicas)
+        return record | {"healthy": record["state"] == "running" and well and are_routed and are_consistent}
 
-    def _find_doubt(self, record: dict[str, Any]) -> str:
+    def _find_stale_reason(self, record: dict[str, Any]) -> str:
         """Return why a live launcher's record may be out of date, or "" if it is current."""
         if self.folder.is_stale():
             return f"its launcher cannot write to {self.folder.path}: make room there"
@@ -181,7 +183,7 @@ class Control:
     def restart(self, role: str) -> None:
         self._roll_out("restart", role)
 
-    def apply(self, cluster: Cluster, dry_run: bool) -> None:
+    def apply(self, cluster: ClusterSpec, dry_run: bool) -> None:
         """Make the running cluster match `cluster`, or only print what that would change. Raises UserError."""
         self._roll_out("plan" if dry_run else "apply", str(cluster.file))
 
@@ -275,13 +277,13 @@ def _describe_changes(status: dict[str, Any]) -> list[str]:
 
 
 def _load_table(replicas: dict[str, dict[str, Any]]) -> str:
-    seats: dict[int, dict[str, Any]] = {}
-    for seat in (seat for router in replicas.values() for seat in router.get("seats", ())):
-        total = seats.setdefault(seat["seat"], {"is_up": True, "open_requests": 0})
-        total["is_up"] = total["is_up"] and seat["is_up"]
-        total["open_requests"] += seat["open_requests"]
+    backends: dict[int, dict[str, Any]] = {}
+    for backend in (backend for router in replicas.values() for backend in router.get("seats", ())):
+        total = backends.setdefault(backend["seat"], {"is_up": True, "open_requests": 0})
+        total["is_up"] = total["is_up"] and backend["is_up"]
+        total["open_requests"] += backend["open_requests"]
     table = load_table.render(
-        load_table.ReplicaLoad(name, replica["engine"].get("load"), seats.get(replica.get("seat", -1)))
+        load_table.ReplicaLoad(name, replica["engine"].get("load"), backends.get(replica.get("seat", -1)))
         for name, replica in replicas.items()
     )
     waiting_requests = sum(router.get("waiting_requests", 0) for router in replicas.values())

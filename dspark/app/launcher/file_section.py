@@ -65,7 +65,7 @@ def _example(section: Value) -> str:
     return "KEY: VALUE" if is_nested_deeper else _EXAMPLES.get(top_key, "KEY: VALUE")
 
 
-class Section:
+class FileSection:
     """A mapping of a cluster file.
 
     `rest` holds the keys not taken yet, by dspark's name and with `_` for `-`. Keys that begin with `x-` are ignored,
@@ -120,12 +120,12 @@ class Section:
             raise self.error(key, f"give a whole number from {low} to {high}")
         return int(text)
 
-    def section(self, key: str) -> Section:
-        return Section(self.take(key) or dataclasses.replace(self.value, node=yaml.MappingNode("", []), field=key))
+    def section(self, key: str) -> FileSection:
+        return FileSection(self.take(key) or dataclasses.replace(self.value, node=yaml.MappingNode("", []), field=key))
 
-    def named(self, key: str) -> dict[str, Section]:
+    def named(self, key: str) -> dict[str, FileSection]:
         fields = value.fields(f"NAME: {{{_example(value)}}}") if (value := self.take(key)) else {}
-        return {checked_name(name, field): Section(field) for name, field in fields.items()}
+        return {checked_name(name, field): FileSection(field) for name, field in fields.items()}
 
     def environment(self) -> dict[str, str]:
         fields = value.fields() if (value := self.take("env")) else {}
@@ -153,6 +153,6 @@ class Section:
         for key, value in self.rest.items():
             if key not in also:
                 known = list(dict.fromkeys([*self._asked, *also]))
-                similar = aliases.similar(key, [aliases.as_flag(one) for one in known])
+                similar = aliases.similar(key, [aliases.as_flag(name) for name in known])
                 guess = similar and f"did you mean {aliases.as_key(similar)}?"
                 raise value.error(hint(key) or f"no such key here: {guess or 'use ' + ', '.join(known)}")

@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from dspark.app.launcher import state
-from dspark.app.launcher.cluster import GENERATED, LINK_PROTECTIONS, SPARK, WORKER, Cluster, Service
+from dspark.app.launcher.cluster import GENERATED, LINK_PROTECTIONS, SPARK, WORKER, ClusterSpec, ServiceSpec
 from dspark.errors import UserError
 from dspark.process import secret_files
 from dspark.process.api_keys import read_key_variable
@@ -30,7 +30,7 @@ ROUTER_SECRET = "router-secret"
 _FILE_NAMES = {"--secret-file": LINK_SECRET, "--api-key-file": API_KEY}
 
 
-def add_missing(cluster: Cluster) -> Cluster:
+def add_missing(cluster: ClusterSpec) -> ClusterSpec:
     """Return the cluster with a generated key for each unprotected link and endpoint beyond loopback."""
     services = dict(cluster.services)
     for flag, names in (("--secret-file", _find_open_links(cluster)), ("--api-key-file", _find_open_groups(cluster))):
@@ -45,19 +45,21 @@ def is_generated(path: str | None) -> bool:
     return path is not None and posixpath.dirname(path) == GENERATED
 
 
-def list_names(services: Collection[Service]) -> list[str]:
+def list_names(services: Collection[ServiceSpec]) -> list[str]:
     """Return the file names of the generated keys that any of these services uses."""
-    return [name for flag, name in _FILE_NAMES.items() if any(is_generated(one.option(flag)) for one in services)]
+    return [
+        name for flag, name in _FILE_NAMES.items() if any(is_generated(service.option(flag)) for service in services)
+    ]
 
 
-def list_names_on(cluster: Cluster, host: str) -> list[str]:
+def list_names_on(cluster: ClusterSpec, host: str) -> list[str]:
     """Return the file names of the generated keys that a host needs."""
     return list_names([replica.service for replica in cluster.replicas if host in replica.ranks])
 
 
 def original(cluster_name: str, file_name: str) -> Path:
     """Return the file on the launcher's machine that holds a generated key."""
-    return state.Folder(cluster_name).path / file_name
+    return state.ClusterFolder(cluster_name).path / file_name
 
 
 def read_or_create(cluster_name: str, file_name: str) -> str:
@@ -79,13 +81,13 @@ def read_originals(cluster_name: str) -> dict[str, str]:
     return texts
 
 
-def describe_access(cluster: Cluster, key_place: str) -> list[str]:
+def describe_access(cluster: ClusterSpec, key_place: str) -> list[str]:
     """Return the start-up messages about endpoints beyond loopback. `key_place` says where a generated API key is."""
     lines = [f"the API key: {key_place}"] if API_KEY in list_names(cluster.services.values()) else []
     router = cluster.router
     has_tls = router is not None and "--tls-certificate" in router.options
     routed_with_tls = router.routes_to if router and has_tls else ()
-    exposed = [one for one in cluster.services.values() if one.is_group and _is_exposed(cluster, one)]
+    exposed = [service for service in cluster.services.values() if service.is_group and _is_exposed(cluster, service)]
     if any(group.name not in routed_with_tls for group in exposed):
         lines.append("the endpoint is plain HTTP, so the network can read requests: give `router` a `tls_certificate`")
     if open_names := [group.name for group in exposed if "--no-api-key" in group.options]:
@@ -100,13 +102,13 @@ def _is_loopback(address: str) -> bool:
         return address == "localhost"
 
 
-def _leaves_loopback(cluster: Cluster) -> bool:
+def _leaves_loopback(cluster: ClusterSpec) -> bool:
     """Return whether preflight will choose an address for some host that other machines can reach."""
     given = [address for host in cluster.hosts.values() if (address := host.address or cluster.network)]
     return cluster.spans_hosts or not all(map(_is_loopback, given))
 
 
-def _is_exposed(cluster: Cluster, group: Service) -> bool:
+def _is_exposed(cluster: ClusterSpec, group: ServiceSpec) -> bool:
     """Return whether other machines can reach a group's endpoint, directly or through the router."""
     router = cluster.router
     for service in (group, router) if router and group.name in router.routes_to else (group,):
@@ -116,7 +118,7 @@ def _is_exposed(cluster: Cluster, group: Service) -> bool:
     return False
 
 
-def _find_open_groups(cluster: Cluster) -> set[str]:
+def _find_open_groups(cluster: ClusterSpec) -> set[str]:
     """Return the groups that need a generated API key. The router and its groups must take the same keys."""
     groups = {name: service for name, service in cluster.services.items() if service.is_group}
     exposed = {name for name, group in groups.items() if _is_exposed(cluster, group)}
@@ -126,17 +128,17 @@ def _find_open_groups(cluster: Cluster) -> set[str]:
     return names | {cluster.router.name} if cluster.router and names.issuperset(cluster.router.routes_to) else names
 
 
-def _has_chosen_access(cluster: Cluster, group: Service) -> bool:
+def _has_chosen_access(cluster: ClusterSpec, group: ServiceSpec) -> bool:
     """Return whether the user has given a group its API keys, or has set `no_api_key`."""
     if "--api-key-file" in group.options or "--no-api-key" in group.options:
         return True
     return cluster.backend == "local" and read_key_variable() is not None  # its roles inherit the variable
 
 
-def _find_open_links(cluster: Cluster) -> set[str]:
+def _find_open_links(cluster: ClusterSpec) -> set[str]:
     """Return the services that need the generated link secret, and all services linked to them."""
     services = cluster.services.values()
-    names = {one.name for one in services if one.lenders and "--secret-file" not in one.options}
+    names = {service.name for service in services if service.lenders and "--secret-file" not in service.options}
     if _leaves_loopback(cluster):
         for service in services:
             has_ranks = service.kind in (SPARK, WORKER) and len(service.placements[0]) > 1
@@ -144,7 +146,9 @@ def _find_open_links(cluster: Cluster) -> set[str]:
             if is_open_pool or (has_ranks and "--secret-file" not in service.options):
                 names.add(service.name)
     # Both ends of a link need the secret, or neither may have it.
-    links = [{one.name, partner} for one in services for partner in filter(None, (*one.pools, one.lends_to))]
+    links = [
+        {service.name, partner} for service in services for partner in filter(None, (*service.pools, service.lends_to))
+    ]
     while joined := {name for ends in links if ends & names for name in ends} - names:
         names |= joined
     return names

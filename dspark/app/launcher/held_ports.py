@@ -50,7 +50,7 @@ def _holder(port: int) -> str:
     import psutil
 
     with suppress(psutil.Error):
-        for one in psutil.net_connections("tcp"):
-            if one.pid and one.laddr and one.laddr.port == port:
-                return f"process {one.pid} ({psutil.Process(one.pid).name()})"
+        for connection in psutil.net_connections("tcp"):
+            if connection.pid and connection.laddr and connection.laddr.port == port:
+                return f"process {connection.pid} ({psutil.Process(connection.pid).name()})"
     return "another program"

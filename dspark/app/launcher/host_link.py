@@ -14,9 +14,9 @@ from contextlib import AsyncExitStack, suppress
 from typing import Any
 
 from dspark.app.launcher import protocol
-from dspark.app.launcher.backends import Backend, Channel
-from dspark.app.launcher.cluster import GENERATED, Host
-from dspark.app.launcher.role_commands import Command, Site
+from dspark.app.launcher.backends import AgentChannel, LaunchBackend
+from dspark.app.launcher.cluster import GENERATED, HostSpec
+from dspark.app.launcher.role_commands import HostSite, RoleCommand
 from dspark.errors import UserError
 
 RESUME_INTERVAL_S = 1.0
@@ -24,7 +24,7 @@ SILENT_AFTER_S = 10.0
 """The silence after which the state of a host's roles is shown as unknown."""
 
 
-class Process:
+class RoleProcess:
     """A role's process on a host. The future `ended` resolves to a phrase that says how it ended."""
 
     _numbers = itertools.count()
@@ -43,12 +43,12 @@ class Process:
 class HostLink:
     """The link to a host. `is_up` stays true while a broken connection is being replaced."""
 
-    def __init__(self, host: Host, backend: Backend) -> None:
+    def __init__(self, host: HostSpec, backend: LaunchBackend) -> None:
         self.host = host
         self.hello: dict[str, str] = {}
         self._backend = backend
         self._silence_s = backend.cluster.deadlines.host_s
-        self._channel: Channel | None = None
+        self._channel: AgentChannel | None = None
         self._reader: asyncio.Task[None] | None = None
         self._why = "not connected"
         self._connecting = asyncio.Lock()
@@ -59,7 +59,7 @@ class HostLink:
         self._resume_arguments: dict[str, str] | None = None
         self._broken_because = ""
         self._heard_at_s = 0.0
-        self._processes: dict[int, Process] = {}
+        self._processes: dict[int, RoleProcess] = {}
         self._held: dict[int, dict[str, object]] = {}
         self.sent_keys: dict[str, str] = {}
         """The text of each generated key that the host has, by file name."""
@@ -69,7 +69,7 @@ class HostLink:
         return self._channel is not None
 
     @property
-    def doubt(self) -> str:
+    def unknown_reason(self) -> str:
         """Why the state of this host's roles is unknown, although the host is not lost yet. It is empty otherwise."""
         if not self.is_up:
             return ""
@@ -136,7 +136,7 @@ class HostLink:
 
     def expanded(self, word: str) -> str:
         """Return a path of the cluster file as this host needs it. It must have been connected."""
-        return Site("", self.hello["state"], home=self.hello["home"]).expanded(word)
+        return HostSite("", self.hello["state"], home=self.hello["home"]).expanded(word)
 
     async def send_key(self, file_name: str, text: str) -> None:
         """Give the host a private copy of a generated key. Raises UserError."""
@@ -152,23 +152,23 @@ class HostLink:
         """Forget all other ports, so that a new agent does not try to reserve them."""
         self._held = {port: arguments for port, arguments in self._held.items() if port in ports}
 
-    async def start(self, process: Process, command: Command) -> None:
+    async def start(self, process: RoleProcess, command: RoleCommand) -> None:
         self._processes[process.number] = process
         process.pid = await self.call("start", number=process.number, words=command.words, env=command.env)
 
-    async def _beat(self) -> None:
+    async def _send_heartbeats(self) -> None:
         with suppress(UserError):
             while True:
                 await asyncio.sleep(min(1, self._silence_s / 4))
                 await self.call("ping")
 
-    async def _keep_session(self, channel: Channel) -> None:
+    async def _keep_session(self, channel: AgentChannel) -> None:
         """Handle the agent's messages until the host is lost, and then fail all pending calls and processes."""
-        beat = asyncio.create_task(self._beat())
+        beat = asyncio.create_task(self._send_heartbeats())
         try:
             while True:
                 try:
-                    self._take(await self._read_message(channel))
+                    self._handle_message(await self._read_message(channel))
                 except UserError as error:
                     if self._resume_arguments is None:
                         raise
@@ -195,7 +195,7 @@ class HostLink:
                     answer.set_result({"error": self._why})
             await channel.close()
 
-    async def _read_message(self, channel: Channel) -> dict[str, Any]:
+    async def _read_message(self, channel: AgentChannel) -> dict[str, Any]:
         """Return the next message. Raise UserError if the connection ends, and TimeoutError if the host is lost."""
         async with asyncio.timeout_at(self._heard_at_s + self._silence_s):
             while not (line := await channel.read()).startswith(b'{"agent"'):  # login scripts print lines too
@@ -203,7 +203,7 @@ class HostLink:
         self._heard_at_s = _now_s()
         return dict(json.loads(line))
 
-    async def _resume(self, arguments: Mapping[str, str]) -> Channel:
+    async def _resume(self, arguments: Mapping[str, str]) -> AgentChannel:
         """Return a new connection to the running agent. Raises UserError if that has ended, or TimeoutError."""
         while _now_s() < self._heard_at_s + self._silence_s:
             async with AsyncExitStack() as unless_resumed:
@@ -222,7 +222,7 @@ class HostLink:
             await asyncio.sleep(RESUME_INTERVAL_S)
         raise TimeoutError
 
-    def _take(self, message: dict[str, Any]) -> None:
+    def _handle_message(self, message: dict[str, Any]) -> None:
         if message["agent"] != protocol.VERSION:
             raise UserError(protocol.OTHER_VERSION)
         self._received_serial = message.get("serial", 0)

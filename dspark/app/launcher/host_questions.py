@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from dspark.app.launcher import resources
-from dspark.app.launcher.cluster import Cluster, Replica, Service
+from dspark.app.launcher.cluster import ClusterSpec, ReplicaSpec, ServiceSpec
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.resources import FAIL, OK, WARN, Facts, Finding
 from dspark.errors import UserError
@@ -12,23 +12,27 @@ from dspark.errors import UserError
 class HostQuestions:
     """Queries the hosts for which preflight has collected `facts`."""
 
-    def __init__(self, cluster: Cluster, links: Mapping[str, HostLink], facts: Mapping[str, Facts]) -> None:
+    def __init__(self, cluster: ClusterSpec, links: Mapping[str, HostLink], facts: Mapping[str, Facts]) -> None:
         self._cluster = cluster
         self._links = links
         self._facts = facts
 
-    def count_weight_bytes(self, replica: Replica, host: str) -> float:
+    def count_weight_bytes(self, replica: ReplicaSpec, host: str) -> float:
         """Return a lower bound of a replica's weights on a host, or 0 if that is unknown."""
         found = self._facts[host]["services"][replica.service.name]
         return replica.ranks.count(host) * resources.count_weight_bytes(replica, found)
 
-    async def measure_ram(self, replica: Replica, host: str, pids: Mapping[str, list[int]]) -> Facts:
+    async def measure_ram(self, replica: ReplicaSpec, host: str, pids: Mapping[str, list[int]]) -> Facts:
         """Return a host's `free_bytes` now, and the `resident_bytes` of these replicas. Raises UserError."""
         return await self._ask(replica.service, host, {"ram": {"pids": pids}})
 
     async def check_ucx(self, host: str) -> list[Finding]:
         """Check UCX separately for each service with a UCX link on this host, since their `env` may differ."""
-        leading = [one for one in self._cluster.services.values() if any(ranks[0] == host for ranks in one.placements)]
+        leading = [
+            service
+            for service in self._cluster.services.values()
+            if any(ranks[0] == host for ranks in service.placements)
+        ]
         services = [service for service in leading if self._cluster.uses_ucx(service)]
         answers: dict[frozenset[tuple[str, str]], Facts] = {}
         findings = []
@@ -42,13 +46,13 @@ class HostQuestions:
             findings.append(_judge_ucx(service, answers[env]))
         return findings
 
-    async def _ask(self, service: Service, host: str, question: dict[str, object]) -> Facts:
+    async def _ask(self, service: ServiceSpec, host: str, question: dict[str, object]) -> Facts:
         settings = self._cluster.hosts[host]
         env = {**service.env, **settings.env}
         return dict(await self._links[host].call("inspect", python=settings.python, env=env, questions=question))
 
 
-def _judge_ucx(service: Service, answer: Facts) -> Finding:
+def _judge_ucx(service: ServiceSpec, answer: Facts) -> Finding:
     if "error" in answer:
         return "ucx", f"{service.name}: {answer['error']} (group and pool both need UCX's variables in `env`)", FAIL
     if "warning" in answer:

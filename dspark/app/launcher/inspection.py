@@ -25,7 +25,7 @@ from dspark import __version__
 from dspark.app.launcher import protocol
 from dspark.app.launcher.cluster import LENDER, PRIVATE_FILES, SPARK, VLLM, WORKER
 from dspark.app.launcher.probes import clear_key
-from dspark.app.launcher.start_checks import NO_SUCH_FILE, Demands, check_generation_config, check_key_files
+from dspark.app.launcher.start_checks import NO_SUCH_FILE, ModelRequirements, check_generation_config, check_key_files
 from dspark.app.router import tls
 from dspark.app.serving import cores
 from dspark.drafters import draft_model
@@ -64,7 +64,7 @@ Facts = dict[str, Any]
 _Inspector = Callable[[str, Facts], tuple[DrafterSpec, Facts]]
 
 UCX_TIMEOUT_S = 120
-_USUAL_DRAFTER = "usual drafter"
+_DEFAULT_DRAFTER_KEY = "usual drafter"
 """The key of the default drafter among the named drafters. Plain `drafter` is a common folder name."""
 _UCX_LOOPBACK = "ucx://127.0.0.1:0"
 
@@ -126,7 +126,7 @@ def _count_private_bytes(pid: int) -> int:
     """Return the RAM of a process and its descendants, without mapped files, which count as free anyway."""
     with suppress(psutil.Error):
         process = psutil.Process(pid)
-        usages = [one.memory_info() for one in (process, *process.children(recursive=True))]
+        usages = [member.memory_info() for member in (process, *process.children(recursive=True))]
         return int(sum(usage.rss - getattr(usage, "shared", 0) for usage in usages))
     return 0
 
@@ -144,9 +144,9 @@ def _service(wanted: Facts, salt: str) -> Facts:
     )
     drafters = _drafters(wanted)
     facts = {"target": target, "drafters": drafters, "keys": keys}
-    if not any("error" in one for one in (target, *drafters.values())):
+    if not any("error" in found for found in (target, *drafters.values())):
         facts["options"] = _facts_or_error(_options, wanted, drafters)
-    if "error" not in facts.get("options", {}) and not any("error" in one for one in (target, *keys.values())):
+    if "error" not in facts.get("options", {}) and not any("error" in found for found in (target, *keys.values())):
         facts["options"] = _facts_or_error(_files, wanted)
     return facts
 
@@ -176,7 +176,7 @@ def _files(wanted: Facts) -> Facts:
 
 
 def _options(wanted: Facts, drafters: dict[str, Facts]) -> Facts:
-    demands = Demands(**wanted["demands"])
+    demands = ModelRequirements(**wanted["demands"])
     if demands.is_spread:
         _can_spread()
     demands.check_target(wanted["target"])
@@ -221,10 +221,12 @@ def _interfaces() -> dict[str, str]:
     """Return the name of the network interface for each of this host's addresses."""
     up = {name for name, interface in psutil.net_if_stats().items() if interface.isup}
     return {
-        str(ipaddress.ip_address(one.address)): name
+        str(ipaddress.ip_address(entry.address)): name
         for name, addresses in psutil.net_if_addrs().items()
-        for one in addresses
-        if name.partition(":")[0] in up and one.family in (socket.AF_INET, socket.AF_INET6) and "%" not in one.address
+        for entry in addresses
+        if name.partition(":")[0] in up
+        and entry.family in (socket.AF_INET, socket.AF_INET6)
+        and "%" not in entry.address
     }
 
 
@@ -299,10 +301,10 @@ def _drafters(wanted: Facts) -> dict[str, Facts]:
     try:
         name = _default_drafter(wanted)
     except Exception as error:  # as in `_facts_or_error`
-        return named | {_USUAL_DRAFTER: {"error": str(error)}}
+        return named | {_DEFAULT_DRAFTER_KEY: {"error": str(error)}}
     # The path of a shipped drafter differs from host to host, and so may the target's.
     is_host_specific = name.removeprefix(mtp.PREFIX) == wanted["target"] or Path(name) in SHIPPED.values()
-    return named | {_USUAL_DRAFTER if is_host_specific else name: _facts_or_error(_drafter, name, wanted)}
+    return named | {_DEFAULT_DRAFTER_KEY if is_host_specific else name: _facts_or_error(_drafter, name, wanted)}
 
 
 def _drafter(name: str, wanted: Facts) -> Facts:

@@ -42,6 +42,6 @@ def _find_for_cluster(base_url: str) -> str | None:
 
     for folder in control.list_folders():
         urls = [replica.get("url") for replica in folder.record().get("replicas", {}).values()]
-        if base_url in urls and control.Control(folder).is_alive():
+        if base_url in urls and control.ClusterControl(folder).is_alive():
             return recorded_keys.read_from_file(generated_keys.original(folder.name, generated_keys.API_KEY))
     return None

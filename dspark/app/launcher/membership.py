@@ -11,9 +11,9 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
-from dspark.app.launcher import likeness
+from dspark.app.launcher import consistency
 from dspark.app.launcher.cluster import NO_MOVES, SPARK
-from dspark.app.launcher.replica_runner import ReplicaRunner, Shared, admit
+from dspark.app.launcher.replica_runner import ClusterContext, ReplicaRunner, admit
 from dspark.app.launcher.router_runner import find_routers
 from dspark.app.launcher.state import POLL_S
 from dspark.errors import UserError
@@ -29,7 +29,7 @@ OTHER_TAPS = "it taps target layers"
 
 
 async def enter_service(
-    shared: Shared, runner: ReplicaRunner, outdated: Collection[ReplicaRunner] = (), *, may_differ: bool = False
+    shared: ClusterContext, runner: ReplicaRunner, outdated: Collection[ReplicaRunner] = (), *, may_differ: bool = False
 ) -> None:
     """Offer work to a replica that is ready, and return when it is in use. Raises UserError.
 
@@ -40,19 +40,21 @@ async def enter_service(
     if runner.objection:
         raise UserError(runner.objection)
     runner.listed = True
-    if runner.seat is not None:
+    if runner.backend_id is not None:
         for router in find_routers(shared):
             await router.wait_until_used(runner)
     await _tell_groups(shared, runner, outdated)
 
 
-async def leave_service(shared: Shared, runner: ReplicaRunner, outdated: Collection[ReplicaRunner] = ()) -> None:
+async def leave_service(
+    shared: ClusterContext, runner: ReplicaRunner, outdated: Collection[ReplicaRunner] = ()
+) -> None:
     """Withdraw a replica, let it finish its requests within `stop_s`, and stop it. Raises UserError."""
     runner.listed = False
     await _tell_groups(shared, runner, outdated)
     stop_s = runner.layout.cluster.deadlines.stop_s
     began = runner.withdrawn_s = runner.withdrawn_s or time.monotonic()  # a stop may have interrupted a rollout's drain
-    if runner.seat is not None:
+    if runner.backend_id is not None:
         timeout_s = IN_FLIGHT_S if _drains_by_itself(runner) else stop_s - (time.monotonic() - began)
         await asyncio.gather(*(router.wait_until_idle(runner, timeout_s) for router in find_routers(shared)))
     await runner.stop(drained_s=time.monotonic() - began)
@@ -64,7 +66,7 @@ async def leave_service(shared: Shared, runner: ReplicaRunner, outdated: Collect
             shared.say(f"warning: {runner.name} has cut the requests that {late}")
 
 
-async def change_pools(shared: Shared, group: ReplicaRunner, pools: tuple[str, ...]) -> None:
+async def change_pools(shared: ClusterContext, group: ReplicaRunner, pools: tuple[str, ...]) -> None:
     """Switch a running group to other pools, and return when it uses their running workers.
 
     It keeps its old pools if that raises UserError, or is cancelled.
@@ -74,7 +76,7 @@ async def change_pools(shared: Shared, group: ReplicaRunner, pools: tuple[str, .
     deadline = time.monotonic() + group.layout.cluster.deadlines.join_s
     try:
         await _write_pools(group, pools)
-        for worker in [one for one in shared.runners if one.replica.service.name in added_pools]:
+        for worker in [runner for runner in shared.runners if runner.replica.service.name in added_pools]:
             if worker.state == "running":
                 await _wait_until_taken(shared, group, worker, deadline)
     except UserError, asyncio.CancelledError:
@@ -88,18 +90,22 @@ async def _write_pools(group: ReplicaRunner, pools: tuple[str, ...]) -> None:
         await group.write_workers()
 
 
-def groups_of(shared: Shared, pool: str) -> list[ReplicaRunner]:
+def groups_of(shared: ClusterContext, pool: str) -> list[ReplicaRunner]:
     """Return the live groups that use a pool. A group that is down writes its workers file when it starts."""
-    return [one for one in shared.runners if pool in one.pools and (one.is_serving or one.state == "starting")]
+    return [
+        runner
+        for runner in shared.runners
+        if pool in runner.pools and (runner.is_serving or runner.state == "starting")
+    ]
 
 
-def _can_move_streams(shared: Shared, group: ReplicaRunner) -> bool:
+def _can_move_streams(shared: ClusterContext, group: ReplicaRunner) -> bool:
     """Return whether a router moves streams, and has a replica that computes the same logits to continue them on."""
-    moves = any(one.is_serving and NO_MOVES not in one.replica.service.options for one in find_routers(shared))
-    if not moves or group.seat is None or group.admitted_profile is None:
+    moves = any(router.is_serving and NO_MOVES not in router.replica.service.options for router in find_routers(shared))
+    if not moves or group.backend_id is None or group.admitted_profile is None:
         return False
-    heirs = [one for one in shared.runners if one.is_routed and one.state == "running"]
-    return any(likeness.can_continue_streams(group.admitted_profile, heir.profile) for heir in heirs)
+    peers = [runner for runner in shared.runners if runner.is_routed and runner.state == "running"]
+    return any(consistency.can_continue_streams(group.admitted_profile, peer.profile) for peer in peers)
 
 
 def _drains_by_itself(group: ReplicaRunner) -> bool:
@@ -107,7 +113,7 @@ def _drains_by_itself(group: ReplicaRunner) -> bool:
     return group.replica.service.kind == SPARK
 
 
-async def _tell_groups(shared: Shared, worker: ReplicaRunner, outdated: Collection[ReplicaRunner]) -> None:
+async def _tell_groups(shared: ClusterContext, worker: ReplicaRunner, outdated: Collection[ReplicaRunner]) -> None:
     """Rewrite the workers files that concern a replica, and wait until the groups have reread them."""
     groups = groups_of(shared, worker.replica.service.name)
     await asyncio.gather(*(group.write_workers() for group in groups))
@@ -125,7 +131,9 @@ async def _tell_groups(shared: Shared, worker: ReplicaRunner, outdated: Collecti
             await asyncio.sleep(POLL_S)
 
 
-async def _wait_until_taken(shared: Shared, group: ReplicaRunner, worker: ReplicaRunner, deadline: float) -> None:
+async def _wait_until_taken(
+    shared: ClusterContext, group: ReplicaRunner, worker: ReplicaRunner, deadline: float
+) -> None:
     """Return when a group drafts with a worker, or does not report its workers. Raises UserError."""
     explain_at = time.monotonic() + EXPLAIN_AFTER_S
     while "workers" in group.engine and (seen := _as_seen_by(group, worker)).get("state") != "up":
@@ -146,4 +154,4 @@ async def _wait_until_taken(shared: Shared, group: ReplicaRunner, worker: Replic
 
 def _as_seen_by(group: ReplicaRunner, worker: ReplicaRunner) -> dict[str, Any]:
     """Return what a group last reported of a worker. Another task keeps `group.engine` up to date."""
-    return next((one for one in group.engine.get("workers", ()) if one["address"] == worker.address), {})
+    return next((seen for seen in group.engine.get("workers", ()) if seen["address"] == worker.address), {})

@@ -8,7 +8,7 @@ import posixpath
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from dspark.app.launcher.cluster import VLLM, Cluster, Replica, Service
+from dspark.app.launcher.cluster import VLLM, ClusterSpec, ReplicaSpec, ServiceSpec
 from dspark.errors import UserError
 
 _NAMES_OPTION = "--served-model-name"
@@ -16,7 +16,7 @@ _VLLM_MODULE = "dspark.app.launcher.vllm_role"
 
 
 @dataclass(frozen=True, slots=True)
-class Offer:
+class RouterOffer:
     """What a cluster file says that a group's replica offers clients.
 
     Attributes:
@@ -31,7 +31,7 @@ class Offer:
     digests_whole_files: bool = False
 
     @classmethod
-    def of(cls, cluster: Cluster, replica: Replica) -> Offer:
+    def of(cls, cluster: ClusterSpec, replica: ReplicaSpec) -> RouterOffer:
         group = replica.service
         target = cluster.target(group, replica.ranks[0])
         default_name = target if group.kind == VLLM else _derive_model_name(target)
@@ -43,7 +43,7 @@ class Offer:
         )
 
     @classmethod
-    def from_command(cls, words: Sequence[str]) -> Offer:
+    def from_command(cls, words: Sequence[str]) -> RouterOffer:
         """Return the offer of the replica that `ClusterLayout.command` starts with these words."""
 
         def values(flag: str) -> tuple[str, ...]:
@@ -58,12 +58,12 @@ class Offer:
         return cls(names, target, next(iter(values("--api-key-file")), None), "--digest-whole-files" in words)
 
 
-def routed_offers(cluster: Cluster) -> list[Offer]:
+def routed_offers(cluster: ClusterSpec) -> list[RouterOffer]:
     """Return the offer of each replica behind the router."""
-    return [Offer.of(cluster, replica) for replica in cluster.routed_replicas]
+    return [RouterOffer.of(cluster, replica) for replica in cluster.routed_replicas]
 
 
-def given_names(group: Service) -> tuple[str, ...]:
+def given_names(group: ServiceSpec) -> tuple[str, ...]:
     """Return the model names that the file gives a group, which for vLLM may stand among its `args`."""
     return _names_among_vllm_arguments(group.args) or group.options.get(_NAMES_OPTION, ())
 
@@ -77,7 +77,7 @@ def _names_among_vllm_arguments(words: Sequence[str]) -> tuple[str, ...]:
     return ()
 
 
-def with_one_model_name(cluster: Cluster) -> Cluster:
+def with_one_model_name(cluster: ClusterSpec) -> ClusterSpec:
     """Name the model after the file's `target` if the replicas behind the router would name it differently.
 
     That happens when a host keeps it at another path, and when vLLM serves beside dspark.
@@ -95,7 +95,7 @@ def with_one_model_name(cluster: Cluster) -> Cluster:
     return replace(cluster, services={**cluster.services, **named})
 
 
-def describe_change(before: Sequence[Offer], after: Sequence[Offer]) -> list[str]:
+def describe_change(before: Sequence[RouterOffer], after: Sequence[RouterOffer]) -> list[str]:
     """Return what clients will notice while the replicas of an endpoint are replaced in turn.
 
     Each argument has an offer for each replica. Raises UserError as `check_rename` does.
@@ -119,7 +119,7 @@ def describe_change(before: Sequence[Offer], after: Sequence[Offer]) -> list[str
     return lines
 
 
-def check_rename(before: Sequence[Offer], after: Sequence[Offer]) -> None:
+def check_rename(before: Sequence[RouterOffer], after: Sequence[RouterOffer]) -> None:
     """Raise UserError if an endpoint would have old and new replicas without any model name in common."""
     if not before or not after or len(before) == len(after) == 1:  # a single replica is never old and new at once
         return
@@ -134,11 +134,11 @@ def check_rename(before: Sequence[Offer], after: Sequence[Offer]) -> None:
     )
 
 
-def _have_common_name(offers: Sequence[Offer]) -> bool:
+def _have_common_name(offers: Sequence[RouterOffer]) -> bool:
     return any(all(_accepts(offer, name) for offer in offers) for name in offers[0].names)
 
 
-def _accepts(offer: Offer, name: str) -> bool:
+def _accepts(offer: RouterOffer, name: str) -> bool:
     return name.casefold() in map(str.casefold, offer.names)
 
 

@@ -2,12 +2,12 @@
 
 from collections.abc import Sequence
 
-from dspark.app.launcher.changes import Changes, Match, usable_ports
-from dspark.app.launcher.cluster import ROUTER, WORKER, Cluster
+from dspark.app.launcher.changes import ClusterChanges, ReplicaMatch, usable_ports
+from dspark.app.launcher.cluster import ROUTER, WORKER, ClusterSpec
 from dspark.app.launcher.replica_runner import ReplicaRunner
 
 
-def describe_closed_ports(changes: Changes) -> list[str]:
+def describe_closed_ports(changes: ClusterChanges) -> list[str]:
     """Return a line for each endpoint that goes away, or loses its port to another role."""
     lines = []
     vacating = set()
@@ -24,7 +24,7 @@ def describe_closed_ports(changes: Changes) -> list[str]:
     return lines
 
 
-def describe_restarts(cluster: Cluster, replaced: Sequence[Match]) -> list[str]:
+def describe_restarts(cluster: ClusterSpec, replaced: Sequence[ReplicaMatch]) -> list[str]:
     """Return a line for each replaced role that clients reach directly, so that nothing can take its requests."""
     lines = []
     for match in replaced:
@@ -39,9 +39,9 @@ def describe_restarts(cluster: Cluster, replaced: Sequence[Match]) -> list[str]:
     return lines
 
 
-def find_only_routed(cluster: Cluster, replaced: Sequence[Match]) -> Match | None:
+def find_only_routed(cluster: ClusterSpec, replaced: Sequence[ReplicaMatch]) -> ReplicaMatch | None:
     """Return the router's only replica, if that serves and is replaced."""
-    serving = (match for match in replaced if match.runner.is_serving and match.runner.seat is not None)
+    serving = (match for match in replaced if match.runner.is_serving and match.runner.backend_id is not None)
     return next((match for match in serving if cluster.routed_replicas == [match.replica]), None)
 
 
@@ -56,4 +56,4 @@ def describe_only_routed(runner: ReplicaRunner, obstacle: str) -> str:
 def _is_endpoint(runner: ReplicaRunner) -> bool:
     """Return whether clients send their requests directly to this role."""
     service = runner.replica.service
-    return runner.is_serving and (service.kind == ROUTER or (service.is_group and runner.seat is None))
+    return runner.is_serving and (service.kind == ROUTER or (service.is_group and runner.backend_id is None))

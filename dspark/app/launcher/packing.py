@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from dspark.app.launcher.cluster import Service
+from dspark.app.launcher.cluster import ServiceSpec
 
 
 @dataclass(slots=True)
@@ -18,8 +18,10 @@ class _Node:
 
 def gpus_per_node(options: Mapping[str, str]) -> int:
     """Return a node's GPUs from sbatch options such as `gpus-per-node: a100:8` or `gres: gpu:4`, or 0 without any."""
-    wanted = [f"gpu:{one}" for one in options.get("gpus-per-node", "").split(",")] + options.get("gres", "").split(",")
-    return sum(int(found[1]) for one in wanted if (found := re.fullmatch(r"gpu:(?:[^:]+:)?([0-9]+)", one)))
+    wanted = [f"gpu:{entry}" for entry in options.get("gpus-per-node", "").split(",")] + options.get("gres", "").split(
+        ","
+    )
+    return sum(int(found[1]) for entry in wanted if (found := re.fullmatch(r"gpu:(?:[^:]+:)?([0-9]+)", entry)))
 
 
 def open_places(name: str, replicas: int, ranks: int) -> tuple[tuple[str, ...], ...]:
@@ -27,23 +29,26 @@ def open_places(name: str, replicas: int, ranks: int) -> tuple[tuple[str, ...], 
     return tuple(tuple(f"{name}-{index}-{rank}" for rank in range(ranks)) for index in range(replicas))
 
 
-def is_open(service: Service) -> bool:
+def is_open(service: ServiceSpec) -> bool:
     """Whether its ranks need GPUs, and have no named hosts."""
     return service.on_gpu and service.placements == open_places(
         service.name, len(service.placements), len(service.placements[0])
     )
 
 
-def packed(services: Mapping[str, Service], gpus: int) -> dict[str, Service]:
+def packed(services: Mapping[str, ServiceSpec], gpus: int) -> dict[str, ServiceSpec]:
     """Return the services with their ranks packed onto nodes of `gpus` GPUs.
 
     A replica stays on a single node if it fits. Otherwise it takes equal shares of several, as vLLM requires.
     """
     nodes: list[_Node] = []
-    return {name: _placed(one, nodes, gpus) if gpus > 1 and is_open(one) else one for name, one in services.items()}
+    return {
+        name: _placed(service, nodes, gpus) if gpus > 1 and is_open(service) else service
+        for name, service in services.items()
+    }
 
 
-def _placed(service: Service, nodes: list[_Node], gpus: int) -> Service:
+def _placed(service: ServiceSpec, nodes: list[_Node], gpus: int) -> ServiceSpec:
     size = len(service.placements[0])
     share = max(count for count in range(1, gpus + 1) if size % count == 0)
     # Fixed ports count up among the replicas on a node.

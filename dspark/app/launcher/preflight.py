@@ -9,13 +9,13 @@ from contextlib import contextmanager
 from dataclasses import asdict, replace
 from typing import Any
 
-from dspark.app.launcher import generated_keys, likeness, offers, resources
-from dspark.app.launcher.cluster import KEY_FILES, LENDER, ROUTER, SPARK, VLLM, Cluster, Replica, Service
+from dspark.app.launcher import consistency, generated_keys, offers, resources
+from dspark.app.launcher.cluster import KEY_FILES, LENDER, ROUTER, SPARK, VLLM, ClusterSpec, ReplicaSpec, ServiceSpec
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.host_questions import HostQuestions
 from dspark.app.launcher.resources import FAIL, OK, WARN
-from dspark.app.launcher.role_commands import Layout, Site
-from dspark.app.launcher.start_checks import Demands
+from dspark.app.launcher.role_commands import ClusterLayout, HostSite
+from dspark.app.launcher.start_checks import ModelRequirements
 from dspark.errors import UserError
 from dspark.process import nvidia
 from dspark.process.streams import escape_line
@@ -30,8 +30,8 @@ _COPY = "copy one over the other"
 class Preflight:
     """The checks of all hosts, and their results. `layout` is complete after `run`, unless a check has failed."""
 
-    def __init__(self, cluster: Cluster, links: Mapping[str, HostLink]) -> None:
-        self.layout = Layout(cluster)
+    def __init__(self, cluster: ClusterSpec, links: Mapping[str, HostLink]) -> None:
+        self.layout = ClusterLayout(cluster)
         self._cluster = cluster
         self._links = links
         self._rows: dict[tuple[str, str, str], dict[str, None]] = {}
@@ -57,29 +57,29 @@ class Preflight:
             f"{host}: {text}" for (host, _, verdict), texts in self._rows.items() if verdict == WARN for text in texts
         ]
 
-    def find_offer(self, replica: Replica) -> offers.Offer | None:
+    def find_offer(self, replica: ReplicaSpec) -> offers.RouterOffer | None:
         """Return what a group's replica will offer, or None if neither the file nor its host names the model."""
-        offer = offers.Offer.of(self._cluster, replica)
+        offer = offers.RouterOffer.of(self._cluster, replica)
         if offers.given_names(replica.service):
             return offer
         name = self._target_facts(replica.service, replica.ranks[0]).get("name")
         return replace(offer, names=(name,)) if name else None
 
-    def can_swap_drafters(self, group: Replica, tap_layers: list[int]) -> bool:
+    def can_swap_drafters(self, group: ReplicaSpec, tap_layers: list[int]) -> bool:
         """Return whether a running verifier that keeps these taps can use all drafters that the file gives it."""
         found = self._facts.get(group.ranks[0], {}).get("services", {}).get(group.service.name, {}).get("drafters", {})
         drafters = [found.get(name, {}) for name in self._cluster.drafters(group.service)]
         # A workers file names a drafter by its directory.
         return all("directory" in facts and facts.get("tap_layers") == tap_layers for facts in drafters)
 
-    def _target_facts(self, service: Service, host: str) -> dict[str, Any]:
+    def _target_facts(self, service: ServiceSpec, host: str) -> dict[str, Any]:
         return dict(self._facts.get(host, {}).get("services", {}).get(service.name, {}).get("target", {}))
 
     async def run(
         self,
         hints: Mapping[str, list[str]],
         hosts: Collection[str] | None = None,
-        starting: Collection[Replica] | None = None,
+        starting: Collection[ReplicaSpec] | None = None,
     ) -> None:
         """Check `hosts`, by default all, and complete the layout.
 
@@ -91,14 +91,21 @@ class Preflight:
         self._compare_routed(self._cluster.replicas if starting is None else starting)
         for host in self._facts:
             with self._checking(host, "interface"):
-                self._place(host, hints.get(host, []))
+                self._assign_site(host, hints.get(host, []))
             for finding in resources.findings(self.layout, host, self._facts[host], running):
-                self._note(host, *finding)
+                self._add_row(host, *finding)
         placed = [replica for replica in self._cluster.replicas if replica.ranks[0] in self.layout.sites]
-        missing = [(one, key) for one in placed for key in one.ports if key not in self.layout.ports.get(one.name, ())]
+        missing = [
+            (replica, key)
+            for replica in placed
+            for key in replica.ports
+            if key not in self.layout.ports.get(replica.name, ())
+        ]
         # Reserve the file's fixed ports first, so that none of them is handed out as a free port.
         for named in (True, False):
-            await asyncio.gather(*(self._hold(one, key) for one, key in missing if bool(one.ports[key]) == named))
+            await asyncio.gather(
+                *(self._reserve_port(replica, key) for replica, key in missing if bool(replica.ports[key]) == named)
+            )
         listening = {(replica.name, key) for replica, key in missing}
         await asyncio.gather(*(self._check_route(*route) for route in self._routes(listening)))
 
@@ -112,18 +119,18 @@ class Preflight:
                     packages.append(VLLM)
                 for package in packages:
                     found = [(h, self._facts[h]["versions"].get(package)) for h in replica.ranks if h in self._facts]
-                    self._agree("versions", package, found, "install the same on all ranks")
+                    self._require_equal("versions", package, found, "install the same on all ranks")
             partners = filter(None, (*service.pools, service.lends_to))
             self._compare([service, *(self._cluster.services[name] for name in partners)])
         releases = [(host, facts["versions"]["dspark"]) for host, facts in sorted(self._facts.items())]
-        self._agree("versions", "dspark", releases, "workers and groups will agree on a wire version", WARN)
+        self._require_equal("versions", "dspark", releases, "workers and groups will agree on a wire version", WARN)
 
     def _drafters(self, host: str) -> dict[str, str]:
         """Return the directory of each drafter on a host."""
         found = [item for service in self._facts[host]["services"].values() for item in service["drafters"].items()]
         return {name: facts["directory"] for name, facts in found if "directory" in facts}
 
-    def _note(self, host: str, check: str, text: str, verdict: str = OK) -> None:
+    def _add_row(self, host: str, check: str, text: str, verdict: str = OK) -> None:
         self._rows.setdefault((host, check, verdict), {})[text] = None
 
     @contextmanager
@@ -131,7 +138,7 @@ class Preflight:
         try:
             yield
         except UserError as error:
-            self._note(host, check, form.format(error), FAIL)
+            self._add_row(host, check, form.format(error), FAIL)
 
     async def _inspect(self, name: str) -> None:
         cluster = self._cluster
@@ -145,11 +152,11 @@ class Preflight:
             before = time.time()
             there = await link.call("ping")
             after = time.time()
-            self._note(name, "reachable", f"{1000 * (after - before):.0f} ms")
+            self._add_row(name, "reachable", f"{1000 * (after - before):.0f} ms")
             skew_s = max(0, before - there, there - after)
             verdict = FAIL if skew_s > CLOCK_FAIL_S else WARN if skew_s > CLOCK_WARN_S else OK
             remedy = "" if verdict == OK else ": run NTP"
-            self._note(name, "clock", f"{skew_s:.1f} s apart{remedy}", verdict)
+            self._add_row(name, "clock", f"{skew_s:.1f} s apart{remedy}", verdict)
             for file_name in generated_keys.list_names_on(cluster, name):
                 await link.send_key(file_name, generated_keys.read_or_create(cluster.name, file_name))
             services = {replica.service.name: replica.service for replica, _ in cluster.ranks_on(name)}
@@ -162,27 +169,29 @@ class Preflight:
             questions |= self._router_questions(name)
             facts = await link.call("inspect", python=host.python, env={**env, **host.env}, questions=questions)
             self._facts[name] = facts
-            self._note(name, "versions", ", ".join(" ".join(item) for item in facts["versions"].items()))
+            self._add_row(name, "versions", ", ".join(" ".join(item) for item in facts["versions"].items()))
             for service, found in facts["services"].items():
                 if refusal := found.get("options", {}).get("error"):
-                    self._note(name, "options", f"{service}: {refusal}", FAIL)
+                    self._add_row(name, "options", f"{service}: {refusal}", FAIL)
             if VLLM not in facts["versions"] and any(service.kind == VLLM for service in services.values()):
-                self._note(name, "versions", f"{host.python} has no vLLM: install it beside dspark", FAIL)
+                self._add_row(name, "versions", f"{host.python} has no vLLM: install it beside dspark", FAIL)
             if cluster.router and (name,) in cluster.router.placements:
                 self._check_router(name, facts)
             await self._fingerprint_keys(name)
             for finding in await self.questions.check_ucx(name):
-                self._note(name, *finding)
+                self._add_row(name, *finding)
 
     async def _fingerprint_keys(self, host: str) -> None:
         routers = self._cluster.router.replicas if self._cluster.router else []
-        leader = next((one for one in (*self._cluster.routed_replicas, *routers) if one.ranks[0] == host), None)
+        leader = next(
+            (replica for replica in (*self._cluster.routed_replicas, *routers) if replica.ranks[0] == host), None
+        )
         if leader is not None:  # the router and its groups name the same file
             path = leader.service.option("--api-key-file")
             key_file = path and self._links[host].expanded(path)
             self._key_fingerprints[host] = await self._links[host].call("keys", key_file=key_file, salt=self._salt)
 
-    def _compare_routed(self, starting: Collection[Replica]) -> None:
+    def _compare_routed(self, starting: Collection[ReplicaSpec]) -> None:
         """Check that the router's backends will be consistent.
 
         Replicas that start together must be. Otherwise it is a warning, so that hosts can be upgraded in turn.
@@ -194,11 +203,11 @@ class Preflight:
             self._compare_replicas(inspected, WARN)
         if len(targets := dict.fromkeys(offer.target for offer in offers.routed_offers(self._cluster))) > 1:
             text = f"one request gets different answers, since the groups serve {' and '.join(targets)}"
-            self._note(self._cluster.routed_replicas[0].ranks[0], "router", text, WARN)
-        for text in likeness.describe_unlike_groups(self._cluster):
-            self._note(self._cluster.routed_replicas[0].ranks[0], "router", text, WARN)
+            self._add_row(self._cluster.routed_replicas[0].ranks[0], "router", text, WARN)
+        for text in consistency.describe_inconsistent_groups(self._cluster):
+            self._add_row(self._cluster.routed_replicas[0].ranks[0], "router", text, WARN)
 
-    def _compare_replicas(self, replicas: list[Replica], verdict: str) -> None:
+    def _compare_replicas(self, replicas: list[ReplicaSpec], verdict: str) -> None:
         names = []
         digests: dict[tuple[str, object], list[tuple[str, str]]] = {}
         for replica in replicas:
@@ -206,23 +215,23 @@ class Preflight:
             if found_offer := self.find_offer(replica):
                 names.append((host, escape_line(" ".join(found_offer.names))))
             facts = self._target_facts(replica.service, host)
-            offer = offers.Offer.of(self._cluster, replica)
+            offer = offers.RouterOffer.of(self._cluster, replica)
             model = replica.service.original or offer.target
             if "weights_digest" in facts:
                 digests.setdefault((_ALL_BYTES, model), []).append((host, facts["weights_digest"][-12:]))
             if "digest" in facts:  # the only digest if vLLM has yet to download its weights
                 key = ("the digest of target", (model, offer.digests_whole_files))
                 digests.setdefault(key, []).append((host, facts["digest"][-12:]))
-        self._agree("router", "the model's name", names, "give the groups one `served_model_name`", verdict)
+        self._require_equal("router", "the model's name", names, "give the groups one `served_model_name`", verdict)
         for (what, _), found in digests.items():
-            self._agree("weights", what, found, _COPY, verdict)
+            self._require_equal("weights", what, found, _COPY, verdict)
         routers = self._cluster.router.replicas if self._cluster.router and verdict == WARN else []
         hosts = list(dict.fromkeys(replica.ranks[0] for replica in (*replicas, *routers)))
         known_hosts = [host for host in hosts if host in self._key_fingerprints]
         for host in known_hosts:
             if self._key_fingerprints[host] != self._key_fingerprints[known_hosts[0]]:
                 text = f"its API keys differ from those on {known_hosts[0]}: give both the same api_key_file"
-                self._note(host, "secrets", text, verdict)
+                self._add_row(host, "secrets", text, verdict)
 
     def _router_questions(self, host: str) -> dict[str, object]:
         """Return the files to check on a router's host."""
@@ -235,9 +244,9 @@ class Preflight:
     def _check_router(self, host: str, facts: dict[str, Any]) -> None:
         found = facts["router"]
         if "error" in found:
-            self._note(host, "router", found["error"], FAIL)
+            self._add_row(host, "router", found["error"], FAIL)
 
-    def _questions(self, service: Service, host: str) -> dict[str, Any]:
+    def _questions(self, service: ServiceSpec, host: str) -> dict[str, Any]:
         if service.kind == LENDER:
             return {"kind": LENDER, "keys": {"--secret-file": service.option("--secret-file")}}
         leads = any(ranks[0] == host for ranks in service.placements)
@@ -253,11 +262,11 @@ class Preflight:
             "drafters": self._cluster.drafters(service),
             "chooses": self._cluster.chooses_drafter(service),
             "method": service.method,
-            "demands": asdict(Demands.of(service)),
+            "demands": asdict(ModelRequirements.of(service)),
             "keys": {flag: service.option(flag) for flag in keys},
         }
 
-    def _compare(self, services: list[Service]) -> None:
+    def _compare(self, services: list[ServiceSpec]) -> None:
         """Check that services that talk to each other have the same files."""
         files: dict[tuple[str, str], list[tuple[str, str, dict[str, Any]]]] = {}
         for service, host in ((service, host) for service in services for host in self._cluster.hosts):
@@ -275,24 +284,28 @@ class Preflight:
                 slash = "" if path.endswith(".gguf") else "/"
                 copy = f" (to copy it: rsync -aL {source}{slash} {path})" if source and "digest" not in facts else ""
                 if "error" in facts:
-                    self._note(host, check, f"{what}: {facts['error']}{copy}", FAIL)
+                    self._add_row(host, check, f"{what}: {facts['error']}{copy}", FAIL)
                 elif "warning" in facts:
-                    self._note(host, check, f"{what}: {facts['warning']}", WARN)
+                    self._add_row(host, check, f"{what}: {facts['warning']}", WARN)
                 else:
-                    self._note(host, check, f"{what} {facts['digest'][-12:]}" if path else what)
+                    self._add_row(host, check, f"{what} {facts['digest'][-12:]}" if path else what)
             self._compare_digests(check, what, [(host, facts) for host, _, facts in copies])
 
     def _compare_digests(self, check: str, what: str, copies: list[tuple[str, dict[str, Any]]]) -> None:
         """Compare the hosts' copies. Only verifiers have a digest of all bytes, since a worker has only a part."""
         for field, title in (("digest", f"the digest of {what}"), ("weights_digest", _ALL_BYTES)):
-            self._agree(check, title, [(host, facts[field][-12:]) for host, facts in copies if field in facts], _COPY)
+            self._require_equal(
+                check, title, [(host, facts[field][-12:]) for host, facts in copies if field in facts], _COPY
+            )
 
-    def _agree(self, check: str, what: str, found: list[tuple[str, Any]], remedy: str, verdict: str = FAIL) -> None:
+    def _require_equal(
+        self, check: str, what: str, found: list[tuple[str, Any]], remedy: str, verdict: str = FAIL
+    ) -> None:
         for host, value in found[1:]:
             if value != found[0][1]:
-                self._note(host, check, f"{what} is {value}, on {found[0][0]} {found[0][1]}: {remedy}", verdict)
+                self._add_row(host, check, f"{what} is {value}, on {found[0][0]} {found[0][1]}: {remedy}", verdict)
 
-    def _place(self, host: str, hints: list[str]) -> None:
+    def _assign_site(self, host: str, hints: list[str]) -> None:
         facts = self._facts[host]
         if site := self.layout.sites.get(host):
             site.drafters.update(self._drafters(host))  # in place, since the running groups must find new drafters
@@ -301,7 +314,7 @@ class Preflight:
         hello = self._links[host].hello
         address = choose_address(self._cluster, host, facts["interfaces"], [*hints, *facts["reached_at"]])
         interface = facts["interfaces"][address]
-        self.layout.sites[host] = Site(
+        self.layout.sites[host] = HostSite(
             address,
             hello["state"],
             hello["directory"],
@@ -311,9 +324,9 @@ class Preflight:
             facts["gpus"],
             self._drafters(host),
         )
-        self._note(host, "interface", f"{address} on {interface}")
+        self._add_row(host, "interface", f"{address} on {interface}")
 
-    async def _hold(self, replica: Replica, key: str) -> None:
+    async def _reserve_port(self, replica: ReplicaSpec, key: str) -> None:
         service = replica.service
         host = replica.ranks[0]
         address = (service.option("--host") if key in ("port", "metrics_port") else None) or self.layout.sites[
@@ -322,7 +335,7 @@ class Preflight:
         with self._checking(host, "ports", f"{replica.name}: {{}}"):
             port = await self._links[host].hold(address, replica.ports[key], service.transport != "ucx")
             self.layout.ports.setdefault(replica.name, {})[key] = port
-            self._note(host, "ports", str(port))
+            self._add_row(host, "ports", str(port))
 
     def _routes(self, listening: Collection[tuple[str, str]]) -> Iterator[tuple[str, str, int]]:
         """Yield (client host, server host, port) for each link. `listening` has each held port's replica and key."""
@@ -344,10 +357,10 @@ class Preflight:
         remedy = "open the port, or choose another `address`"
         with self._checking(host, "routes", f"to {other} ({address} port {port}): {{}}: {remedy}"):
             source = await self._links[host].call("reach", address=address, port=port)
-            self._note(host, "routes", f"to {other} by {self._facts[host]['interfaces'].get(source, source)}")
+            self._add_row(host, "routes", f"to {other} by {self._facts[host]['interfaces'].get(source, source)}")
 
 
-def choose_address(cluster: Cluster, host: str, interfaces: Mapping[str, str], hints: list[str]) -> str:
+def choose_address(cluster: ClusterSpec, host: str, interfaces: Mapping[str, str], hints: list[str]) -> str:
     """Choose an address from the host's interfaces, since its name often resolves to loopback. Raises UserError."""
     outer = [address for address in interfaces if not ipaddress.ip_address(address).is_loopback]
     wanted = cluster.hosts[host].address or cluster.network
@@ -356,7 +369,11 @@ def choose_address(cluster: Cluster, host: str, interfaces: Mapping[str, str], h
     elif cluster.backend == "local" or len(cluster.hosts) == 1:
         found = ["127.0.0.1"]
     else:
-        found = [hint for hint in hints if hint in outer][:1] or [one for one in outer if ":" not in one] or outer
+        found = (
+            [hint for hint in hints if hint in outer][:1]
+            or [address for address in outer if ":" not in address]
+            or outer
+        )
     if len(found) != 1:
         has = ", ".join(f"{address} ({interfaces[address]})" for address in outer) or "loopback only"
         raise UserError(f"it has {has}{f', and not {wanted}' if wanted else ''}: choose with `address` or `network`")

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 from dspark.app.launcher import state
 from dspark.app.launcher.cluster import ROUTER, WORKER
-from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
+from dspark.app.launcher.replica_runner import ClusterContext, ReplicaRunner
 from dspark.app.router.control import TARGETS_FILE
 from dspark.errors import UserError
 
@@ -22,7 +22,7 @@ WRITE_TIMEOUT_S = 5.0
 """The longest wait for a router's host, which must not hold up the lists of the others."""
 
 
-def format_targets(shared: Shared) -> str:
+def format_targets(shared: ClusterContext) -> str:
     """Return the list of all roles that serve metrics, or are meant to."""
     groups = [
         {"targets": [address], "labels": {"cluster": shared.folder.name, "replica": runner.name, **labels}}
@@ -33,7 +33,7 @@ def format_targets(shared: Shared) -> str:
     return json.dumps(groups, indent=2) + "\n"
 
 
-async def keep_published(shared: Shared) -> None:
+async def keep_published(shared: ClusterContext) -> None:
     """Keep the list up to date until this task is cancelled."""
     sent: dict[str, tuple[ReplicaRunner, int, str]] = {}
     try:
@@ -64,14 +64,14 @@ def _serves_targets(runner: ReplicaRunner) -> bool:
     return runner.is_serving and "metrics_port" in runner.replica.service.ports
 
 
-def _write_locally(shared: Shared) -> str:
+def _write_locally(shared: ClusterContext) -> str:
     text = format_targets(shared)
     with suppress(OSError):  # a full disk must not end the cluster
         state.write_whole(shared.folder.path / TARGETS_FILE, text)
     return text
 
 
-async def _send(shared: Shared, router: ReplicaRunner, text: str) -> bool:
+async def _send(shared: ClusterContext, router: ReplicaRunner, text: str) -> bool:
     """Write the list into a router's folder, and return whether that has worked."""
     path = f"{router.layout.router_folder(router.replica)}/{TARGETS_FILE}"
     with suppress(UserError, TimeoutError):

@@ -7,8 +7,8 @@ import asyncio
 from contextlib import suppress
 from typing import Any
 
-from dspark.app.launcher.backends import CLOSE_S, Backend, Channel, ProcessChannel
-from dspark.app.launcher.cluster import Cluster, Host
+from dspark.app.launcher.backends import CLOSE_S, AgentChannel, LaunchBackend, ProcessChannel
+from dspark.app.launcher.cluster import ClusterSpec, HostSpec
 from dspark.errors import UserError
 from dspark.process.packages import install_command
 
@@ -54,7 +54,7 @@ class ActorChannel:
         ray.kill(self._actor)
 
 
-class RayBackend(Backend):
+class RayBackend(LaunchBackend):
     async def allocate(self) -> None:
         cluster = self.cluster
         try:
@@ -65,7 +65,7 @@ class RayBackend(Backend):
         """The placement group of each host, and the index of its bundle there."""
         await self._reserve(cluster, list(cluster.hosts))
 
-    async def add_host(self, cluster: Cluster, host: str) -> None:
+    async def add_host(self, cluster: ClusterSpec, host: str) -> None:
         if host not in self._places:
             await self._reserve(cluster, [host])
 
@@ -75,7 +75,7 @@ class RayBackend(Backend):
             group, _ = self._places.pop(host)
             ray.util.remove_placement_group(group)
 
-    async def _reserve(self, cluster: Cluster, hosts: list[str]) -> None:
+    async def _reserve(self, cluster: ClusterSpec, hosts: list[str]) -> None:
         bundles = [
             {"CPU": max(1, cluster.ray.cpus * len(cluster.ranks_on(host))), "GPU": cluster.gpus_on(host)}
             for host in hosts
@@ -92,7 +92,7 @@ class RayBackend(Backend):
             ) from None
         self._places |= {host: (group, index) for index, host in enumerate(hosts)}
 
-    async def connect(self, host: Host) -> Channel:
+    async def connect(self, host: HostSpec) -> AgentChannel:
         group, index = self._places[host.name]
         bundle = group.bundle_specs[index]
         where = PlacementGroupSchedulingStrategy(group, index)

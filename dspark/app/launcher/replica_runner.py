@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dspark.app.launcher import advising
-from dspark.app.launcher.cluster import EXIT_S, LENDER, ROUTER, SPARK, VLLM, WORKER, Replica
-from dspark.app.launcher.host_link import HostLink, Process
-from dspark.app.launcher.likeness import Profile, find_objection
-from dspark.app.launcher.offers import Offer
-from dspark.app.launcher.role_commands import Command, Layout
-from dspark.app.launcher.state import POLL_S, Folder
+from dspark.app.launcher.cluster import EXIT_S, LENDER, ROUTER, SPARK, VLLM, WORKER, ReplicaSpec
+from dspark.app.launcher.consistency import ReplicaProfile, find_objection
+from dspark.app.launcher.host_link import HostLink, RoleProcess
+from dspark.app.launcher.offers import RouterOffer
+from dspark.app.launcher.role_commands import ClusterLayout, RoleCommand
+from dspark.app.launcher.state import POLL_S, ClusterFolder
 from dspark.app.serving.common_kv import WEIGHTS_FACT, Advice
 from dspark.errors import GroupBrokenError, UserError
 from dspark.process import secret_files
@@ -25,16 +25,16 @@ from dspark_spark.requests import router_protocol
 PROBE_INTERVAL_S = 0.5
 RECONNECT_S = 2.0
 RESTART_DELAYS_S = (0, 0, 1, 2, 4, 8, 16, 30)
-FAREWELL_S = 2.0
+RANK_EXIT_GRACE_S = 2.0
 """How long the other ranks of a broken group have to tell their clients and end by themselves."""
 BUSY_TRIES = 10
 """The attempts at a test token. A group that is too busy for all of them is serving clients, and counts as ready."""
-GROUP_BROKE = GroupBrokenError.EXIT_STATUS
+GROUP_BROKEN_STATUS = GroupBrokenError.EXIT_STATUS
 """The exit code of a rank that ends because another rank has failed."""
 
 
 @dataclass(slots=True)
-class Shared:
+class ClusterContext:
     """The state that all runners of a cluster share.
 
     Attributes:
@@ -46,25 +46,25 @@ class Shared:
     """
 
     links: dict[str, HostLink]
-    folder: Folder
+    folder: ClusterFolder
     say: Callable[[str], None]
     log: Callable[[str, str], None]
     runners: list[ReplicaRunner] = field(default_factory=list)
-    seat_watchers: set[asyncio.Event] = field(default_factory=set)
+    backend_watchers: set[asyncio.Event] = field(default_factory=set)
     salt: str = field(default_factory=secrets.token_hex)
     router_secret: str = field(default_factory=secret_files.generate, repr=False)
     remedy: str = ""
 
     def wake_routers(self) -> None:
         """Tell the routers' runners that a replica has been admitted or has ended."""
-        for watcher in self.seat_watchers:
+        for watcher in self.backend_watchers:
             watcher.set()
 
-    def with_router_secret(self, command: Command, replica: Replica) -> Command:
+    def with_router_secret(self, command: RoleCommand, replica: ReplicaSpec) -> RoleCommand:
         """Add the secret to the environment of a router or a verifier, even if the verifier has no router yet."""
         if replica.service.kind not in (SPARK, ROUTER):
             return command
-        return Command(command.words, command.env | {router_protocol.SECRET_VARIABLE: self.router_secret})
+        return RoleCommand(command.words, command.env | {router_protocol.SECRET_VARIABLE: self.router_secret})
 
 
 class ReplicaRunner:
@@ -85,15 +85,15 @@ class ReplicaRunner:
         engine: what a group reported about itself and its workers at the last health check.
     """
 
-    def __init__(self, replica: Replica, layout: Layout, shared: Shared) -> None:
+    def __init__(self, replica: ReplicaSpec, layout: ClusterLayout, shared: ClusterContext) -> None:
         self.layout = layout
         self.replica = replica
         self.name = replica.name
         self.pools = replica.service.pools
-        self.seat: int | None = None
+        self.backend_id: int | None = None
         self.routed_address = ""
         self.is_admitted = False
-        self.admitted_profile: Profile | None = None
+        self.admitted_profile: ReplicaProfile | None = None
         self.objection = ""
         self.withdrawn_s: float | None = None
         self.state = "starting"
@@ -103,8 +103,8 @@ class ReplicaRunner:
         self.engine: dict[str, Any] = {}
         self._shared = shared
         self._leader = shared.links[replica.ranks[0]]
-        self._processes: list[Process] = []
-        self._keeper: asyncio.Task[None] | None = None
+        self._processes: list[RoleProcess] = []
+        self._restart_task: asyncio.Task[None] | None = None
         self._ending: asyncio.Future[Any] | None = None
         self._model_names: tuple[str, ...] | None = None
         self._keys_fingerprint: str | None = None
@@ -129,14 +129,14 @@ class ReplicaRunner:
     @property
     def is_routed(self) -> bool:
         """Whether the router is to send it new requests."""
-        return self.seat is not None and self.listed and self.is_admitted
+        return self.backend_id is not None and self.listed and self.is_admitted
 
     @property
-    def profile(self) -> Profile:
-        offer = Offer.of(self.layout.cluster, self.replica)
+    def profile(self) -> ReplicaProfile:
+        offer = RouterOffer.of(self.layout.cluster, self.replica)
         weights_digest = self.engine.get(WEIGHTS_FACT)
         options = self.replica.service.options
-        return Profile(
+        return ReplicaProfile(
             self.name, offer, self._model_names, weights_digest, self._keys_fingerprint, options, self.engine
         )
 
@@ -156,7 +156,7 @@ class ReplicaRunner:
 
     def record(self) -> dict[str, object]:
         pids = {process.role: process.pid for process in self._processes if not process.ended.done()}
-        is_unknown = any(process.link.doubt for process in self._processes if not process.ended.done())
+        is_unknown = any(process.link.unknown_reason for process in self._processes if not process.ended.done())
         return {
             "service": self.replica.service.name,
             "state": "unknown" if is_unknown else self.state,
@@ -165,7 +165,7 @@ class ReplicaRunner:
             "address": self.address,
             "url": self.layout.url(self.replica),
             "engine": {} if is_unknown else self.engine,
-            "seat": self.seat,
+            "seat": self.backend_id,
             "objection": self.objection,
             "roles": {role: {"host": host, "pid": pids.get(role)} for role, host in self.roles.items()},
         }
@@ -187,12 +187,12 @@ class ReplicaRunner:
             raise
         finally:
             self._first_advice = None
-        self._keeper = asyncio.create_task(self._keep_running())
+        self._restart_task = asyncio.create_task(self._keep_running())
 
     def keep_trying(self) -> None:
         """Restart the replica as after any other failure, because its failed `start` had settings that once worked."""
         self.state = "restarting"
-        self._keeper = asyncio.create_task(self._keep_running(has_failed=True))
+        self._restart_task = asyncio.create_task(self._keep_running(has_failed=True))
 
     async def stop(self, drained_s: float = 0) -> None:
         """Stop its processes, and return when they are gone. Raises UserError where that is not certain.
@@ -200,9 +200,9 @@ class ReplicaRunner:
         `drained_s` is the part of `stop_s` that its requests have already had. Cancelling the call does not disturb the
         drain, and another call waits for the same drain: a second signal would cut the requests.
         """
-        if self._keeper is not None:
-            self._keeper.cancel()
-            await asyncio.wait([self._keeper])
+        if self._restart_task is not None:
+            self._restart_task.cancel()
+            await asyncio.wait([self._restart_task])
         if self.state == "failed":
             return
         if self._ending is None:
@@ -223,7 +223,9 @@ class ReplicaRunner:
         reports it.
         """
         group = self.replica
-        listed = [one for one in self._shared.runners if one.listed and one.replica.service.name in self.pools]
+        listed = [
+            runner for runner in self._shared.runners if runner.listed and runner.replica.service.name in self.pools
+        ]
         workers = {worker.address: worker.replica.service for worker in listed}
         if self._is_loading:
             expected = [None, *self.started_for_drafters]
@@ -241,12 +243,14 @@ class ReplicaRunner:
             self.started_for_drafters = self.layout.drafters(replica.service)
             self._is_loading = True
             await self.write_workers()
-        self._processes = [Process(role, shared.links[host], shared.log) for role, host in self.roles.items()]
+        self._processes = [RoleProcess(role, shared.links[host], shared.log) for role, host in self.roles.items()]
         for role in self.roles:
             with suppress(OSError):
                 shared.folder.rotate(role)
         self.routed_address = self.layout.routed_url(replica)
-        await asyncio.gather(*(one.link.start(one, self._command(rank)) for rank, one in enumerate(self._processes)))
+        await asyncio.gather(
+            *(process.link.start(process, self._command(rank)) for rank, process in enumerate(self._processes))
+        )
         if replica.service.kind != LENDER:  # a lender has no port, and its group's readiness covers it
             await self._while_alive(self._become_ready())
         if replica.service.is_group:
@@ -258,10 +262,10 @@ class ReplicaRunner:
         what = f"is ready after {took:.1f} s at {address}" if (address := self.layout.address(replica)) else "runs"
         shared.say(f"{self.name} {what} (on {hosts})")
 
-    def _command(self, rank: int) -> Command:
+    def _command(self, rank: int) -> RoleCommand:
         command = self.layout.command(self.replica, rank)
         advice = self._first_advice or advising.advise(self, self._shared.runners)
-        advised = Command(command.words, advice.as_variables() | command.env)
+        advised = RoleCommand(command.words, advice.as_variables() | command.env)
         return self._shared.with_router_secret(advised, self.replica)
 
     async def _while_alive(self, work: Coroutine[Any, Any, None]) -> None:
@@ -273,7 +277,7 @@ class ReplicaRunner:
         finally:
             task.cancel()
         if ended := [process for process in self._processes if process.ended.done()]:
-            first = min(ended, key=lambda process: process.code == GROUP_BROKE)
+            first = min(ended, key=lambda process: process.code == GROUP_BROKEN_STATUS)
             raise _with_last_lines(first, first.ended.result())
         if error := task.exception():
             raise _with_last_lines(self._processes[0], str(error))
@@ -357,7 +361,7 @@ class ReplicaRunner:
                 self.state = "restarting"
                 self.why = str(error)
             say(self.why)
-            await self._clear_away()
+            await self._stop_remaining_ranks()
             is_down = True
             delay_s = failures.record(self._restart_policy, time.monotonic())
             if delay_s is None:
@@ -370,13 +374,13 @@ class ReplicaRunner:
             self.restarts += 1
             say(f"starting {self.name} again")
 
-    async def _clear_away(self) -> None:
+    async def _stop_remaining_ranks(self) -> None:
         ends = [process.ended for process in self._processes]
         # If the others have given up on rank 0, only its death frees its clients.
-        if any(process.ended.done() and process.code != GROUP_BROKE for process in self._processes):
-            await asyncio.wait(ends[:1], timeout=FAREWELL_S)
+        if any(process.ended.done() and process.code != GROUP_BROKEN_STATUS for process in self._processes):
+            await asyncio.wait(ends[:1], timeout=RANK_EXIT_GRACE_S)
         elif any(end.done() for end in ends):
-            await asyncio.wait(ends[:1], timeout=FAREWELL_S / 4)
+            await asyncio.wait(ends[:1], timeout=RANK_EXIT_GRACE_S / 4)
         try:
             await self._end(0)
         except UserError as error:
@@ -418,12 +422,18 @@ async def start_together(runners: Collection[ReplicaRunner], advice: Advice | No
 
 
 def admit(
-    shared: Shared, runner: ReplicaRunner, outdated: Collection[ReplicaRunner] = (), *, despite_objection: bool = False
+    shared: ClusterContext,
+    runner: ReplicaRunner,
+    outdated: Collection[ReplicaRunner] = (),
+    *,
+    despite_objection: bool = False,
 ) -> None:
     """Admit a ready replica to the router if it is consistent with the serving replicas that are not `outdated`."""
-    if runner.seat is None or runner.is_admitted or not runner.is_serving:
+    if runner.backend_id is None or runner.is_admitted or not runner.is_serving:
         return
-    peers = [one for one in shared.runners if one.is_routed and one.state == "running" and one not in outdated]
+    peers = [
+        other for other in shared.runners if other.is_routed and other.state == "running" and other not in outdated
+    ]
     objection = find_objection(runner.profile, [peer.profile for peer in peers], runner.admitted_profile, shared.remedy)
     if objection and not despite_objection:
         if not runner.objection:
@@ -440,5 +450,5 @@ def admit(
     shared.wake_routers()
 
 
-def _with_last_lines(process: Process, what: str) -> UserError:
+def _with_last_lines(process: RoleProcess, what: str) -> UserError:
     return UserError("\n  | ".join([f"{process.role} on {process.link.host.name} {what}", *process.tail]))

@@ -7,8 +7,8 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator
 from typing import Any
 
-from dspark.app.launcher.cluster import LENDER, WORKER, Cluster, Replica
-from dspark.app.launcher.role_commands import Layout
+from dspark.app.launcher.cluster import LENDER, WORKER, ClusterSpec, ReplicaSpec
+from dspark.app.launcher.role_commands import ClusterLayout
 from dspark.process import nvidia
 from dspark_proto.transports.memlock import REMEDY
 
@@ -21,7 +21,7 @@ Finding = tuple[str, str, str]
 """A check's name, its message and its verdict."""
 
 
-def findings(layout: Layout, host: str, facts: Facts, running: Collection[str] = ()) -> Iterator[Finding]:
+def findings(layout: ClusterLayout, host: str, facts: Facts, running: Collection[str] = ()) -> Iterator[Finding]:
     """Yield the findings of a host. The replicas named in `running` have their memory already."""
     cluster = layout.cluster
     cards = facts["cards"]
@@ -56,7 +56,7 @@ def findings(layout: Layout, host: str, facts: Facts, running: Collection[str] =
     yield "memory", text, OK if ram_bytes < facts["memory"] else FAIL
 
 
-def count_weight_bytes(replica: Replica, found: Facts) -> float:
+def count_weight_bytes(replica: ReplicaSpec, found: Facts) -> float:
     """Return a lower bound of the bytes of weights that one rank holds."""
     service = replica.service
     if service.kind == LENDER or service.is_spread:  # layers are divided only at start-up
@@ -85,7 +85,7 @@ def _check_vram(card: Facts, roles: list[tuple[str, float]], cards: list[Facts])
     return "gpus", f"{text}: free the GPU, give more ranks, or take a smaller model", WARN if may_fit else FAIL
 
 
-def _check_links(cluster: Cluster, replica: Replica, facts: Facts) -> Iterator[Finding]:
+def _check_links(cluster: ClusterSpec, replica: ReplicaSpec, facts: Facts) -> Iterator[Finding]:
     service = replica.service
     sharded_on_gpu = service.on_gpu and len(replica.ranks) > 1
     if sharded_on_gpu and (facts["shared_memory"] or GIB) < GIB:

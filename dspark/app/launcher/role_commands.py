@@ -16,9 +16,9 @@ from dspark.app.launcher.cluster import (
     SPARK,
     VLLM,
     WORKER,
-    Cluster,
-    Replica,
-    Service,
+    ClusterSpec,
+    ReplicaSpec,
+    ServiceSpec,
 )
 from dspark.app.options.settings.endpoint import SHUTDOWN_TIMEOUT_VARIABLE
 from dspark.app.router import control
@@ -30,12 +30,12 @@ from dspark.startup.capacity import WORKER_SLOTS
 from dspark_proto.transports.endpoint import Address
 from dspark_spark.requests import router_protocol
 
-USUAL_PORTS = {"port": 7777, "http_port": 8100, "master_port": 29500}
+DEFAULT_PORTS = {"port": 7777, "http_port": 8100, "master_port": 29500}
 """The default ports, for backends that cannot ask a host for free ports."""
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class HostSite:
     """A host's address, folders and hardware, as preflight has found them.
 
     Attributes:
@@ -61,13 +61,13 @@ class Site:
 
 
 @dataclass(frozen=True, slots=True)
-class Command:
+class RoleCommand:
     words: list[str]
     env: dict[str, str]
 
 
 @dataclass(slots=True)
-class Layout:
+class ClusterLayout:
     """A cluster with addresses (by host) and ports (by replica and key).
 
     Attributes:
@@ -79,33 +79,33 @@ class Layout:
         later_drafters: replace a group's drafters in `cluster`, after a rollout that has changed only its pools.
     """
 
-    cluster: Cluster
-    sites: dict[str, Site] = field(default_factory=dict)
+    cluster: ClusterSpec
+    sites: dict[str, HostSite] = field(default_factory=dict)
     ports: dict[str, dict[str, int]] = field(default_factory=dict)
     gpu_indices: dict[tuple[str, int], int] = field(default_factory=dict)
     uses_spare_files: bool = False
     inherited_port: int | None = None
     later_drafters: tuple[str | None, ...] = ()
 
-    def drafters(self, group: Service) -> list[str | None]:
+    def drafters(self, group: ServiceSpec) -> list[str | None]:
         """Return the drafters that a group starts for, in the form of `ClusterSpec.expected_drafters`."""
         return list(self.later_drafters) or self.cluster.expected_drafters(group)
 
-    def configured_drafter(self, group: Service) -> str | None:
+    def configured_drafter(self, group: ServiceSpec) -> str | None:
         """Return the drafter that a group is configured with when it starts, or None if dspark chooses that."""
         return next(iter(self.drafters(group)), None)
 
-    def gpu_index(self, replica: Replica, rank: int) -> int:
+    def gpu_index(self, replica: ReplicaSpec, rank: int) -> int:
         return self.gpu_indices.get((replica.name, rank), self.cluster.gpu_index(replica, rank))
 
-    def address(self, replica: Replica) -> str:
+    def address(self, replica: ReplicaSpec) -> str:
         """Return the address to which a replica's clients connect. A lender has none."""
         if replica.service.kind != WORKER:
             return self.url(replica)
         host = self.sites[replica.ranks[0]].address
         return str(Address(replica.service.transport, host, self.ports[replica.name]["port"]))
 
-    def url(self, replica: Replica) -> str:
+    def url(self, replica: ReplicaSpec) -> str:
         """Return the base URL of a replica's HTTP routes. A lender has none."""
         if replica.service.kind == LENDER:
             return ""
@@ -117,21 +117,21 @@ class Layout:
         has_tls = replica.service.kind == ROUTER and "--tls-certificate" in replica.service.options
         return url.replace("http", "https", 1) if has_tls else url
 
-    def routed_url(self, group: Replica) -> str:
+    def routed_url(self, group: ReplicaSpec) -> str:
         """Return the URL by which a router knows a replica of a group."""
         return control.as_dspark_url(self.url(group)) if group.service.kind == SPARK else self.url(group)
 
-    def api_key_file(self, group: Replica) -> str | None:
+    def api_key_file(self, group: ReplicaSpec) -> str | None:
         """Return the path of a group's API keys on its first host."""
         path = group.service.option("--api-key-file")
         return path and self.sites[group.ranks[0]].expanded(path)
 
-    def workers_file(self, group: Replica) -> str:
+    def workers_file(self, group: ReplicaSpec) -> str:
         suffix = "spare.workers" if self.uses_spare_files else "workers"
         return f"{self.sites[group.ranks[0]].state}/{group.name}.{suffix}"
 
     def workers_text(
-        self, group: Replica, workers: Mapping[str, Service], started_for: Sequence[str | None] = ()
+        self, group: ReplicaSpec, workers: Mapping[str, ServiceSpec], started_for: Sequence[str | None] = ()
     ) -> str:
         """Return the text of a group's workers file. `workers` has the pool of each worker, by its address.
 
@@ -141,30 +141,35 @@ class Layout:
         configured = (started_for or self.drafters(group.service))[:1]
         return "".join(worker_line(address, pool, site, configured) for address, pool in workers.items())
 
-    def router_folder(self, router: Replica) -> str:
+    def router_folder(self, router: ReplicaSpec) -> str:
         """Return the folder of a router's files and sockets. Several hosts may share a state folder."""
         host = router.ranks[0]
         state = self.sites[host].state
         return state if len(router.service.placements) == 1 else f"{state}/router-on-{host}"
 
     def router_command(
-        self, router: Replica, seats: Mapping[int, str], folder: str | None = None, *, take_over: bool = False
-    ) -> Command:
+        self,
+        router: ReplicaSpec,
+        backend_urls: Mapping[int, str],
+        folder: str | None = None,
+        *,
+        take_over: bool = False,
+    ) -> RoleCommand:
         """Return the command of a router that starts with these replicas' URLs. It writes into `folder`."""
         host = self.cluster.hosts[router.ranks[0]]
         site = self.sites[host.name]
         listen = router.service.option("--host") or site.address
         port = self.ports[router.name]["port"]
-        words = control.arguments(folder or self.router_folder(router), listen, port, seats)
+        words = control.arguments(folder or self.router_folder(router), listen, port, backend_urls)
         words += router_options(self.cluster, router.service, site.expanded) + (["--take-over"] if take_over else [])
-        return Command([site.expanded(host.python), "-P", "-m", *words], {**router.service.env, **host.env})
+        return RoleCommand([site.expanded(host.python), "-P", "-m", *words], {**router.service.env, **host.env})
 
-    def command(self, replica: Replica, rank: int, instead: Mapping[str, str] | None = None) -> Command:
+    def command(self, replica: ReplicaSpec, rank: int, instead: Mapping[str, str] | None = None) -> RoleCommand:
         """Return the command of a role. `instead` overrides the values of flags that the launcher sets."""
         service = replica.service
         if service.kind == ROUTER:
-            seats = dict(enumerate(map(self.routed_url, self.cluster.routed_replicas)))
-            return self.router_command(replica, seats, (instead or {}).get("--folder"))
+            backend_urls = dict(enumerate(map(self.routed_url, self.cluster.routed_replicas)))
+            return self.router_command(replica, backend_urls, (instead or {}).get("--folder"))
         host = self.cluster.hosts[list(replica.roles.values())[rank]]
         site = self.sites[host.name]
         # -P: a folder named dspark in the working directory must not hide the installed package.
@@ -173,7 +178,9 @@ class Layout:
         if service.kind == LENDER:
             given = {flag: tuple(map(site.expanded, values)) for flag, values in service.options.items()}
             words = [self._join_place(self.cluster.borrower(service)), "--lend", "--lender-number", str(replica.index)]
-            return Command([*python, "dspark.cli", LENDER, *words, *_words(given)], {**env, **service.env, **host.env})
+            return RoleCommand(
+                [*python, "dspark.cli", LENDER, *words, *_words(given)], {**env, **service.env, **host.env}
+            )
         if service.kind != VLLM and (replica_count := self.cluster.count_sharing(service, host.name)) > 1:
             env[host_share.VARIABLE] = str(replica_count)
         assigned = self._listening(replica) | self._ranks(replica, rank) | self._share(replica, rank)
@@ -196,9 +203,9 @@ class Layout:
             if service.kind != WORKER:
                 options["--speculative-config"] = (json.dumps(self._speculative(service)),)
             words = [*python, "dspark.cli", service.kind, *_words(options)]
-        return Command(words, {**env, **service.env, **host.env})
+        return RoleCommand(words, {**env, **service.env, **host.env})
 
-    def _endpoint_variables(self, service: Service) -> dict[str, str]:
+    def _endpoint_variables(self, service: ServiceSpec) -> dict[str, str]:
         """Return the variables with a group's drain timeout, its inherited port, and its trusted proxies."""
         variables = {}
         if service.kind == SPARK:
@@ -211,7 +218,7 @@ class Layout:
             variables["FORWARDED_ALLOW_IPS"] = ",".join(self.sites[host].address for (host,) in router.placements)
         return variables
 
-    def _listening(self, replica: Replica) -> dict[str, object]:
+    def _listening(self, replica: ReplicaSpec) -> dict[str, object]:
         address = self.sites[replica.ranks[0]].address
         ports = self.ports[replica.name]
         if replica.service.kind == WORKER:
@@ -222,12 +229,12 @@ class Layout:
         lenders = {"--lenders": count, "--join-listen": self._join_place(replica)} if count else {}
         return {"--host": host, "--port": ports["port"], **workers, **lenders}
 
-    def _join_place(self, group: Replica) -> str:
+    def _join_place(self, group: ReplicaSpec) -> str:
         """Return the HOST:PORT to which a group's lenders connect."""
         address = Address("tcp", self.sites[group.ranks[0]].address, self.ports[group.name]["master_port"])
         return str(address).removeprefix("tcp://")
 
-    def _ranks(self, replica: Replica, rank: int) -> dict[str, object]:
+    def _ranks(self, replica: ReplicaSpec, rank: int) -> dict[str, object]:
         is_tensor_parallel = len(replica.ranks) > 1 and replica.service.pipeline_stages == 1
         flags: dict[str, object] = {"--tensor-parallel-size": len(replica.ranks)} if is_tensor_parallel else {}
         if len(replica.roles) > 1:
@@ -239,7 +246,7 @@ class Layout:
                 flags[f"--{stage}-deadline-s"] = getattr(self.cluster.deadlines, f"{stage}_s")
         return flags
 
-    def _share(self, replica: Replica, rank: int) -> dict[str, object]:
+    def _share(self, replica: ReplicaSpec, rank: int) -> dict[str, object]:
         """Return the flags that give a rank its share of a host.
 
         The ranks of a replica compute at the same time, so they split its part of the cores. A replica with a single
@@ -262,7 +269,7 @@ class Layout:
             flags["--device"] = f"cuda:{self.gpu_index(replica, rank) % count}"
         return flags
 
-    def _speculative(self, group: Service) -> dict[str, object]:
+    def _speculative(self, group: ServiceSpec) -> dict[str, object]:
         if group.uses_prompt_lookup:
             return group.speculative
         if not group.pools:
@@ -270,22 +277,24 @@ class Layout:
         drafter = self.configured_drafter(group)
         return group.speculative | ({"model": drafter} if drafter else {})
 
-    def _worker_slots(self, group: Service) -> int:
+    def _worker_slots(self, group: ServiceSpec) -> int:
         """Return a replica's share of its pools' slots."""
         services = self.cluster.services
         share = 0.0
         for pool in (services[name] for name in group.pools):
-            users = sum(len(one.placements) for one in services.values() if pool.name in one.pools)
+            users = sum(len(service.placements) for service in services.values() if pool.name in service.pools)
             share += len(pool.placements) * int(pool.option("--slots") or WORKER_SLOTS) / users
         return math.ceil(share)
 
-    def _vllm(self, replica: Replica, site: Site, options: dict[str, tuple[str, ...]]) -> list[str]:
+    def _vllm(self, replica: ReplicaSpec, site: HostSite, options: dict[str, tuple[str, ...]]) -> list[str]:
         (target,) = options.pop("--target")
         config = json.loads(options.pop("--speculative-config", ("{}",))[0])
         config.pop("model", None)
         options.pop("--device", None)
         link = [flag for flag in ("--workers-file", *KEY_FILES) if flag != "--api-key-file"]
-        plugin: dict[str, object] = {one[2:].replace("-", "_"): options.pop(one)[0] for one in link if one in options}
+        plugin: dict[str, object] = {
+            flag[2:].replace("-", "_"): options.pop(flag)[0] for flag in link if flag in options
+        }
         if drafter := self.configured_drafter(replica.service):
             plugin["drafter"] = site.expanded(drafter)
         elif replica.service.method == "mtp":  # vLLM's `method` must name the plugin
@@ -309,13 +318,13 @@ class Layout:
         return [target, *_words(options), *(("--served-model-name", *names) if names else ())]
 
 
-def comparison_variables(cluster: Cluster, service: Service) -> dict[str, str]:
+def comparison_variables(cluster: ClusterSpec, service: ServiceSpec) -> dict[str, str]:
     """Return the variable that makes the router check a verifier's weights, for clusters without a launcher."""
     is_routed_verifier = service.kind == SPARK and cluster.needs_router_secret(service)
     return {router_protocol.TARGET_VARIABLE: service.options["--target"][0]} if is_routed_verifier else {}
 
 
-def router_options(cluster: Cluster, router: Service, locate: Callable[[str], str]) -> list[str]:
+def router_options(cluster: ClusterSpec, router: ServiceSpec, locate: Callable[[str], str]) -> list[str]:
     """Return a router's options, except its address. `locate` maps a path in the cluster file to the real path."""
     words = [f"--shutdown-timeout={cluster.deadlines.stop_s}"]
     if "metrics_port" in router.ports:
@@ -326,7 +335,7 @@ def router_options(cluster: Cluster, router: Service, locate: Callable[[str], st
     return words
 
 
-def worker_line(address: str, pool: Service, reader: Site, configured: Collection[str | None]) -> str:
+def worker_line(address: str, pool: ServiceSpec, reader: HostSite, configured: Collection[str | None]) -> str:
     """Return a line of a workers file. Directories are made absolute, or they would be relative to that file."""
     drafter = pool.option("--drafter")
     if drafter is None or drafter in configured:
@@ -337,13 +346,13 @@ def worker_line(address: str, pool: Service, reader: Site, configured: Collectio
     return f"{address} {posixpath.join(reader.directory, directory)}\n"
 
 
-def fixed_ports(replicas: Collection[Replica]) -> dict[str, dict[str, int]]:
+def fixed_ports(replicas: Collection[ReplicaSpec]) -> dict[str, dict[str, int]]:
     """Return all ports. Where the file gives none, use the default port or the next that is free on the host."""
     taken = {(replica.ranks[0], port) for replica in replicas for port in replica.ports.values()}
     ports = {replica.name: replica.ports for replica in replicas}
     for replica in replicas:
         for key in [key for key, port in replica.ports.items() if not port]:
-            port = 8000 if key == "port" and replica.service.kind != WORKER else USUAL_PORTS[key]
+            port = 8000 if key == "port" and replica.service.kind != WORKER else DEFAULT_PORTS[key]
             while (replica.ranks[0], port) in taken:
                 port += 1
             taken.add((replica.ranks[0], port))

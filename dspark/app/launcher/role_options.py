@@ -26,7 +26,7 @@ SET_BY_LAUNCHER = {
     "shutdown_timeout": "`deadlines: {stop_s: SECONDS}`",
     "listen": "`transport` and `port`",
 }
-_OF_VLLM = (
+_VLLM_FLAGS = (
     "--target",
     "--host",
     "--device",
@@ -37,8 +37,8 @@ _OF_VLLM = (
     "--no-api-key",
     *KEY_FILES,
 )
-_OF_LENDERS = ("--secret-file", "--threads", "--lend-cache-gib", "--log-level", "--log-format")
-Options = dict[str, tuple[str, ...]]
+_LENDER_FLAGS = ("--secret-file", "--threads", "--lend-cache-gib", "--log-level", "--log-format")
+OptionValues = dict[str, tuple[str, ...]]
 _SHORTHANDS = {"--drafter": "model", "--spec-method": "method", "--num-speculative-tokens": "num_speculative_tokens"}
 
 
@@ -67,8 +67,8 @@ class RoleOptions:
             for flag, option in command_line.options_of(command).items()
             if (key := aliases.as_key(flag)) not in (*SET_BY_LAUNCHER, "api_key")
             and not (option.is_eager or option.hidden)
-            and (kind != VLLM or flag in (*_OF_VLLM, *_SHORTHANDS))
-            and (kind != LENDER or flag in _OF_LENDERS)
+            and (kind != VLLM or flag in (*_VLLM_FLAGS, *_SHORTHANDS))
+            and (kind != LENDER or flag in _LENDER_FLAGS)
         }
 
     def hint(self, key: str) -> str | None:
@@ -78,7 +78,7 @@ class RoleOptions:
             return f"no such key: options of `vllm serve` go into `args`, beside {known}, {', '.join(self.by_key)}"
         return hint(key)
 
-    def read(self, shared: Mapping[str, Value], specific: Mapping[str, Value]) -> tuple[Options, dict[str, Value]]:
+    def read(self, shared: Mapping[str, Value], specific: Mapping[str, Value]) -> tuple[OptionValues, dict[str, Value]]:
         """Return the values of each flag, and its place in the file.
 
         The service's `specific` keys override the `shared` keys. Keys for other kinds of service are skipped.
@@ -96,7 +96,7 @@ class RoleOptions:
                 self._fold(flag, options, places)
         return options, places
 
-    def _fold(self, flag: str, options: Options, places: dict[str, Value]) -> None:
+    def _fold(self, flag: str, options: OptionValues, places: dict[str, Value]) -> None:
         """Move a shorthand flag into --speculative-config, which the launcher reads."""
         (text,) = options.pop(flag)
         name = _SHORTHANDS[flag]
@@ -108,7 +108,7 @@ class RoleOptions:
         options["--speculative-config"] = (json.dumps(fields),)
         places.setdefault("--speculative-config", places[flag])
 
-    def _parsed(self, key: str, value: Value) -> Options:
+    def _parsed(self, key: str, value: Value) -> OptionValues:
         flag, option = self.by_key[key]
         texts = [written(item) for item in (value.items() if option.multiple else [value])]
         if flag == "--host":

@@ -20,21 +20,21 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import Any
 
-from dspark.app.launcher import advising, alignment, likeness, membership, offers, outages, successors
-from dspark.app.launcher.backends import Backend
-from dspark.app.launcher.changes import Changes, Match, plan, usable_ports
-from dspark.app.launcher.cluster import ROUTER, Cluster, Replica
+from dspark.app.launcher import advising, alignment, consistency, membership, offers, outages, successors
+from dspark.app.launcher.backends import LaunchBackend
+from dspark.app.launcher.changes import ClusterChanges, ReplicaMatch, plan, usable_ports
+from dspark.app.launcher.cluster import ROUTER, ClusterSpec, ReplicaSpec
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.preflight import Preflight
-from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
-from dspark.app.launcher.role_commands import Layout
-from dspark.app.launcher.router_runner import ABORTED, RouterRunner, add_runner, find_routers, update_seat
+from dspark.app.launcher.replica_runner import ClusterContext, ReplicaRunner
+from dspark.app.launcher.role_commands import ClusterLayout
+from dspark.app.launcher.router_runner import ABORTED, RouterRunner, add_runner, find_routers, update_backend_id
 from dspark.app.launcher.state import POLL_S
 from dspark.app.serving.common_kv import Advice, KvSettings
 from dspark.errors import UserError
 
 
-class _Stage(Enum):
+class _RolloutStage(Enum):
     """The steps of a rollout, in their order. A new group needs its workers, its lenders and the router."""
 
     HELPERS = auto()
@@ -42,19 +42,21 @@ class _Stage(Enum):
     GROUPS = auto()
 
     @classmethod
-    def of(cls, replica: Replica) -> _Stage:
+    def of(cls, replica: ReplicaSpec) -> _RolloutStage:
         if replica.service.is_group:
             return cls.GROUPS
         return cls.ROUTER if replica.service.kind == ROUTER else cls.HELPERS
 
 
-class Rollout:
+class SupervisedRollout:
     """A rolling change of the running cluster, towards `cluster`. The constructor and all methods raise UserError.
 
     Setting `abort` ends it early.
     """
 
-    def __init__(self, shared: Shared, backend: Backend, cluster: Cluster, abort: asyncio.Event) -> None:
+    def __init__(
+        self, shared: ClusterContext, backend: LaunchBackend, cluster: ClusterSpec, abort: asyncio.Event
+    ) -> None:
         self._abort = abort
         self._shared = shared
         self._backend = backend
@@ -70,7 +72,7 @@ class Rollout:
     def describe(self) -> None:
         """Say what `apply` would change, as far as that is known without a preflight."""
         self._describe_plan()
-        self._warn(*likeness.describe_unlike_groups(self._cluster))
+        self._warn(*consistency.describe_inconsistent_groups(self._cluster))
         if only := outages.find_only_routed(self._cluster, self._changes.replaced):
             obstacle = successors.find_obstacle(self._cluster, only.replica, only.runner)
             self._warn(outages.describe_only_routed(only.runner, obstacle))
@@ -78,7 +80,9 @@ class Rollout:
     def _describe_plan(self) -> None:
         changes = self._changes
         for_clients = self._describe_for_clients()
-        common, misaligned = alignment.find_misaligned(one.runner for one in changes.matches if not one.differences)
+        common, misaligned = alignment.find_misaligned(
+            match.runner for match in changes.matches if not match.differences
+        )
         lines = [*changes.describe(), *(f"replace {runner.name} (to give it {common})" for runner in misaligned)]
         for line in lines or ["nothing to change"]:
             self._shared.say(f"plan: {line}")
@@ -99,13 +103,15 @@ class Rollout:
             self._outdated = [*changes.removed, *(match.runner for match in changes.replaced)]
             await self._warn_of_outage(changes.replaced)
             self._rename_runners()
-            for stage in _Stage:
-                added = [replica for replica in changes.added if _Stage.of(replica) == stage]
+            for stage in _RolloutStage:
+                added = [replica for replica in changes.added if _RolloutStage.of(replica) == stage]
                 await self._add(added)
-                await self._replace([match for match in changes.replaced if _Stage.of(match.replica) == stage])
-                if stage == _Stage.ROUTER and added:  # a new router needs backends before the groups are replaced
+                await self._replace([match for match in changes.replaced if _RolloutStage.of(match.replica) == stage])
+                if (
+                    stage == _RolloutStage.ROUTER and added
+                ):  # a new router needs backends before the groups are replaced
                     for match in changes.matches:
-                        await self._update_seat(match)
+                        await self._update_backend_id(match)
             for match in changes.matches:
                 if match.runner in self._shared.runners:  # or a successor has taken its place
                     await self._update_in_place(match)
@@ -121,19 +127,21 @@ class Rollout:
         """Replace a service or a replica. If `role` names a rank, its whole replica restarts."""
         changes = self._changes
         keeps_ports = all(
-            usable_ports(self._cluster, one.replica, one.runner).keys() == one.replica.ports.keys()
-            for one in changes.matches
+            usable_ports(self._cluster, match.replica, match.runner).keys() == match.replica.ports.keys()
+            for match in changes.matches
         )
         if changes.added or changes.removed or not keeps_ports:
             file = self._cluster.file
             raise UserError(f"{file}: hosts, ranks or ports have changed: run `dspark apply {file}`")
         chosen = [
-            one for one in changes.matches if role in (one.replica.service.name, one.runner.name, *one.runner.roles)
+            match
+            for match in changes.matches
+            if role in (match.replica.service.name, match.runner.name, *match.runner.roles)
         ]
         if not chosen:
             names = dict.fromkeys([*self._cluster.services, *(runner.name for runner in self._shared.runners)])
             raise UserError(f"no role is named {role}: use {', '.join(names)}")
-        has_routed = any(match.runner.seat is not None for match in chosen)
+        has_routed = any(match.runner.backend_id is not None for match in chosen)
         if has_routed:
             self._warn(*self._describe_for_clients())
         self._warn(*outages.describe_restarts(self._cluster, chosen))
@@ -148,10 +156,10 @@ class Rollout:
                 await self._align()
 
     def _describe_for_clients(self) -> list[str]:
-        running_offers = [runner.profile.offer for runner in self._shared.runners if runner.seat is not None]
+        running_offers = [runner.profile.offer for runner in self._shared.runners if runner.backend_id is not None]
         return offers.describe_change(running_offers, offers.routed_offers(self._cluster))
 
-    async def _warn_of_outage(self, replaced: Sequence[Match]) -> None:
+    async def _warn_of_outage(self, replaced: Sequence[ReplicaMatch]) -> None:
         """Warn if the router's only replica will have to stop before its successor starts."""
         if only := outages.find_only_routed(self._cluster, replaced):
             room = await successors.measure_room(self._shared, self._preflight, only.replica, only.runner)
@@ -159,7 +167,7 @@ class Rollout:
                 self._warn(outages.describe_only_routed(only.runner, room.obstacle))
 
     @asynccontextmanager
-    async def _prepared_hosts(self, starting: Sequence[Replica], refusal: str) -> AsyncIterator[None]:
+    async def _prepared_hosts(self, starting: Sequence[ReplicaSpec], refusal: str) -> AsyncIterator[None]:
         """Allocate and check the hosts of the replicas that will start. Afterwards, release whatever is unused."""
         links = self._shared.links
         try:
@@ -185,7 +193,7 @@ class Rollout:
         finally:
             await _release_unused(self._shared, self._backend)
 
-    def _check_found_names(self, preflight: Preflight, starting: Sequence[Replica]) -> None:
+    def _check_found_names(self, preflight: Preflight, starting: Sequence[ReplicaSpec]) -> None:
         """Refuse a rename that the plan could not see, as when a symbolic link leads to another model now."""
         profiles = [runner.profile for runner in self._shared.runners if runner.is_routed]
         routed = self._cluster.routed_replicas
@@ -194,7 +202,7 @@ class Rollout:
             [offer for replica in starting if replica in routed and (offer := preflight.find_offer(replica))],
         )
 
-    def _hosts_to_check(self, starting: Sequence[Replica]) -> set[str]:
+    def _hosts_to_check(self, starting: Sequence[ReplicaSpec]) -> set[str]:
         """Return the hosts of these replicas and of the live roles linked to them.
 
         Another host may be down without harm.
@@ -213,12 +221,12 @@ class Rollout:
         """Give the replicas their names in the file. A replica that will be removed is renamed if its name is taken."""
         taken = {replica.name for replica in self._cluster.replicas}
         for runner in self._changes.removed:
-            _give_way(runner, taken)
+            _rename_as_old(runner, taken)
             taken.add(runner.name)
         for match in self._changes.matches:
             match.runner.rename(match.replica.name)
 
-    async def _vacate_ports(self, replica: Replica) -> None:
+    async def _vacate_ports(self, replica: ReplicaSpec) -> None:
         """Move or remove the roles that listen on the ports of a replica which is about to start."""
         for holder in self._changes.find_port_holders(replica):
             if holder in self._changes.removed:
@@ -226,12 +234,12 @@ class Rollout:
             else:
                 await self._replace([match for match in self._changes.matches if match.runner is holder])
 
-    async def _add(self, replicas: Sequence[Replica]) -> None:
+    async def _add(self, replicas: Sequence[ReplicaSpec]) -> None:
         for replica in replicas:
             await self._vacate_ports(replica)
         _raise_first_error(await asyncio.gather(*map(self._add_one, replicas), return_exceptions=True))
 
-    async def _add_one(self, replica: Replica) -> None:
+    async def _add_one(self, replica: ReplicaSpec) -> None:
         self._shared.say(f"adding {replica.name}")
         runner = add_runner(replica, self._layout, self._shared)
         runner.listed = False
@@ -253,17 +261,19 @@ class Rollout:
         """Return when a replica may be stopped, because the peers that must take over its work are up."""
         timeout_s = self._cluster.deadlines.load_s
         deadline = time.monotonic() + timeout_s
-        peers = [one for one in self._shared.runners if _takes_over(one, runner) and one not in self._changes.removed]
+        peers = [
+            other for other in self._shared.runners if _takes_over(other, runner) and other not in self._changes.removed
+        ]
         has_said = False
         while not self._abort.is_set():
             if not runner.is_serving:
                 return
             down = [peer for peer in peers if peer in self._expected_up and peer.state != "running"]
             if not down and _is_last_routed(runner, peers):
-                seated = [peer for peer in peers if peer.seat is not None]
-                _refuse_held_back(runner, seated)
-                down = [peer for peer in seated if peer.state not in ("failed", "stopped", "waiting")]
-                if seated and not down and not has_successor:
+                behind_router = [peer for peer in peers if peer.backend_id is not None]
+                _refuse_held_back(runner, behind_router)
+                down = [peer for peer in behind_router if peer.state not in ("failed", "stopped", "waiting")]
+                if behind_router and not down and not has_successor:
                     self._warn(f"new requests fail once {runner.name} stops, since no other replica serves")
             if not down:
                 return
@@ -276,7 +286,7 @@ class Rollout:
             await asyncio.sleep(POLL_S)
         raise UserError(f"{ABORTED} before {runner.name}")
 
-    async def _replace(self, matches: Sequence[Match]) -> None:
+    async def _replace(self, matches: Sequence[ReplicaMatch]) -> None:
         # Replicas without requests come first, so that the last healthy replica is not stopped before they are back.
         for match in sorted(matches, key=lambda match: match.runner.is_serving and not match.runner.objection):
             runner = match.runner
@@ -298,7 +308,7 @@ class Rollout:
                 self._shared.say(f"{runner.name} stops before its successor starts, since {obstacle}")
             await self._restart_or_restore(runner, match.replica, self._layout, match.replica.service.pools)
 
-    async def _hand_to_successor(self, match: Match, room: successors.Room) -> str:
+    async def _hand_to_successor(self, match: ReplicaMatch, room: successors.SuccessorRoom) -> str:
         """Start a replica's successor, and remove the replica once that gets requests.
 
         Return the reason if the replica has to stop first after all, and "" otherwise.
@@ -307,7 +317,7 @@ class Rollout:
         old = match.runner
         name = old.name
         layout = await successors.lay_out(self._shared, self._layout, match.replica, old)
-        _give_way(old, {runner.name for runner in runners})
+        _rename_as_old(old, {runner.name for runner in runners})
         new = add_runner(match.replica, layout, self._shared)
         runners.insert(runners.index(old), runners.pop())  # the next plan matches a service's replicas in this order
         new.listed = False
@@ -315,7 +325,7 @@ class Rollout:
         advice = replace(_advise(self._shared, new), predecessor_ram_bytes=room.predecessor_ram_bytes)
         try:
             await _run_unless_set(self._abort, new.start(advice))
-            if _has_fallen_short(new, advice):
+            if _has_shorter_context(new, advice):
                 await self._remove(new)
                 old.rename(name)
                 return f"its host has no RAM for a second copy with {advice.settings}"
@@ -331,8 +341,8 @@ class Rollout:
         finally:  # even if their host is lost, since it then starts anew
             successors.inherit_ports(new, self._layout)
         self._shared.say(f"{name} has taken over at {new.address}")
-        new.seat = old.seat
-        await asyncio.gather(*(router.seats.try_to_update() for router in find_routers(self._shared)))
+        new.backend_id = old.backend_id
+        await asyncio.gather(*(router.backends.try_to_update() for router in find_routers(self._shared)))
         return ""
 
     async def _align(self) -> None:
@@ -349,8 +359,8 @@ class Rollout:
     async def _restart_or_restore(
         self,
         runner: ReplicaRunner,
-        replica: Replica,
-        layout: Layout,
+        replica: ReplicaSpec,
+        layout: ClusterLayout,
         pools: tuple[str, ...],
         advice: Advice | None = None,
     ) -> None:
@@ -373,7 +383,7 @@ class Rollout:
                 groups = membership.groups_of(self._shared, runner.replica.service.name)
                 await asyncio.gather(*(group.write_workers() for group in groups), return_exceptions=True)
 
-    async def _take_over(self, router: RouterRunner, replica: Replica) -> bool:
+    async def _take_over(self, router: RouterRunner, replica: ReplicaSpec) -> bool:
         """Replace a router without closing its port, and return False if it needs an ordinary restart."""
         try:
             return await router.take_over(replica, self._layout, self._abort)
@@ -383,8 +393,8 @@ class Rollout:
     async def _restart_with(
         self,
         runner: ReplicaRunner,
-        replica: Replica,
-        layout: Layout,
+        replica: ReplicaSpec,
+        layout: ClusterLayout,
         pools: tuple[str, ...],
         abort: asyncio.Event,
         advice: Advice | None = None,
@@ -401,7 +411,7 @@ class Rollout:
         await _run_unless_set(abort, membership.enter_service(self._shared, runner, self._outdated, may_differ=True))
         self._expected_up.add(runner)
 
-    async def _update_in_place(self, match: Match) -> None:
+    async def _update_in_place(self, match: ReplicaMatch) -> None:
         """Give a replica the settings that need no restart."""
         runner = match.runner
         cluster = replace(runner.layout.cluster, deadlines=self._cluster.deadlines, restart=self._cluster.restart)
@@ -413,19 +423,19 @@ class Rollout:
             except UserError as error:
                 raise UserError(f"{runner.name} goes on with its old pools, because {error}") from None
         _renew_drafters(self._cluster, match)
-        await self._update_seat(match)
+        await self._update_backend_id(match)
 
-    async def _update_seat(self, match: Match) -> None:
+    async def _update_backend_id(self, match: ReplicaMatch) -> None:
         runner = match.runner
-        was_routed = runner.seat is not None
-        update_seat(runner, self._cluster, self._shared)
-        if runner.seat is not None and not was_routed and runner.is_serving:
+        was_routed = runner.backend_id is not None
+        update_backend_id(runner, self._cluster, self._shared)
+        if runner.backend_id is not None and not was_routed and runner.is_serving:
             # If the replica is inconsistent now and about to be replaced, it is admitted after the replacement.
             with suppress(UserError) if match.differences else nullcontext():
                 await membership.enter_service(self._shared, runner)
 
 
-def _plan_for_first_drafters(shared: Shared, changes: Changes, preflight: Preflight) -> None:
+def _plan_for_first_drafters(shared: ClusterContext, changes: ClusterChanges, preflight: Preflight) -> None:
     """Mark a group for replacement if its first named drafter needs other taps than the group keeps."""
     for match in changes.getting_first_drafter:
         if not preflight.can_swap_drafters(match.replica, match.runner.engine.get("tap_layers", [])):
@@ -435,14 +445,14 @@ def _plan_for_first_drafters(shared: Shared, changes: Changes, preflight: Prefli
                 shared.say(f"warning: {outage}")
 
 
-def _renew_drafters(cluster: Cluster, match: Match) -> None:
+def _renew_drafters(cluster: ClusterSpec, match: ReplicaMatch) -> None:
     """Make a group that kept running use its pools' new drafters at its next start. The old files may be gone then."""
     if match.runner.pools and not match.differences:
         drafters = tuple(cluster.expected_drafters(match.replica.service))
         match.runner.layout = replace(match.runner.layout, later_drafters=drafters)
 
 
-async def _release_unused(shared: Shared, backend: Backend) -> None:
+async def _release_unused(shared: ClusterContext, backend: LaunchBackend) -> None:
     """Release the ports and the hosts that no replica uses."""
     for host, link in list(shared.links.items()):
         runners = [runner for runner in shared.runners if host in runner.replica.ranks]
@@ -454,17 +464,17 @@ async def _release_unused(shared: Shared, backend: Backend) -> None:
             backend.release_host(host)
 
 
-def _advise(shared: Shared, runner: ReplicaRunner) -> Advice:
+def _advise(shared: ClusterContext, runner: ReplicaRunner) -> Advice:
     return advising.advise(runner, shared.runners, runner.layout.cluster)
 
 
-def _give_way(runner: ReplicaRunner, taken: Collection[str]) -> None:
+def _rename_as_old(runner: ReplicaRunner, taken: Collection[str]) -> None:
     """Append `-old` to the name of a replica that is about to be removed, until the name is not `taken`."""
     while runner.name in taken:
         runner.rename(f"{runner.name}-old")
 
 
-def _has_fallen_short(runner: ReplicaRunner, advice: Advice) -> bool:
+def _has_shorter_context(runner: ReplicaRunner, advice: Advice) -> bool:
     """Return whether a replica has chosen a shorter context than it was advised to."""
     chosen = KvSettings.of(runner.engine)
     if chosen is None or advice.settings is None or runner.replica.service.max_context:
@@ -474,7 +484,7 @@ def _has_fallen_short(runner: ReplicaRunner, advice: Advice) -> bool:
 
 def _takes_over(peer: ReplicaRunner, runner: ReplicaRunner) -> bool:
     """Return whether `peer` gets some of the work of `runner` while that is down."""
-    share_router = peer.seat is not None and runner.seat is not None
+    share_router = peer.backend_id is not None and runner.backend_id is not None
     return peer is not runner and (share_router or peer.replica.service.name == runner.replica.service.name)
 
 

@@ -6,12 +6,12 @@ import time
 from contextlib import suppress
 from urllib.parse import urlsplit
 
-from dspark.app.launcher.cluster import ROUTER, Cluster, Replica
-from dspark.app.launcher.host_link import HostLink, Process
-from dspark.app.launcher.replica_runner import PROBE_INTERVAL_S, ReplicaRunner, Shared
-from dspark.app.launcher.role_commands import Command, Layout
+from dspark.app.launcher.cluster import ROUTER, ClusterSpec, ReplicaSpec
+from dspark.app.launcher.host_link import HostLink, RoleProcess
+from dspark.app.launcher.replica_runner import PROBE_INTERVAL_S, ClusterContext, ReplicaRunner
+from dspark.app.launcher.role_commands import ClusterLayout, RoleCommand
 from dspark.app.launcher.state import POLL_S
-from dspark.app.router.control import SeatStatus
+from dspark.app.router.control import BackendStatus
 from dspark.errors import UserError
 from dspark.process.children.restart import RestartPolicy
 
@@ -20,7 +20,7 @@ ROUTER_RESTARTS = RestartPolicy(delays_s=(0, 0, 1, 2, 4), window_s=60)
 """A router is restarted forever, and soon: no client is served without it, and its start costs little."""
 
 
-class Seats:
+class RouterBackends:
     """The backends of the router in `folder`.
 
     Attributes:
@@ -29,8 +29,8 @@ class Seats:
         updating: the lock that serialises changes to the router's backends.
     """
 
-    def __init__(self, link: HostLink, folder: str, shared: Shared) -> None:
-        self.statuses: dict[int | None, SeatStatus] = {}
+    def __init__(self, link: HostLink, folder: str, shared: ClusterContext) -> None:
+        self.statuses: dict[int | None, BackendStatus] = {}
         self.waiting_requests = 0
         self.updating = asyncio.Lock()
         self._link = link
@@ -40,10 +40,14 @@ class Seats:
     @property
     def wanted(self) -> dict[int, str]:
         """The URL of each backend that the router should have, by backend id."""
-        return {one.seat: one.routed_address for one in self._shared.runners if one.seat is not None and one.is_routed}
+        return {
+            runner.backend_id: runner.routed_address
+            for runner in self._shared.runners
+            if runner.backend_id is not None and runner.is_routed
+        }
 
     def is_up(self, group: ReplicaRunner) -> bool:
-        return group.seat in self.statuses and self.statuses[group.seat]["is_up"]
+        return group.backend_id in self.statuses and self.statuses[group.backend_id]["is_up"]
 
     async def try_to_update(self) -> bool:
         """Send the current replicas to the router, read its statistics, and return whether it has answered."""
@@ -56,14 +60,14 @@ class Seats:
         return False
 
 
-class _Retirees:
+class _DrainingRouters:
     """The replaced processes of a router, which finish their streams in the background."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: ClusterContext) -> None:
         self._shared = shared
         self._drains: set[asyncio.Task[None]] = set()
 
-    def add(self, process: Process, grace_s: float) -> asyncio.Task[None]:
+    def add(self, process: RoleProcess, grace_s: float) -> asyncio.Task[None]:
         """Begin to stop a process, and return the task that ends with it."""
         drain = asyncio.create_task(self._drain(process, grace_s))
         self._drains.add(drain)
@@ -75,7 +79,7 @@ class _Retirees:
         if self._drains:
             await asyncio.wait(self._drains, timeout=timeout_s)
 
-    async def _drain(self, process: Process, grace_s: float) -> None:
+    async def _drain(self, process: RoleProcess, grace_s: float) -> None:
         try:
             await process.link.call("stop", number=process.number, grace_s=grace_s)
         except UserError as error:
@@ -85,17 +89,17 @@ class _Retirees:
 class RouterRunner(ReplicaRunner):
     """Runs a router. Every replica that `is_routed` is its backend, also after the router has restarted."""
 
-    def __init__(self, replica: Replica, layout: Layout, shared: Shared) -> None:
+    def __init__(self, replica: ReplicaSpec, layout: ClusterLayout, shared: ClusterContext) -> None:
         super().__init__(replica, layout, shared)
         self._folder = layout.router_folder(replica)  # it stays, since a successor finds the sockets there
-        self.seats = Seats(self._leader, self._folder, shared)
-        self._retirees = _Retirees(shared)
+        self.backends = RouterBackends(self._leader, self._folder, shared)
+        self._draining_routers = _DrainingRouters(shared)
 
     async def stop(self, drained_s: float = 0) -> None:
         await super().stop(drained_s)
-        await self._retirees.wait()
+        await self._draining_routers.wait()
 
-    async def take_over(self, replica: Replica, layout: Layout, abort: asyncio.Event) -> bool:
+    async def take_over(self, replica: ReplicaSpec, layout: ClusterLayout, abort: asyncio.Event) -> bool:
         """Replace the process by a successor with these settings, which inherits its port. Return False if it cannot.
 
         Raises UserError if the new process fails, or `abort` is set before it answers. The old process then goes on.
@@ -107,24 +111,24 @@ class RouterRunner(ReplicaRunner):
             return False
         await self._stop_watching()
         (old,) = self._processes
-        new = Process(old.role, self._leader, self._shared.log)
+        new = RoleProcess(old.role, self._leader, self._shared.log)
         self._processes = [new]
         try:
-            async with self.seats.updating:  # either process could answer on the control socket
-                command = layout.router_command(replica, self.seats.wanted, self._folder, take_over=True)
+            async with self.backends.updating:  # either process could answer on the control socket
+                command = layout.router_command(replica, self.backends.wanted, self._folder, take_over=True)
                 await self._leader.start(new, self._shared.with_router_secret(command, replica))
                 await self._while_alive(
                     _hand_over(self._leader, self._folder, old_pid, layout.cluster.deadlines.load_s, abort)
                 )
-                self._retirees.add(old, self.layout.cluster.deadlines.kill_s)
+                self._draining_routers.add(old, self.layout.cluster.deadlines.kill_s)
                 self.replica = replica
                 self.layout = layout
         except BaseException:
             self._processes = [old]
-            self._retirees.add(new, self.layout.cluster.deadlines.kill_s)
+            self._draining_routers.add(new, self.layout.cluster.deadlines.kill_s)
             raise
         finally:
-            self._keeper = asyncio.create_task(self._keep_running())
+            self._restart_task = asyncio.create_task(self._keep_running())
         self._shared.say(f"{self.name} has taken over at {self.address}, and the old process finishes its streams")
         return True
 
@@ -137,7 +141,7 @@ class RouterRunner(ReplicaRunner):
         (old,) = self._processes
         self._processes = []
         self.state = "stopped"
-        retiring = self._retirees.add(old, self.layout.cluster.deadlines.kill_s)
+        retiring = self._draining_routers.add(old, self.layout.cluster.deadlines.kill_s)
         endpoint = urlsplit(self.address)
         with suppress(UserError):  # the port refuses connections
             while not retiring.done():
@@ -145,18 +149,21 @@ class RouterRunner(ReplicaRunner):
                 await asyncio.sleep(POLL_S / 10)
 
     async def _stop_watching(self) -> None:
-        if self._keeper is not None:
-            self._keeper.cancel()
-            await asyncio.wait([self._keeper])
+        if self._restart_task is not None:
+            self._restart_task.cancel()
+            await asyncio.wait([self._restart_task])
 
     def record(self) -> dict[str, object]:
-        seats = list(self.seats.statuses.values()) if self.is_serving else []
-        return super().record() | {"seats": seats, "waiting_requests": self.seats.waiting_requests if seats else 0}
+        statuses = list(self.backends.statuses.values()) if self.is_serving else []
+        return super().record() | {
+            "seats": statuses,
+            "waiting_requests": self.backends.waiting_requests if statuses else 0,
+        }
 
     async def wait_until_used(self, group: ReplicaRunner) -> None:
         """Return when the router sends requests to a listed group, and finds it healthy. Raises UserError."""
         deadline = time.monotonic() + self.layout.cluster.deadlines.join_s
-        while not (await self.seats.try_to_update() and self.seats.is_up(group)):
+        while not (await self.backends.try_to_update() and self.backends.is_up(group)):
             if not self.is_serving and any(other.is_serving for other in find_routers(self._shared)):
                 return  # it gets all backends when it restarts, and must not hold up the others
             if time.monotonic() > deadline:
@@ -168,10 +175,14 @@ class RouterRunner(ReplicaRunner):
         """Take an unlisted group out of the router, and wait at most `timeout_s` for its open requests to end."""
         deadline = time.monotonic() + timeout_s
         # A router that is down has no open requests, and starts again without this group.
-        while await self.seats.try_to_update() and group.seat in self.seats.statuses and time.monotonic() < deadline:
+        while (
+            await self.backends.try_to_update()
+            and group.backend_id in self.backends.statuses
+            and time.monotonic() < deadline
+        ):
             await asyncio.sleep(2 * POLL_S)
         # A replaced process no longer reports which backends its streams use.
-        await self._retirees.wait(max(0, deadline - time.monotonic()))
+        await self._draining_routers.wait(max(0, deadline - time.monotonic()))
 
     @property
     def _restart_policy(self) -> RestartPolicy:
@@ -182,13 +193,13 @@ class RouterRunner(ReplicaRunner):
             await self._leader.call("make_folder", path=self._folder)
         await super()._attempt()
 
-    def _command(self, rank: int) -> Command:
-        command = self.layout.router_command(self.replica, self.seats.wanted, self._folder)
+    def _command(self, rank: int) -> RoleCommand:
+        command = self.layout.router_command(self.replica, self.backends.wanted, self._folder)
         return self._shared.with_router_secret(command, self.replica)
 
     async def _wait_for_answer(self, timeout_s: int, deadline_name: str) -> None:
         deadline = time.monotonic() + timeout_s
-        while not await self.seats.try_to_update():
+        while not await self.backends.try_to_update():
             if time.monotonic() > deadline:
                 raise UserError(f"has not answered for {timeout_s} s (deadlines.{deadline_name})")
             await asyncio.sleep(POLL_S)
@@ -197,17 +208,17 @@ class RouterRunner(ReplicaRunner):
         await self._wait_for_answer(self.layout.cluster.deadlines.load_s, "load_s")
 
     async def _watch(self) -> None:
-        seats_changed = asyncio.Event()
-        self._shared.seat_watchers.add(seats_changed)
+        backends_changed = asyncio.Event()
+        self._shared.backend_watchers.add(backends_changed)
         try:
             while True:
                 await self._wait_for_answer(self.layout.cluster.deadlines.health_s, "health_s")
                 with suppress(TimeoutError):
                     async with asyncio.timeout(2 * PROBE_INTERVAL_S):
-                        await seats_changed.wait()
-                seats_changed.clear()
+                        await backends_changed.wait()
+                backends_changed.clear()
         finally:
-            self._shared.seat_watchers.remove(seats_changed)
+            self._shared.backend_watchers.remove(backends_changed)
 
 
 async def _hand_over(link: HostLink, folder: str, old_pid: int, timeout_s: int, abort: asyncio.Event) -> None:
@@ -221,31 +232,33 @@ async def _hand_over(link: HostLink, folder: str, old_pid: int, timeout_s: int, 
         await asyncio.sleep(POLL_S)
 
 
-def _listening_place(router: Replica, layout: Layout) -> tuple[str | None, int]:
+def _listening_place(router: ReplicaSpec, layout: ClusterLayout) -> tuple[str | None, int]:
     return router.service.option("--host"), layout.ports[router.name]["port"]
 
 
-def find_routers(shared: Shared) -> list[RouterRunner]:
+def find_routers(shared: ClusterContext) -> list[RouterRunner]:
     """Return the runners of the cluster's routers."""
     return [runner for runner in shared.runners if isinstance(runner, RouterRunner)]
 
 
-def add_runner(replica: Replica, layout: Layout, shared: Shared) -> ReplicaRunner:
+def add_runner(replica: ReplicaSpec, layout: ClusterLayout, shared: ClusterContext) -> ReplicaRunner:
     """Add the runner of any replica to the cluster, without starting it."""
     kind = RouterRunner if replica.service.kind == ROUTER else ReplicaRunner
     runner = kind(replica, layout, shared)
-    update_seat(runner, layout.cluster, shared)
+    update_backend_id(runner, layout.cluster, shared)
     shared.runners.append(runner)
     return runner
 
 
-def update_seat(runner: ReplicaRunner, cluster: Cluster, shared: Shared) -> None:
+def update_backend_id(runner: ReplicaRunner, cluster: ClusterSpec, shared: ClusterContext) -> None:
     """Give a replica a backend id if `cluster` puts it behind the router, and take the id away if not."""
     if cluster.router is None or runner.replica.service.name not in cluster.router.routes_to:
-        runner.seat = None
+        runner.backend_id = None
         runner.is_admitted = False
         runner.objection = ""
-    elif runner.seat is None:
+    elif runner.backend_id is None:
         # A withdrawn replica keeps its backend id at the routers until its last request has ended.
-        taken = {other.seat for other in shared.runners}.union(*(one.seats.statuses for one in find_routers(shared)))
-        runner.seat = next(seat for seat in itertools.count() if seat not in taken)
+        taken = {other.backend_id for other in shared.runners}.union(
+            *(router.backends.statuses for router in find_routers(shared))
+        )
+        runner.backend_id = next(backend_id for backend_id in itertools.count() if backend_id not in taken)

@@ -2,8 +2,8 @@
 
 from collections.abc import Collection, Mapping
 
-from dspark.app.launcher.cluster import NO_MOVES, ROUTER, Service
-from dspark.app.launcher.file_section import Section, checked_listen_host, checked_name
+from dspark.app.launcher.cluster import NO_MOVES, ROUTER, ServiceSpec
+from dspark.app.launcher.file_section import FileSection, checked_listen_host, checked_name
 from dspark.app.launcher.offers import given_names
 from dspark.app.options.settings import Http
 from dspark.app.router.control import ACCESS_FLAGS, LIMIT_FLAGS
@@ -11,7 +11,7 @@ from dspark.app.router.control import ACCESS_FLAGS, LIMIT_FLAGS
 MAX_ROUTERS = 64
 
 
-def read_groups(section: Section, all_groups: Collection[str]) -> tuple[str, ...]:
+def read_groups(section: FileSection, all_groups: Collection[str]) -> tuple[str, ...]:
     """Return the names of the groups behind the router. Raises UserError."""
     named = section.texts("groups")
     groups = tuple(dict.fromkeys(all_groups if named is None else named))
@@ -24,13 +24,13 @@ def read_groups(section: Section, all_groups: Collection[str]) -> tuple[str, ...
 
 
 def read_service(
-    section: Section,
-    groups: list[Service],
+    section: FileSection,
+    groups: list[ServiceSpec],
     hosts: Collection[str],
     default_listen: str | None,
     env: Mapping[str, str],
     backend: str,
-) -> Service:
+) -> ServiceSpec:
     """Return the router in front of `groups`. `hosts` are the hosts that the file lists, if any. Raises UserError."""
     _check_interchangeable(section, groups)
     nodes = _read_nodes(section, hosts) or (groups[0].placements[0][0],)
@@ -49,7 +49,7 @@ def read_service(
         options[NO_MOVES] = ()
     ports = _read_ports(section)
     section.finish()
-    return Service(
+    return ServiceSpec(
         name=ROUTER,
         kind=ROUTER,
         placements=tuple((node,) for node in nodes),
@@ -60,7 +60,7 @@ def read_service(
     )
 
 
-def _merge_access_rules(groups: list[Service]) -> dict[str, tuple[str, ...]]:
+def _merge_access_rules(groups: list[ServiceSpec]) -> dict[str, tuple[str, ...]]:
     """Return the options with which the router guards its endpoint. Where groups differ, it takes the widest value."""
     rules: dict[str, tuple[str, ...]] = {}
     for flag in (*ACCESS_FLAGS, *LIMIT_FLAGS):
@@ -75,7 +75,7 @@ def _merge_access_rules(groups: list[Service]) -> dict[str, tuple[str, ...]]:
     return rules
 
 
-def _read_nodes(section: Section, hosts: Collection[str]) -> tuple[str, ...]:
+def _read_nodes(section: FileSection, hosts: Collection[str]) -> tuple[str, ...]:
     """Return the hosts that `node` or `nodes` names, if any."""
     node = section.text("node")
     listed = section.texts("nodes")
@@ -91,7 +91,7 @@ def _read_nodes(section: Section, hosts: Collection[str]) -> tuple[str, ...]:
     return nodes
 
 
-def _read_tls_files(section: Section) -> dict[str, tuple[str, ...]]:
+def _read_tls_files(section: FileSection) -> dict[str, tuple[str, ...]]:
     certificate = section.text("tls_certificate")
     key = section.text("tls_key")
     if certificate and key:
@@ -102,7 +102,7 @@ def _read_tls_files(section: Section) -> dict[str, tuple[str, ...]]:
     return {}
 
 
-def _read_ports(section: Section) -> dict[str, int]:
+def _read_ports(section: FileSection) -> dict[str, int]:
     ports = {"port": section.number("port", 8000, low=0, high=65535)}
     has_metrics = "metrics_port" in section.rest
     metrics_port = section.number("metrics_port", 1, high=65535)
@@ -113,7 +113,7 @@ def _read_ports(section: Section) -> dict[str, int]:
     return ports
 
 
-def _check_interchangeable(section: Section, groups: list[Service]) -> None:
+def _check_interchangeable(section: FileSection, groups: list[ServiceSpec]) -> None:
     """Refuse groups that would treat the same request differently, since the router may send it to any of them."""
     first, *others = groups
     for other in others:
@@ -125,5 +125,5 @@ def _check_interchangeable(section: Section, groups: list[Service]) -> None:
             raise section.error("groups", f"{both} take different API keys: give them the same `api_key_file`")
 
 
-def _model_names(group: Service) -> tuple[str, ...]:
+def _model_names(group: ServiceSpec) -> tuple[str, ...]:
     return given_names(group) or group.options["--target"]

@@ -6,12 +6,12 @@ import socket
 from contextlib import suppress
 
 from dspark.app.launcher import packing, state, tools
-from dspark.app.launcher.backends import Backend
-from dspark.app.launcher.cluster import Cluster, Host
+from dspark.app.launcher.backends import LaunchBackend
+from dspark.app.launcher.cluster import ClusterSpec, HostSpec
 from dspark.errors import UserError
 
 
-def script(cluster: Cluster) -> str:
+def script(cluster: ClusterSpec) -> str:
     gpus = max(map(cluster.gpus_on, cluster.hosts))
     options: dict[str, object] = {"job-name": f"dspark-{cluster.name}", "nodes": len(cluster.hosts)}
     options |= {"ntasks-per-node": 1, "signal": f"B:TERM@{cluster.deadlines.kill_s}"}
@@ -36,15 +36,15 @@ def script(cluster: Cluster) -> str:
     return "\n".join([*lines, f"exec {shlex.join(launch)}", ""])
 
 
-def advice(cluster: Cluster) -> list[str]:
+def advice(cluster: ClusterSpec) -> list[str]:
     """Return a warning if the job takes many nodes to use a single GPU of each."""
-    alone = sum(len(one.ranks) for one in cluster.replicas if packing.is_open(one.service))
+    alone = sum(len(replica.ranks) for replica in cluster.replicas if packing.is_open(replica.service))
     if alone < 2 or packing.gpus_per_node(cluster.slurm):
         return []
     return [f"{alone} ranks take a node each: give `slurm: {{gpus_per_node: N}}`, and N of them share one"]
 
 
-def submit(cluster: Cluster, folder: state.Folder) -> str:
+def submit(cluster: ClusterSpec, folder: state.ClusterFolder) -> str:
     """Submit the job, and return its id. The job is held, so that it cannot write its record before the caller has."""
     for text in advice(cluster):
         print(text, flush=True)
@@ -57,7 +57,7 @@ def is_queued(job: str) -> bool:
     return job in tools.run("squeue", "--me", "--noheader", "--format=%A").split()
 
 
-class Allocation(Backend):
+class SlurmBackend(LaunchBackend):
     async def allocate(self) -> None:
         listed = os.environ.get("SLURM_JOB_NODELIST")
         nodes = tools.run("scontrol", "show", "hostnames", listed).split() if listed else []
@@ -69,7 +69,7 @@ class Allocation(Backend):
         for host in sorted(hosts, key=lambda host: host not in nodes):  # a host with a node's name gets that node
             await self.add_host(self.cluster, host)
 
-    async def add_host(self, cluster: Cluster, host: str) -> None:
+    async def add_host(self, cluster: ClusterSpec, host: str) -> None:
         if not self._spare_nodes:
             remedy = "name a host that the cluster has, or launch it in a larger allocation"
             raise UserError(f"the job has no spare node for {host}, and Slurm cannot enlarge it: {remedy}")
@@ -82,7 +82,7 @@ class Allocation(Backend):
     def release_host(self, host: str) -> None:
         self._spare_nodes.append(self._nodes.pop(host))
 
-    def words(self, host: Host) -> list[str]:
+    def words(self, host: HostSpec) -> list[str]:
         python, *agent = super().words(host)
         step = ["--nodes=1", "--ntasks=1", f"--nodelist={self._nodes[host.name]}", "--overlap", "--cpu-bind=none"]
         return ["srun", *step, os.path.expanduser(python), *agent]

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any, get_args, get_type_hints
 
-from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, WORKER, Cluster, Service
+from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, WORKER, ClusterSpec, ServiceSpec
 from dspark.app.launcher.generated_keys import is_generated
 from dspark.app.options import conflicts, llama_options
 from dspark.app.options.settings import Link, ModelOptions
@@ -23,12 +23,12 @@ from dspark.process.api_keys import read_api_keys
 
 NO_SUCH_FILE = "no such file on this host: give the path of a file, never the secret itself"
 """The error for a missing key file. It omits the file's name, which may be the secret itself by mistake."""
-_FOR_ENGINES = {*(one.name for one in fields(Options)), "cpu_moe", *ModelOptions.DRAFT_ONLY} - {"threads"}
+_FOR_ENGINES = {*(field.name for field in fields(Options)), "cpu_moe", *ModelOptions.DRAFT_ONLY} - {"threads"}
 
 
-def check_options(service: Service) -> None:
+def check_options(service: ServiceSpec) -> None:
     """Run the checks that need no file, and raise UserError if one fails."""
-    keys: dict[str, Any] = {one.name: service.option(f"--{one.name.replace('_', '-')}") for one in fields(Link)}
+    keys: dict[str, Any] = {field.name: service.option(f"--{field.name.replace('_', '-')}") for field in fields(Link)}
     link_keys.check_key_sets(Link(**keys))
     if service.transport == "tls+tcp" and not keys["tls_key"]:
         raise UserError("--transport tls+tcp: give tls_ca, tls_certificate and tls_key under `secrets`")
@@ -47,16 +47,16 @@ def check_options(service: Service) -> None:
         endpoints.check_template_variables(variables)
 
 
-def _engine_options(service: Service) -> Options:
+def _engine_options(service: ServiceSpec) -> Options:
     """Return the engine options that a service will have. Raise UserError for options that exclude each other."""
     given: dict[str, Any] = {}
-    for one in fields(ModelOptions):
-        if one.name in _FOR_ENGINES and (flag := f"--{one.name.replace('_', '-')}") in service.options:
+    for field in fields(ModelOptions):
+        if field.name in _FOR_ENGINES and (flag := f"--{field.name.replace('_', '-')}") in service.options:
             text = service.option(flag)
-            if one.default is False:
-                given[one.name] = True
+            if field.default is False:
+                given[field.name] = True
             else:
-                given[one.name] = int(text or 0) if _is_integer(one.name) else text
+                given[field.name] = int(text or 0) if _is_integer(field.name) else text
     if service.is_spread:
         if given.setdefault("engine", AUTO) not in (AUTO, LLAMA):
             raise UserError(f"--engine {given['engine']}: only {LLAMA} spreads a model over machines: leave it out")
@@ -102,7 +102,7 @@ def check_generation_config(choice: str, target: str | None, directory: Path, ov
 
 
 @dataclass(frozen=True, slots=True)
-class Demands:
+class ModelRequirements:
     """What a service requires of its models, as plain data that is sent to the hosts.
 
     `context` is 0 for the model's default. `options` holds the fields of `Options`.
@@ -117,7 +117,7 @@ class Demands:
     is_spread: bool = False
 
     @classmethod
-    def of(cls, service: Service) -> Demands:
+    def of(cls, service: ServiceSpec) -> ModelRequirements:
         depth = service.speculative.get("num_speculative_tokens")
         method = service.method
         options = _engine_options(service)
@@ -170,7 +170,7 @@ class Demands:
                 check_ranks(kind_of(found.directory.as_posix()).sizes(found.directory), self.ranks)
 
 
-def check_here(cluster: Cluster, service: Service) -> list[str]:
+def check_here(cluster: ClusterSpec, service: ServiceSpec) -> list[str]:
     """Check a service against the models and files that this machine has too, and return the names of the rest.
 
     Nothing is downloaded. Raises UserError.
@@ -181,7 +181,7 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
     from dspark.targets.outline import open_outline
 
     host = service.placements[0][0]
-    demands = Demands.of(service)
+    demands = ModelRequirements.of(service)
     name = cluster.drafted_target(service, host)
     target = _local_name(cluster, host, name)
     files = _check_files(cluster, service, target)
@@ -201,7 +201,7 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
     return [*(name for name, where in found.items() if where is None), *files]
 
 
-def _check_files(cluster: Cluster, service: Service, target: str | None) -> list[str]:
+def _check_files(cluster: ClusterSpec, service: ServiceSpec, target: str | None) -> list[str]:
     """Check the files that a service names. Return the keys of the files that are on other machines."""
     keys = {flag: name for flag in KEY_FILES if (name := service.option(flag)) and not is_generated(name)}
     choice = service.option("--generation-config") or "auto"
@@ -222,7 +222,7 @@ def _check_files(cluster: Cluster, service: Service, target: str | None) -> list
     return []
 
 
-def _local_name(cluster: Cluster, host: str, name: str) -> str | None:
+def _local_name(cluster: ClusterSpec, host: str, name: str) -> str | None:
     """Return this machine's name for a model of that host, or None if that is unknown or needs a download."""
     from dspark.drafters.mtp import kind as mtp
     from dspark.hub import hub

@@ -13,24 +13,24 @@ from pathlib import Path
 from dspark.app.instances.log_view import LogView
 from dspark.app.launcher import slurm, state, tools
 from dspark.app.launcher.awake_clock import AwakeClock
-from dspark.app.launcher.backends import Backend, Ssh
-from dspark.app.launcher.cluster import Cluster
-from dspark.app.launcher.control import Control
-from dspark.app.launcher.role_commands import Layout, Site
-from dspark.app.launcher.supervisor import FAILED, Supervisor
+from dspark.app.launcher.backends import LaunchBackend, SshBackend
+from dspark.app.launcher.cluster import ClusterSpec
+from dspark.app.launcher.control import ClusterControl
+from dspark.app.launcher.role_commands import ClusterLayout, HostSite
+from dspark.app.launcher.supervisor import FAILED, ClusterSupervisor
 
 
-def backend_of(cluster: Cluster) -> Backend:
+def backend_of(cluster: ClusterSpec) -> LaunchBackend:
     if cluster.backend == "ray":
         from dspark.app.launcher.ray_backend import RayBackend
 
         return RayBackend(cluster)
-    return {"local": Backend, "ssh": Ssh, "slurm": slurm.Allocation}[cluster.backend](cluster)
+    return {"local": LaunchBackend, "ssh": SshBackend, "slurm": slurm.SlurmBackend}[cluster.backend](cluster)
 
 
-def dry_run(cluster: Cluster) -> str:
-    sites = {name: Site(host.address or f"ADDRESS-OF-{name}", "STATE") for name, host in cluster.hosts.items()}
-    layout = Layout(cluster, sites, {replica.name: replica.ports for replica in cluster.replicas})
+def dry_run(cluster: ClusterSpec) -> str:
+    sites = {name: HostSite(host.address or f"ADDRESS-OF-{name}", "STATE") for name, host in cluster.hosts.items()}
+    layout = ClusterLayout(cluster, sites, {replica.name: replica.ports for replica in cluster.replicas})
     lines = ["# Preflight fills in addresses, the state folder, ports that are 0, and shares of cores and GPUs."]
     for replica in cluster.replicas:
         for rank, (role, host) in enumerate(replica.roles.items()):
@@ -40,7 +40,7 @@ def dry_run(cluster: Cluster) -> str:
     return "\n".join(lines) + "\n"
 
 
-def begin_record(cluster: Cluster, folder: state.Folder, **fields: object) -> None:
+def begin_record(cluster: ClusterSpec, folder: state.ClusterFolder, **fields: object) -> None:
     roles = {role: [replica.name, replica.service.name] for replica in cluster.replicas for role in replica.roles}
     for role in (*roles, state.LAUNCHER):
         with suppress(OSError):  # writing the record says what is wrong with the folder
@@ -55,12 +55,12 @@ def begin_record(cluster: Cluster, folder: state.Folder, **fields: object) -> No
     )
 
 
-def launch(cluster: Cluster, read_file: Callable[[Path], Cluster], detach: bool, in_allocation: bool) -> int:
+def launch(cluster: ClusterSpec, read_file: Callable[[Path], ClusterSpec], detach: bool, in_allocation: bool) -> int:
     """Launch the cluster, and return the command's exit code."""
-    folder = state.Folder(cluster.name)
+    folder = state.ClusterFolder(cluster.name)
     backend = backend_of(cluster)
     job = os.environ.get("SLURM_JOB_ID") if in_allocation else None
-    if not (job and job == folder.record().get("job")) and Control(folder).is_alive():
+    if not (job and job == folder.record().get("job")) and ClusterControl(folder).is_alive():
         raise folder.runs_already()
     with folder.claim():
         print(f"launching {cluster.name}; Ctrl-C stops all of it; logs are in {folder.path}", flush=True)
@@ -69,14 +69,14 @@ def launch(cluster: Cluster, read_file: Callable[[Path], Cluster], detach: bool,
         else:
             begin_record(cluster, folder, job=job)
             if not detach:
-                return _supervise_here(Supervisor(backend, folder, read_file), folder)
+                return _supervise_here(ClusterSupervisor(backend, folder, read_file), folder)
             if os.fork() == 0:
                 _leave_terminal(folder)
-                return _run(Supervisor(backend, folder, read_file))
+                return _run(ClusterSupervisor(backend, folder, read_file))
     if (record := folder.record())["state"] == "queued":
         tools.run("scontrol", "release", record["job"])
         print(f"submitted as job {record['job']}; Slurm's own output goes to slurm.out there", flush=True)
-    return _follow_supervisor(Control(folder), detach)
+    return _follow_supervisor(ClusterControl(folder), detach)
 
 
 class _AwakeLoop(asyncio.SelectorEventLoop):
@@ -90,12 +90,12 @@ class _AwakeLoop(asyncio.SelectorEventLoop):
         return self._awake_clock.now_s()
 
 
-def _run(supervisor: Supervisor) -> int:
+def _run(supervisor: ClusterSupervisor) -> int:
     with asyncio.Runner(loop_factory=_AwakeLoop) as runner:
         return runner.run(supervisor.run())
 
 
-def _supervise_here(supervisor: Supervisor, folder: state.Folder) -> int:
+def _supervise_here(supervisor: ClusterSupervisor, folder: state.ClusterFolder) -> int:
     # After Ctrl-Z, `dspark stop` continues this process in the background, where `stty tostop` would stop it again.
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)
     over = threading.Event()
@@ -113,12 +113,12 @@ def _supervise_here(supervisor: Supervisor, folder: state.Folder) -> int:
         thread.join()
 
 
-def _whole_view(folder: state.Folder) -> LogView:
+def _whole_view(folder: state.ClusterFolder) -> LogView:
     roles = {folder.log(role): f"[{role}] " for role in folder.record()["roles"]}
     return LogView(roles | {folder.log(state.LAUNCHER): ""})
 
 
-def _leave_terminal(folder: state.Folder) -> None:
+def _leave_terminal(folder: state.ClusterFolder) -> None:
     os.setsid()
     with open(os.devnull, "rb") as nothing, folder.log(state.LAUNCHER).open("ab") as log:
         for file, stream in ((nothing, sys.stdin), (log, sys.stdout), (log, sys.stderr)):
@@ -126,7 +126,7 @@ def _leave_terminal(folder: state.Folder) -> None:
     folder.update(pid=os.getpid())
 
 
-def _follow_supervisor(control: Control, detach: bool) -> int:
+def _follow_supervisor(control: ClusterControl, detach: bool) -> int:
     """Print the log of a supervisor that runs elsewhere, until it ends or, with `detach`, until it is ready."""
     folder = control.folder
     signal.signal(signal.SIGTERM, signal.default_int_handler)

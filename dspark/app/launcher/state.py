@@ -58,7 +58,7 @@ def is_locked(path: Path) -> bool:
     return False
 
 
-class Folder:
+class ClusterFolder:
     """A cluster's state folder. A `role` is the name of a process in the cluster, or `LAUNCHER`."""
 
     def __init__(self, name: str) -> None:

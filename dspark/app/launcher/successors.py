@@ -13,10 +13,10 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from dspark.app.launcher import resources
-from dspark.app.launcher.cluster import SPARK, Cluster, Replica
+from dspark.app.launcher.cluster import SPARK, ClusterSpec, ReplicaSpec
 from dspark.app.launcher.preflight import Preflight
-from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
-from dspark.app.launcher.role_commands import Layout
+from dspark.app.launcher.replica_runner import ClusterContext, ReplicaRunner
+from dspark.app.launcher.role_commands import ClusterLayout
 from dspark.errors import UserError
 
 RAM_FACTOR = 1.25
@@ -25,7 +25,7 @@ RAM_MARGIN_BYTES = resources.GIB
 
 
 @dataclass(frozen=True, slots=True)
-class Room:
+class SuccessorRoom:
     """Whether a successor can start first. If it cannot, `obstacle` says why.
 
     `predecessor_ram_bytes` is the RAM on its first host that becomes free when the old replica has ended.
@@ -35,11 +35,11 @@ class Room:
     predecessor_ram_bytes: int = 0
 
 
-def find_obstacle(cluster: Cluster, replica: Replica, predecessor: ReplicaRunner) -> str:
+def find_obstacle(cluster: ClusterSpec, replica: ReplicaSpec, predecessor: ReplicaRunner) -> str:
     """Return why the file's settings keep `replica` from starting beside its predecessor, or ""."""
     service = replica.service
     obstacles = {
-        "it is not behind a router": predecessor.seat is None or replica not in cluster.routed_replicas,
+        "it is not behind a router": predecessor.backend_id is None or replica not in cluster.routed_replicas,
         "it runs vLLM, which sizes itself": service.kind != SPARK,
         "its GPU has no room for a second copy": service.on_gpu,
         "other machines hold its layers": service.is_spread,
@@ -49,28 +49,32 @@ def find_obstacle(cluster: Cluster, replica: Replica, predecessor: ReplicaRunner
     return next((text for text, holds in obstacles.items() if holds), "")
 
 
-async def measure_room(shared: Shared, preflight: Preflight, replica: Replica, predecessor: ReplicaRunner) -> Room:
+async def measure_room(
+    shared: ClusterContext, preflight: Preflight, replica: ReplicaSpec, predecessor: ReplicaRunner
+) -> SuccessorRoom:
     """Return whether `replica` can start now, beside its predecessor."""
     if obstacle := find_obstacle(preflight.layout.cluster, replica, predecessor):
-        return Room(obstacle)
+        return SuccessorRoom(obstacle)
     held_bytes = {}
     for host in dict.fromkeys(replica.ranks):
         weight_bytes = preflight.questions.count_weight_bytes(replica, host)
         try:
             ram = await preflight.questions.measure_ram(replica, host, _list_processes(shared.runners, host))
         except UserError as error:
-            return Room(f"the RAM of {host} cannot be measured ({error})")
+            return SuccessorRoom(f"the RAM of {host} cannot be measured ({error})")
         if not weight_bytes:
-            return Room(f"its weights may be on a GPU of {host}")
+            return SuccessorRoom(f"its weights may be on a GPU of {host}")
         held_bytes[host] = ram["resident_bytes"].get(predecessor.name, 0)
         needed_bytes = RAM_FACTOR * max(weight_bytes, held_bytes[host]) + RAM_MARGIN_BYTES
         if needed_bytes > ram["free_bytes"]:
             sizes = f"{ram['free_bytes'] / resources.GIB:.1f} of the {needed_bytes / resources.GIB:.1f} GiB"
-            return Room(f"{host} has only {sizes} of RAM that a second copy needs")
-    return Room(predecessor_ram_bytes=held_bytes[replica.ranks[0]])
+            return SuccessorRoom(f"{host} has only {sizes} of RAM that a second copy needs")
+    return SuccessorRoom(predecessor_ram_bytes=held_bytes[replica.ranks[0]])
 
 
-async def lay_out(shared: Shared, layout: Layout, replica: Replica, predecessor: ReplicaRunner) -> Layout:
+async def lay_out(
+    shared: ClusterContext, layout: ClusterLayout, replica: ReplicaSpec, predecessor: ReplicaRunner
+) -> ClusterLayout:
     """Return a layout in which `replica` has spare ports and another workers file than its predecessor.
 
     Raises UserError if its host cannot reserve the ports.
@@ -90,7 +94,7 @@ async def lay_out(shared: Shared, layout: Layout, replica: Replica, predecessor:
     )
 
 
-def inherit_ports(successor: ReplicaRunner, layout: Layout) -> None:
+def inherit_ports(successor: ReplicaRunner, layout: ClusterLayout) -> None:
     """Give a successor the ports that its replica has in `layout`, after its predecessor has ended."""
     successor.layout = replace(successor.layout, ports=layout.ports, inherited_port=None)
 

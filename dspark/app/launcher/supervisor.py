@@ -12,20 +12,20 @@ from pathlib import Path
 from dspark import system
 from dspark.app.launcher import (
     alignment,
+    consistency,
     generated_keys,
-    likeness,
     membership,
     offers,
     prometheus_targets,
     protocol,
     state,
 )
-from dspark.app.launcher.backends import Backend
-from dspark.app.launcher.cluster import Cluster
+from dspark.app.launcher.backends import LaunchBackend
+from dspark.app.launcher.cluster import ClusterSpec
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.preflight import Preflight
-from dspark.app.launcher.replica_runner import ReplicaRunner, Shared, admit, start_together
-from dspark.app.launcher.rolling import Rollout
+from dspark.app.launcher.replica_runner import ClusterContext, ReplicaRunner, admit, start_together
+from dspark.app.launcher.rolling import SupervisedRollout
 from dspark.app.launcher.router_runner import add_runner, find_routers
 from dspark.errors import UserError
 
@@ -39,7 +39,7 @@ SEND_KEY_TIMEOUT_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class _Request:
+class _RolloutRequest:
     """A request for a rollout. The `argument` of a restart is a role, and that of the others is a cluster file."""
 
     verb: str
@@ -52,7 +52,7 @@ class _Request:
         return f"dspark {command} {self.argument}"
 
 
-async def check_hosts(backend: Backend) -> Preflight:
+async def check_hosts(backend: LaunchBackend) -> Preflight:
     """Run preflight without starting anything."""
     links = {name: HostLink(host, backend) for name, host in backend.cluster.hosts.items()}
     preflight = Preflight(backend.cluster, links)
@@ -64,20 +64,22 @@ async def check_hosts(backend: Backend) -> Preflight:
     return preflight
 
 
-class Supervisor:
+class ClusterSupervisor:
     """Runs a cluster from preflight to shutdown.
 
     It writes only to files, because a terminal may block. `read_file` reads a cluster file.
     """
 
-    def __init__(self, backend: Backend, folder: state.Folder, read_file: Callable[[Path], Cluster]) -> None:
+    def __init__(
+        self, backend: LaunchBackend, folder: state.ClusterFolder, read_file: Callable[[Path], ClusterSpec]
+    ) -> None:
         self._backend = backend
         self._cluster = backend.cluster
         self._folder = folder
         self._read_file = read_file
         self._links = {name: HostLink(host, backend) for name, host in self._cluster.hosts.items()}
-        self._shared = Shared(self._links, folder, self._say, folder.append)
-        self._rollout: _Request | None = None
+        self._shared = ClusterContext(self._links, folder, self._say, folder.append)
+        self._rollout: _RolloutRequest | None = None
         self._rollout_error = ""
         self._differences: list[str] = []
         self._intended_differences: list[str] = []
@@ -149,7 +151,7 @@ class Supervisor:
         await start_together(runners)
         await alignment.align_at_launch(self._shared)
         routers = find_routers(self._shared)
-        endpoints = [*routers, *(runner for runner in self._serving_runners() if runner.seat is None)]
+        endpoints = [*routers, *(runner for runner in self._serving_runners() if runner.backend_id is None)]
         for runner in runners:
             admit(self._shared, runner)
             for router in routers if runner.is_routed else ():
@@ -187,9 +189,9 @@ class Supervisor:
                 state.write_whole(request.answer, trouble)
         raise UserError("nothing is left that serves")
 
-    async def _roll_out(self, request: _Request) -> None:
+    async def _roll_out(self, request: _RolloutRequest) -> None:
         cluster = self._read_file(self._cluster.file if request.verb == "restart" else Path(request.argument))
-        rollout = Rollout(self._shared, self._backend, cluster, request.abort)
+        rollout = SupervisedRollout(self._shared, self._backend, cluster, request.abort)
         if request.verb == "restart":
             await rollout.restart(request.argument)
         elif request.verb == "plan":
@@ -206,7 +208,7 @@ class Supervisor:
             self._say(f"stopping: requests have {self._cluster.deadlines.stop_s} s to end")
         for groups in (True, False):
             chosen = [runner for runner in runners if runner.replica.service.is_group == groups]
-            stops = (membership.leave_service(self._shared, one) if groups else one.stop() for one in chosen)
+            stops = (membership.leave_service(self._shared, runner) if groups else runner.stop() for runner in chosen)
             errors += [str(error) for error in await asyncio.gather(*stops, return_exceptions=True) if error]
         if errors:
             raise UserError("; ".join(errors))
@@ -220,7 +222,7 @@ class Supervisor:
             with suppress(OSError):
                 for verb, argument, answer in self._folder.take_requests():
                     if verb in ROLLOUT_VERBS:
-                        self._accept(_Request(verb, argument, answer))
+                        self._accept(_RolloutRequest(verb, argument, answer))
                     elif verb == ABORT:
                         self._abort_rollout()
                         state.write_whole(answer, "")
@@ -228,7 +230,7 @@ class Supervisor:
                         self._phase.cancel()
 
     def _report_silent_hosts(self) -> None:
-        silent_hosts = {name: link.doubt for name, link in self._links.items() if link.doubt}
+        silent_hosts = {name: link.unknown_reason for name, link in self._links.items() if link.unknown_reason}
         for name in silent_hosts.keys() - self._silent_hosts.keys():
             limit = f"its roles keep running for up to {self._backend.cluster.deadlines.host_s} s (deadlines.host_s)"
             self._say(f"warning: no contact with host {name} ({silent_hosts[name]}): {limit}")
@@ -237,7 +239,7 @@ class Supervisor:
                 self._say(f"host {name} answers again")
         self._silent_hosts = silent_hosts
 
-    def _accept(self, request: _Request) -> None:
+    def _accept(self, request: _RolloutRequest) -> None:
         """Accept a request, or refuse it during a rollout. In a queue, it would outlive an interrupted command."""
         if self._rollout is None:
             self._rollout = request
@@ -268,13 +270,15 @@ class Supervisor:
         """Reread the replicas' keys, admit replicas that have become consistent, and report inconsistencies."""
         while True:
             await asyncio.sleep(COMPARE_INTERVAL_S)
-            seated = [runner for runner in self._shared.runners if runner.seat is not None and runner.is_serving]
-            await asyncio.gather(*(runner.read_keys() for runner in seated))
-            for runner in seated:
+            behind_router = [
+                runner for runner in self._shared.runners if runner.backend_id is not None and runner.is_serving
+            ]
+            await asyncio.gather(*(runner.read_keys() for runner in behind_router))
+            for runner in behind_router:
                 if runner.listed:
                     admit(self._shared, runner)
-            profiles = [runner.profile for runner in seated if runner.is_routed]
-            differences = likeness.describe_differences(profiles, offers.routed_offers(self._cluster))
+            profiles = [runner.profile for runner in behind_router if runner.is_routed]
+            differences = consistency.describe_differences(profiles, offers.routed_offers(self._cluster))
             if self._rollout is None:  # the plan of a rollout has said what will differ
                 for difference in differences:
                     if difference not in self._differences:
@@ -282,7 +286,7 @@ class Supervisor:
                 if self._differences and not differences:
                     self._say("the replicas no longer differ")
                 self._differences = differences
-                self._intended_differences = likeness.describe_intended_differences(profiles)
+                self._intended_differences = consistency.describe_intended_differences(profiles)
 
     def _write_record(self) -> None:
         runners = self._shared.runners
@@ -290,7 +294,7 @@ class Supervisor:
         endpoints = [router.address for router in find_routers(self._shared)]
         # Roles that were removed stay in the record, so that `dspark logs` still finds them.
         self._roles = self._roles | {
-            role: [one.name, one.replica.service.name] for one in runners for role in one.roles
+            role: [runner.name, runner.replica.service.name] for runner in runners for role in runner.roles
         }
         all_deadlines = [self._cluster.deadlines, *(runner.layout.cluster.deadlines for runner in runners)]
         record = self._initial_record | {

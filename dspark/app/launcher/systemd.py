@@ -16,11 +16,11 @@ from dspark.app.launcher.cluster import (
     ROUTER,
     SPARK,
     VLLM,
-    Cluster,
-    Host,
-    Replica,
+    ClusterSpec,
+    HostSpec,
+    ReplicaSpec,
 )
-from dspark.app.launcher.role_commands import Layout, Site, comparison_variables, fixed_ports
+from dspark.app.launcher.role_commands import ClusterLayout, HostSite, comparison_variables, fixed_ports
 from dspark.app.serving.common_kv import MAX_PEER_URLS, Advice
 from dspark.errors import UserError
 from dspark.process import secret_files
@@ -66,7 +66,7 @@ _USERS = f'u {USER} - "dspark" {HOME}\nm {USER} render\nm {USER} video\n'
 _TARGET = "[Unit]\nDescription=dspark {name}\nWants={units}\n\n[Install]\nWantedBy=multi-user.target\n"
 
 
-def as_units(cluster: Cluster) -> Cluster:
+def as_units(cluster: ClusterSpec) -> ClusterSpec:
     """Return the cluster as its units run it.
 
     The local backend puts all hosts on the same machine, but units run apart.
@@ -74,11 +74,11 @@ def as_units(cluster: Cluster) -> Cluster:
     return generated_keys.add_missing(replace(cluster, backend="ssh")) if cluster.backend == "local" else cluster
 
 
-def files(cluster: Cluster) -> dict[str, str]:
+def files(cluster: ClusterSpec) -> dict[str, str]:
     """Return the text of each file by HOST/PATH, where PATH is relative to the host's root. Raises UserError."""
     cluster = as_units(cluster)
     sites = {name: _site(cluster, host) for name, host in cluster.hosts.items()}
-    layout = Layout(cluster, sites, fixed_ports(cluster.replicas))
+    layout = ClusterLayout(cluster, sites, fixed_ports(cluster.replicas))
     found = {}
     units = {host: list[str]() for host in cluster.hosts}
     for replica in cluster.replicas:
@@ -99,7 +99,7 @@ def files(cluster: Cluster) -> dict[str, str]:
     return found
 
 
-def write_secrets(cluster: Cluster, folder: Path) -> None:
+def write_secrets(cluster: ClusterSpec, folder: Path) -> None:
     """Write the generated secrets for each host that needs them, beside the `files` in `folder`.
 
     They keep their values, so that hosts agree while they get new units in turn. Raises OSError or UserError.
@@ -117,24 +117,24 @@ def write_secrets(cluster: Cluster, folder: Path) -> None:
         secret_files.replace(folder / name / relative_path, text)
 
 
-def working_directory(host: Host) -> str:
+def working_directory(host: HostSpec) -> str:
     """Return the folder in which a host's units run. `~` stands for the home of their user."""
     return posixpath.normpath(posixpath.join(HOME, re.sub("^~", ".", host.directory)))
 
 
-def _router_secret_file(cluster: Cluster) -> str:
+def _router_secret_file(cluster: ClusterSpec) -> str:
     return f"/etc/dspark/{cluster.name}/relay.env"
 
 
-def _site(cluster: Cluster, host: Host) -> Site:
+def _site(cluster: ClusterSpec, host: HostSpec) -> HostSite:
     if host.address is None and len(cluster.hosts) > 1:
         raise UserError(f"--systemd: hosts.{host.name}: give its `address`, because no preflight will find it")
     directory = working_directory(host)
     wanted = cluster.gpus_on(host.name)  # assume a GPU per rank: `gpus` counts the real GPUs when a unit starts
-    return Site(host.address or "127.0.0.1", f"/etc/dspark/{cluster.name}", directory, HOME, gpus=wanted)
+    return HostSite(host.address or "127.0.0.1", f"/etc/dspark/{cluster.name}", directory, HOME, gpus=wanted)
 
 
-def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -> list[str]:
+def _lines(layout: ClusterLayout, replica: ReplicaSpec, rank: int, site: HostSite, unit: str) -> list[str]:
     options = dict(replica.service.options)
     lines = [f"RuntimeDirectory={unit}"]
     for flag in KEY_FILES:
@@ -152,15 +152,15 @@ def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -
         lines.append(_PREPARE_GPU)
     if layout.cluster.needs_router_secret(replica.service):
         lines.append(f"EnvironmentFile={_router_secret_file(layout.cluster)}")  # systemd reads it as root
-    with_copied_keys = Replica(replace(replica.service, options=options), replica.index)
+    with_copied_keys = ReplicaSpec(replace(replica.service, options=options), replica.index)
     command = layout.command(with_copied_keys, rank, {"--folder": f"/run/{unit}"})
     env = _advise(layout, replica).as_variables() | comparison_variables(layout.cluster, replica.service) | command.env
     lines += [f"Environment={_quoted(f'{name}={value}')}" for name, value in env.items()]
     words = list(command.words)
     if "/" in words[0]:  # systemd refuses a relative path, such as .venv/bin/python
         words[0] = posixpath.join(site.directory, words[0])
-    is_dealt = replica.service.kind != VLLM and replica.service.option("--device") == "cuda"
-    if is_dealt and words[words.index("--device") + 1] not in ("cuda", "cuda:0"):
+    is_round_robin = replica.service.kind != VLLM and replica.service.option("--device") == "cuda"
+    if is_round_robin and words[words.index("--device") + 1] not in ("cuda", "cuda:0"):
         words.insert(words.index("-m") + 1, gpus.__name__)
     if _UNUSABLE_IN_PROGRAM.search(words[0]):
         words = ["/bin/sh", "-c", 'exec "$@"', "sh", *words]
@@ -171,10 +171,10 @@ def _format_command(words: list[str]) -> str:
     return " ".join(_quoted(word.replace("$", "$$")) for word in words)
 
 
-def _advise(layout: Layout, replica: Replica) -> Advice:
+def _advise(layout: ClusterLayout, replica: ReplicaSpec) -> Advice:
     """Tell a verifier behind the router which other replicas to ask for their context."""
-    verifiers = [one for one in layout.cluster.routed_replicas if one.service.kind == SPARK]
-    peers = [one for one in verifiers if one != replica] if replica in verifiers else []
+    verifiers = [other for other in layout.cluster.routed_replicas if other.service.kind == SPARK]
+    peers = [other for other in verifiers if other != replica] if replica in verifiers else []
     return Advice(peer_urls=tuple(map(layout.url, peers[:MAX_PEER_URLS])))
 
 

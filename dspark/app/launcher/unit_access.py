@@ -15,12 +15,12 @@ from contextlib import suppress
 from pathlib import Path
 
 from dspark.app.launcher import systemd
-from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, Cluster
+from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, ClusterSpec
 
 _MODEL_FILE_SUFFIXES = (".safetensors", ".gguf", ".json", ".jinja", ".model")
 
 
-def list_warnings(cluster: Cluster) -> list[str]:
+def list_warnings(cluster: ClusterSpec) -> list[str]:
     """Return a warning for each folder or file that keeps the units' user from something that they need."""
     needed_by_obstacle: dict[Path, Path] = {}
     for path in _needed_paths(cluster):
@@ -29,7 +29,7 @@ def list_warnings(cluster: Cluster) -> list[str]:
     return [_describe(cluster, obstacle, path) for obstacle, path in needed_by_obstacle.items()]
 
 
-def _needed_paths(cluster: Cluster) -> Iterator[Path]:
+def _needed_paths(cluster: ClusterSpec) -> Iterator[Path]:
     """Yield whatever may be a path that a unit opens as its user. systemd reads the other keys as root."""
     for replica in cluster.replicas:
         service = replica.service
@@ -90,7 +90,7 @@ def _is_open(status: os.stat_result) -> bool:
     return bool(status.st_mode & permission)
 
 
-def _describe(cluster: Cluster, obstacle: Path, needed: Path) -> str:
+def _describe(cluster: ClusterSpec, obstacle: Path, needed: Path) -> str:
     warning = f"the units run as the user {systemd.USER}, and need {needed}, but on this machine "
     warning += "that" if obstacle == needed else str(obstacle)
     warning += " is closed to that user, so they would not start: move what they need to a place such as /opt/dspark"

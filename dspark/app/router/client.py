@@ -8,14 +8,14 @@ from starlette.types import Message, Receive, Scope, Send
 
 from dspark.app.forwarding.answers import format_error_event
 from dspark.app.router.metrics import LossReason
-from dspark.app.router.replica_search import Attempt, ReplicaSearch
+from dspark.app.router.replica_search import ReplicaAttempt, ReplicaSearch
 from dspark_spark.requests.errors import ApiError
 
 KEEPALIVE_COMMENT = b": waiting for a replica\n\n"
 """The router sends comments and no events, since only a replica can number an event."""
 
 
-class Client:
+class RouterClient:
     """Sends one answer, whose headers may go out before any replica has the request."""
 
     def __init__(self, scope: Scope, receive: Receive, send: Send, keepalive_s: float) -> None:
@@ -50,7 +50,7 @@ class Client:
 
     async def wait_for[Result](
         self, search: ReplicaSearch, rival: Coroutine[Any, Any, Result] | None = None
-    ) -> Attempt | LossReason | Result:
+    ) -> ReplicaAttempt | LossReason | Result:
         """Run a search while keeping the connection alive. If `rival` ends first, return its result instead."""
         searching = asyncio.create_task(search.run())
         racing = asyncio.create_task(rival) if rival else None
@@ -72,6 +72,6 @@ class Client:
                 searching.add_done_callback(_close_unclaimed)
 
 
-def _close_unclaimed(searching: asyncio.Task[Attempt | LossReason]) -> None:
-    if not searching.cancelled() and isinstance(attempt := searching.result(), Attempt):
+def _close_unclaimed(searching: asyncio.Task[ReplicaAttempt | LossReason]) -> None:
+    if not searching.cancelled() and isinstance(attempt := searching.result(), ReplicaAttempt):
         attempt.close()

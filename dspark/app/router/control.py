@@ -36,7 +36,7 @@ _MAX_SOCKET_PATH_BYTES = 100
 _MAX_LISTENERS = 16
 
 
-class SeatStatus(TypedDict):
+class BackendStatus(TypedDict):
     """What the router knows of a backend.
 
     It is a dict, because agents send it as JSON, where `seat` is the backend id.
@@ -51,14 +51,14 @@ class SeatStatus(TypedDict):
 class RouterStatus(TypedDict):
     """A router's load. `seats` lists its backends, including a withdrawn replica while that has open requests."""
 
-    seats: list[SeatStatus]
+    seats: list[BackendStatus]
     waiting_requests: int
 
 
 def arguments(folder: str, host: str, port: int, replicas: Mapping[int, str]) -> list[str]:
     """Return what follows `python -m` in the command of a router. `replicas` maps backend ids to URLs."""
-    seats = [f"--replica={seat}={url}" for seat, url in replicas.items()]
-    return [MODULE, "--folder", folder, "--host", host, "--port", str(port), *seats]
+    backends = [f"--replica={backend_id}={url}" for backend_id, url in replicas.items()]
+    return [MODULE, "--folder", folder, "--host", host, "--port", str(port), *backends]
 
 
 def as_dspark_url(http_url: str) -> str:

@@ -10,12 +10,12 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from dspark.app.router import control
-from dspark.app.router.fleet import Fleet
+from dspark.app.router.fleet import ReplicaFleet
 
 CHECK_INTERVAL_S = 1.0
 
 
-async def serve(folder: str, fleet: Fleet, listeners: Sequence[socket.socket]) -> asyncio.Task[None]:
+async def serve(folder: str, fleet: ReplicaFleet, listeners: Sequence[socket.socket]) -> asyncio.Task[None]:
     """Take the control socket in `folder` from any earlier router, and answer until the returned task is cancelled.
 
     A successor gets the `listeners`. Raises OSError.

@@ -8,27 +8,27 @@ from collections.abc import Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from dspark.app.router.fleet import Fleet
+from dspark.app.router.fleet import ReplicaFleet
 from dspark_proto.transports.endpoint import Address
 
 INTERVAL_S = 1.0
 
 
-async def follow_services(fleet: Fleet, service_urls: Sequence[str], family: socket.AddressFamily) -> None:
+async def follow_services(fleet: ReplicaFleet, service_urls: Sequence[str], family: socket.AddressFamily) -> None:
     """Keep a replica for each address of these SCHEME://SERVICE.NAMESPACE:PORT, until this task is cancelled."""
     domain = _read_cluster_domain()
     urls_by_service: dict[str, list[str]] = {}
-    seat_by_url: dict[str, int] = {}
+    backend_id_by_url: dict[str, int] = {}
     while True:
         for service_url in service_urls:
             if (found := await _resolve(service_url, domain, family)) is not None:
                 urls_by_service[service_url] = found
         urls = [url for found in urls_by_service.values() for url in found]
-        seat_by_url = {url: seat for url, seat in seat_by_url.items() if url in urls}
-        taken_seats = set(seat_by_url.values())
-        free_seats = (seat for seat in itertools.count() if seat not in taken_seats)
-        seat_by_url |= {url: next(free_seats) for url in urls if url not in seat_by_url}
-        fleet.set_replicas((seat, url) for url, seat in seat_by_url.items())
+        backend_id_by_url = {url: backend_id for url, backend_id in backend_id_by_url.items() if url in urls}
+        taken_ids = set(backend_id_by_url.values())
+        free_ids = (backend_id for backend_id in itertools.count() if backend_id not in taken_ids)
+        backend_id_by_url |= {url: next(free_ids) for url in urls if url not in backend_id_by_url}
+        fleet.set_replicas((backend_id, url) for url, backend_id in backend_id_by_url.items())
         await asyncio.sleep(INTERVAL_S)
 
 

@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 import msgspec
 
 from dspark.app.forwarding.exchange import LOCAL_SHORTAGES
-from dspark.app.router.control import RouterStatus, SeatStatus
+from dspark.app.router.control import BackendStatus, RouterStatus
 from dspark.app.router.metrics import RouterMetrics
 from dspark.app.router.model_vote import ServedModel
 from dspark.app.router.replica_link import ReplicaLink, UnreachableError
-from dspark.app.router.scheduler import LoadReport, ReplicaState, Scheduler, Ticket
+from dspark.app.router.scheduler import LoadReport, ReplicaState, RouterScheduler, Ticket
 from dspark.app.router.stream_journal import JournalBudget
 from dspark_proto.transports.secret_keys import tls_context
 from dspark_spark.requests import router_protocol
@@ -25,7 +25,7 @@ _MAX_REPORTS_PER_S = 200
 
 
 @dataclass(frozen=True, slots=True)
-class Timing:
+class RouterTiming:
     """The router's intervals and timeouts."""
 
     report_interval_s: float = 0.2
@@ -64,13 +64,13 @@ class _ReadyAnswer(msgspec.Struct):
         return replace(facts.load, model=ServedModel(self.cluster_target, digests, self.started, facts.encoder_digest))
 
 
-class Fleet:
+class ReplicaFleet:
     """What all requests of one router share. Only its event loop may use it."""
 
-    def __init__(self, secret: str, *, moves_streams: bool = True, timing: Timing | None = None) -> None:
-        self.timing = timing or Timing()
+    def __init__(self, secret: str, *, moves_streams: bool = True, timing: RouterTiming | None = None) -> None:
+        self.timing = timing or RouterTiming()
         self.moves_streams = moves_streams
-        self.scheduler = Scheduler(self._wake)
+        self.scheduler = RouterScheduler(self._wake)
         self.metrics = RouterMetrics(self.scheduler)
         self.journal_budget = JournalBudget()
         self._id = secrets.token_hex(8)
@@ -81,9 +81,9 @@ class Fleet:
         self._first_reports: dict[str, asyncio.Event] = {}
         self._placements: dict[Ticket, asyncio.Future[ReplicaLink]] = {}
 
-    def set_replicas(self, seats: Iterable[tuple[int, str]]) -> None:
+    def set_replicas(self, backends: Iterable[tuple[int, str]]) -> None:
         """Send new requests only to these (backend id, URL) pairs. Running requests are not disturbed."""
-        self.scheduler.set_replicas(seats)
+        self.scheduler.set_replicas(backends)
         listed = {url: replica for url, replica in self.scheduler.replicas.items() if replica.is_listed}
         for url in self._links.keys() - listed.keys():
             self._watchers.pop(url).cancel()
@@ -101,15 +101,21 @@ class Fleet:
 
     def list_links(self) -> dict[int, ReplicaLink]:
         """Return the link to each replica that is up, by backend id."""
-        return {one.seat: self._links[url] for url, one in self.scheduler.replicas.items() if one.is_up}
+        return {
+            replica.backend_id: self._links[url] for url, replica in self.scheduler.replicas.items() if replica.is_up
+        }
 
     def describe(self) -> RouterStatus:
-        seats: dict[int, SeatStatus] = {}
+        backends: dict[int, BackendStatus] = {}
         for replica in self.scheduler.replicas.values():  # a successor may have the backend id of a replica that drains
-            status = seats.setdefault(replica.seat, SeatStatus(seat=replica.seat, is_up=False, open_requests=0))
+            status = backends.setdefault(
+                replica.backend_id, BackendStatus(seat=replica.backend_id, is_up=False, open_requests=0)
+            )
             status["is_up"] |= replica.is_up
             status["open_requests"] += replica.open_requests
-        return RouterStatus(seats=[seats[seat] for seat in sorted(seats)], waiting_requests=len(self.scheduler.queue))
+        return RouterStatus(
+            seats=[backends[backend_id] for backend_id in sorted(backends)], waiting_requests=len(self.scheduler.queue)
+        )
 
     def submit(self, ticket: Ticket) -> asyncio.Future[ReplicaLink]:
         """Queue a ticket, and return the future link to its replica. `release` must follow."""
@@ -152,7 +158,7 @@ class Fleet:
                 problem = "its model's files differ from the other replicas': give all the same, and restart it"
             if problem != logged_problem:
                 state = f"gets no requests: {problem}" if problem else "gets requests again"
-                logger.info("replica %d at %s %s", replica.seat, replica.url, state)
+                logger.info("replica %d at %s %s", replica.backend_id, replica.url, state)
                 logged_problem = problem
             self._first_reports[replica.url].set()
             await asyncio.sleep(max(self.timing.report_interval_s, len(self._links) / _MAX_REPORTS_PER_S))

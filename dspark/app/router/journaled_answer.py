@@ -9,11 +9,11 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from dspark.app.router.client import Client
-from dspark.app.router.fleet import Fleet
-from dspark.app.router.loss_guard import Loss
+from dspark.app.router.client import RouterClient
+from dspark.app.router.fleet import ReplicaFleet
+from dspark.app.router.loss_guard import ReplicaLoss
 from dspark.app.router.metrics import LossReason, MoveCause
-from dspark.app.router.replica_search import Attempt, OutgoingRequest, ReplicaSearch
+from dspark.app.router.replica_search import OutgoingRequest, ReplicaAttempt, ReplicaSearch
 from dspark_spark.requests import router_protocol
 
 logger = logging.getLogger(__name__)
@@ -31,7 +31,9 @@ _CAUSE_WORDS = {
 class JournaledAnswer:
     """The body of an answer whose headers the client has got from `attempt`. `close` must be called."""
 
-    def __init__(self, fleet: Fleet, request: OutgoingRequest, attempt: Attempt, client: Client) -> None:
+    def __init__(
+        self, fleet: ReplicaFleet, request: OutgoingRequest, attempt: ReplicaAttempt, client: RouterClient
+    ) -> None:
         self._fleet = fleet
         self._request = request
         self._journal = request.journal
@@ -73,7 +75,10 @@ class JournaledAnswer:
         while True:
             # When the router stops, all replicas may be draining.
             should_leave = self._is_draining and not self._fleet.scheduler.is_stopping
-            if should_leave and (data := await self._try_to_leave(MoveCause.HANDED_BACK, Loss.PLANNED)) is not None:
+            if (
+                should_leave
+                and (data := await self._try_to_leave(MoveCause.HANDED_BACK, ReplicaLoss.PLANNED)) is not None
+            ):
                 return data
             try:
                 return await self._attempt.exchange.read()
@@ -94,25 +99,25 @@ class JournaledAnswer:
         self._attempt.close()
         if journal.is_handed_back:
             cause = MoveCause.HANDED_BACK
-            loss = Loss.PLANNED
+            loss = ReplicaLoss.PLANNED
         else:
             cause = MoveCause.GONE if journal.failure is None else MoveCause.FAILED
             loss = self._classify_crash()
         if not self._request.guard.count(loss, journal.delta_count):
             return LossReason.SUSPECTED
-        found: Attempt | LossReason = await self._client.wait_for(
+        found: ReplicaAttempt | LossReason = await self._client.wait_for(
             ReplicaSearch(self._fleet, self._request, lost_replica)
         )
         return found if isinstance(found, LossReason) else self._move_to(found, cause)
 
-    async def _try_to_leave(self, cause: MoveCause, loss: Loss) -> bytes | None:
+    async def _try_to_leave(self, cause: MoveCause, loss: ReplicaLoss) -> bytes | None:
         """Return the next data of this replica or of another, or None if no other takes the stream. Raises OSError."""
         guard = self._request.guard
         if not guard.would_allow(loss, self._journal.delta_count):
             return None
         search = ReplicaSearch(self._fleet, self._request, self._attempt.replica, may_leave=True)
         found = await self._client.wait_for(search, rival=self._read_news())
-        if isinstance(found, Attempt):
+        if isinstance(found, ReplicaAttempt):
             guard.count(loss, self._journal.delta_count)
             return self._move_to(found, cause)
         return None if isinstance(found, LossReason) else found
@@ -126,10 +131,14 @@ class JournaledAnswer:
                 if data != _PING_LINE or not self._is_draining:
                     return data
 
-    def _classify_crash(self) -> Loss:
-        return Loss.WHILE_RUNNING if self._journal.queue_notice == router_protocol.RUNNING else Loss.WHILE_WAITING
+    def _classify_crash(self) -> ReplicaLoss:
+        return (
+            ReplicaLoss.WHILE_RUNNING
+            if self._journal.queue_notice == router_protocol.RUNNING
+            else ReplicaLoss.WHILE_WAITING
+        )
 
-    def _move_to(self, attempt: Attempt, cause: MoveCause) -> bytes:
+    def _move_to(self, attempt: ReplicaAttempt, cause: MoveCause) -> bytes:
         """Continue with another replica's answer, and return what has been read of it."""
         self._attempt.close()
         self._attempt = attempt

@@ -6,7 +6,7 @@ from enum import StrEnum, auto
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics, generate_latest
 from prometheus_client.core import Metric
 
-from dspark.app.router.scheduler import Scheduler
+from dspark.app.router.scheduler import RouterScheduler
 
 disable_created_metrics()  # type: ignore[no-untyped-call]
 
@@ -42,7 +42,7 @@ class UnmovableReason(StrEnum):
 class RouterMetrics:
     """The series of one router. Each exists from the start, or Prometheus would not see its first increase."""
 
-    def __init__(self, scheduler: Scheduler) -> None:
+    def __init__(self, scheduler: RouterScheduler) -> None:
         self._registry = CollectorRegistry()
         ready = Gauge(f"{_PREFIX}replicas_ready", "Replicas that get requests", registry=self._registry)
         ready.set_function(scheduler.count_ready_replicas)

@@ -14,7 +14,7 @@ import uvicorn
 from dspark import system
 from dspark.app.options.settings import Http
 from dspark.app.router import control, control_server, discovery, routes, tls
-from dspark.app.router.fleet import Fleet
+from dspark.app.router.fleet import ReplicaFleet
 from dspark.app.serving import ports
 from dspark.errors import UserError
 from dspark.process import event_loop_watch, garbage, handover, logs, streams
@@ -75,7 +75,7 @@ def _read_settings(given: argparse.Namespace, listeners: list[socket.socket]) ->
     )
 
 
-def _open_ports(given: argparse.Namespace, fleet: Fleet) -> tuple[list[socket.socket], list[socket.socket]]:
+def _open_ports(given: argparse.Namespace, fleet: ReplicaFleet) -> tuple[list[socket.socket], list[socket.socket]]:
     """Return the sockets of the endpoint and of the metrics. Raises UserError or OSError."""
     inherited: list[socket.socket] = []
     if given.take_over:
@@ -85,7 +85,9 @@ def _open_ports(given: argparse.Namespace, fleet: Fleet) -> tuple[list[socket.so
         raise UserError(f"a router already runs in {given.folder}, as process {pid}: stop it first")
 
     def take(port: int) -> list[socket.socket]:
-        return [one for one in inherited if one.getsockname()[1] == port] or ports.take_port(given.host, port)
+        return [listener for listener in inherited if listener.getsockname()[1] == port] or ports.take_port(
+            given.host, port
+        )
 
     listeners = take(given.port)
     metrics_listeners = take(given.metrics_port) if given.metrics_port else []
@@ -95,7 +97,7 @@ def _open_ports(given: argparse.Namespace, fleet: Fleet) -> tuple[list[socket.so
     return listeners, metrics_listeners
 
 
-def _make_server(given: argparse.Namespace, fleet: Fleet, settings: EndpointSettings) -> EndpointServer:
+def _make_server(given: argparse.Namespace, fleet: ReplicaFleet, settings: EndpointSettings) -> EndpointServer:
     # Each request also has a connection to a replica.
     max_connections = count_affordable_connections(given.max_requests, files_per_connection=2)
     return make_server(
@@ -110,10 +112,10 @@ def _make_server(given: argparse.Namespace, fleet: Fleet, settings: EndpointSett
 
 async def _serve(given: argparse.Namespace, secret: str) -> None:
     loop = asyncio.get_running_loop()
-    fleet = Fleet(secret, moves_streams=given.moves_streams)
+    fleet = ReplicaFleet(secret, moves_streams=given.moves_streams)
     listeners, metrics_listeners = _open_ports(given, fleet)
     server = _make_server(given, fleet, _read_settings(given, listeners))
-    fleet.set_replicas((int(seat), url) for seat, url in (word.split("=", 1) for word in given.replica))
+    fleet.set_replicas((int(backend_id), url) for backend_id, url in (word.split("=", 1) for word in given.replica))
     await asyncio.wait([asyncio.create_task(fleet.wait_for_reports())], timeout=FIRST_REPORTS_TIMEOUT_S)
 
     with ExitStack() as until_signal, event_loop_watch.exiting_if_hung(), garbage.freeze_existing_objects():

@@ -7,8 +7,8 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from dspark.app.forwarding.exchange import LOCAL_SHORTAGES, Exchange, Headers
-from dspark.app.router.fleet import Fleet
-from dspark.app.router.loss_guard import Loss, LossGuard
+from dspark.app.router.fleet import ReplicaFleet
+from dspark.app.router.loss_guard import LossGuard, ReplicaLoss
 from dspark.app.router.metrics import LossReason
 from dspark.app.router.replica_link import ReplicaLink, UnreachableError
 from dspark.app.router.scheduler import MAX_WAIT_S, ReplicaState, Ticket
@@ -37,10 +37,10 @@ class OutgoingRequest:
     guard: LossGuard
 
 
-class Attempt:
+class ReplicaAttempt:
     """A request at one replica, whose slots it holds until `close` at the latest."""
 
-    def __init__(self, fleet: Fleet, ticket: Ticket) -> None:
+    def __init__(self, fleet: ReplicaFleet, ticket: Ticket) -> None:
         self.first_data = b""
         """The part of a moved stream's answer that has been read."""
         self._fleet = fleet
@@ -83,7 +83,12 @@ class ReplicaSearch:
     """One search for a replica. A stream that moves names the replica that it has `left`, or that it `may_leave`."""
 
     def __init__(
-        self, fleet: Fleet, request: OutgoingRequest, left: ReplicaState | None = None, *, may_leave: bool = False
+        self,
+        fleet: ReplicaFleet,
+        request: OutgoingRequest,
+        left: ReplicaState | None = None,
+        *,
+        may_leave: bool = False,
     ) -> None:
         self.is_queued = False
         """Whether the request waits for a slot now, or for the return of the replicas that were full."""
@@ -98,7 +103,7 @@ class ReplicaSearch:
         self._busy_count = 0
         self._first_busy_s = math.inf
 
-    async def run(self) -> Attempt | LossReason:
+    async def run(self) -> ReplicaAttempt | LossReason:
         """Return the attempt whose answer the client gets, or why there is none."""
         if self._is_move and not self._request.journal.is_whole:
             return LossReason.UNMOVABLE
@@ -110,8 +115,8 @@ class ReplicaSearch:
                 avoided_urls=frozenset(self._avoided_urls),
                 excluded_urls=frozenset(self._excluded_urls),
             )
-            attempt = Attempt(self._fleet, ticket)
-            outcome: Attempt | LossReason | None = None
+            attempt = ReplicaAttempt(self._fleet, ticket)
+            outcome: ReplicaAttempt | LossReason | None = None
             try:
                 if not await self._wait_for_slot(attempt, ticket):
                     return self._reason
@@ -134,7 +139,7 @@ class ReplicaSearch:
             if self._busy_count:
                 await asyncio.sleep(self._timing.retry_interval_s)
 
-    async def _wait_for_slot(self, attempt: Attempt, ticket: Ticket) -> bool:
+    async def _wait_for_slot(self, attempt: ReplicaAttempt, ticket: Ticket) -> bool:
         """Return True when the attempt has its replica, or False if no replica has been up for too long."""
         scheduler = self._fleet.scheduler
         candidate_seen_s = scheduler.clock()
@@ -157,7 +162,7 @@ class ReplicaSearch:
             return self._timing.move_timeout_s
         return MAX_WAIT_S if self.is_queued else self._timing.no_replica_s
 
-    def _judge_answer(self, attempt: Attempt) -> Attempt | LossReason | None:
+    def _judge_answer(self, attempt: ReplicaAttempt) -> ReplicaAttempt | LossReason | None:
         """Return the result of the search, or None to try again."""
         exchange = attempt.exchange
         if exchange.status == 503 or attempt.first_data.startswith(_BUSY_ANSWER):
@@ -168,12 +173,14 @@ class ReplicaSearch:
         if not self._is_move or router_protocol.JOURNAL_HEADER in exchange.headers:
             return attempt
         refusal = attempt.first_data[:300]
-        logger.info("replica %d refuses the stream %s: %r", attempt.replica.seat, self._request.request_id, refusal)
+        logger.info(
+            "replica %d refuses the stream %s: %r", attempt.replica.backend_id, self._request.request_id, refusal
+        )
         self._excluded_urls.add(attempt.replica.url)
         self._reason = LossReason.REFUSED
         return None
 
-    def _judge_failure(self, attempt: Attempt, error: OSError) -> LossReason | None:
+    def _judge_failure(self, attempt: ReplicaAttempt, error: OSError) -> LossReason | None:
         """Return the reason to give up after a replica has given no answer, or None to try again."""
         if error.errno not in LOCAL_SHORTAGES:
             self._fleet.suspend(attempt.replica)
@@ -181,7 +188,7 @@ class ReplicaSearch:
             return self._count_busy()
         self.has_lost_replica = True
         # A moved stream reaches the engine only after its headers. A new request's images or grammar may be deadly.
-        loss = Loss.WHILE_WAITING if self._is_move else Loss.WHILE_RUNNING
+        loss = ReplicaLoss.WHILE_WAITING if self._is_move else ReplicaLoss.WHILE_RUNNING
         return None if self._request.guard.count(loss, self._request.journal.delta_count) else LossReason.SUSPECTED
 
     def _count_busy(self) -> LossReason | None:

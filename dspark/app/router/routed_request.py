@@ -18,11 +18,11 @@ from starlette.types import Receive, Scope, Send
 
 from dspark.app.forwarding.answers import pass_on, pass_on_head
 from dspark.app.forwarding.exchange import Exchange
-from dspark.app.router.client import KEEPALIVE_COMMENT, Client
-from dspark.app.router.fleet import Fleet
+from dspark.app.router.client import KEEPALIVE_COMMENT, RouterClient
+from dspark.app.router.fleet import ReplicaFleet
 from dspark.app.router.journaled_answer import JournaledAnswer
 from dspark.app.router.metrics import LossReason, UnmovableReason
-from dspark.app.router.replica_search import Attempt, OutgoingRequest, ReplicaSearch
+from dspark.app.router.replica_search import OutgoingRequest, ReplicaAttempt, ReplicaSearch
 from dspark.app.router.scheduler import Ticket
 from dspark_spark.http.middleware import access_record
 from dspark_spark.http.shutdown import explain_shutdown, interrupt_at_shutdown
@@ -43,7 +43,7 @@ _REASON_WORDS = {
 class RoutedRequest(Response):
     """The response that some replica gives to `request`."""
 
-    def __init__(self, fleet: Fleet, request: OutgoingRequest, *, is_stream: bool) -> None:
+    def __init__(self, fleet: ReplicaFleet, request: OutgoingRequest, *, is_stream: bool) -> None:
         self._fleet = fleet
         self._request = request
         self._is_stream = is_stream
@@ -51,7 +51,7 @@ class RoutedRequest(Response):
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         self._scope = scope
-        self._client = Client(scope, receive, send, self._fleet.timing.keepalive_s)
+        self._client = RouterClient(scope, receive, send, self._fleet.timing.keepalive_s)
         try:
             async with asyncio.timeout(None) as self._interruption:
                 interrupt_at_shutdown(scope, self)
@@ -73,7 +73,7 @@ class RoutedRequest(Response):
         found = await self._client.wait_for(search, rival=checking)
         if isinstance(found, Response):
             await found(self._scope, self._client.receive, self._client.send)
-        elif isinstance(found, Attempt):
+        elif isinstance(found, ReplicaAttempt):
             with closing(found):
                 await self._pass_on(found)
         elif search.has_lost_replica:
@@ -89,7 +89,7 @@ class RoutedRequest(Response):
         while not search.is_queued:
             await asyncio.sleep(self._fleet.timing.check_after_s)
         headers: dict[str, str] = {}
-        with suppress(OSError), closing(Attempt(self._fleet, Ticket())) as check:
+        with suppress(OSError), closing(ReplicaAttempt(self._fleet, Ticket())) as check:
             if check.placement.done() and check.placement.result().is_dspark:
                 marked = [*self._request.headers, (router_protocol.CHECK_HEADER, b"1")]
                 async with asyncio.timeout(self._fleet.timing.max_silence_s):
@@ -107,9 +107,9 @@ class RoutedRequest(Response):
             await self._client.send_frames(KEEPALIVE_COMMENT)
         return await asyncio.Future()
 
-    async def _pass_on(self, attempt: Attempt) -> None:
+    async def _pass_on(self, attempt: ReplicaAttempt) -> None:
         exchange = attempt.exchange
-        access_record(self._scope)["replica"] = attempt.replica.seat
+        access_record(self._scope)["replica"] = attempt.replica.backend_id
         if self._client.has_headers and not exchange.is_stream:
             await self._client.fail(await _read_refusal(exchange))
         elif exchange.headers.pop(router_protocol.JOURNAL_HEADER, None):
@@ -120,7 +120,7 @@ class RoutedRequest(Response):
             if not await pass_on(exchange, self._client.send, self._scope["path"], _describe_loss("during the answer")):
                 self._report_loss(LossReason.UNMOVABLE)
 
-    async def _pass_on_with_journal(self, attempt: Attempt) -> None:
+    async def _pass_on_with_journal(self, attempt: ReplicaAttempt) -> None:
         journal = self._request.journal
         if not self._fleet.moves_streams:
             journal.discard()

@@ -12,7 +12,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from dspark.app.forwarding import merged_metrics
 from dspark.app.forwarding.exchange import HOP_HEADERS
 from dspark.app.router.control import TARGETS_FILE
-from dspark.app.router.fleet import Fleet
+from dspark.app.router.fleet import ReplicaFleet
 from dspark.app.router.loss_guard import LossGuard
 from dspark.app.router.replica_search import OutgoingRequest
 from dspark.app.router.routed_request import RoutedRequest
@@ -34,7 +34,7 @@ _METHODS = ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"]
 _REPLACED_HEADERS = HOP_HEADERS | {b"content-length", b"x-forwarded-for", REQUEST_ID_HEADER.encode()}
 
 
-def build_app(fleet: Fleet, settings: EndpointSettings) -> ASGIApp:
+def build_app(fleet: ReplicaFleet, settings: EndpointSettings) -> ASGIApp:
     """Return the endpoint. Raises UserError for a key file that cannot be used."""
     router = _RouterRoutes(fleet, settings)
     routes = [
@@ -51,7 +51,7 @@ def build_app(fleet: Fleet, settings: EndpointSettings) -> ASGIApp:
     return count_answers
 
 
-def build_metrics_app(fleet: Fleet, folder: Path) -> ASGIApp:
+def build_metrics_app(fleet: ReplicaFleet, folder: Path) -> ASGIApp:
     """Return the application of the `metrics_port`, which needs no key."""
 
     async def render(request: Request) -> Response:
@@ -67,7 +67,7 @@ def build_metrics_app(fleet: Fleet, folder: Path) -> ASGIApp:
 
 
 class _RouterRoutes:
-    def __init__(self, fleet: Fleet, settings: EndpointSettings) -> None:
+    def __init__(self, fleet: ReplicaFleet, settings: EndpointSettings) -> None:
         self._fleet = fleet
         self._max_body_bytes = settings.max_body_bytes
 
@@ -87,14 +87,16 @@ class _RouterRoutes:
 
     async def render_metrics(self, request: Request) -> Response:
         """Report the series of the router and all replicas, or with `?replica=N` only that replica's."""
-        links = {str(seat): link for seat, link in self._fleet.list_links().items()}
+        links = {str(backend_id): link for backend_id, link in self._fleet.list_links().items()}
         chosen = request.query_params.get("replica")
         if chosen is not None:
             links = {chosen: links[chosen]} if chosen in links else {}
         headers = [header for header in _forwarded_headers(request) if not header[0].startswith(b"accept")]
         fetches = [link.fetch(b"/metrics", headers, SCRAPE_TIMEOUT_S) for link in links.values()]
         answers = zip(links, await asyncio.gather(*fetches, return_exceptions=True), strict=True)
-        texts = {seat: answer[1] for seat, answer in answers if isinstance(answer, tuple) and answer[0] == 200}
+        texts = {
+            backend_id: answer[1] for backend_id, answer in answers if isinstance(answer, tuple) and answer[0] == 200
+        }
         if chosen is None:
             text = await asyncio.to_thread(merged_metrics.render, self._fleet.metrics.collect(), "replica", texts)
         elif (text := texts.get(chosen, b"")) == b"":

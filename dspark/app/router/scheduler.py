@@ -68,7 +68,7 @@ class ReplicaState:
     """What the router knows of one replica."""
 
     url: str
-    seat: int
+    backend_id: int
     """The replica's number in metrics and logs. `dspark status --json` calls it `seat`."""
     is_listed: bool = True
     """Whether it gets new requests. A withdrawn replica only finishes its open requests."""
@@ -105,7 +105,7 @@ class ReplicaState:
         return self.report.waiting > 0 and self.report.running < (self.report.slots or 0)
 
 
-class Scheduler:
+class RouterScheduler:
     """The queue, the replicas and the conversations. `on_placed` is called for each ticket that gets a replica."""
 
     def __init__(self, on_placed: Callable[[Ticket], None], clock: Callable[[], float] = time.monotonic) -> None:
@@ -119,15 +119,15 @@ class Scheduler:
         self._on_placed = on_placed
         self._open_conversations: Counter[int | None] = Counter()
 
-    def set_replicas(self, seats: Iterable[tuple[int, str]]) -> None:
+    def set_replicas(self, backends: Iterable[tuple[int, str]]) -> None:
         """Send new requests only to these (backend id, URL) pairs. A new replica is down until its first report."""
-        seat_by_url = {url: seat for seat, url in seats}
-        if not seat_by_url:  # the last replicas finish the queue in their drain, or else nobody would
+        backend_id_by_url = {url: backend_id for backend_id, url in backends}
+        if not backend_id_by_url:  # the last replicas finish the queue in their drain, or else nobody would
             self._dispatch(ignores_slots=True)
-        for url, seat in seat_by_url.items():
-            self.replicas.setdefault(url, ReplicaState(url, seat)).seat = seat
+        for url, backend_id in backend_id_by_url.items():
+            self.replicas.setdefault(url, ReplicaState(url, backend_id)).backend_id = backend_id
         for replica in list(self.replicas.values()):
-            replica.is_listed = replica.url in seat_by_url
+            replica.is_listed = replica.url in backend_id_by_url
             if not replica.is_listed:
                 replica.report = None
                 self._forget_if_drained(replica)
@@ -148,7 +148,7 @@ class Scheduler:
     def submit(self, ticket: Ticket) -> None:
         """Queue a ticket, and place it at once if it may. `release` must follow."""
         ticket.submitted_s = self.clock()
-        bisect.insort(self.queue, ticket, key=lambda one: (one.priority, not one.is_moved, one.arrived_s))
+        bisect.insort(self.queue, ticket, key=lambda queued: (queued.priority, not queued.is_moved, queued.arrived_s))
         self._dispatch()
 
     def release(self, ticket: Ticket) -> None:
@@ -178,7 +178,11 @@ class Scheduler:
         return any(replica.is_up and url not in ticket.excluded_urls for url, replica in self.replicas.items())
 
     def _compare_models(self) -> None:
-        models = {url: one.report.model for url, one in self.replicas.items() if one.report and one.report.model}
+        models = {
+            url: replica.report.model
+            for url, replica in self.replicas.items()
+            if replica.report and replica.report.model
+        }
         outvoted_urls = find_outvoted(models)
         for url, replica in self.replicas.items():
             replica.is_outvoted = url in outvoted_urls
@@ -199,7 +203,7 @@ class Scheduler:
             replica = None
             if not needs_slot or ticket.priority < blocked_priority:
                 replica = self._choose(ticket, up, now_s, needs_slot)
-                if replica is None and all(one.open_requests and not one.has_room(ticket.priority) for one in up):
+                if replica is None and all(other.open_requests and not other.has_room(ticket.priority) for other in up):
                     blocked_priority = min(blocked_priority, ticket.priority)
             if replica is None:
                 waiting.append(ticket)

@@ -289,12 +289,12 @@ def test_doctor_says_which_engine_serves_it(reciter):
 
 def test_a_launchers_host_takes_it(reciter):
     from dspark.app.launcher import inspection
-    from dspark.app.launcher.start_checks import Demands
+    from dspark.app.launcher.start_checks import ModelRequirements
 
     assert inspection._target(reciter, "spark", 1, False)["digest"] == open_target(reciter).identity()
-    Demands("worker", 1, 0, None, None, {"engine": "toy"}).check_drafters(reciter, [reciter])
+    ModelRequirements("worker", 1, 0, None, None, {"engine": "toy"}).check_drafters(reciter, [reciter])
     with pytest.raises(ModelConfigError, match="give at most 65536"):
-        Demands("spark", 1, 65537, None, None, {"engine": "toy"}).check_target(reciter)
+        ModelRequirements("spark", 1, 65537, None, None, {"engine": "toy"}).check_target(reciter)
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ def find_refusals(kubectl: Kubectl, running: Iterable[Workload], pods: list[Obje
     for workload in running:
         if workload.kind == "Deployment":  # it repeats the events of its ReplicaSets in a condition
             conditions = workload.body.get("status", {}).get("conditions", ())
-            reports = [one for one in conditions if one.get("reason") == FAILED_CREATE]
+            reports = [condition for condition in conditions if condition.get("reason") == FAILED_CREATE]
         elif workload.lacks_pods(pods):  # events outlast their cause by an hour
             if events is None:
                 events = _fetch_events(kubectl)

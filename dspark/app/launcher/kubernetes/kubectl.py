@@ -5,7 +5,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from dspark.app.launcher import tools
-from dspark.app.launcher.cluster import Kubernetes
+from dspark.app.launcher.cluster import KubernetesSettings
 from dspark.app.launcher.kubernetes.manifests import INSTANCE, MANAGED_BY, Object, name_of
 
 REQUEST_TIMEOUT_S = 60
@@ -18,7 +18,7 @@ class Kubectl:
     words: list[str]
 
     @classmethod
-    def for_settings(cls, settings: Kubernetes) -> Kubectl:
+    def for_settings(cls, settings: KubernetesSettings) -> Kubectl:
         # Pinned, so that a later `stop` cannot hit the cluster that the user has switched to meanwhile.
         context = settings.context or tools.run("kubectl", "config", "current-context").strip()
         return cls(["kubectl", "--context", context, "--namespace", settings.namespace])
@@ -87,4 +87,4 @@ def _by_name(output: str) -> dict[str, Object]:
     if not output.strip():
         return {}
     parsed = json.loads(output)
-    return {name_of(one): one for one in parsed.get("items", [parsed])}
+    return {name_of(item): item for item in parsed.get("items", [parsed])}

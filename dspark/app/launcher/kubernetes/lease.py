@@ -27,7 +27,7 @@ VERBS = ("get", "create", "patch", "delete")
 _HOLDER = "/spec/holderIdentity"
 
 
-class Lease:
+class ClusterLease:
     """A cluster's lock. `command` is the dspark command that wants it, and is shown to other commands."""
 
     def __init__(self, kubectl: Kubectl, cluster_name: str, command: str) -> None:

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dspark.app.launcher import cluster_file
-from dspark.app.launcher.cluster import BACKENDS, Kubernetes
-from dspark.app.launcher.file_section import Section
+from dspark.app.launcher.cluster import BACKENDS, KubernetesSettings
+from dspark.app.launcher.file_section import FileSection
 from dspark.app.launcher.kubernetes.kubectl import Kubectl
 from dspark.app.options import config_file
 from dspark.errors import UserError
@@ -16,18 +16,18 @@ MAX_FILE_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Location:
+class ClusterLocation:
     """A cluster's name, and the settings that hold its context and namespace."""
 
     name: str
-    settings: Kubernetes
+    settings: KubernetesSettings
 
     def is_reached_by(self, kubectl: Kubectl) -> bool:
         is_in_context = self.settings.context in ("", kubectl.option("--context"))
         return is_in_context and self.settings.namespace == kubectl.option("--namespace")
 
 
-def read(file: Path) -> Location | None:
+def read(file: Path) -> ClusterLocation | None:
     """Return the location that a file gives, or None unless it is a cluster file with `backend: kubernetes`.
 
     Raises UserError if its `name` or its `kubernetes` section is wrong. A misspelt `namespace` must not mean `default`.
@@ -35,13 +35,13 @@ def read(file: Path) -> Location | None:
     if not os.path.isfile(file) or file.stat().st_size > MAX_FILE_BYTES:
         return None
     try:
-        top = Section(config_file.read(file, "cluster file"))
+        top = FileSection(config_file.read(file, "cluster file"))
         if top.choice("backend", BACKENDS) != "kubernetes":
             return None
     except UserError:
         return None
     name = cluster_file.read_name(file) or cluster_file.default_name(file)
-    return Location(name, top.section("kubernetes").fill(Kubernetes()))
+    return ClusterLocation(name, top.section("kubernetes").fill(KubernetesSettings()))
 
 
 def has_name(file: Path) -> bool:

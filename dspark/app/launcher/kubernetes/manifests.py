@@ -16,7 +16,7 @@ from typing import Any
 
 import yaml
 
-from dspark.app.launcher import alignment, generated_keys, likeness
+from dspark.app.launcher import alignment, consistency, generated_keys
 from dspark.app.launcher.cluster import (
     FOLLOWED_FILES,
     KEY_FILES,
@@ -24,13 +24,13 @@ from dspark.app.launcher.cluster import (
     SPARK,
     VLLM,
     WORKER,
-    Cluster,
-    Replica,
-    Service,
+    ClusterSpec,
+    ReplicaSpec,
+    ServiceSpec,
 )
 from dspark.app.launcher.role_commands import (
-    Layout,
-    Site,
+    ClusterLayout,
+    HostSite,
     comparison_variables,
     fixed_ports,
     router_options,
@@ -76,44 +76,47 @@ Its pods get a label of the name and a hash, which must fit into 63 characters.
 GROUP = 1000
 """The group id that owns the models' volume. Any number would do, since every container of a pod gets it."""
 _GENERATED_NAMES = (generated_keys.LINK_SECRET, generated_keys.API_KEY, generated_keys.ROUTER_SECRET)
-_OWN_DOLLAR = "\0"
+_REFERENCE_DOLLAR = "\0"
 """A placeholder for the `$` of dspark's variable references until `_escaped` has run. No argument can contain it."""
-_SITE = Site(f"{_OWN_DOLLAR}(POD_IP)", WORKERS, directory=MODELS)
-_OWN_ANSWERS_FOLDER = '[ "$DSPARK_REPLICA" = 0 ] || set -- "$@" --answers-folder "$0-$DSPARK_REPLICA"; exec "$@"'
+_SITE = HostSite(f"{_REFERENCE_DOLLAR}(POD_IP)", WORKERS, directory=MODELS)
+_ANSWERS_FOLDER_SCRIPT = '[ "$DSPARK_REPLICA" = 0 ] || set -- "$@" --answers-folder "$0-$DSPARK_REPLICA"; exec "$@"'
 """A script that runs its arguments, and appends the replica's number to the folder in $0 unless that number is 0."""
 
 
-def in_pods(cluster: Cluster) -> Cluster:
+def in_pods(cluster: ClusterSpec) -> ClusterSpec:
     """Return the cluster with a role per pod.
 
     The ranks of a host share a pod. In separate pods they would see neither each other's GPU nor the same /dev/shm, and
     might not even be on the same node. The pods of a service are identical, so all hold the same number of ranks.
     """
-    services = {name: replace(one, ranks_per_process=math.gcd(*_runs(one))) for name, one in cluster.services.items()}
+    services = {
+        name: replace(service, ranks_per_process=math.gcd(*_runs(service)))
+        for name, service in cluster.services.items()
+    }
     return replace(cluster, services=services)
 
 
-def advice(cluster: Cluster) -> list[str]:
+def advice(cluster: ClusterSpec) -> list[str]:
     """Return warnings about replicas that may be inconsistent, and about a host's ranks that get separate pods."""
     separated = [
         f"{service.name}: ranks of one host get several pods, and sum over the network: "
         "give every host the same number of ranks, one after the other"
         for service in in_pods(cluster).services.values()
-        if any(len(one.roles) > len(set(one.ranks)) for one in service.replicas)
+        if any(len(replica.roles) > len(set(replica.ranks)) for replica in service.replicas)
     ]
-    return [*separated, *likeness.describe_unlike_groups(cluster), *alignment.warn_without_launcher(cluster)]
+    return [*separated, *consistency.describe_inconsistent_groups(cluster), *alignment.warn_without_launcher(cluster)]
 
 
-def _runs(service: Service) -> list[int]:
+def _runs(service: ServiceSpec) -> list[int]:
     return [len(list(run)) for ranks in service.placements for _, run in groupby(ranks)]
 
 
-def objects(cluster: Cluster) -> list[Object]:
+def objects(cluster: ClusterSpec) -> list[Object]:
     """Return all objects of a cluster. Raises UserError."""
     cluster = in_pods(cluster)
     found = []
     for service in cluster.services.values():
-        builder = _Router if service.kind == ROUTER else _Service
+        builder = _RouterObjectBuilder if service.kind == ROUTER else _RoleObjectBuilder
         found += builder(cluster, service).objects()
     for name, count in Counter(map(name_of, found)).items():
         if count > 1:
@@ -121,15 +124,15 @@ def objects(cluster: Cluster) -> list[Object]:
     return found
 
 
-def needs_generated_secret(cluster: Cluster) -> bool:
+def needs_generated_secret(cluster: ClusterSpec) -> bool:
     return cluster.router is not None or bool(generated_keys.list_names(cluster.services.values()))
 
 
-def generated_secret_name(cluster: Cluster) -> str:
+def generated_secret_name(cluster: ClusterSpec) -> str:
     return f"{cluster.name}-generated-keys"
 
 
-def new_generated_secret(cluster: Cluster) -> Object:
+def new_generated_secret(cluster: ClusterSpec) -> Object:
     """Return a Secret with new generated keys. It is not among the `objects`, which are printed and compared."""
     labels = {MANAGED_BY: "dspark", INSTANCE: cluster.name}
     metadata = {"name": generated_secret_name(cluster), "namespace": cluster.kubernetes.namespace, "labels": labels}
@@ -137,7 +140,7 @@ def new_generated_secret(cluster: Cluster) -> Object:
     return {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": values}
 
 
-def describe_secret_creation(cluster: Cluster) -> str:
+def describe_secret_creation(cluster: ClusterSpec) -> str:
     """Return the command that creates the Secret of the generated keys without the launcher."""
     files = " ".join(f"--from-file={name}=<(openssl rand -hex 32 | tr -d '\\n')" for name in _GENERATED_NAMES)
     return f"kubectl -n {cluster.kubernetes.namespace} create secret generic {generated_secret_name(cluster)} {files}"
@@ -153,7 +156,7 @@ def service_of(manifest: Object) -> str:
     return str(manifest["metadata"].get("labels", {}).get(COMPONENT, ""))
 
 
-def text(cluster: Cluster) -> str:
+def text(cluster: ClusterSpec) -> str:
     heading = ""
     if needs_generated_secret(cluster):
         heading = f"# Unless you use `dspark launch`, first run:\n# {describe_secret_creation(cluster)}\n"
@@ -161,10 +164,10 @@ def text(cluster: Cluster) -> str:
     return heading + yaml.safe_dump_all(json.loads(json.dumps(objects(cluster))), sort_keys=False, width=120)
 
 
-class _Component:
+class _ObjectBuilder:
     """The base of the builders, with the name and labels that all objects of a service share."""
 
-    def __init__(self, cluster: Cluster, service: Service) -> None:
+    def __init__(self, cluster: ClusterSpec, service: ServiceSpec) -> None:
         self._cluster = cluster
         self._service = service
         self._settings = cluster.kubernetes
@@ -213,7 +216,7 @@ class _Component:
         return self._object("v1", "Service", name, spec={"selector": selector, "ports": [port], **spec})
 
 
-class _Router(_Component):
+class _RouterObjectBuilder(_ObjectBuilder):
     """Builds the router's objects. Its pods are independent of each other, and share a Service."""
 
     def objects(self) -> list[Object]:
@@ -251,7 +254,7 @@ class _Router(_Component):
         return mounted
 
     def _container(self) -> Object:
-        groups = [_Service(self._cluster, self._cluster.services[name]) for name in self._service.routes_to]
+        groups = [_RoleObjectBuilder(self._cluster, self._cluster.services[name]) for name in self._service.routes_to]
         host = "::" if self._is_ipv6 else "0.0.0.0"
         arguments = control.arguments(ROUTER_FOLDER, host, self._ports["port"], {})
         arguments += [f"--service={group.discovery_url()}" for group in groups]
@@ -280,10 +283,10 @@ class _Router(_Component):
         return {name: amount for name, amount in ROUTER_REQUESTS.items() if name not in limited}
 
 
-class _Service(_Component):
+class _RoleObjectBuilder(_ObjectBuilder):
     """Builds the objects of a group or a pool. Names and selectors must stay, or running clusters could not upgrade."""
 
-    def __init__(self, cluster: Cluster, service: Service) -> None:
+    def __init__(self, cluster: ClusterSpec, service: ServiceSpec) -> None:
         super().__init__(cluster, service)
         paths = {flag: path for flag in KEY_FILES if (path := service.option(flag))}
         self._keys = {flag: _path_in_secret(path) for flag, path in paths.items()}
@@ -310,7 +313,8 @@ class _Service(_Component):
             found.append(self._stateful_set(self._name, count, self._first))
         elif self._in_sets:
             found += [
-                self._stateful_set(f"{self._name}-{one.index}", self._size, one) for one in self._service.replicas
+                self._stateful_set(f"{self._name}-{replica.index}", self._size, replica)
+                for replica in self._service.replicas
             ]
             leaders = {POD_INDEX: "0"}
         else:
@@ -323,7 +327,7 @@ class _Service(_Component):
             found.append(self._http_service(f"{self._name}-ready", self._labels | leaders, clusterIP="None"))
         workers = self._cluster.workers_of(self._service)
         configured = self._cluster.expected_drafters(self._service)[:1]
-        lines = [_Service(self._cluster, one.service).line(one, configured) for one in workers]
+        lines = [_RoleObjectBuilder(self._cluster, worker.service).line(worker, configured) for worker in workers]
         return [
             self._object("v1", "ConfigMap", self._name, data={"workers": "".join(lines)}),
             *found,
@@ -335,14 +339,14 @@ class _Service(_Component):
         url = f"http://{self._name}-ready.{self._settings.namespace}:{self._ports['port']}"
         return control.as_dspark_url(url) if self._service.kind == SPARK else url
 
-    def line(self, worker: Replica, configured: list[str | None]) -> str:
+    def line(self, worker: ReplicaSpec, configured: list[str | None]) -> str:
         pod = f"{self._name}-{worker.index}"
         if self._in_sets:
             pod += "-0"
         address = f"{self._service.transport}://{pod}.{self._name}:{self._ports['port']}"
         return worker_line(address, self._service, _SITE, configured)
 
-    def _stateful_set(self, name: str, pods: int, replica: Replica) -> Object:
+    def _stateful_set(self, name: str, pods: int, replica: ReplicaSpec) -> Object:
         labels = self._labels | {"app.kubernetes.io/name": name}
         spec = {
             "serviceName": self._name,
@@ -355,7 +359,7 @@ class _Service(_Component):
         return self._object("apps/v1", "StatefulSet", name, spec=spec)
 
     def _leader_worker_set(self, count: int) -> Object:
-        leader = f"{_OWN_DOLLAR}(LWS_LEADER_ADDRESS)"
+        leader = f"{_REFERENCE_DOLLAR}(LWS_LEADER_ADDRESS)"
         template = {
             "size": self._size,
             "restartPolicy": "RecreateGroupOnPodRestart",
@@ -365,12 +369,12 @@ class _Service(_Component):
         spec = {"replicas": count, "startupPolicy": "LeaderCreated", "leaderWorkerTemplate": template}
         return self._object("leaderworkerset.x-k8s.io/v1", "LeaderWorkerSet", self._name, spec=spec)
 
-    def _pod(self, labels: dict[str, str], replica: Replica, master: str, probed: bool) -> Object:
+    def _pod(self, labels: dict[str, str], replica: ReplicaSpec, master: str, probed: bool) -> Object:
         """Return the pod template of `replica`, and of any further replicas in its workload."""
         volumes = self._volumes()
         overrides = self._cluster.pods[self._service.name]
         container = self._container(replica, master) | (self._probes() if probed else {})
-        container["volumeMounts"] = [{"name": one["name"], "mountPath": path} for path, one in volumes.items()]
+        container["volumeMounts"] = [{"name": volume["name"], "mountPath": path} for path, volume in volumes.items()]
         if self._stop_delay_s:
             container["lifecycle"] = {"preStop": {"exec": {"command": self._pre_stop_command()}}}
         spec: Object = {
@@ -445,22 +449,22 @@ class _Service(_Component):
         if self._cluster.router is None or not self._is_routed or self._service.kind != SPARK:
             return Advice()
         names = dict.fromkeys((self._cluster.router.routes_to[0], self._service.name))
-        groups = [_Service(self._cluster, self._cluster.services[name]) for name in names]
+        groups = [_RoleObjectBuilder(self._cluster, self._cluster.services[name]) for name in names]
         return Advice(peer_urls=tuple(f"http://{group._name}-ready:{group._ports['port']}" for group in groups))
 
-    def _container(self, replica: Replica, master: str) -> Object:
+    def _container(self, replica: ReplicaSpec, master: str) -> Object:
         service = self._service
         settings = self._settings
         anywhere, bracketed = ("::", "[::]") if self._is_ipv6 else ("0.0.0.0",) * 2
         instead = {
-            "--node-rank": f"{_OWN_DOLLAR}(DSPARK_RANK)",
+            "--node-rank": f"{_REFERENCE_DOLLAR}(DSPARK_RANK)",
             "--master-addr": master,
             "--host": anywhere,
             "--http-host": anywhere,
             "--listen": f"{service.transport}://{bracketed}:{self._ports['port']}",
             "--workers-file": f"{WORKERS}/workers",
         }
-        layout = Layout(self._cluster, dict.fromkeys(replica.ranks, _SITE), {replica.name: self._ports})
+        layout = ClusterLayout(self._cluster, dict.fromkeys(replica.ranks, _SITE), {replica.name: self._ports})
         command = layout.command(replica, 0, instead)
         words = ["python3", *command.words[1:]]
         in_leader_worker_set = self._size > 1 and not self._in_sets
@@ -468,7 +472,7 @@ class _Service(_Component):
         fields = {"POD_IP": "status.podIP", "DSPARK_RANK": f"metadata.labels['{rank_label}']"}
         if service.option("--answers-folder") and not self._in_sets:
             fields["DSPARK_REPLICA"] = f"metadata.labels['{GROUP_INDEX if in_leader_worker_set else POD_INDEX}']"
-            words = _with_own_answers_folder(words, replica)
+            words = _with_answers_folder_per_replica(words, replica)
         variables = self._advise().as_variables() | comparison_variables(self._cluster, service) | command.env
         if service.kind == VLLM:
             drain = {DRAIN_VARIABLE: str(self._cluster.deadlines.stop_s), DRAIN_MARKER_VARIABLE: DRAIN_MARKER}
@@ -518,17 +522,17 @@ def _secret_volume(volume_name: str, secret_name: str, file_names: list[str]) ->
 
 def _escaped(text: str) -> str:
     """Escape an argument or a variable's value, so that Kubernetes expands only dspark's references in it."""
-    return text.replace("$", "$$").replace(_OWN_DOLLAR, "$")
+    return text.replace("$", "$$").replace(_REFERENCE_DOLLAR, "$")
 
 
-def _with_own_answers_folder(words: list[str], first: Replica) -> list[str]:
+def _with_answers_folder_per_replica(words: list[str], first: ReplicaSpec) -> list[str]:
     """Rewrite the first replica's command so that each replica gets a separate answers folder."""
     position = words.index("--answers-folder") + 1
     folder = words[position]
     if first.name == first.service.name:
         # A group's only replica has no number in its folder's name, but an autoscaler may add further replicas.
-        return ["sh", "-c", _OWN_ANSWERS_FOLDER, folder, *words]
-    numbered = folder.removesuffix("0") + f"{_OWN_DOLLAR}(DSPARK_REPLICA)"
+        return ["sh", "-c", _ANSWERS_FOLDER_SCRIPT, folder, *words]
+    numbered = folder.removesuffix("0") + f"{_REFERENCE_DOLLAR}(DSPARK_REPLICA)"
     return [*words[:position], numbered, *words[position + 1 :]]
 
 

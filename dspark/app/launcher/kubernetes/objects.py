@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from dspark.app.launcher.cluster import ROUTER
 from dspark.app.launcher.kubernetes import workloads
 from dspark.app.launcher.kubernetes.kubectl import Kubectl, selector
-from dspark.app.launcher.kubernetes.lease import Lease
+from dspark.app.launcher.kubernetes.lease import ClusterLease
 from dspark.app.launcher.kubernetes.manifests import INSTANCE, MANAGED_BY, Object, name_of, service_of
 from dspark.errors import UserError
 
@@ -55,7 +55,7 @@ def foreign_error(name: str, cluster_name: str) -> UserError:
 
 def read_note(live: Mapping[str, Object], key: str) -> str | None:
     """Return OBJECTS_NOTE or FILE_NOTE. A cluster that an earlier release has launched has neither."""
-    notes = (one["metadata"].get("annotations", {}).get(key) for one in live.values())
+    notes = (existing["metadata"].get("annotations", {}).get(key) for existing in live.values())
     return next(filter(None, notes), None)
 
 
@@ -69,12 +69,12 @@ class ClusterObjects:
         self.kubectl = kubectl
         self.cluster_name = cluster_name
         self._listable_kinds = list(OWNED_KINDS)
-        self._lease: Lease | None = None
+        self._lease: ClusterLease | None = None
 
     @contextmanager
     def locked(self, command: str) -> Iterator[None]:
         """Keep other commands from changing the cluster during the block. Raises UserError."""
-        self._lease = Lease(self.kubectl, self.cluster_name, command)
+        self._lease = ClusterLease(self.kubectl, self.cluster_name, command)
         with self._lease.held():
             yield
 
@@ -181,4 +181,4 @@ class ClusterObjects:
         return self._owned_among(self.kubectl.get(*names)) if names else {}
 
     def _owned_among(self, found: Mapping[str, Object]) -> dict[str, Object]:
-        return {name: one for name, one in found.items() if is_owned(one, self.cluster_name)}
+        return {name: existing for name, existing in found.items() if is_owned(existing, self.cluster_name)}

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from dspark.app.launcher import offers
-from dspark.app.launcher.cluster import ROUTER, WORKER, Cluster
+from dspark.app.launcher.cluster import ROUTER, WORKER, ClusterSpec
 from dspark.app.launcher.kubernetes import manifests, workloads
 from dspark.app.launcher.kubernetes.kubectl import Kubectl
 from dspark.app.launcher.kubernetes.manifests import Object, name_of, service_of
@@ -21,7 +21,7 @@ _LEADER_WORKER_SET_NAME = "leaderworkerset.sigs.k8s.io/name"
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class ObjectChange:
     """The change of an object from `before`, which is None for a new object, to `manifest`."""
 
     manifest: Object
@@ -41,7 +41,7 @@ class Step:
 
 
 @dataclass(slots=True)
-class Plan:
+class RolloutPlan:
     """The changes that turn the running objects into `manifests`.
 
     Attributes:
@@ -54,7 +54,7 @@ class Plan:
     manifests: list[Object]
     removed: list[str]
     obstacles: list[str]
-    steps_by_service: list[list[Step]] = field(default_factory=list)
+    steps_by_service: list[list[ObjectChange]] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
     @property
@@ -67,7 +67,7 @@ class Plan:
         return [*lines, *(f"remove {name}" for name in self.removed)]
 
 
-def make(objects: ClusterObjects, cluster: Cluster, live: dict[str, Object]) -> Plan:
+def make(objects: ClusterObjects, cluster: ClusterSpec, live: dict[str, Object]) -> RolloutPlan:
     """Return the plan from the cluster's `live` objects to `cluster`, and print any warnings.
 
     Raises UserError unless every name is free or belongs to the cluster, the API server accepts every object, and what
@@ -76,10 +76,12 @@ def make(objects: ClusterObjects, cluster: Cluster, live: dict[str, Object]) -> 
     kubectl = objects.kubectl
     wanted = _wanted_manifests(kubectl, cluster)
     namesakes = _fetch_namesakes(kubectl, cluster, wanted)
-    live = live | {name: one for name, one in namesakes.items() if is_owned(one, cluster.name)}
+    live = live | {name: existing for name, existing in namesakes.items() if is_owned(existing, cluster.name)}
     _refuse_conflicts(cluster, namesakes, live)
     # Skip objects that are deleted with their LeaderWorkerSet. A dry run would reject their replacements as updates.
-    _check(kubectl, cluster, {name: one for name, one in wanted.items() if name in live or name not in namesakes})
+    _check(
+        kubectl, cluster, {name: manifest for name, manifest in wanted.items() if name in live or name not in namesakes}
+    )
     autoscaled = _find_autoscaled(kubectl) if live else set()
     for running in workloads.among(live[name] for name in wanted if name in live):
         workload = Workload(wanted[running.name]).with_stamp(running.stamp)
@@ -88,20 +90,22 @@ def make(objects: ClusterObjects, cluster: Cluster, live: dict[str, Object]) -> 
             workload = workload.with_spec(replicas=running.spec["replicas"])
         wanted[running.name] = workload.body
     # A Secret is never among the manifests, and no rollout removes a Secret.
-    removed = [name for name, one in live.items() if name not in wanted and one["kind"] != "Secret"]
-    plan = Plan(list(wanted.values()), removed, list(dict.fromkeys(_obstacles(wanted, live))))
+    removed = [name for name, existing in live.items() if name not in wanted and existing["kind"] != "Secret"]
+    plan = RolloutPlan(list(wanted.values()), removed, list(dict.fromkeys(_obstacles(wanted, live))))
     if not live or plan.obstacles:
         return plan
 
     plan.warnings = offers.describe_change(routed_offers(live), routed_offers(wanted))
     results = kubectl.apply(plan.manifests, "--dry-run=server")
     pods = objects.pods()
-    steps = [_step(one, live.get(name), results[name], pods, name in autoscaled) for name, one in wanted.items()]
+    steps = [
+        _step(manifest, live.get(name), results[name], pods, name in autoscaled) for name, manifest in wanted.items()
+    ]
     for service in cluster.services:
         if ordered := _order_steps([step for step in steps if service_of(step.manifest) == service], pods):
             plan.steps_by_service.append(ordered)
 
-    def rollout_order(service_steps: list[Step]) -> tuple[bool, ...]:
+    def rollout_order(service_steps: list[ObjectChange]) -> tuple[bool, ...]:
         # Groups need their pools, and the router needs its groups. Capacity is added before any is taken away.
         kind = cluster.services[service_of(service_steps[0].manifest)].kind
         return kind != WORKER, kind == ROUTER, not any(step.adds_replicas for step in service_steps)
@@ -110,29 +114,29 @@ def make(objects: ClusterObjects, cluster: Cluster, live: dict[str, Object]) -> 
     return plan
 
 
-def routed_offers(objects: dict[str, Object]) -> list[offers.Offer]:
+def routed_offers(objects: dict[str, Object]) -> list[offers.RouterOffer]:
     """Return the offer of each replica behind the router.
 
     It is read from the pods' commands, because the file that was applied last may be another operator's.
     """
-    services = [one for one in objects.values() if one["kind"] == "Service"]
-    routed = {service_of(one) for one in services if name_of(one).endswith(f"-{service_of(one)}-ready")}
+    services = [item for item in objects.values() if item["kind"] == "Service"]
+    routed = {service_of(service) for service in services if name_of(service).endswith(f"-{service_of(service)}-ready")}
     found = []
     for workload in workloads.among(objects.values()):
         if service_of(workload.body) in routed:
             words = [word.replace("$$", "$") for word in workload.container["command"]]
-            found += [offers.Offer.from_command(words)] * workload.replica_count
+            found += [offers.RouterOffer.from_command(words)] * workload.replica_count
     return found
 
 
-def _wanted_manifests(kubectl: Kubectl, cluster: Cluster) -> dict[str, Object]:
+def _wanted_manifests(kubectl: Kubectl, cluster: ClusterSpec) -> dict[str, Object]:
     """Return the manifests by name, without the disruption budgets that the user has already or may not create."""
-    wanted = {name_of(one): one for one in manifests.objects(cluster)}
+    wanted = {name_of(manifest): manifest for manifest in manifests.objects(cluster)}
     if not kubectl.is_allowed(("create", "list"), "policy", "poddisruptionbudgets"):
         print("you may not list and create PodDisruptionBudgets, so dspark makes none", flush=True)
-        return {name: one for name, one in wanted.items() if one["kind"] != "PodDisruptionBudget"}
+        return {name: manifest for name, manifest in wanted.items() if manifest["kind"] != "PodDisruptionBudget"}
     budgets = kubectl.get("poddisruptionbudgets").values()
-    for budget in (one for one in budgets if not is_owned(one, cluster.name)):
+    for budget in (budget for budget in budgets if not is_owned(budget, cluster.name)):
         for workload in workloads.among(wanted.values()):
             service = service_of(workload.body)
             name = f"PodDisruptionBudget/{cluster.name}-{service}"
@@ -151,7 +155,7 @@ def _covers(budget: Object, workload: Workload) -> bool:
     return bool(selector.get("matchLabels", {}).items() <= workload.leader_template["metadata"]["labels"].items())
 
 
-def _fetch_namesakes(kubectl: Kubectl, cluster: Cluster, wanted: dict[str, Object]) -> dict[str, Object]:
+def _fetch_namesakes(kubectl: Kubectl, cluster: ClusterSpec, wanted: dict[str, Object]) -> dict[str, Object]:
     """Return the existing objects that applying `wanted` would change, whoever has made them."""
     names = list(wanted)
     for workload in workloads.among(wanted.values()):
@@ -168,7 +172,7 @@ def _fetch_namesakes(kubectl: Kubectl, cluster: Cluster, wanted: dict[str, Objec
         raise UserError(f"{cluster.file}: this Kubernetes cluster does not know LeaderWorkerSet: {remedy}") from None
 
 
-def _refuse_conflicts(cluster: Cluster, namesakes: dict[str, Object], live: dict[str, Object]) -> None:
+def _refuse_conflicts(cluster: ClusterSpec, namesakes: dict[str, Object], live: dict[str, Object]) -> None:
     """Refuse to take over somebody else's object, or to update an object that is being deleted."""
     for name in sorted(namesakes.keys() - live.keys()):
         maker = namesakes[name]["metadata"].get("labels", {}).get(_LEADER_WORKER_SET_NAME)
@@ -179,13 +183,15 @@ def _refuse_conflicts(cluster: Cluster, namesakes: dict[str, Object], live: dict
             raise UserError(f"{name} is being deleted: try again when its pods have drained")
 
 
-def _check(kubectl: Kubectl, cluster: Cluster, wanted: dict[str, Object]) -> None:
+def _check(kubectl: Kubectl, cluster: ClusterSpec, wanted: dict[str, Object]) -> None:
     settings = cluster.kubernetes
     for line in manifests.advice(cluster):
         print(line, flush=True)
     kubectl.apply(wanted.values(), "--dry-run=server")
     _check_pod_security(kubectl, workloads.among(wanted.values()))
-    volumes = [one for each in workloads.among(wanted.values()) for one in each.leader_template["spec"]["volumes"]]
+    volumes = [
+        volume for each in workloads.among(wanted.values()) for volume in each.leader_template["spec"]["volumes"]
+    ]
     if any(volume["name"] == "secret" for volume in volumes):
         kubectl.run("get", "secret", settings.secret or cluster.name, "--output=name")
     if settings.models_claim:
@@ -213,12 +219,15 @@ def _find_autoscaled(kubectl: Kubectl) -> set[str]:
     if not kubectl.is_allowed(["list"], "autoscaling", "horizontalpodautoscalers"):
         print("you may not list HorizontalPodAutoscalers, so the file's `replicas` overrides them", flush=True)
         return set()
-    targets = [one["spec"]["scaleTargetRef"] for one in kubectl.get("horizontalpodautoscalers").values()]
+    targets = [scaler["spec"]["scaleTargetRef"] for scaler in kubectl.get("horizontalpodautoscalers").values()]
     return {f"{target['kind']}/{target['name']}" for target in targets}
 
 
 def _obstacles(wanted: dict[str, Object], live: dict[str, Object]) -> Iterator[str]:
-    layouts = {service_of(one.body): (one.kind, one.is_one_replica) for one in workloads.among(wanted.values())}
+    layouts = {
+        service_of(workload.body): (workload.kind, workload.is_one_replica)
+        for workload in workloads.among(wanted.values())
+    }
     for running in workloads.among(live.values()):
         service = service_of(running.body)
         # The old and the new pods would have the same names, or need different selectors in one Service.
@@ -226,21 +235,25 @@ def _obstacles(wanted: dict[str, Object], live: dict[str, Object]) -> Iterator[s
             yield f"{service} changes its `kind`, or between one pod and several for each replica"
     for name in wanted.keys() & live.keys():
         if name.startswith("Service/") and name.endswith("-ready"):
-            ports = {port["port"] for one in (wanted[name], live[name]) for port in one["spec"].get("ports", ())}
+            ports = {
+                port["port"] for service in (wanted[name], live[name]) for port in service["spec"].get("ports", ())
+            }
             if len(ports) > 1:  # DNS tells the router only addresses
                 yield f"{service_of(wanted[name])} changes its `port` behind the router"
 
 
-def _step(manifest: Object, before: Object | None, after: Object, pods: list[Object], is_autoscaled: bool) -> Step:
+def _step(
+    manifest: Object, before: Object | None, after: Object, pods: list[Object], is_autoscaled: bool
+) -> ObjectChange:
     """Return an object's change, given its dry run `after`. It has no descriptions if nothing changes."""
     name = name_of(manifest)
     is_workload = manifest["kind"] in workloads.KINDS
     if before is None:
-        return Step(manifest, None, [f"add {name}"], adds_replicas=is_workload)
+        return ObjectChange(manifest, None, [f"add {name}"], adds_replicas=is_workload)
     differs = any(before.get(key) != after.get(key) for key in ("spec", "data"))
     update = [f"update {name}"] if differs else []
     if not is_workload:
-        return Step(manifest, before, update)
+        return ObjectChange(manifest, before, update)
 
     old = Workload(before)
     new = Workload(after)
@@ -253,10 +266,10 @@ def _step(manifest: Object, before: Object | None, after: Object, pods: list[Obj
     elif any(replica.outdated_pods for replica in old.replicas(pods)):
         descriptions.append(f"finish the rollout of {name}")
     adds_replicas = new.replica_count > old.replica_count
-    return Step(manifest, before, descriptions or update, replaces_pods, adds_replicas, is_autoscaled)
+    return ObjectChange(manifest, before, descriptions or update, replaces_pods, adds_replicas, is_autoscaled)
 
 
-def _order_steps(steps: list[Step], pods: list[Object]) -> list[Step]:
+def _order_steps(steps: list[ObjectChange], pods: list[Object]) -> list[ObjectChange]:
     """Return a service's necessary steps, ordered so that no replica stops while another is not ready."""
     supporting = [step for step in steps if step.descriptions and not step.is_workload]
     of_workloads = [step for step in steps if step.is_workload]

@@ -6,14 +6,14 @@ from pathlib import Path
 from typing import Any
 
 from dspark.app.launcher import control, starting, state
-from dspark.app.launcher.cluster import Cluster
-from dspark.app.launcher.control import Control
+from dspark.app.launcher.cluster import ClusterSpec
+from dspark.app.launcher.control import ClusterControl
 from dspark.app.launcher.kubernetes import location as kubernetes_location
 from dspark.app.launcher.kubernetes import manifests
 from dspark.app.launcher.kubernetes.kubectl import Kubectl
 from dspark.app.launcher.kubernetes.manifests import Object
 from dspark.app.launcher.kubernetes.objects import FILE_NOTE, OBJECTS_NOTE, read_note
-from dspark.app.launcher.kubernetes.plan import Plan
+from dspark.app.launcher.kubernetes.plan import RolloutPlan
 from dspark.errors import UserError
 
 
@@ -23,7 +23,7 @@ class LocalRecord:
     A home has a folder per cluster name. If that belongs to a cluster of the same name elsewhere, it is left alone.
     """
 
-    def __init__(self, folder: state.Folder, kubectl: Kubectl) -> None:
+    def __init__(self, folder: state.ClusterFolder, kubectl: Kubectl) -> None:
         self._folder = folder
         self._kubectl = kubectl
         self._is_claimed = False
@@ -51,14 +51,14 @@ class LocalRecord:
         """Return whether the folder of this name belongs to a running cluster in another place."""
         if self.read() or self._folder.record().get("state", "stopped") in control.ENDED:
             return False
-        return Control(self._folder).is_alive()
+        return ClusterControl(self._folder).is_alive()
 
     def expected_names(self, live: dict[str, Object]) -> list[str]:
         """Return the names of the objects that were last applied. Earlier releases noted them only in the record."""
         note = read_note(live, OBJECTS_NOTE)
         return note.split() if note else list(self.read().get("objects", ()))
 
-    def write(self, cluster: Cluster, plan: Plan) -> None:
+    def write(self, cluster: ClusterSpec, plan: RolloutPlan) -> None:
         if self._is_claimed:
             in_pods = manifests.in_pods(cluster)
             starting.begin_record(in_pods, self._folder, kubectl=self._kubectl.words, objects=plan.names)

@@ -21,7 +21,7 @@ from dspark.app.launcher.kubernetes import workloads
 from dspark.app.launcher.kubernetes.events import find_refusals
 from dspark.app.launcher.kubernetes.manifests import ROLLING_UPDATE, Object
 from dspark.app.launcher.kubernetes.objects import ClusterObjects
-from dspark.app.launcher.kubernetes.plan import Plan, Step
+from dspark.app.launcher.kubernetes.plan import ObjectChange, RolloutPlan
 from dspark.app.launcher.kubernetes.workloads import PodReplica, Workload
 from dspark.errors import UserError
 
@@ -38,13 +38,13 @@ class NotReadyError(UserError):
     """A replica has not become ready."""
 
 
-class Rollout:
+class KubernetesRollout:
     """Changes the objects of a cluster, whose lock the caller holds."""
 
     def __init__(self, objects: ClusterObjects) -> None:
         self._objects = objects
 
-    def apply(self, plan: Plan) -> None:
+    def apply(self, plan: RolloutPlan) -> None:
         """Carry out the steps of a plan, which leaves only its removals. Raises UserError."""
         for steps in plan.steps_by_service:
             self._apply_service(steps)
@@ -59,9 +59,9 @@ class Rollout:
             raise self._roll_back(before, error, restores_count=False) from None
         self._restore_strategy(before)
 
-    def _apply_service(self, steps: list[Step]) -> None:
+    def _apply_service(self, steps: list[ObjectChange]) -> None:
         # The applied steps that can still be undone: Services and the like, until a new pod depends on them.
-        revocable: list[Step] = []
+        revocable: list[ObjectChange] = []
         for step in steps:
             if not step.is_workload:
                 self._objects.apply([step.manifest])
@@ -78,7 +78,7 @@ class Rollout:
                 raise UserError(f"{step.name} was removed again, because {error}") from None
             revocable.clear()
 
-    def _apply_workload(self, step: Step) -> None:
+    def _apply_workload(self, step: ObjectChange) -> None:
         wanted = Workload(step.manifest)
         if step.before is None:
             self._objects.apply([wanted.body])
@@ -128,7 +128,7 @@ class Rollout:
         if workload.kind == "StatefulSet":
             self._objects.patch(workload.name, {"/spec/updateStrategy": ROLLING_UPDATE})
 
-    def _undo(self, step: Step) -> None:
+    def _undo(self, step: ObjectChange) -> None:
         if step.before is None:
             self._objects.delete([step.name])
         else:
@@ -143,7 +143,7 @@ class Rollout:
 
         With `kept_count`, only that many replicas matter, because the others are about to be removed.
         """
-        progress = Progress()
+        progress = RolloutProgress()
         while True:
             workload = self._fetch(name)  # each time, because an autoscaler may change its count
             pods = self._objects.pods()
@@ -151,7 +151,7 @@ class Rollout:
             count = workload.replica_count if kept_count is None else kept_count
             kept = [replica for replica in all_replicas if replica.index < count]
             awaited = all_replicas if kept_count is None else kept
-            if len(awaited) == count and all(one.is_ready and not one.outdated_pods for one in awaited):
+            if len(awaited) == count and all(replica.is_ready and not replica.outdated_pods for replica in awaited):
                 return
             progress.check_refusals(find_refusals(self._objects.kubectl, [workload], pods), pods)
             if workload.kind != "StatefulSet":
@@ -178,7 +178,7 @@ def next_to_replace(replicas: list[PodReplica], count: int) -> list[PodReplica]:
     return [replica for replica in outdated if not replica.is_ready]
 
 
-class Progress:
+class RolloutProgress:
     """Decides when the rollout of a workload has failed."""
 
     def __init__(self) -> None:

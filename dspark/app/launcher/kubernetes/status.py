@@ -45,8 +45,12 @@ def describe_pod(pod: Object) -> dict[str, Any]:
 
 def _endpoint(cluster_name: str, live: dict[str, Object]) -> str:
     """Return the URL of the router, or else of the only group. Several groups without a router have none."""
-    services = [one for one in live.values() if one["kind"] == "Service" and one["spec"]["clusterIP"] != "None"]
-    candidates = [one for one in services if name_of(one) == f"Service/{cluster_name}-{ROUTER}"] or services
+    services = [
+        existing
+        for existing in live.values()
+        if existing["kind"] == "Service" and existing["spec"]["clusterIP"] != "None"
+    ]
+    candidates = [service for service in services if name_of(service) == f"Service/{cluster_name}-{ROUTER}"] or services
     if len(candidates) != 1:
         return ""
     metadata = candidates[0]["metadata"]

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from dspark.app.launcher import control, generated_keys, state
-from dspark.app.launcher.cluster import Cluster
-from dspark.app.launcher.control import Control
+from dspark.app.launcher.cluster import ClusterSpec
+from dspark.app.launcher.control import ClusterControl
 from dspark.app.launcher.kubernetes import location as kubernetes_location
 from dspark.app.launcher.kubernetes import manifests, workloads
 from dspark.app.launcher.kubernetes import plan as kubernetes_plan
@@ -20,24 +20,24 @@ from dspark.app.launcher.kubernetes import status as kubernetes_status
 from dspark.app.launcher.kubernetes.kubectl import Kubectl, selector
 from dspark.app.launcher.kubernetes.manifests import name_of, service_of
 from dspark.app.launcher.kubernetes.objects import FILE_NOTE, ClusterObjects, read_note
-from dspark.app.launcher.kubernetes.plan import Plan
+from dspark.app.launcher.kubernetes.plan import RolloutPlan
 from dspark.app.launcher.kubernetes.record import LocalRecord, is_same_file
-from dspark.app.launcher.kubernetes.rollout import POLL_S, NotReadyError, Progress, Rollout
+from dspark.app.launcher.kubernetes.rollout import POLL_S, KubernetesRollout, NotReadyError, RolloutProgress
 from dspark.errors import UserError
 
 
-def check(cluster: Cluster) -> None:
+def check(cluster: ClusterSpec) -> None:
     """Check that the API server accepts every object, and that what they mount exists. Raises UserError."""
     objects = ClusterObjects(Kubectl.for_settings(cluster.kubernetes), cluster.name)
     kubernetes_plan.make(objects, cluster, objects.find())
 
 
-def launch(cluster: Cluster, detach: bool) -> int:
+def launch(cluster: ClusterSpec, detach: bool) -> int:
     """Apply the manifests, and wait for the pods unless detached.
 
     If the cluster runs already, whoever has launched it, this is a rollout, unless the change allows none.
     """
-    folder = state.Folder(cluster.name)
+    folder = state.ClusterFolder(cluster.name)
     launched = KubernetesControl(folder, Kubectl.for_settings(cluster.kubernetes))
     if launched.record.has_namesake() and folder.record().get("backend") == "kubernetes":
         with suppress(UserError):
@@ -51,7 +51,7 @@ def launch(cluster: Cluster, detach: bool) -> int:
     status = _await_ready(launched, cluster.deadlines.load_s)
     addresses = [status["endpoint"]] if cluster.router else []
     routed = cluster.router.routes_to if cluster.router else ()
-    unrouted = [name_of(one) for one in plan.manifests if service_of(one) not in routed]
+    unrouted = [name_of(manifest) for manifest in plan.manifests if service_of(manifest) not in routed]
     print("ready:", *addresses, *(name for name in unrouted if name.endswith("-api")))
     return 0
 
@@ -67,11 +67,11 @@ def control_for_file(file: Path) -> KubernetesControl | None:
     with suppress(control.NoClusterError):
         from_file = control.find(str(file))
         is_same_cluster = from_file.name == location.name and from_file.record()["backend"] == "kubernetes"
-        if not is_same_cluster and Control(from_file).is_alive():
+        if not is_same_cluster and ClusterControl(from_file).is_alive():
             return None
-    folder = state.Folder(location.name)
+    folder = state.ClusterFolder(location.name)
     record = folder.record()
-    recorded = Kubectl(record["kubectl"]) if "kubectl" in record and Control(folder).is_alive() else None
+    recorded = Kubectl(record["kubectl"]) if "kubectl" in record and ClusterControl(folder).is_alive() else None
     if recorded and location.is_reached_by(recorded):
         return KubernetesControl(folder, recorded, file)
     kubectl = Kubectl.for_settings(location.settings)
@@ -80,20 +80,20 @@ def control_for_file(file: Path) -> KubernetesControl | None:
     return KubernetesControl(folder, kubectl, file)
 
 
-class KubernetesControl(Control):
+class KubernetesControl(ClusterControl):
     """Controls a cluster through `kubectl`, by default in the context and namespace of its record.
 
     `file` is the cluster file by which the user has named it, if any.
     """
 
-    def __init__(self, folder: state.Folder, kubectl: Kubectl | None = None, file: Path | None = None) -> None:
+    def __init__(self, folder: state.ClusterFolder, kubectl: Kubectl | None = None, file: Path | None = None) -> None:
         super().__init__(folder)
         self._kubectl = kubectl or Kubectl(folder.record()["kubectl"])
         self._objects = ClusterObjects(self._kubectl, folder.name)
         self._file = file
         self.record = LocalRecord(folder, self._kubectl)
 
-    def launch(self, cluster: Cluster) -> Plan:
+    def launch(self, cluster: ClusterSpec) -> RolloutPlan:
         """Create or change the objects, and return the plan. Raises UserError."""
         with self._claim("launch", "`dspark apply` finishes the change"):
             live = self._objects.find()
@@ -176,13 +176,13 @@ class KubernetesControl(Control):
             if self._file:
                 self.record.refuse_other_file(self._file, self._objects.find())
             pods = self._objects.pods()
-            rollout = Rollout(self._objects)
+            rollout = KubernetesRollout(self._objects)
             for workload in sorted(_find_workloads(self._objects, role), key=lambda workload: workload.is_ready(pods)):
                 print(f"restarting {workload.name}", flush=True)
                 rollout.restart(workload.name)
         print(f"{role} is ready")
 
-    def apply(self, cluster: Cluster, dry_run: bool) -> None:
+    def apply(self, cluster: ClusterSpec, dry_run: bool) -> None:
         if dry_run:
             _print_plan(self._plan(cluster))
             return
@@ -190,7 +190,7 @@ class KubernetesControl(Control):
             _roll_out(self._objects, self.record, cluster, self._plan(cluster))
         print(f"{cluster.name} matches {cluster.file}")
 
-    def _plan(self, cluster: Cluster) -> Plan:
+    def _plan(self, cluster: ClusterSpec) -> RolloutPlan:
         """Return the plan of a rollout, or raise UserError if the change allows none."""
         for key in ("context", "namespace"):
             launched_in = self._kubectl.option(f"--{key}")
@@ -217,16 +217,16 @@ class KubernetesControl(Control):
                 raise
 
 
-def _roll_out(objects: ClusterObjects, record: LocalRecord, cluster: Cluster, plan: Plan) -> None:
+def _roll_out(objects: ClusterObjects, record: LocalRecord, cluster: ClusterSpec, plan: RolloutPlan) -> None:
     _print_plan(plan)
     _provide_generated_keys(objects, cluster)
-    Rollout(objects).apply(plan)
+    KubernetesRollout(objects).apply(plan)
     objects.write_notes(plan.names, str(cluster.file))
     objects.delete(plan.removed)
     record.write(cluster, plan)
 
 
-def _provide_generated_keys(objects: ClusterObjects, cluster: Cluster) -> None:
+def _provide_generated_keys(objects: ClusterObjects, cluster: ClusterSpec) -> None:
     """Create the Secret of the generated keys if pods need it and it is missing, and say how to read the API key."""
     secret = manifests.new_generated_secret(cluster)
     try:
@@ -243,7 +243,7 @@ def _provide_generated_keys(objects: ClusterObjects, cluster: Cluster) -> None:
         print(line, flush=True)
 
 
-def _print_plan(plan: Plan) -> None:
+def _print_plan(plan: RolloutPlan) -> None:
     print("\n".join(plan.describe()) or "nothing to change", flush=True)
     for warning in plan.warnings:
         print(f"warning: {warning}", flush=True)
@@ -252,7 +252,7 @@ def _print_plan(plan: Plan) -> None:
 def _await_ready(launched: KubernetesControl, timeout_s: int) -> dict[str, Any]:
     """Print why pods fail until all are ready, and return the status. Ends the command if they never are."""
     until = time.monotonic() + timeout_s
-    progress = Progress()
+    progress = RolloutProgress()
     printed: set[str] = set()
     while not (status := launched.status())["healthy"]:
         if status["state"] == "stopped":

@@ -59,7 +59,7 @@ class Workload:
     @property
     def container(self) -> Object:
         containers: list[Object] = self.leader_template["spec"]["containers"]
-        return next(one for one in containers if one["name"] == "dspark")
+        return next(container for container in containers if container["name"] == "dspark")
 
     @property
     def stamp(self) -> str | None:
@@ -139,7 +139,7 @@ class Workload:
 
 def among(objects: Iterable[Object]) -> list[Workload]:
     """Return the objects that are workloads."""
-    return [Workload(one) for one in objects if one["kind"] in KINDS]
+    return [Workload(body) for body in objects if body["kind"] in KINDS]
 
 
 def has_stamp(pod: Object) -> bool:
@@ -194,7 +194,7 @@ def _container_statuses(pod: Object) -> list[Object]:
 
 
 def _condition(pod: Object, kind: str) -> Object:
-    return next((one for one in pod["status"].get("conditions", ()) if one["type"] == kind), {})
+    return next((condition for condition in pod["status"].get("conditions", ()) if condition["type"] == kind), {})
 
 
 def _stamp_of(pod_or_template: Object) -> str | None:

@@ -21,13 +21,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from dspark.app.launcher.cluster import SPARK, Cluster
-from dspark.app.launcher.offers import Offer
+from dspark.app.launcher.cluster import SPARK, ClusterSpec
+from dspark.app.launcher.offers import RouterOffer
 from dspark.app.launcher.probes import UNREADABLE_KEYS
 from dspark.app.serving.common_kv import CONFIG_FACT, DEFAULTS_FACT, ENCODER_FACT, TEMPLATE_FACT, WEIGHTS_FACT
 from dspark.process.streams import escape_line
 
-Options = Mapping[str, tuple[str, ...]]
+OptionValues = Mapping[str, tuple[str, ...]]
 
 _STREAM_FACTS = (WEIGHTS_FACT, "engine", "dtype", "quantization", "kv_cache_dtype", TEMPLATE_FACT, DEFAULTS_FACT)
 _CACHE_TYPE_OPTIONS = ("--cache-type-k", "--cache-type-v")
@@ -48,110 +48,110 @@ _SAMPLING_OPTIONS = (
 
 
 @dataclass(frozen=True, slots=True)
-class Profile:
+class ReplicaProfile:
     """What a replica was configured to serve, and what it does serve. None stands for an unknown value.
 
     `options` are its group's options, and `facts` come from its /ready route.
     """
 
     replica: str
-    offer: Offer
+    offer: RouterOffer
     names: tuple[str, ...] | None
     weights_digest: str | None
     keys_fingerprint: str | None
-    options: Options
+    options: OptionValues
     facts: Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class _Aspect:
+class _ConsistencyCheck:
     """A property that must have the same `value` on all replicas to which the file gives the same `setting`.
 
     If it has `flags`, the file may give groups different values for these options, and gets a warning.
     """
 
     title: str
-    setting: Callable[[Profile], object]
-    value: Callable[[Profile], str | None]
+    setting: Callable[[ReplicaProfile], object]
+    value: Callable[[ReplicaProfile], str | None]
     remedy: str
     is_secret: bool = False
     flags: tuple[str, ...] = ()
 
 
-def _aspect_of_options(
-    title: str, flags: tuple[str, ...], value: Callable[[Profile], str | None], remedy: str
-) -> _Aspect:
-    def setting(profile: Profile) -> object:
+def _check_of_options(
+    title: str, flags: tuple[str, ...], value: Callable[[ReplicaProfile], str | None], remedy: str
+) -> _ConsistencyCheck:
+    def setting(profile: ReplicaProfile) -> object:
         return profile.offer.target, _select(profile.options, flags)
 
-    return _Aspect(title, setting, value, remedy, flags=flags)
+    return _ConsistencyCheck(title, setting, value, remedy, flags=flags)
 
 
-def _select(options: Options, flags: Sequence[str]) -> tuple[object, ...]:
+def _select(options: OptionValues, flags: Sequence[str]) -> tuple[object, ...]:
     return tuple(options.get(flag) for flag in flags)
 
 
-def _describe_context(profile: Profile) -> str | None:
+def _describe_context(profile: ReplicaProfile) -> str | None:
     tokens = profile.facts.get("max_context")
     return f"{tokens:,} tokens" if tokens else None
 
 
-def _describe_kv_cache(profile: Profile) -> str | None:
+def _describe_kv_cache(profile: ReplicaProfile) -> str | None:
     given_types = [name for flag in _CACHE_TYPE_OPTIONS for name in profile.options.get(flag, ()) if name != "f16"]
     return " and ".join(given_types) or profile.facts.get("kv_cache_dtype")
 
 
-_ASPECTS = (
-    _Aspect(
+_CHECKS = (
+    _ConsistencyCheck(
         "model names",
         setting=lambda profile: profile.offer.names,
         value=lambda profile: escape_line(" ".join(sorted(profile.names or ()))),
         remedy="give them the same `served_model_name`, and run `dspark apply`",
     ),
-    _Aspect(
+    _ConsistencyCheck(
         "weights",
         setting=lambda profile: profile.offer.target,
         value=lambda profile: profile.weights_digest and profile.weights_digest[-12:],
         remedy="give all hosts the same files, and then `dspark restart` each group",
     ),
-    _Aspect(
+    _ConsistencyCheck(
         "model configs",
         setting=lambda profile: profile.offer.target,
         value=lambda profile: profile.facts.get(CONFIG_FACT),
         remedy="give all hosts the same config.json, and then `dspark restart` each group",
     ),
-    _Aspect(
+    _ConsistencyCheck(
         "image encoders",
         setting=lambda profile: (profile.offer.target, profile.options.get("--mmproj")),
         value=lambda profile: profile.facts.get(ENCODER_FACT),
         remedy="give all hosts the same mmproj file, and then `dspark restart` each group",
     ),
-    _Aspect(
+    _ConsistencyCheck(
         "API keys",
         setting=lambda profile: profile.offer.key_file,
         value=lambda profile: profile.keys_fingerprint,
         remedy="give all hosts the same readable `api_key_file`, which needs no restart",
         is_secret=True,
     ),
-    _aspect_of_options(
+    _check_of_options(
         "contexts",
         ("--max-context",),
         value=_describe_context,
         remedy="run `dspark apply`, with a `max_context` that fits all hosts at the top of the file",
     ),
-    _aspect_of_options(
+    _check_of_options(
         "KV cache types",
         ("--kv-cache-dtype", *_CACHE_TYPE_OPTIONS),
         value=_describe_kv_cache,
         remedy="run `dspark apply`, with one `kv_cache_dtype` at the top of the file",
     ),
-    _aspect_of_options(
+    _check_of_options(
         "chat templates",
         ("--chat-template-file", "--default-chat-template-kwargs"),
         value=lambda profile: profile.facts.get(TEMPLATE_FACT),
         remedy="give all hosts the same template, and then `dspark restart` each group",
     ),
-    _aspect_of_options(
+    _check_of_options(
         "sampling defaults",
         _SAMPLING_OPTIONS,
         value=lambda profile: profile.facts.get(DEFAULTS_FACT),
@@ -161,23 +161,23 @@ _ASPECTS = (
 
 
 def find_objection(
-    newcomer: Profile, serving: Sequence[Profile], earlier: Profile | None = None, remedy: str = ""
+    newcomer: ReplicaProfile, serving: Sequence[ReplicaProfile], earlier: ReplicaProfile | None = None, remedy: str = ""
 ) -> str:
     """Return why a replica must not join the `serving` replicas, or "" if it may.
 
     `earlier` is its profile from the last time that it got requests. `remedy` replaces the usual advice.
     """
-    for aspect in _ASPECTS:
-        value = aspect.value(newcomer)
-        if aspect.flags and (earlier is None or aspect.value(earlier) in (value, None)):
+    for check in _CHECKS:
+        value = check.value(newcomer)
+        if check.flags and (earlier is None or check.value(earlier) in (value, None)):
             continue
-        peers = [one for one in serving if aspect.setting(one) == aspect.setting(newcomer) and aspect.value(one)]
-        if value and peers and value not in map(aspect.value, peers):
-            return f"its {aspect.title} differ from those of {_list_replicas(peers)}: {remedy or aspect.remedy}"
+        peers = [peer for peer in serving if check.setting(peer) == check.setting(newcomer) and check.value(peer)]
+        if value and peers and value not in map(check.value, peers):
+            return f"its {check.title} differ from those of {_list_replicas(peers)}: {remedy or check.remedy}"
     return ""
 
 
-def can_continue_streams(old: Profile, new: Profile) -> bool:
+def can_continue_streams(old: ReplicaProfile, new: ReplicaProfile) -> bool:
     """Return whether `new` can take over all streams of `old`, judging by the facts that both report."""
     if not old.weights_digest or not new.weights_digest:
         return False
@@ -186,17 +186,17 @@ def can_continue_streams(old: Profile, new: Profile) -> bool:
     return has_context and all(old.facts[name] == new.facts[name] for name in names)
 
 
-def describe_differences(profiles: Sequence[Profile], wanted: Sequence[Offer]) -> list[str]:
+def describe_differences(profiles: Sequence[ReplicaProfile], wanted: Sequence[RouterOffer]) -> list[str]:
     """Return a line for each inconsistency between the replicas that the file's `wanted` offers do not ask for.
 
     An unusable key file gets a line even if all replicas have it, because they then accept keys that it has revoked.
     """
     lines: list[str] = []
-    for aspect in _ASPECTS:
+    for check in _CHECKS:
         by_setting = defaultdict(list)
         for profile in profiles:
-            by_setting[aspect.setting(profile)].append(profile)
-        lines += filter(None, (_describe_variants(aspect, alike) for alike in by_setting.values()))
+            by_setting[check.setting(profile)].append(profile)
+        lines += filter(None, (_describe_variants(check, alike) for alike in by_setting.values()))
     if with_flawed_file := [profile for profile in profiles if profile.keys_fingerprint == UNREADABLE_KEYS]:
         lines.append(
             f"the `api_key_file` of {_list_replicas(with_flawed_file)} is missing, unreadable or malformed, so only "
@@ -211,22 +211,22 @@ def describe_differences(profiles: Sequence[Profile], wanted: Sequence[Offer]) -
     return lines
 
 
-def describe_intended_differences(profiles: Sequence[Profile]) -> list[str]:
+def describe_intended_differences(profiles: Sequence[ReplicaProfile]) -> list[str]:
     """Return a line for each property that differs because the replicas' groups have different settings."""
     lines = []
-    for aspect in _ASPECTS:
-        if aspect.flags and len({aspect.setting(profile) for profile in profiles}) > 1:
-            lines.append(_describe_variants(aspect, profiles, "the file gives their groups different settings"))
+    for check in _CHECKS:
+        if check.flags and len({check.setting(profile) for profile in profiles}) > 1:
+            lines.append(_describe_variants(check, profiles, "the file gives their groups different settings"))
     return list(filter(None, lines))
 
 
-def describe_unlike_groups(cluster: Cluster) -> list[str]:
+def describe_inconsistent_groups(cluster: ClusterSpec) -> list[str]:
     """Return a warning for each option that the file gives differently to the groups behind the router."""
     names = cluster.router.routes_to if cluster.router else ()
     groups = [cluster.services[name] for name in names if cluster.services[name].kind == SPARK]
     lines = []
-    for aspect in _ASPECTS:
-        for flag in aspect.flags:
+    for check in _CHECKS:
+        for flag in check.flags:
             values = {group.name: group.options.get(flag) for group in groups}
             if flag == "--max-context" or (flag == "--kv-cache-dtype" and ("int8",) in values.values()):
                 values = {name: value for name, value in values.items() if value}  # the other groups take that value
@@ -239,19 +239,19 @@ def describe_unlike_groups(cluster: Cluster) -> list[str]:
     return lines
 
 
-def _describe_variants(aspect: _Aspect, profiles: Sequence[Profile], ending: str = "") -> str:
+def _describe_variants(check: _ConsistencyCheck, profiles: Sequence[ReplicaProfile], ending: str = "") -> str:
     by_value = defaultdict(list)
     for profile in profiles:
-        if value := aspect.value(profile):
+        if value := check.value(profile):
             by_value[value].append(profile)
     if len(by_value) < 2:
         return ""
     variants = [
-        _list_replicas(alike) if aspect.is_secret else f"{_list_replicas(alike)} ({value})"
+        _list_replicas(alike) if check.is_secret else f"{_list_replicas(alike)} ({value})"
         for value, alike in by_value.items()
     ]
-    return f"the {aspect.title} differ between {' and '.join(variants)}: {ending or aspect.remedy}"
+    return f"the {check.title} differ between {' and '.join(variants)}: {ending or check.remedy}"
 
 
-def _list_replicas(profiles: Sequence[Profile]) -> str:
+def _list_replicas(profiles: Sequence[ReplicaProfile]) -> str:
     return ", ".join(profile.replica for profile in profiles)
