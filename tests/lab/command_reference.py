@@ -35,7 +35,7 @@ declarations in `tests/lab/commands/`, so make changes there.
 
 An option that several of them take is explained once, under [shared options](#shared-options)."""
 VARIABLES = {
-    "DSPARK_API_KEY": "`dspark run` and `dspark chat` send this API key if no option names one.",
+    "DSPARK_API_KEY": "`dspark run`, `chat` and `stop` send this API key if no option names one.",
     "DSPARK_SHUTDOWN_TIMEOUT": "This is the default of `--shutdown-timeout`. The launcher sets it to `stop_s`.",
     "DSPARK_REPLICAS_ON_HOST": "A role divides the host's cores and RAM by this number, which the launcher sets.",
     "DSPARK_COMMON_KV_CACHE": "It tells a replica the context and the KV cache type of its endpoint's other replicas. "
@@ -171,7 +171,7 @@ def _entries(command: Any) -> Iterator[Entry]:
         kind, option = get_args(declared[one.name].annotation)
         meaning = _as_markdown(one.help)
         other_names = (*own_names, *aliases.other_names(flag, offered))
-        if one.envvar:
+        if one.envvar and one.envvar not in VARIABLES:
             meaning += f" The variable `{one.envvar}` sets it too."
         value = "" if one.is_flag else f" {option.metavar or _value(kind)}"
         spelling = ", ".join(f"`{name}`" for name in (flag + value, *one.secondary_opts))
