@@ -4,12 +4,15 @@ Each message has a header that says whether it is reasoning, content for the use
 
     HEADER<|message|>text END<|start|>assistant HEADER<|message|>text
 
-`harmony` and `muse` say what the headers of their models mean.
+`harmony` and `muse` say what the headers of their models mean. A model whose tokenizer puts a space after each
+special token, as LLM-jp's does, writes that space too. Its headers show this, and the space is then dropped.
 """
 
+import re
 from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,6 +29,7 @@ from dspark_spark.requests.tokenizer import ChatTokenizer
 
 START = "<|start|>"
 MESSAGE = "<|message|>"
+_SPACE_IN_HEADER = re.compile(r"(?:(?<=<\|start\|>)|(?<=<\|channel\|>)) ")
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +38,7 @@ class ChannelState:
 
     `body` is the kind of the message's text, or None within its header. `pending` is text that cannot be classified
     yet. `answered` says that content for the user has begun, and `has_answer` that this content has its own grammar.
+    `drops_space` says that the text has not begun, and that a space before it belongs to the header.
 
     `constrained` says that a grammar constrains the output. Only then are tool calls recognized, and only then can a
     message be final whatever its text spells. Without a grammar, messages may come in any order, and whatever is not
@@ -46,6 +51,7 @@ class ChannelState:
     body: Phase | None = None
     pending: str = ""
     answered: bool = False
+    drops_space: bool = False
 
     @property
     def phase(self) -> Phase:
@@ -58,6 +64,10 @@ class ChannelState:
         parser = self.parser
         end = self.parser.end
         while isinstance(state, ChannelState):
+            if state.drops_space and rest:
+                spans += [(Phase.GAP, " ")] if rest[0] == " " else []
+                rest = rest.removeprefix(" ")
+                state = replace(state, drops_space=False)
             sought = end + START if state.body else MESSAGE
             before, marker, rest = split_at_marker(rest, (sought,), is_last and not state.body)
             if state.body is not None:
@@ -86,10 +96,26 @@ class ChannelState:
         return state, spans + last
 
     def after_header(self, header: str) -> ParserState:
+        header, space_count = _SPACE_IN_HEADER.subn("", header)
+        state = replace(self, drops_space=space_count > 0)
         if not self.parser.is_for_user(header):
             # The APIs cannot represent reasoning after the answer, so it is dropped.
-            return replace(self, body=Phase.GAP if self.answered else Phase.REASONING)
-        return ANSWER if self.parser.is_last(header, self) else replace(self, body=Phase.ANSWER, answered=True)
+            return replace(state, body=Phase.GAP if self.answered else Phase.REASONING)
+        if self.parser.is_last(header, self):
+            return _AnswerAfterSpace() if state.drops_space else ANSWER
+        return replace(state, body=Phase.ANSWER, answered=True)
+
+
+class _AnswerAfterSpace:
+    """The parser state before the text of the last message, if that may begin with the header's space."""
+
+    phase = Phase.ANSWER
+
+    def after(self, text: str, is_last: bool = False) -> tuple[ParserState, Spans]:
+        if not text:
+            return self, []
+        answer = text.removeprefix(" ")
+        return ANSWER, [(Phase.GAP, text.removesuffix(answer)), (Phase.ANSWER, answer)]
 
 
 class ChannelReasoningParser(ReasoningParser):
@@ -108,6 +134,10 @@ class ChannelReasoningParser(ReasoningParser):
         self.ids = {text.decode(): token for token, text in self.special_markers.items()}
         self._masks: dict[tuple[str | None, bool], NDArray[np.bool_]] = {}
         self._close = self._ids(f"{end}{START}assistant{choice}")
+
+    @cached_property
+    def space_id(self) -> int:
+        return self._pieces.index(" ")
 
     @abstractmethod
     def call_start(self, header: str) -> int:
@@ -203,7 +233,32 @@ class ChannelGrammar:
             return header_state
         if state is ANSWER and self.answer is not None:
             return self.answer
+        if isinstance(state, _AnswerAfterSpace) and self.answer is not None:
+            return _OptionalToken(self.parser.space_id, self.answer)
         return replace(self, state=state, header_state=None)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _OptionalToken:
+    """A grammar's first state, before which `token` may be skipped once."""
+
+    token: int
+    first: Grammar
+
+    @property
+    def costly(self) -> bool:
+        return self.first.costly
+
+    def prepare(self) -> bool:
+        return self.first.prepare()
+
+    def allowed(self) -> NDArray[np.bool_]:
+        mask = self.first.allowed().copy()
+        mask[self.token] = True
+        return mask
+
+    def after(self, token: int) -> Grammar:
+        return self.first if token == self.token else self.first.after(token)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

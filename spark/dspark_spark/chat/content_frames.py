@@ -186,7 +186,7 @@ class FramedReasoningParser(MarkerReasoningParser):
         is_closed = tail.endswith(markers.close) and tail.removesuffix(markers.close).rstrip().endswith(markers.open)
         if is_closed or not self._can_reason:
             return content
-        return MarkerState(Phase.REASONING if tail.endswith(markers.open) else Phase.START, markers, answer=content)
+        return MarkerState(Phase.REASONING if tail.endswith(markers.prompted) else Phase.START, markers, answer=content)
 
     def is_reasoning(self, state: ParserState) -> bool:
         if isinstance(state, ContentState):

@@ -67,11 +67,15 @@ def detect_chat_format(tokenizer: ChatTokenizer, parser_name: str | None, variab
     defaults = default_variables(variables)
     adapter = probe_template(tokenizer, defaults)
     adapter = replace(adapter, switches=replace(adapter.switches, defaults=defaults, budget=budget))
-    reasoning_parser = detect_reasoning_parser(tokenizer, parser_name, adapter.shown_tokens, adapter.layout)
+
+    def parser_for(adapter: TemplateAdapter) -> ReasoningParser | None:
+        return detect_reasoning_parser(tokenizer, parser_name, adapter.shown_tokens, adapter.layout, adapter.switches)
+
+    reasoning_parser = parser_for(adapter)
     is_reasoning_unknown = parser_name != "none" and has_unknown_reasoning_format(tokenizer, reasoning_parser)
     if is_reasoning_unknown and adapter.layout is None:
         adapter = with_derived_format(tokenizer, adapter)
-        reasoning_parser = detect_reasoning_parser(tokenizer, parser_name, adapter.shown_tokens, adapter.layout)
+        reasoning_parser = parser_for(adapter)
         is_reasoning_unknown = has_unknown_reasoning_format(tokenizer, reasoning_parser)
     warnings = []
     try:

@@ -9,14 +9,14 @@ import json
 import re
 from collections.abc import Sequence
 
-from dspark_spark.chat.channels import MESSAGE, START, ChannelReasoningParser, ChannelState
+from dspark_spark.chat.channels import START, ChannelReasoningParser, ChannelState
 from dspark_spark.chat.reasoning import ParserState
 from dspark_spark.chat.tools.formats import HARMONY
 from dspark_spark.chat.tools.selection import ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
-_, CHANNEL, CONSTRAIN, _, END = HARMONY.tokens
+_, CHANNEL, _, _, END = HARMONY.tokens
 _RECIPIENT = HARMONY.markers[0]
 _CONTENT_TYPE = r"/[A-Za-z][A-Za-z0-9_.+\/-]{0,31}/"
 """The template writes `json`, and the model also `code` and others, before the same arguments."""
@@ -45,28 +45,31 @@ class HarmonyReasoningParser(ChannelReasoningParser):
         self, state: ParserState, token: int, must_call: bool, names: Sequence[str]
     ) -> tuple[int, ...]:
         name = self._commentary if must_call else self._final
-        if not (isinstance(state, ChannelState) and state.pending.endswith(CHANNEL)):
+        if not (isinstance(state, ChannelState) and state.pending.removesuffix(" ").endswith(CHANNEL)):
             return ()
-        return name if token == name[0] or self.piece(token).startswith("a") else ()  # only `analysis` begins so
+        is_analysis = self.piece(token).removeprefix(" ").startswith("a")  # no other channel begins so
+        return name if token == name[0] or is_analysis else ()
 
     def header_rules(self, adapter: TemplateAdapter, selection: ToolSelection | None, has_answer: bool) -> list[str]:
         must_call = selection is not None and selection.required
-        opens, channel, constrain, message = (f"<[{self.ids[text]}]>" for text in (START, CHANNEL, CONSTRAIN, MESSAGE))
-        headers = [f'{channel} "analysis" {message}']
-        rules = [f'kind: (" " TYPE)? (" "? {constrain} " "? TYPE)? {message}', f"TYPE: {_CONTENT_TYPE}"]
+        opens, channel, constrain, message, end = (f"<[{self.ids[text]}]>" for text in HARMONY.tokens)
+        role = f"{opens} / ?assistant/"
+        headers = [f"{channel} / ?analysis/ {message}"]
+        rules = [f'kind: (" " TYPE)? (" "? {constrain} / {{0,2}}/ TYPE)? {message}', f"TYPE: {_CONTENT_TYPE}"]
         if not must_call:
-            headers.append(f'{channel} "final" kind')
+            headers.append(f"{channel} / ?final/ kind")
         if selection is not None:
             if not has_answer and not must_call:
-                headers.append(f'{channel} "commentary" {message}')
+                headers.append(f"{channel} / ?commentary/ {message}")
+            is_parallel = adapter.call_format.between is not None and selection.parallel is not False
+            headers.append(f"call ({end} {role} call)*" if is_parallel else "call")
             # The model names the function after the channel, whereas its template names it before.
             to = json.dumps(f" {_RECIPIENT}")
-            on = f'{channel} ("commentary" | "analysis")'
-            headers += [f"{on} {to} named_last", f"{to} named_first"]
-            rules.append(f"on: {on}")
+            rules += [f"call: on {to} named_last | {to} named_first", f"on: {channel} (/ ?commentary/ | / ?analysis/)"]
             for rule, between in (("named_last", ""), ("named_first", "on")):
                 calls = (
-                    f"{json.dumps(tool.name)} {between} kind schema_{n}" for n, tool in enumerate(selection.allowed)
+                    f'{json.dumps(tool.name)} {between} kind " "? schema_{index}'
+                    for index, tool in enumerate(selection.allowed)
                 )
                 rules.append(f"{rule}: {' | '.join(calls)}")
-        return [*rules, f'start: ({opens} "assistant")? ({" | ".join(headers)})']
+        return [*rules, f"start: ({role})? ({' | '.join(headers)})"]

@@ -4,9 +4,9 @@ Clients resend the history in every turn, so rejecting it would end the conversa
 another server may have put there is therefore accepted, and rendered as well as possible.
 """
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import suppress
-from itertools import groupby
+from itertools import count, groupby
 from typing import Any
 
 from pydantic_core import from_json
@@ -213,3 +213,22 @@ def _part_text(part: object, path: str, role: str, media: MediaReader, is_strict
 
 def _wrong_content(path: str) -> ApiError:
     return bad_request(f"{path}: give a string or a list of content parts", path)
+
+
+def with_call_ids(messages: list[PlainMessage], new_id: Callable[[PlainMessage, int], str]) -> list[PlainMessage]:
+    """Replace the ids in calls and their results. `new_id` gets a call and its number in the conversation."""
+    rewritten = []
+    numbers = count()
+    # Some clients repeat an id, in later turns or even within one.
+    unanswered: dict[str, list[str]] = {}
+    for message in messages:
+        changes: PlainMessage = {}
+        if "tool_calls" in message:
+            unanswered |= {call["id"]: [] for call in message["tool_calls"]}
+            changes["tool_calls"] = [call | {"id": new_id(call, next(numbers))} for call in message["tool_calls"]]
+            for old, new in zip(message["tool_calls"], changes["tool_calls"], strict=True):
+                unanswered[old["id"]].append(new["id"])
+        elif ids := unanswered.get(message.get("tool_call_id", "")):
+            changes["tool_call_id"] = ids.pop(0) if len(ids) > 1 else ids[0]
+        rewritten.append(message | changes)
+    return rewritten

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import cached_property
-from itertools import takewhile
+from itertools import chain, takewhile
 from typing import Protocol
 
 import numpy as np
@@ -35,7 +35,7 @@ class ReasoningMarkers:
     """The markers around reasoning.
 
     `name` follows the opening one. With `may_recur`, they may also occur in the answer. With `may_skip`, a
-    model that does not reason begins with the closing one.
+    model that does not reason begins with the closing one. `by_effort` has the further pairs that other efforts select.
     """
 
     opening: str
@@ -43,10 +43,21 @@ class ReasoningMarkers:
     name: str = ""
     may_recur: bool = False
     may_skip: bool = False
+    by_effort: tuple[tuple[str, str], ...] = ()
 
     @property
     def open(self) -> str:
         return self.opening + self.name
+
+    @property
+    def prompted(self) -> tuple[str, ...]:
+        """The markers with which a prompt may open the reasoning."""
+        return self.open.rstrip(), *(opening for opening, _ in self.by_effort)
+
+    @property
+    def closes(self) -> tuple[str, ...]:
+        """The markers that end the reasoning. A model does not always take the one of its effort."""
+        return self.close, *(close for _, close in self.by_effort)
 
     @property
     def starts(self) -> tuple[str, ...]:
@@ -56,6 +67,7 @@ class ReasoningMarkers:
 
 THINK = ReasoningMarkers("<think>", "</think>")
 MISTRAL = ReasoningMarkers("[THINK]", "[/THINK]")
+INNER = ReasoningMarkers("<|inner_prefix|>", "<|inner_suffix|>")
 GEMMA = ReasoningMarkers("<|channel>", "<channel|>", "thought\n", may_recur=True)
 
 
@@ -143,7 +155,7 @@ class MarkerState:
 
     def _split_at_close(self, text: str, is_last: bool) -> tuple[str, str, str]:
         """Split `text` at the closing marker. If that has several tags, the output may end after the first."""
-        reasoning, close, rest = split_at_marker(text, (self.markers.close,))
+        reasoning, close, rest = split_at_marker(text, self.markers.closes)
         if close or not is_last:
             return reasoning, close, rest
         return (reasoning, rest, "") if is_cut_marker(rest, self.markers.close) else (text, "", "")
@@ -294,10 +306,13 @@ class MarkerReasoningParser(ReasoningParser):
         is_derived: bool = False,
     ) -> None:
         self.stray_markers = (markers.opening, markers.close)
-        super().__init__(tokenizer, (*self.stray_markers, *other_markers), call_tokens)
+        super().__init__(tokenizer, chain(self.stray_markers, other_markers, *markers.by_effort), call_tokens)
         self.derived_markers = self.stray_markers if is_derived else ()
         self._is_known_to_reason = is_known_to_reason
-        self._markers = replace(markers, opening=as_bytes(markers.opening), close=as_bytes(markers.close))
+        by_effort = tuple((as_bytes(opening), as_bytes(close)) for opening, close in markers.by_effort)
+        self._markers = replace(
+            markers, opening=as_bytes(markers.opening), close=as_bytes(markers.close), by_effort=by_effort
+        )
         self._last_characters |= {self._markers.opening[-1], self._markers.close[-1]}
         self.opening_marker = self._markers.opening
         self._masks: dict[tuple[str, bool], NDArray[np.bool_]] = {}
@@ -363,7 +378,7 @@ class MarkerReasoningParser(ReasoningParser):
         # A grammar allows no markers in the answer.
         markers = replace(self._markers, may_recur=False) if constrained or calls else self._markers
         tail = self._tail(prompt, len(markers.open + markers.close))
-        if tail.endswith(markers.open.rstrip()) or (
+        if tail.endswith(markers.prompted) or (
             continued_text and continued_text.rfind(markers.open) > continued_text.rfind(markers.close)
         ):
             return MarkerState(Phase.REASONING, markers, watch=call_watch(calls))
@@ -398,10 +413,9 @@ class MarkerReasoningParser(ReasoningParser):
         if key not in self._masks:
             mask = self.text_mask(size)
             mask[list(self._special_texts if may_call else self.special_markers)] = True
-            after_close = {
-                token: (pending + piece).partition(self._markers.close)[2] for token, piece in self.closing.items()
-            }
-            mask[[token for token, text in after_close.items() if not _GAP.startswith(text)]] = False
+            for close in self._markers.closes:
+                after_close = {token: (pending + piece).partition(close)[2] for token, piece in self.closing.items()}
+                mask[[token for token, text in after_close.items() if not _GAP.startswith(text)]] = False
             self._masks[key] = mask
         return self._masks[key]
 

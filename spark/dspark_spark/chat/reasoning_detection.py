@@ -5,15 +5,25 @@ but never reason.
 """
 
 from collections.abc import Mapping
-from functools import partial
+from dataclasses import replace
 
 from dspark_spark.chat.channels import ChannelReasoningParser
 from dspark_spark.chat.content_frames import FramedReasoningParser
 from dspark_spark.chat.derivation.description import REASONING_KEYS, Layout
 from dspark_spark.chat.harmony import HarmonyReasoningParser
+from dspark_spark.chat.markers import TAG
 from dspark_spark.chat.messages import plain_call
 from dspark_spark.chat.muse import MuseReasoningParser
-from dspark_spark.chat.reasoning import GEMMA, MISTRAL, THINK, MarkerReasoningParser, ReasoningMarkers, ReasoningParser
+from dspark_spark.chat.reasoning import (
+    GEMMA,
+    INNER,
+    MISTRAL,
+    THINK,
+    MarkerReasoningParser,
+    ReasoningMarkers,
+    ReasoningParser,
+)
+from dspark_spark.chat.reasoning_switches import ReasoningSwitches, without_switches
 from dspark_spark.chat.tools.formats import HARMONY, MUSE
 from dspark_spark.chat.tools.template_adapter import rendered
 from dspark_spark.requests.tokenizer import ChatTokenizer
@@ -26,12 +36,14 @@ def detect_reasoning_parser(
     parser_name: str | None,
     call_tokens: Mapping[int, bytes] | None = None,
     layout: Layout | None = None,
+    switches: ReasoningSwitches | None = None,
 ) -> ReasoningParser | None:
     """Return the model's reasoning parser, or None if reasoning is not parsed.
 
     `parser_name` is the value of `--reasoning-parser`. `call_tokens` maps the special tokens of tool calls to their
-    texts. `layout` has the markers that were derived from the template.
+    texts. `layout` has the markers that were derived from the template, and `switches` its efforts.
     """
+    switches = switches or ReasoningSwitches()
     template = tokenizer.template_source
     special = set(tokenizer.special_texts.values())
     in_template = {text for text in special if text in template}
@@ -41,10 +53,17 @@ def detect_reasoning_parser(
     if in_template.issuperset(MUSE.tokens):
         return MuseReasoningParser(tokenizer)
     if layout is not None and layout.frame is not None:
-        return FramedReasoningParser(tokenizer, layout.reasoning, layout.frame, dict(call_tokens or {}))
+        markers = layout.reasoning and _with_markers_of_efforts(tokenizer, layout.reasoning, switches)
+        return FramedReasoningParser(tokenizer, markers, layout.frame, dict(call_tokens or {}))
     if parser_name == "none":
         return None
-    tag_parser = partial(MarkerReasoningParser, tokenizer, call_tokens=call_tokens)
+
+    def tag_parser(
+        markers: ReasoningMarkers, is_known_to_reason: bool = True, is_derived: bool = False
+    ) -> MarkerReasoningParser:
+        markers = _with_markers_of_efforts(tokenizer, markers, switches)
+        return MarkerReasoningParser(tokenizer, markers, is_known_to_reason, call_tokens, is_derived=is_derived)
+
     if in_template >= {GEMMA.opening, GEMMA.close}:
         return tag_parser(GEMMA)
     if parser_name is not None:
@@ -56,13 +75,32 @@ def detect_reasoning_parser(
         # The model writes the markers that its prompt asks for, even if an edited template writes history in others.
         if not (is_derived and is_prompted):
             return tag_parser(layout.reasoning, is_derived=is_derived)
-    return None if usual is None else tag_parser(usual, is_prompted)
+    return None if usual is None else tag_parser(usual, is_prompted or bool(switches.efforts))
+
+
+def _with_markers_of_efforts(
+    tokenizer: ChatTokenizer, markers: ReasoningMarkers, switches: ReasoningSwitches
+) -> ReasoningMarkers:
+    """Add each tag that ends the prompt of some effort, in the place where another effort has the opening marker."""
+    if not switches.efforts:
+        return markers
+    efforts = (None, *{value: level for level, value in switches.efforts.items() if level != "none"}.values())
+    switches = replace(switches, defaults=without_switches(switches.defaults))
+    prompts = [rendered(tokenizer, _QUESTION, **switches.variables(True, level, {})) for level in efforts]
+    ends = [prompt.rpartition(_QUESTION["content"])[2].rstrip() for prompt in prompts]
+    headers = {end.removesuffix(markers.opening) for end in ends if end.endswith(markers.opening)}
+    tags = {end.removeprefix(header) for header in headers for end in ends if end.startswith(header)}
+    openings = sorted(tag for tag in tags - {markers.opening, markers.close} if TAG.fullmatch(tag))
+    # A closing marker differs from its opening marker in the first characters.
+    pairs = ((opening, markers.close.replace(markers.opening[1:], opening[1:])) for opening in openings)
+    return replace(markers, by_effort=tuple(pairs))
 
 
 def _usual_markers(template: str, special_in_template: set[str]) -> ReasoningMarkers | None:
     """Return the well-known markers of reasoning that the template names, if any."""
-    if special_in_template >= {MISTRAL.opening, MISTRAL.close}:
-        return MISTRAL
+    for markers in (MISTRAL, INNER):
+        if special_in_template >= {markers.opening, markers.close}:
+            return markers
     return THINK if THINK.opening in template or THINK.close in template else None
 
 

@@ -1,17 +1,18 @@
 """Finds and sets the chat template variables that turn reasoning on or off and choose the reasoning effort."""
 
-from collections.abc import Callable, Mapping
+import re
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any
 
 SWITCHES = ("enable_thinking", "thinking")
 OTHER_SWITCHES: dict[str, str | int | bool] = {"thinking_mode": "disabled", "thinking_budget": 0, "reasoning": False}
 """Rarer variables, each with the value that turns reasoning off."""
-_EFFORT_NAMES = ("reasoning_effort", "reasoning_strength")
+_EFFORT_NAMES = ("reasoning_effort", "thinking_effort", "reasoning_strength")
 _EFFORT_LEVELS = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
-_MIDDLE = _EFFORT_LEVELS.index("medium")
-_OFF = "off"
-"""Qwen4's name for the level "none". Its template may refuse an effort that contradicts the switch."""
+_OFF_WORDS = ("off", "no_think")
+"""Templates' own names for the level "none". A template may refuse an effort that contradicts the switch."""
 _UNKNOWN_LEVEL = "sample_degree"
 _TAIL_CHARS = 16
 
@@ -22,7 +23,8 @@ class ReasoningSwitches:
 
     `names` are the variables that turn reasoning on and off. `efforts` maps the APIs' effort levels to values of the
     variable `effort_name`. `defaults` and `budget` are the server's settings for requests that specify nothing.
-    `off_variables` turn reasoning off in a template that has none of the usual switches.
+    `off_variables` turn reasoning off in a template that has none of the usual switches. `needs_effort` says that
+    the template reasons only if it gets an effort.
     """
 
     names: tuple[str, ...] = SWITCHES[:1]
@@ -31,11 +33,13 @@ class ReasoningSwitches:
     defaults: Mapping[str, Any] = field(default_factory=dict)
     budget: int = -1
     off_variables: Mapping[str, Any] = field(default_factory=dict)
+    needs_effort: bool = False
 
     @property
-    def has_effort_off(self) -> bool:
-        """Whether the effort variable is a switch too, because one of its values turns reasoning off."""
-        return self.efforts.get("none") == _OFF
+    def off_effort(self) -> str | None:
+        """The template's own word that turns reasoning off, which makes the effort variable a switch too."""
+        word = self.efforts.get("none")
+        return word if word in _OFF_WORDS else None
 
     def is_enabled(self, requested: bool | None, request_variables: Mapping[str, Any]) -> bool | None:
         """Return whether reasoning is enabled, or None to leave that to the template.
@@ -52,8 +56,8 @@ class ReasoningSwitches:
 
     def _switch_values(self, variables: Mapping[str, Any]) -> list[Any]:
         values = [variables.get(name) for name in SWITCHES]
-        if self.has_effort_off and self.effort_name in variables:
-            values.append(variables[self.effort_name] != _OFF)
+        if self.off_effort and self.effort_name in variables:
+            values.append(variables[self.effort_name] != self.off_effort)
         return values
 
     def variables(
@@ -65,10 +69,14 @@ class ReasoningSwitches:
             chosen |= {name: enable_reasoning for name in SWITCHES if name in self.names or name in chosen}
         if enable_reasoning is False:
             chosen |= self.off_variables
-        if template_effort := self.efforts.get("none" if enable_reasoning is False else effort or ""):
-            chosen[self.effort_name] = template_effort
-        elif enable_reasoning and self.has_effort_off and chosen.get(self.effort_name) == _OFF:
-            del chosen[self.effort_name]  # the request overrides the server's default, and names no effort
+        level = "none" if enable_reasoning is False else effort
+        is_off_by_default = chosen.get(self.effort_name) in ("none", *_OFF_WORDS)
+        if self.efforts and (level or (enable_reasoning and is_off_by_default)):
+            chosen.pop(self.effort_name, None)  # the request overrides the server's default
+        if enable_reasoning and self.needs_effort and self.effort_name not in chosen:
+            level = level or "medium"
+        if level in self.efforts:
+            chosen[self.effort_name] = self.efforts[level]
         return chosen | dict(request_variables)
 
 
@@ -78,52 +86,71 @@ def without_switches(variables: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in variables.items() if name not in switches}
 
 
-def probe_switches(prompt: Callable[..., str]) -> ReasoningSwitches:
-    """Probe a template for its reasoning variables.
+def probe_switches(prompt: Callable[..., str], source: str) -> ReasoningSwitches:
+    """Probe the template with the text `source` for its reasoning variables.
 
     `prompt` renders a first question with the given variables, and returns an empty string if the template refuses
     them.
     """
     # Granite 3 has `thinking` too, which asks for an answer in tags. A switch changes how the answer begins.
-    has_second = prompt(thinking=True)[-_TAIL_CHARS:] != prompt(thinking=False)[-_TAIL_CHARS:]
+    has_second = "thinking" in source and prompt(thinking=True)[-_TAIL_CHARS:] != prompt(thinking=False)[-_TAIL_CHARS:]
     names = SWITCHES if has_second else SWITCHES[:1]
-    for name in _EFFORT_NAMES:
-        on = dict.fromkeys(names, True)
-        if efforts := _map_efforts(
-            {level: prompt(**on, **{name: level}) for level in (*_EFFORT_LEVELS, _UNKNOWN_LEVEL)}
-        ):
-            if _knows_effort_off(prompt, names, name):
-                efforts["none"] = _OFF
-            return ReasoningSwitches(names, name, efforts)
+    for effort_name in (name for name in _EFFORT_NAMES if name in source):
+        if switches := _probe_efforts(prompt, source, names, effort_name):
+            return switches
     return ReasoningSwitches(names)
 
 
-def _knows_effort_off(prompt: Callable[..., str], switches: tuple[str, ...], effort_name: str) -> bool:
-    """Return whether the template takes the effort "off" next to a disabled switch, and not just as any word."""
+def _probe_efforts(
+    prompt: Callable[..., str], source: str, names: tuple[str, ...], effort_name: str
+) -> ReasoningSwitches | None:
+    """Return the switches with the efforts of the variable `effort_name`, or None if that changes no prompt."""
 
-    def render(effort: str, enabled: bool) -> str:
-        return prompt(**dict.fromkeys(switches, enabled), **{effort_name: effort})
+    @cache
+    def render(effort: str, enabled: bool = True) -> str:
+        return prompt(**dict.fromkeys(names, enabled), **{effort_name: effort})
 
-    def is_recognised(enabled: bool) -> bool:
-        return render(_OFF, enabled) not in ("", render(_UNKNOWN_LEVEL, enabled).replace(_UNKNOWN_LEVEL, _OFF))
+    def is_recognised(word: str, enabled: bool) -> bool:
+        return render(word, enabled) not in ("", render(_UNKNOWN_LEVEL, enabled).replace(_UNKNOWN_LEVEL, word))
 
-    return bool(render(_OFF, False)) and (is_recognised(False) or is_recognised(True))
+    efforts = _map_efforts({level: render(level) for level in (*_EFFORT_LEVELS, _UNKNOWN_LEVEL)})
+    for word in _OFF_WORDS:
+        if word in source and render(word, False) and (is_recognised(word, False) or is_recognised(word, True)):
+            efforts["none"] = word
+    if not efforts:
+        return None
+    has_off = efforts.get("none") in ("none", *_OFF_WORDS)
+    needs_effort = has_off and render(efforts["none"]) == prompt(**dict.fromkeys(names, True))
+    return ReasoningSwitches(names, effort_name, efforts, needs_effort=needs_effort)
 
 
 def _map_efforts(prompts: Mapping[str, str]) -> dict[str, str]:
-    """Map each effort level to the nearest one that the template knows, preferring the higher one in a tie."""
-    unknown = prompts[_UNKNOWN_LEVEL]
-    if _UNKNOWN_LEVEL in unknown:  # it repeats any word; gpt-oss and Muse have learned these
-        known = ["low", "medium", "high"]
-    else:
-        known = [level for level in _EFFORT_LEVELS if prompts[level] not in ("", unknown)]
+    """Map each effort level to the nearest one that the template knows, preferring the higher one in a tie.
+
+    A level is left out if it is nearest to a default that the prompt does not name.
+    """
     if len(set(prompts.values()) - {""}) < 2:
         return {}
-    efforts = {}
-    for wanted, level in enumerate(_EFFORT_LEVELS):
-        near = [rank for rank in map(_EFFORT_LEVELS.index, known) if rank or not wanted]
-        # A template that ignores a level uses its own default, which is nearer than any level beyond the middle.
-        near = [rank for rank in near if not unknown or rank == wanted or (rank - _MIDDLE) * (wanted - _MIDDLE) > 0]
-        if near:
-            efforts[level] = _EFFORT_LEVELS[min((abs(rank - wanted), -rank, rank) for rank in near)[2]]
-    return efforts
+    fallback = prompts[_UNKNOWN_LEVEL]
+    if _UNKNOWN_LEVEL in fallback:  # it repeats any word; gpt-oss and Muse have learned these
+        known = ["low", "medium", "high"]
+    else:
+        known = [level for level in _EFFORT_LEVELS if prompts[level] not in ("", fallback)]
+    choices = list(known)
+    if fallback and _UNKNOWN_LEVEL not in fallback and (others := [one for one in _EFFORT_LEVELS if one not in known]):
+        # All other words give the template's default. That is the level which its prompt names, or else a middle one.
+        named = [one for one in others if any(_count(one, fallback) > _count(one, prompts[level]) for level in known)]
+        known += named[:1]
+        choices.append(named[0] if named else _nearest("medium", others))
+    with_reasoning = [level for level in choices if level != "none"] or choices
+    nearest = {level: _nearest(level, choices if level == "none" else with_reasoning) for level in _EFFORT_LEVELS}
+    return {level: choice for level, choice in nearest.items() if choice in known}
+
+
+def _count(word: str, text: str) -> int:
+    return len(re.findall(rf"\b{word}\b", text, re.IGNORECASE))
+
+
+def _nearest(wanted: str, levels: Sequence[str]) -> str:
+    rank = _EFFORT_LEVELS.index
+    return min(levels, key=lambda level: (abs(rank(level) - rank(wanted)), -rank(level)))

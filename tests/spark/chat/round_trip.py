@@ -55,11 +55,12 @@ THOUGHTFUL = {"role": "assistant"} | dict.fromkeys(("reasoning_content", "reason
 class Judge:
     """With `special`, tags such as `<tool_call>` are special tokens, and otherwise ordinary ones."""
 
-    def __init__(self, sources, special, more_special=()):
+    def __init__(self, sources, special, more_special=(), more_ordinary=()):
         self.special, self.inner = special, tokenizer_with_control_tokens()
         self.inner.add_special_tokens(sorted({*families.SPECIAL, *ENDS, *re.findall(CONTROL, " ".join(sources))}))
         (self.inner.add_special_tokens if special else self.inner.add_tokens)(list(TAGS))
         self.inner.add_special_tokens(list(more_special))
+        self.inner.add_tokens(list(more_ordinary))
         self.compiler = GrammarCompiler(self.tokenizer(""), self.inner.get_vocab_size())
 
     def tokenizer(self, source):
@@ -88,8 +89,7 @@ class Judge:
         write = partial(own_text, tokenizer, adapter.call_format.name)
         # The template decides whether there are two calls, not the format that the server has found.
         has_two = adapter.writes_calls and len(re.findall(r"\blist\b", write("", CALLS) or "")) > 0
-        is_limited = has_two and adapter.call_format.name == "harmony"  # its grammar ends the turn after one call
-        calls = CALLS if has_two and not is_limited else CALLS[:1]
+        calls = CALLS if has_two else CALLS[:1]
         has_escapes = not re.search(f"=['\"]{re.escape(AWKWARD['path'])}", write("", calls))
         if not has_escapes:  # its text for quotes and backslashes would be ambiguous
             calls = [(NAMES[0], calls[0][1] | {"path": "a \u00e9 <b> & (c)\n}"}), *calls[1:]]
@@ -98,8 +98,6 @@ class Judge:
             answers.append((WORDS, calls, "auto"))
         if fault := self._find_fault(tokenizer, write, answers):
             return "partly" if fault == MASKED_TURN_END else "wrong", fault
-        if is_limited:
-            return "partly", "harmony (one call, although the template writes two)"
         if not has_own_calls:
             return "parsed, no calls", adapter.call_format.name
         detail = "" if has_two else " (one call)"

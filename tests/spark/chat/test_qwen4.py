@@ -61,7 +61,7 @@ def test_a_request_turns_reasoning_on_that_the_server_has_turned_off(model_of, d
 @pytest.mark.parametrize("family", ["qwen3.5", "harmony", "deepseek_v4"])
 def test_other_templates_are_not_taken_for_qwen4s(family):
     adapter = detect_chat_format(tokenizer_of(TEMPLATES[family]), None, "{}", -1).adapter
-    assert not adapter.switches.has_effort_off
+    assert not adapter.switches.off_effort
     assert adapter.call_format.name != "qwen4"
 
 

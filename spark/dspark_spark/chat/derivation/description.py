@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 
 from dspark.sampling.schemas.tags import Tags
 from dspark_spark.chat.markers import TAG
-from dspark_spark.chat.messages import REASONING_KEY, PlainMessage
+from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, with_call_ids
 from dspark_spark.chat.reasoning import ReasoningMarkers
 from dspark_spark.chat.tools.formats import SAME_NAME, ContentFrame, Pieces, ToolCallFormat
 from dspark_spark.engine.api import Notation, pieces
@@ -18,6 +18,8 @@ ID = "\u27e8id\u27e9"
 NUMBER = "\u27e8number\u27e9"
 """The placeholders in markup: for a repetition of the function's name, the call's id, and its position."""
 PLACEHOLDER = re.compile(f"{NAME}|{ID}|{NUMBER}")
+NAMING_ID = "functions.{}:{}"
+"""The id of a call that carries its function's name, with the call's number in the conversation. Kimi learned this."""
 _NULL_CONTENT = "has_null_content"
 """The key that makes the tokenizer hand None to the template. Until then, every message's content is a string."""
 _DSML = "\uff5cDSML\uff5c"
@@ -38,8 +40,21 @@ class Dialect:
     reasoning_key: str = REASONING_KEY
     needs_reasoning: bool = False
     """Whether every answer must have reasoning, even if that is empty."""
+    filled_key: str = ""
+    """The content or the reasoning, if the template fails on a call without that. A space then stands for it."""
+    has_name_in_id: bool = False
+    """Whether the template writes a call's id and not its name, so that the id must have the form `NAMING_ID`."""
 
-    def rewrite(self, message: PlainMessage) -> PlainMessage:
+    def rewrite(self, messages: list[PlainMessage]) -> list[PlainMessage]:
+        if self.has_name_in_id:
+            messages = with_call_ids(messages, lambda call, index: NAMING_ID.format(call["function"]["name"], index))
+        return [self._rewrite_one(message, index == len(messages)) for index, message in enumerate(messages, 1)]
+
+    def _rewrite_one(self, message: PlainMessage, is_last: bool) -> PlainMessage:
+        # An empty last message is to be continued, and a space would be part of the prompt.
+        is_finished = "tool_calls" in message or (message["role"] == "assistant" and not is_last)
+        if self.filled_key and is_finished and not message.get(self.filled_key):
+            message = message | {self.filled_key: " "}
         if self.needs_reasoning and message["role"] == "assistant":
             message = {REASONING_KEY: ""} | message
         if self.reasoning_key != REASONING_KEY and REASONING_KEY in message:

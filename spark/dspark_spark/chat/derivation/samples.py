@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
-from itertools import takewhile
+from itertools import product, takewhile
 from typing import Any
 
 from dspark.models.text.chat_template import cpu_deadline
@@ -78,7 +78,7 @@ class Sampler:
 
     def render(self, answer: PlainMessage | None, **variables: Any) -> list[int]:
         """Return the ids of the question with `answer`, or else of its prompt. They are empty for a refusal."""
-        messages = [{"role": "user", "content": QUESTION}, *([self.dialect.rewrite(answer)] if answer else [])]
+        messages = [{"role": "user", "content": QUESTION}, *self.dialect.rewrite([answer] if answer else [])]
         variables = {**self._defaults, "tools": self.tools, **ON, **variables}
         key = json.dumps([messages, variables])
         if time.thread_time() > self._deadline:
@@ -180,30 +180,40 @@ class Sampler:
     def find_dialect(self) -> None:
         """Set `dialect` to the plainest one in which the template writes calls and reasoning."""
         call = sample_answer(calls=[(FUNCTIONS[0], TWO_TEXTS)])
-
-        needs_reasoning = not self.render(sample_answer(content=CONTENT))
-
-        def written(has_null_content: bool, has_text_arguments: bool) -> str:
-            self.dialect = Dialect(has_null_content, has_text_arguments, needs_reasoning=needs_reasoning)
-            text = self.after_question(call)
-            return text if TWO_TEXTS["arg_b"] in text and repr(TWO_TEXTS) not in text else ""
-
-        chosen = Dialect(needs_reasoning=needs_reasoning)
-        for has_text_arguments in (False, True):
-            with_empty = written(False, has_text_arguments)
-            with_null = written(True, has_text_arguments)
-            if with_empty or with_null:
-                # Some templates write an empty content as a part of its own, which the model would not.
-                is_shorter = len(TAG.findall(with_null)) < len(TAG.findall(with_empty))
-                has_null_content = bool(with_null) and (is_shorter or not with_empty)
-                chosen = replace(chosen, has_null_content=has_null_content, has_text_arguments=has_text_arguments)
-                break
+        chosen = self._find_shape_of_calls(Dialect(needs_reasoning=not self.render(sample_answer(content=CONTENT))))
+        self.dialect = chosen
+        text = self.after_question(call)
+        chosen = replace(chosen, has_name_in_id=CALL_IDS[0] in text and FUNCTIONS[0] not in text)
         thoughtful = (sample_answer(THOUGHT, CONTENT), call | {REASONING_KEY: THOUGHT})
-        for key in REASONING_KEYS:
+        for key in (chosen.reasoning_key, *REASONING_KEYS):
             self.dialect = replace(chosen, reasoning_key=key)
             if any(THOUGHT in self.after_question(answer) for answer in thoughtful):
                 return
         self.dialect = chosen
+
+    def _find_shape_of_calls(self, plain: Dialect) -> Dialect:
+        """Return the plainest variant of `plain` in which the template writes calls that have no words or thought."""
+
+        def written(dialect: Dialect) -> str:
+            self.dialect = dialect
+            text = self.after_question(sample_answer(calls=[(FUNCTIONS[0], TWO_TEXTS)]))
+            return text if TWO_TEXTS["arg_b"] in text and repr(TWO_TEXTS) not in text else ""
+
+        for needs_filling, has_text_arguments in product((False, True), repeat=2):
+            base = replace(plain, has_text_arguments=has_text_arguments)
+            if needs_filling:
+                variants = [replace(base, filled_key="content")]
+                variants += [replace(base, filled_key=REASONING_KEY, reasoning_key=key) for key in REASONING_KEYS]
+            else:
+                variants = [base, replace(base, has_null_content=True)]
+            # Some templates write an empty content as a part of its own, which the model would not.
+            tag_counts = {variant: len(TAG.findall(text)) for variant in variants if (text := written(variant))}
+            if tag_counts:
+                self.dialect = min(tag_counts, key=tag_counts.__getitem__)
+                # Others take an empty object of arguments for a missing one.
+                if self.render(sample_answer(calls=[(FUNCTIONS[0], {})])):
+                    return self.dialect
+        return plain
 
 
 def _text_of(tokens: Sequence[SpelledToken]) -> str:

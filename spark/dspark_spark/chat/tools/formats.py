@@ -145,16 +145,29 @@ HERMES = ToolCallFormat(
 )
 GRANITE = ToolCallFormat("granite", ("<|tool_call|>", "<tool_call>"), *_LIST, tokens=("<|tool_call|>",))
 """Granite 3's. Its template names the first marker and writes no calls, and the models also spell the second."""
+LFM2 = ToolCallFormat(
+    "lfm2",
+    markers=("<|tool_call_start|>",),
+    opening=("[",),
+    before_arguments=(),
+    between=(",", _GAP),
+    closing=("]", "<|tool_call_end|>"),
+    notation="python",
+    end="<|tool_call_end|>",
+)
+"""LFM2's and the first LFM2.5's. Their templates neither write nor name calls, so only the vocabulary shows it."""
 HARMONY = ToolCallFormat(
     "harmony",
     markers=("to=functions.",),
     opening=(),
-    before_arguments=(re.compile(r"[^{]*?<\|message\|>"),),
+    before_arguments=(re.compile(r"[^{]*?<\|message\|> ?"),),
     between=None,
     tokens=("<|start|>", "<|channel|>", "<|constrain|>", "<|message|>", "<|end|>"),
     in_header=True,
     reasoning_key="thinking",
 )
+PARALLEL_HARMONY = replace(HARMONY, between=("<|end|>", re.compile("[^{]*?"), HARMONY.markers[0]))
+"""The format of a template that ends a call as it ends any message, so that another call can follow."""
 MUSE = ToolCallFormat(
     "muse",
     markers=("to=",),

@@ -24,7 +24,17 @@ from dspark_spark.chat.image_templates import ImageSupport, probe_image_support
 from dspark_spark.chat.message_order import RETURNED, SAMPLE_FUNCTION, OrderFix, find_order_fixes, move_system_into_user
 from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, lines, merge_adjacent
 from dspark_spark.chat.reasoning_switches import ReasoningSwitches, probe_switches, without_switches
-from dspark_spark.chat.tools.formats import FORMATS, GRANITE, HARMONY, HERMES, QWEN3_CODER, QWEN4, ToolCallFormat
+from dspark_spark.chat.tools.formats import (
+    FORMATS,
+    GRANITE,
+    HARMONY,
+    HERMES,
+    LFM2,
+    PARALLEL_HARMONY,
+    QWEN3_CODER,
+    QWEN4,
+    ToolCallFormat,
+)
 from dspark_spark.chat.tools.schema_rendering import probe_hidden_features, rewrite_schema, simplify_tool
 from dspark_spark.chat.tools.selection import ToolDefinition
 from dspark_spark.requests.tokenizer import APPENDED, ChatTokenizer, spelled
@@ -104,7 +114,7 @@ class TemplateAdapter:
         messages = self._rewrite_earlier_calls(messages)
         if self.alternates:
             messages = merge_adjacent(messages, ("user",))
-        messages = [self.dialect.rewrite(message) for message in messages]
+        messages = self.dialect.rewrite(messages)
         if not functions:
             return messages, {"tools": []} if self.needs_tool_list else {}
         text = "" if answer is None else _IN_JSON.format(schema=_json(answer))
@@ -114,7 +124,7 @@ class TemplateAdapter:
             tools = [
                 {"type": "function", "function": _function_spec(rewrite_schema(one, self.hidden))} for one in functions
             ]
-            variables["tools"] = _defaults_as_text(tools) if call_format is HARMONY else tools
+            variables["tools"] = _defaults_as_text(tools) if call_format.name == HARMONY.name else tools
         else:
             listing = _LISTING.format(tools="\n".join(_json(_function_spec(one)) for one in functions))
             if call_format.sample:
@@ -143,8 +153,8 @@ class TemplateAdapter:
             messages = [_move_content_to_reasoning(message, call_format.reasoning_key) for message in messages]
         if call_format.sorts_results:
             messages = _results_in_call_order(messages)
-        if call_format is GRANITE:
-            return [_with_call_list(message, self.special[call_format.markers[0]]) for message in messages]
+        if call_format in (GRANITE, LFM2):
+            return [self._with_calls_in_content(message) for message in messages]
         if not self.writes_calls:
             return _calls_as_text(messages, "" if self.lists_tools else _AFTER_RESULTS)
         if self.nests_results:
@@ -152,6 +162,19 @@ class TemplateAdapter:
         if call_format.short_ids:
             messages = [_with_short_ids(message) for message in messages]
         return _single_calls(messages) if call_format.between is None else messages
+
+    def _with_calls_in_content(self, message: PlainMessage) -> PlainMessage:
+        """Write the calls that the template leaves out as a list, in the model's own notation."""
+        if "tool_calls" not in message:
+            return message
+        call_format = self.call_format
+        functions = [call["function"] for call in message["tool_calls"]]
+        is_python = call_format.notation == "python"
+        calls = (
+            f"[{', '.join(map(_python_call, functions))}]" if is_python else json.dumps(functions, ensure_ascii=False)
+        )
+        opening, end = (self.special.get(tag, tag) for tag in (call_format.markers[0], call_format.end))
+        return {"role": message["role"], "content": message["content"], APPENDED: (opening, calls, end)}
 
 
 def probe_template(tokenizer: ChatTokenizer, defaults: Mapping[str, Any] | None = None) -> TemplateAdapter:
@@ -161,7 +184,7 @@ def probe_template(tokenizer: ChatTokenizer, defaults: Mapping[str, Any] | None 
     """
     variables = without_switches(defaults or {})
     adapter = _detect_tool_format(tokenizer, variables)
-    if adapter.lists_tools and not rendered(tokenizer, _QUESTION, **variables):
+    if not rendered(tokenizer, _QUESTION, **variables):
         adapter = replace(adapter, needs_tool_list=bool(rendered(tokenizer, _QUESTION, tools=[], **variables)))
     plain, with_tools = _order_fixes(tokenizer, adapter)
     image_support = probe_image_support(partial(rendered, tokenizer))
@@ -225,19 +248,23 @@ def _detect_tool_format(tokenizer: ChatTokenizer, variables: Mapping[str, Any]) 
     result = {"role": "tool", "content": "2", "tool_call_id": call["id"], "name": name}
     listing = prompt(user, tools=tools)
     history = prompt(user, call_message, result, tools=tools)
-    switches = probe_switches(partial(prompt, user))
+    switches = probe_switches(partial(prompt, user), tokenizer.template_source)
     plain = TemplateAdapter(alternates=not prompt(user, user), switches=switches, probe_variables=variables)
     ids = {text: token for token, text in tokenizer.special_texts.items() if text.strip()}
     # Of the templates with Qwen3-Coder's calls, only Qwen4's knows the effort "off".
-    candidates = [QWEN4 if one is QWEN3_CODER and plain.switches.has_effort_off else one for one in FORMATS]
+    candidates = [QWEN4 if one is QWEN3_CODER and switches.off_effort == "off" else one for one in FORMATS]
     named = [syntax.as_format(None) for syntax in NAMED_SYNTAXES.values() if syntax.marker in history]
     for call_format in (*candidates, *named, GRANITE):
         writes_calls = call_format.markers[0] in history and call_format.is_in(history, name)
         is_known = writes_calls or (call_format is GRANITE and call_format.markers[0] in listing)
         if name in listing and is_known and ids.keys() >= set(call_format.tokens):
+            two_calls = call_message | {"tool_calls": [call, call]}
+            is_parallel = call_format is HARMONY and PARALLEL_HARMONY.next_head.search(
+                prompt(user, two_calls, tools=tools).partition('"x"')[2]
+            )
             return replace(
                 plain,
-                call_format=call_format,
+                call_format=PARALLEL_HARMONY if is_parallel else call_format,
                 lists_tools=True,
                 writes_calls=writes_calls,
                 nests_results=call_format.notation == "gemma" and f"response:{name}" not in history,
@@ -249,11 +276,18 @@ def _detect_tool_format(tokenizer: ChatTokenizer, variables: Mapping[str, Any]) 
     # SmolLM3's template asks for Hermes's format, and leaves calls out of the history.
     if name in listing and '<tool_call>\n{"name"' in listing:
         return replace(plain, lists_tools=True)
+    knows_no_calls = "tool_calls" not in tokenizer.template_source
+    if name in listing and knows_no_calls and _is_token(tokenizer, LFM2.markers[0]):
+        return replace(plain, call_format=LFM2, lists_tools=True, special=_format_tokens(tokenizer, LFM2, ids))
     # DeepSeek-R1's lists no tools, and writes only calls of a shape that the sample does not have.
-    has_own_calls = "tool_calls" in tokenizer.template_source and not HERMES.is_in(history, name)
+    has_own_calls = not knows_no_calls and not HERMES.is_in(history, name)
     if name not in listing and not has_own_calls:
         return plain
     return with_derived_format(tokenizer, replace(plain, has_unknown_format=True))
+
+
+def _is_token(tokenizer: ChatTokenizer, text: str) -> bool:
+    return any(spelled(tokenizer, (token,)) == text.encode() for token in tokenizer.encode(text, False))
 
 
 def with_derived_format(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> TemplateAdapter:
@@ -340,11 +374,12 @@ def _calls_as_text(messages: list[PlainMessage], after_results: str) -> list[Pla
     return written
 
 
-def _with_call_list(message: PlainMessage, marker: int) -> PlainMessage:
-    if "tool_calls" not in message:
-        return message
-    calls = json.dumps([call["function"] for call in message["tool_calls"]], ensure_ascii=False)
-    return {"role": message["role"], "content": message["content"], APPENDED: (marker, calls)}
+def _python_call(function: PlainMessage) -> str:
+    def spelling(value: object) -> str:
+        return json.dumps(value, ensure_ascii=False) if isinstance(value, str | list | dict) else repr(value)
+
+    arguments = ", ".join(f"{key}={spelling(value)}" for key, value in function["arguments"].items())
+    return f"{function['name']}({arguments})"
 
 
 def _move_content_to_reasoning(message: PlainMessage, key: str) -> PlainMessage:
