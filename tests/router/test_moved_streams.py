@@ -353,7 +353,7 @@ def test_a_moved_stream_reaches_the_engine_only_after_its_headers_have_left(rig)
 def test_replicas_that_die_before_a_stream_runs_there_do_not_count_against_it(rig, full):
     expected = assemble(rig.stream(CHAT, UNDRAFTED))
     dies = Turn(rig.app, 3)
-    limit = loss_guard.MAX_LOSSES_WITHOUT_TOKEN[loss_guard.ReplicaLoss.WHILE_WAITING]
+    limit = loss_guard.MAX_LOSSES_WITHOUT_TOKEN[loss_guard.LossKind.WHILE_WAITING]
     for bystander in (Turn(die), Turn(full.die_with_a_queue)):
         assert assemble(rig.stream(CHAT, UNDRAFTED, dies, *[bystander] * limit, dies, bystander)) == expected
         assert "error" in read_events(rig.stream(CHAT, UNDRAFTED, dies, *[bystander] * 99))[-1]
@@ -506,7 +506,7 @@ def test_a_stream_stays_with_a_silent_replica_if_the_others_die(rig):
     with ExitStack() as stack:
         hasty = Rig(rig.spark, stack, max_silence_s=0.5)
         answer = hasty.stream(CHAT, PLAIN, Turn(pause_and_finish), *[Turn(die)] * 99)
-        assert hasty.request_count == 2 + loss_guard.MAX_LOSSES_WITHOUT_TOKEN[loss_guard.ReplicaLoss.WHILE_WAITING]
+        assert hasty.request_count == 2 + loss_guard.MAX_LOSSES_WITHOUT_TOKEN[loss_guard.LossKind.WHILE_WAITING]
     assert "error" not in read_events(answer)[-1]
 
 

@@ -107,9 +107,8 @@ class SupervisedRollout:
                 added = [replica for replica in changes.added if _RolloutStage.of(replica) == stage]
                 await self._add(added)
                 await self._replace([match for match in changes.replaced if _RolloutStage.of(match.replica) == stage])
-                if (
-                    stage == _RolloutStage.ROUTER and added
-                ):  # a new router needs backends before the groups are replaced
+                # A new router needs backends before the groups are replaced.
+                if stage == _RolloutStage.ROUTER and added:
                     for match in changes.matches:
                         await self._update_backend_id(match)
             for match in changes.matches:

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from dspark.app.router.client import RouterClient
 from dspark.app.router.fleet import ReplicaFleet
-from dspark.app.router.loss_guard import ReplicaLoss
+from dspark.app.router.loss_guard import LossKind
 from dspark.app.router.metrics import LossReason, MoveCause
 from dspark.app.router.replica_search import OutgoingRequest, ReplicaAttempt, ReplicaSearch
 from dspark_spark.requests import router_protocol
@@ -75,10 +75,7 @@ class JournaledAnswer:
         while True:
             # When the router stops, all replicas may be draining.
             should_leave = self._is_draining and not self._fleet.scheduler.is_stopping
-            if (
-                should_leave
-                and (data := await self._try_to_leave(MoveCause.HANDED_BACK, ReplicaLoss.PLANNED)) is not None
-            ):
+            if should_leave and (data := await self._try_to_leave(MoveCause.HANDED_BACK, LossKind.PLANNED)) is not None:
                 return data
             try:
                 return await self._attempt.exchange.read()
@@ -99,7 +96,7 @@ class JournaledAnswer:
         self._attempt.close()
         if journal.is_handed_back:
             cause = MoveCause.HANDED_BACK
-            loss = ReplicaLoss.PLANNED
+            loss = LossKind.PLANNED
         else:
             cause = MoveCause.GONE if journal.failure is None else MoveCause.FAILED
             loss = self._classify_crash()
@@ -110,7 +107,7 @@ class JournaledAnswer:
         )
         return found if isinstance(found, LossReason) else self._move_to(found, cause)
 
-    async def _try_to_leave(self, cause: MoveCause, loss: ReplicaLoss) -> bytes | None:
+    async def _try_to_leave(self, cause: MoveCause, loss: LossKind) -> bytes | None:
         """Return the next data of this replica or of another, or None if no other takes the stream. Raises OSError."""
         guard = self._request.guard
         if not guard.would_allow(loss, self._journal.delta_count):
@@ -131,11 +128,9 @@ class JournaledAnswer:
                 if data != _PING_LINE or not self._is_draining:
                     return data
 
-    def _classify_crash(self) -> ReplicaLoss:
+    def _classify_crash(self) -> LossKind:
         return (
-            ReplicaLoss.WHILE_RUNNING
-            if self._journal.queue_notice == router_protocol.RUNNING
-            else ReplicaLoss.WHILE_WAITING
+            LossKind.WHILE_RUNNING if self._journal.queue_notice == router_protocol.RUNNING else LossKind.WHILE_WAITING
         )
 
     def _move_to(self, attempt: ReplicaAttempt, cause: MoveCause) -> bytes:

@@ -14,7 +14,7 @@ MAX_CRASHES = 2
 """The number of crashes while a request ran, after which it is still sent to another replica."""
 
 
-class ReplicaLoss(Enum):
+class LossKind(Enum):
     """How a request has lost a replica."""
 
     WHILE_RUNNING = auto()
@@ -25,7 +25,7 @@ class ReplicaLoss(Enum):
     """The replica has handed the request back."""
 
 
-MAX_LOSSES_WITHOUT_TOKEN = {ReplicaLoss.WHILE_RUNNING: 1, ReplicaLoss.WHILE_WAITING: 3, ReplicaLoss.PLANNED: 32}
+MAX_LOSSES_WITHOUT_TOKEN = {LossKind.WHILE_RUNNING: 1, LossKind.WHILE_WAITING: 3, LossKind.PLANNED: 32}
 """How many losses of each kind a request survives between two tokens. The limit for planned losses only ends a loop."""
 
 
@@ -35,23 +35,23 @@ class LossGuard:
     def __init__(self) -> None:
         self._crash_count = 0
         self._delta_count = 0
-        self._since_token: Counter[ReplicaLoss] = Counter()
+        self._since_token: Counter[LossKind] = Counter()
 
-    def would_allow(self, loss: ReplicaLoss, delta_count: int) -> bool:
+    def would_allow(self, loss: LossKind, delta_count: int) -> bool:
         """Return whether the request could be sent to another replica after this further loss."""
         counts = self._count_since_token(delta_count) + Counter([loss])
-        if loss is ReplicaLoss.WHILE_RUNNING and self._crash_count >= MAX_CRASHES:
+        if loss is LossKind.WHILE_RUNNING and self._crash_count >= MAX_CRASHES:
             return False
         return all(count <= MAX_LOSSES_WITHOUT_TOKEN[kind] for kind, count in counts.items())
 
-    def count(self, loss: ReplicaLoss, delta_count: int) -> bool:
+    def count(self, loss: LossKind, delta_count: int) -> bool:
         """Count a loss, and return whether the request may be sent to another replica."""
         is_allowed = self.would_allow(loss, delta_count)
         self._since_token = self._count_since_token(delta_count) + Counter([loss])
         self._delta_count = delta_count
-        if loss is ReplicaLoss.WHILE_RUNNING:
+        if loss is LossKind.WHILE_RUNNING:
             self._crash_count += 1
         return is_allowed
 
-    def _count_since_token(self, delta_count: int) -> Counter[ReplicaLoss]:
+    def _count_since_token(self, delta_count: int) -> Counter[LossKind]:
         return self._since_token if delta_count == self._delta_count else Counter()

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 from dspark.app.forwarding.exchange import LOCAL_SHORTAGES, Exchange, Headers
 from dspark.app.router.fleet import ReplicaFleet
-from dspark.app.router.loss_guard import LossGuard, ReplicaLoss
+from dspark.app.router.loss_guard import LossGuard, LossKind
 from dspark.app.router.metrics import LossReason
 from dspark.app.router.replica_link import ReplicaLink, UnreachableError
 from dspark.app.router.scheduler import MAX_WAIT_S, ReplicaState, Ticket
@@ -188,7 +188,7 @@ class ReplicaSearch:
             return self._count_busy()
         self.has_lost_replica = True
         # A moved stream reaches the engine only after its headers. A new request's images or grammar may be deadly.
-        loss = ReplicaLoss.WHILE_WAITING if self._is_move else ReplicaLoss.WHILE_RUNNING
+        loss = LossKind.WHILE_WAITING if self._is_move else LossKind.WHILE_RUNNING
         return None if self._request.guard.count(loss, self._request.journal.delta_count) else LossReason.SUSPECTED
 
     def _count_busy(self) -> LossReason | None:

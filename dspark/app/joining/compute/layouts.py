@@ -184,9 +184,8 @@ class LayoutPlanner:
                 return alone_s * (_UNSPLIT_FRACTION + (1 - _UNSPLIT_FRACTION) * parts / SHARE_PARTS) / speed
 
             compute_s = max(predict_rank_s(SHARE_PARTS - guest_parts, 1), predict_rank_s(guest_parts, guest_speed))
-            exchanges = (
-                2 * len(self.sizes.costs.layers) + 3
-            )  # three more for the batch plan, the embedding and the best tokens
+            # Two per layer, and three more for the batch plan, the embedding and the best tokens.
+            exchanges = 2 * len(self.sizes.costs.layers) + 3
             latency_s = exchanges * (guest.link.round_trip_s / 2 + _EXCHANGE_OVERHEAD_S)
             transfer_s = tokens * self.sizes.rank_bytes_per_token / guest.link.bytes_per_s
             return alone_s / (compute_s + latency_s + transfer_s - overlap * min(compute_s, transfer_s))

@@ -22,7 +22,7 @@ class TimedPass(NamedTuple):
     position: int
     pass_s: float
     whole_s: float | None = None
-    """With pipeline stages, the time that all layers would have taken at the speed of the host's stage."""
+    """The time that all layers would have taken at the speed of the host's pipeline stage, or None without stages."""
 
 
 class ChatStep(NamedTuple):
