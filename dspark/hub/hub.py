@@ -36,6 +36,7 @@ from dspark.hub.hub_api import HubError, Listing
 from dspark.hub.hub_cache import absence
 from dspark.hub.stores import Store
 from dspark.models.config import ModelConfigError, read_json
+from dspark.models.files import embedding_checkpoints, sentence_modules
 from dspark.models.files.weight_files import (
     ADAPTER_CONFIG,
     INDEX,
@@ -69,6 +70,7 @@ DESCRIPTIONS = [
     MASK_EMBEDDING,
     PHRASES,
     INDEX,
+    *sentence_modules.FILES,
 ]
 """The files that dspark reads besides the weights. They are downloaded first."""
 REMEMBERED_S = 24 * 3600
@@ -245,7 +247,16 @@ def locate(where: str, role: _Role = _TARGET, check: Check | None = None) -> Loc
     _pin_cached(repository, found)
     if found.is_dir() and role is _TARGET:
         _fetch_if_missing(repository, found, "tokenizer_config.json")
+        if _may_be_embedding_model(repository, found):
+            _fetch_if_missing(repository, found, *sentence_modules.FILES)
     return Located(found)
+
+
+def _may_be_embedding_model(repository: str, snapshot: Path) -> bool:
+    """Return whether a snapshot needs sentence-transformers' files, which transformers does not download."""
+    with suppress(ModelConfigError):  # the engines explain a damaged file
+        return "embed" in repository.lower() or embedding_checkpoints.is_embedding_checkpoint(snapshot)
+    return False
 
 
 def _pin_cached(repository: str, path: Path) -> None:
@@ -269,17 +280,21 @@ def stage_update(name: str) -> Located:
         return replace(_in_listing(listed, tag, _TARGET, None), is_staged=True)
 
 
-def _fetch_if_missing(repository: str, snapshot: Path, name: str) -> None:
-    """Fetch a missing file that nearly every model has. If the hub lacks it too, it is not asked again."""
-    if tokenizer_file(snapshot, name).is_file() or absence(snapshot, name).exists():
+def _fetch_if_missing(repository: str, snapshot: Path, *names: str) -> None:
+    """Fetch missing files that such a model usually has. If the hub lacks one too, it is not asked again."""
+    missing = [
+        name for name in names if not (tokenizer_file(snapshot, name).is_file() or absence(snapshot, name).exists())
+    ]
+    if not missing:
         return
     with suppress(Exception):  # offline: the model starts, and says what it lacks
         listed = hub_api.listing(repository, snapshot.name, patient=False)
-        if name in listed.files:
-            print(f"missing in the cache: {name} of {repository}; fetching it", file=sys.stderr, flush=True)
-            download.fetch(listed, [name])
-        else:
-            shared_files.put_bytes(absence(snapshot, name), b"")
+        for name in missing:
+            if name in listed.files:
+                print(f"missing in the cache: {name} of {repository}; fetching it", file=sys.stderr, flush=True)
+                download.fetch(listed, [name])
+            else:
+                shared_files.put_bytes(absence(snapshot, name), b"")
 
 
 def indexed_weights(repository: str, snapshot: Path) -> list[str]:

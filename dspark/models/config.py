@@ -55,7 +55,7 @@ class UnsupportedQuantizationError(UnsupportedError):
 
 
 class EmbeddingModelError(ModelConfigError):
-    """A GGUF that was to generate text is an embedding model. A command that can serve those catches this."""
+    """A model that was to generate text is an embedding model or a cross-encoder. A server catches this."""
 
 
 class BrokenConversionError(ModelConfigError):

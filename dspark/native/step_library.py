@@ -17,10 +17,11 @@ from dspark.native import kernels
 from dspark.native.loader import VARIABLE, Library, Signatures
 from dspark.process import topology
 
-INTERFACE = 29
+INTERFACE = 30
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 MAX_HEAD_DIM = 512
+MAX_QUANT_NORM = 32000
 PANEL_COLUMNS = (8, 16, 16, 32, 32, 8, 8)  # `PANEL_COLUMNS` in the code of each of the INSTRUCTIONS
 INSTRUCTIONS = ("plain", "avx2", "avx_vnni", "avx512", "avx512_vnni", "neon_dotprod", "neon_i8mm")
 LIMIT_VARIABLE = "DSPARK_MAX_CPU_ISA"
@@ -418,6 +419,55 @@ class MoeArgs(ctypes.Structure):
     )
 
 
+class Int16Matrix(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("panels", _POINTER),
+        ("scales", _POINTER),
+        ("bias", _POINTER),
+        ("out_features", _LONG),
+        ("in_features", _LONG),
+    )
+
+
+class LayerNorm(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("weight", _POINTER),
+        ("bias", _POINTER),
+    )
+
+
+class EncoderLayer(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("qkv", Int16Matrix),
+        ("out", Int16Matrix),
+        ("up", Int16Matrix),
+        ("down", Int16Matrix),
+        ("attention_norm", LayerNorm),
+        ("ffn_norm", LayerNorm),
+    )
+
+
+class EncoderArgs(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("layers", ctypes.POINTER(EncoderLayer)),
+        ("embedding_norm", LayerNorm),
+        ("layer_count", _LONG),
+        ("hidden_size", _LONG),
+        ("heads", _LONG),
+        ("epsilon", _DOUBLE),
+        ("states", _POINTER),
+        ("first_rows", _POINTER),
+        ("sequence_count", _LONG),
+        ("first_tokens_only", _LONG),
+        ("scratch", _POINTER),
+        ("scratch_bytes", _LONG),
+    )
+
+
 class Exchange(ctypes.Structure):
     __slots__ = ()
     _fields_ = (
@@ -441,6 +491,7 @@ _SIGNATURES: Signatures = {
     "dspark_step_pack": ((_INT, ctypes.POINTER(Matrix), _INT, _POINTER, _SIZE, _POINTER, _INT), None),
     "dspark_step_quantize": ((_POINTER, _POINTER, _POINTER, _LONG, _INT, _INT), None),
     "dspark_step_pass": ((_INT, *(ctypes.POINTER(s) for s in (Network, KvCache, PassArgs, TapInputs)), _INT), _SIZE),
+    "dspark_step_encode": ((_INT, ctypes.POINTER(EncoderArgs), _INT), _SIZE),
     "dspark_step_matmul": ((_INT, ctypes.POINTER(MatmulArgs), _INT), _SIZE),
     "dspark_step_row_major_matmul": ((_INT, ctypes.POINTER(RowMajorMatmulArgs), ctypes.POINTER(OpenmpThreads)), None),
     "dspark_step_experts": ((_INT, *(ctypes.POINTER(s) for s in (ExpertShard, MoeArgs, OpenmpThreads))), _SIZE),

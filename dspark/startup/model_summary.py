@@ -18,8 +18,10 @@ from dspark.hub import ollama, wrong_names
 from dspark.models import families
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.engines import register
-from dspark.models.files import gguf_container, gguf_purpose
+from dspark.models.engines.engine import Options
+from dspark.models.files import embedding_checkpoints, gguf_container, gguf_purpose, sentence_modules
 from dspark.models.text.tokenizer_files import chat_template, tokenizer_config
+from dspark.targets.source import DirectorySource, GgufSource
 
 DEFAULT_EMBEDDING_CONTEXT_TOKENS = 8192
 """The longest input of an embedding model without --max-context. An encoder's memory grows with the square of it."""
@@ -51,19 +53,21 @@ def summarize(path: Path, pooling: str | None = None) -> ModelSummary:
     """Describe a GGUF or a model's folder. `pooling` is the --pooling with which it will be served."""
     is_checkpoint = os.path.isdir(path)
     try:
-        return _summarize_checkpoint(path) if is_checkpoint else _summarize_gguf(path, pooling)
+        return _summarize_checkpoint(path, pooling) if is_checkpoint else _summarize_gguf(path, pooling)
     except Exception as error:  # whatever a foreign file holds, the other models must still be listed
         folder = path if is_checkpoint else path.parent
         return ModelSummary(refusal=str(error).replace(f"{folder}{os.sep}", ""), is_damaged_gguf=not is_checkpoint)
 
 
-def _summarize_checkpoint(folder: Path) -> ModelSummary:
+def _summarize_checkpoint(folder: Path, pooling: str | None) -> ModelSummary:
     if wrong_names.has_only_an_adapter(folder):
         return ModelSummary(refusal=f"it has {wrong_names.ONLY_AN_ADAPTER}")
     if adapter := wrong_names.describe_adapter_beside_weights(folder):
         return ModelSummary(refusal=f"it has {adapter}")
     if not (folder / "config.json").is_file():
         return ModelSummary(refusal="it has neither a config.json nor exactly one GGUF of a language model")
+    if pooling or embedding_checkpoints.is_embedding_checkpoint(folder):
+        return _summarize_embedding_checkpoint(folder, pooling)
     config = read_json(folder / "config.json")
     try:
         register.check_config(config)
@@ -75,9 +79,20 @@ def _summarize_checkpoint(folder: Path) -> ModelSummary:
     max_context_tokens = None
     with suppress(ModelConfigError):  # the load explains a damaged file
         max_context_tokens = families.from_hf(config).max_context
-        is_embedding_model = (folder / "modules.json").is_file()  # the file of sentence-transformers
-        is_for_chat = not is_embedding_model and bool(chat_template(folder, tokenizer_config(folder)))
+        is_reranker = (folder / sentence_modules.MODULES).is_file()
+        is_for_chat = not is_reranker and bool(chat_template(folder, tokenizer_config(folder)))
     return ModelSummary(is_for_chat=is_for_chat, max_context_tokens=max_context_tokens)
+
+
+def _summarize_embedding_checkpoint(folder: Path, pooling: str | None) -> ModelSummary:
+    source = DirectorySource(folder.name, folder)
+    model = register.choose_embedding_model(source, Options(pooling=pooling), DEFAULT_EMBEDDING_CONTEXT_TOKENS)
+    return ModelSummary(
+        is_for_chat=False,
+        is_embedding_model=True,
+        is_cross_encoder=model.is_cross_encoder,
+        max_context_tokens=model.trained_context,
+    )
 
 
 def _summarize_gguf(file: Path, pooling: str | None) -> ModelSummary:
@@ -94,12 +109,14 @@ def _summarize_gguf(file: Path, pooling: str | None) -> ModelSummary:
     is_embedding_model = gguf_purpose.read_pooling(read_value, pooling) is not None
     if is_embedding_model:
         container = container or gguf_container.GgufContainer(file)
-        if obstacle := gguf_purpose.describe_false_embedding_model(container) or register.describe_embedding_obstacle():
-            return ModelSummary(refusal=f"it is {obstacle}")
+        if purpose := gguf_purpose.describe_false_embedding_model(container):
+            return ModelSummary(refusal=f"it is {purpose}")
+        if obstacle := register.describe_embedding_obstacle(GgufSource(file.name, file), pooling):
+            return ModelSummary(refusal=obstacle.replace(f" (in {file})", "").replace(str(file), "it"))
     try:
         if container:
             ollama.check_layout("it", container)
-        if architecture:
+        if architecture and not is_embedding_model:
             register.check_gguf_architecture(architecture)
     except ModelConfigError as error:
         return ModelSummary(refusal=str(error))

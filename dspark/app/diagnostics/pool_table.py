@@ -73,6 +73,8 @@ def describe_prefills(facts: Mapping[str, Any]) -> list[str]:
 
 
 def _describe_embedding_model(facts: Mapping[str, Any]) -> str:
+    if facts.get("task") == "score":
+        return f"a reranker on {facts['device']}: pairs of up to {facts['max_context']} tokens"
     return (
         f"an embedding model on {facts['device']}: {facts['dimensions']} dimensions, {facts['pooling']} pooling, "
         f"inputs of up to {facts['max_context']} tokens"

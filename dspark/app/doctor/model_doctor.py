@@ -13,7 +13,7 @@ from dspark.hub.stores import Store
 from dspark.models.config import add_path_to_errors, read_json
 from dspark.models.engines import register
 from dspark.models.engines.decoders import DecoderEngine
-from dspark.models.engines.engine import AUTO, LLAMA, Options
+from dspark.models.engines.engine import AUTO, Options
 from dspark.models.files import holes, safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.gguf_source import GgufFile
@@ -22,7 +22,7 @@ from dspark.models.files.weight_files import NO_SAFETENSORS, PHRASES, gguf_files
 from dspark.models.shapes import check_target
 from dspark.models.text.tokenizer_files import chat_template, stored_tokenizer, tokenizer_config, tokenizer_file
 from dspark.startup.model_summary import DEFAULT_EMBEDDING_CONTEXT_TOKENS, summarize
-from dspark.targets.source import GgufSource, open_target
+from dspark.targets.source import open_target
 from dspark_proto.limits import VOCAB_MAX
 
 _LOCAL_FILE_REMEDY = "copy or download it again"
@@ -123,13 +123,10 @@ def _add_chat_format(report: Report, source: TargetSource) -> None:
 
 def _describe_embedding_model(source: TargetSource, options: Options) -> dict[str, str]:
     """Return the report's choices for an embedding model. Raises UserError if its sizes or tokenizer are unusable."""
-    from dspark.models.engines.llama_cpp.embedding_model import EmbeddingModel
-
-    assert isinstance(source, GgufSource)
-    model = EmbeddingModel(source, options, DEFAULT_EMBEDDING_CONTEXT_TOKENS)
+    model = register.choose_embedding_model(source, options, DEFAULT_EMBEDDING_CONTEXT_TOKENS)
     model.read_tokenizer()
-    purpose = f"/v1/embeddings, with {model.pooling} pooling and inputs of up to {model.max_context:,} tokens"
-    return {"engine": LLAMA, "purpose": purpose}
+    route = "/v1/rerank, with" if model.read_pair_format() else f"/v1/embeddings, with {model.pooling} pooling and"
+    return {"engine": model.engine_name, "purpose": f"{route} inputs of up to {model.max_context:,} tokens"}
 
 
 def _is_drafter(path: Path) -> bool:

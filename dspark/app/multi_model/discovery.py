@@ -215,9 +215,9 @@ class Discovery:
         return [replace(model, section=section) for model in models]
 
     def _apply_pooling(self, model: OfferedModel, pooling: str) -> OfferedModel:
-        """Return the model as it is with a section's `pooling`, which makes a GGUF an embedding model."""
+        """Return the model as it is with a section's `pooling`, which makes it an embedding model."""
         path = model.path
-        if path is None or not os.path.isfile(path):
+        if path is None or not os.path.exists(path):
             return model
         return replace(model, summary=self._summaries.get((path, pooling), lambda: (summarize(path, pooling), [path])))
 

@@ -1,9 +1,8 @@
-"""Plans, loads and serves an embedding model. It has no drafter, no ranks and no page.
+"""Plans, loads and serves an embedding model or a cross-encoder. It has no drafter, no ranks and no page.
 
 A start comes here after `EmbeddingModelError`, so a language model's start imports none of this.
 """
 
-from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -15,17 +14,14 @@ from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import endpoints, process_setup
 from dspark.app.serving.placement import RankPlacement
 from dspark.errors import DeviceFailedError, HungError, UserError, describe_error
-from dspark.models.engines.engine import AUTO as AUTO_ENGINE
-from dspark.models.engines.engine import LLAMA
-from dspark.models.engines.llama_cpp import library
-from dspark.models.engines.llama_cpp.embedding_model import MAX_PASS_INPUTS, EmbeddingModel
-from dspark.models.files import kept_files
+from dspark.models.engines import register
+from dspark.models.engines.embedding import MAX_PASS_INPUTS, EmbeddingModel
 from dspark.models.text.pairs import TokenSequence
 from dspark.process import garbage, host_memory, logs
 from dspark.startup.model_summary import DEFAULT_EMBEDDING_CONTEXT_TOKENS
 from dspark.startup.request import given_or
-from dspark.targets.source import GgufSource, locate
-from dspark_spark.engine.embedding_engine import Embedder, EmbeddingEngine, Vectors
+from dspark.targets.source import locate
+from dspark_spark.engine.embedding_engine import Embedder, EmbeddingEngine
 from dspark_spark.http.embeddings.routes import build_app
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests.defaults import SamplingDefaults
@@ -63,11 +59,9 @@ class EmbeddingServer:
 
     def plan(self) -> EmbeddingModel:
         """Size the model, and place it by the VRAM that is free now."""
-        source = self._located.source
-        if not isinstance(source, GgufSource):
-            raise UserError(f"{self._options.target} has been replaced during the start: start the server again")
         max_context = given_or(self._options.max_context, DEFAULT_EMBEDDING_CONTEXT_TOKENS)
-        return EmbeddingModel(source, process_setup.engine_options(self._options), max_context)
+        options = process_setup.engine_options(self._options)
+        return register.choose_embedding_model(self._located.source, options, max_context)
 
     def serve(self, endpoint: endpoints.Endpoint, model: EmbeddingModel | None = None) -> None:
         """Load the model, by an earlier plan if one is given, and serve it until a signal.
@@ -101,13 +95,15 @@ class EmbeddingServer:
 
     def _announce(self, model: EmbeddingModel) -> None:
         options = self._options
-        if options.engine not in (AUTO_ENGINE, LLAMA) or options.quantization != "none":
-            say(f"warning: --engine and --quantization are ignored, since {LLAMA} runs an embedding model as it is")
         for warning in model.list_warnings():
             say(f"warning: {warning}")
         threads = process_setup.resolve_runtime(options).threads
         place = " and ".join(gpu.name for gpu in model.gpus) or f"{threads} CPU thread{'' if threads == 1 else 's'}"
-        say(f"loading the embedding model {self._located.name!r} ({LLAMA} engine, {model.pooling} pooling, {place})")
+        name = self._located.name
+        if model.is_cross_encoder:
+            say(f"loading the reranker {name!r} ({model.engine_name} engine, {place})")
+        else:
+            say(f"loading the embedding model {name!r} ({model.engine_name} engine, {model.pooling} pooling, {place})")
         limit = f"an input may have {model.max_context:,} tokens"
         if options.auto_truncate:
             limit += " before it is cut"
@@ -117,22 +113,13 @@ class EmbeddingServer:
 
 
 def _load(model: EmbeddingModel) -> Embedder:
-    """Load the weights and run a first pass, so that a file that llama.cpp cannot compute fails during the start."""
-    model.source.weights_digest()  # before the load, so that `check` notices any overwrite from then on
-    context = model.load()
-    path = model.source.path
-
-    def embed(inputs: Sequence[TokenSequence]) -> Vectors:
-        # llama.cpp reads the mapped file in every pass, and vectors of other weights would spoil an index for good.
-        kept_files.check(path)
-        vectors = context.embed([sequence.ids.tolist() for sequence in inputs])
-        kept_files.check(path)
-        return vectors
-
+    """Load the weights and run a first pass, so that a model that cannot be computed fails during the start."""
+    model.source.weights_digest()  # before the load, so that `kept_files.check` notices any overwrite from then on
+    embed = model.load()
     try:
         (vector,) = embed([TokenSequence(np.zeros(1, np.int32))])
     except (MemoryError, DeviceFailedError) as error:
-        raise UserError(f"{model.source.path} gives no embeddings ({error}): take another GGUF") from None
+        raise UserError(f"{model.source.path} gives no embeddings ({error}): take another model") from None
     if not np.isfinite(vector).all():
         raise UserError(f"{model.source.path} gives vectors that are not finite: fetch it again")
     return Embedder(
@@ -142,15 +129,17 @@ def _load(model: EmbeddingModel) -> Embedder:
         pass_tokens=model.pass_tokens,
         max_pass_inputs=MAX_PASS_INPUTS,
         weight_bytes=model.weight_bytes,
+        is_normalized=model.is_normalized,
+        pair_format=model.read_pair_format(),
     )
 
 
 def _describe(model: EmbeddingModel, embedder: Embedder) -> dict[str, object]:
     """Return the engine's facts for /ready and /version."""
     return {
-        "task": "embed",
-        "engine": LLAMA,
-        "kernels": f"{library.version()}; {library.cpu_features()}",
+        "task": "score" if model.is_cross_encoder else "embed",
+        "engine": model.engine_name,
+        "kernels": model.kernels,
         "device": ", ".join(gpu.name for gpu in model.gpus) or "cpu",
         "target_identity": model.source.identity(),
         "weights_digest": model.source.weights_digest(),

@@ -101,7 +101,7 @@ def as_text(items: Sequence[Item], summaries: Mapping[Item, ModelSummary]) -> st
         if summary and summary.is_drafter:
             notes.append("a drafter")
         elif summary and summary.is_embedding_model:
-            notes.append("an embedding model")
+            notes.append("a reranker" if summary.is_cross_encoder else "an embedding model")
         elif summary and summary.refusal:
             notes.append("cannot be served")
             refusals[item.name] = summary.refusal

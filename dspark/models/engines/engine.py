@@ -94,7 +94,7 @@ class Options:
     cache_type_v: str = "f16"
     flash_attn: str = "auto"
     pooling: str | None = None
-    """The value of --pooling, which makes a GGUF an embedding model."""
+    """The value of --pooling, which makes a model an embedding model."""
     rpc: str = ""
     with_head: bool = False
     """Whether to load the MTP head in the target's file too, because it drafts in the same process."""
@@ -149,7 +149,13 @@ class Options:
 
 def refuse_holes(source: TargetSource, options: Options) -> None:
     """Raise ModelConfigError if a model's files have zeros where weights should be, unless the options allow that."""
-    if not options.allows_zero_weights and (hole := source.find_hole()):
+    if not options.allows_zero_weights:
+        refuse_hole(source, source.find_hole())
+
+
+def refuse_hole(source: TargetSource, hole: str) -> None:
+    """Raise ModelConfigError unless the description of a model's first hole is empty."""
+    if hole:
         raise ModelConfigError(
             f"{source.name} is damaged, its {hole}: copy or download it again, or give --allow-zero-weights if its "
             "author meant that"

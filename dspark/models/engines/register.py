@@ -15,6 +15,7 @@ from dspark.models.config import EmbeddingModelError, ModelConfigError
 from dspark.models.engines.engine import AUTO, LLAMA, ModelEngine, Options, OutOfScopeError
 
 if TYPE_CHECKING:
+    from dspark.models.engines.embedding import EmbeddingModel
     from dspark.models.files.target_source import TargetSource
     from dspark.models.text.tokenizer import ChatTokenizer
 
@@ -36,8 +37,6 @@ def choose(source: TargetSource, options: Options) -> ModelEngine:
         raise ModelConfigError(refusal)
     if _is_embedding_model(source, options.pooling):
         raise _refuse_embedding_model(source, options)
-    if options.pooling and source.path.is_dir():
-        raise ModelConfigError(f"--pooling needs an embedding model in GGUF, and {source.path} is none: name its GGUF")
     if options.role == "verifier" and options.engine != LLAMA and (flaw := _describe_unknown_splitting(source)):
         raise ModelConfigError(
             f"{source.path} {flaw}, so its text may be split otherwise than in its training: "
@@ -194,17 +193,21 @@ def _describe_unknown_splitting(source: TargetSource) -> str | None:
 
 
 def is_servable_embedding_model(source: TargetSource, pooling: str | None = None) -> bool:
-    """Return whether a source is an embedding model that this machine can serve, although `choose` refuses it."""
-    return _is_embedding_model(source, pooling) and describe_embedding_obstacle() is None
+    """Return whether a source is an embedding model or a cross-encoder that this machine can serve.
+
+    `choose` refuses such a model.
+    """
+    return _is_embedding_model(source, pooling) and describe_embedding_obstacle(source, pooling) is None
 
 
 def _is_embedding_model(source: TargetSource, pooling: str | None) -> bool:
-    from dspark.models.files import gguf_purpose
+    from dspark.models.files import embedding_checkpoints, gguf_purpose, kept_files
     from dspark.models.files.gguf_target import GgufSource
 
+    if not isinstance(source, GgufSource):
+        return bool(pooling) or embedding_checkpoints.is_embedding_checkpoint(kept_files.locate(source.path))
     with suppress(ModelConfigError):  # the engines explain an unreadable file
-        if isinstance(source, GgufSource):
-            return bool(gguf_purpose.read_pooling(source.file.container.optional, pooling))
+        return bool(gguf_purpose.read_pooling(source.file.container.optional, pooling))
     return False
 
 
@@ -212,21 +215,64 @@ def _refuse_embedding_model(source: TargetSource, options: Options) -> ModelConf
     """Return an EmbeddingModelError if it is a server's target that could be served, and else a plain refusal."""
     if options.role == "draft model":
         return ModelConfigError(f"{source.path} is an embedding model, which cannot draft: name a language model")
-    if obstacle := describe_embedding_obstacle():
-        return ModelConfigError(f"{source.path} is {obstacle}")
+    if obstacle := describe_embedding_obstacle(source, options.pooling):
+        return ModelConfigError(obstacle)
     error_type = EmbeddingModelError if options.role == "verifier" else ModelConfigError
     return error_type(
-        f"{source.path} is an embedding model, which generates no text: name a language model, or start this one "
-        "with `dspark serve`, and ask its /v1/embeddings"
+        f"{source.path} is an embedding model or a reranker, which generates no text: name a language model, or start "
+        "this one with `dspark serve`, and ask its /v1/embeddings or /v1/rerank"
     )
 
 
-def describe_embedding_obstacle() -> str | None:
-    """Return what to say of an embedding model if none can be served here, with the remedy."""
+def describe_embedding_obstacle(source: TargetSource, pooling: str | None) -> str | None:
+    """Return why this machine cannot serve an embedding model, with the remedy. This does not load llama.cpp."""
     from dspark.models.engines.llama_cpp import llama_install
+    from dspark.models.files.gguf_target import GgufSource
 
-    reason = llama_install.obstacle()
-    return reason and f"an embedding model, which needs the engine {LLAMA}, but {reason}"
+    if isinstance(source, GgufSource) and not llama_install.obstacle():
+        return None
+    try:
+        choose_embedding_model(source, Options(pooling=pooling), context_limit=1)
+    except ModelConfigError as error:
+        return str(error)
+    return None
+
+
+def choose_embedding_model(source: TargetSource, options: Options, context_limit: int) -> EmbeddingModel:
+    """Plan an embedding model or a cross-encoder for inputs of up to `context_limit` tokens. Raises ModelConfigError.
+
+    It gets the packed engine, unless it is a GGUF for which only llama.cpp has the architecture, a GPU or an option.
+    """
+    from dspark.models.engines.llama_cpp import llama_install
+    from dspark.models.engines.packed import embedding_models
+    from dspark.models.files import gguf_purpose
+    from dspark.models.files.gguf_target import GgufSource
+
+    if not isinstance(source, GgufSource):
+        return embedding_models.plan(source, options, context_limit)
+    if purpose := gguf_purpose.describe_false_embedding_model(source.file.container):
+        raise ModelConfigError(f"{source.path} is {purpose}")
+    reason = _find_reason_to_embed_on_llama(source, options)
+    if reason is None:
+        try:
+            return embedding_models.plan(source, options, context_limit)
+        except ModelConfigError as error:
+            reason = str(error)
+    if obstacle := llama_install.obstacle():
+        raise ModelConfigError(f"{source.path} is an embedding model that needs {LLAMA} ({reason}), but {obstacle}")
+    from dspark.models.engines.llama_cpp.embedding_model import LlamaEmbeddingModel
+
+    return LlamaEmbeddingModel(source, options, context_limit)
+
+
+def _find_reason_to_embed_on_llama(source: TargetSource, options: Options) -> str | None:
+    if options.engine == LLAMA or options.needs_llama:
+        return options.needs_llama or f"--engine {LLAMA}"
+    if options.device != "cpu":
+        return f"--device {options.device}"
+    if flaw := _describe_unknown_splitting(source):
+        return f"it {flaw}"
+    return _gpu_reason(source, options) if options.engine == AUTO else None
 
 
 def _explain_need_for_llama(architecture: str) -> str:
@@ -252,7 +298,12 @@ def check_gguf_architecture(architecture: str) -> None:
 
 def check_config(raw: Mapping[str, Any]) -> None:
     """Raise ModelConfigError for a config.json whose model no engine would serve."""
-    next(_answers(ENGINES, lambda engine_class: engine_class.check_config(raw), {}))
+    from dspark.models.files import embedding_checkpoints
+
+    if embedding_checkpoints.lacks_lm_head(raw):
+        embedding_checkpoints.read_config(raw)
+    else:
+        next(_answers(ENGINES, lambda engine_class: engine_class.check_config(raw), {}))
 
 
 def read_tokenizer(source: TargetSource) -> ChatTokenizer:

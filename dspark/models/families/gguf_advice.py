@@ -43,7 +43,7 @@ EMBEDDING_MODELS = frozenset(_EMBEDDING_NAMES.split())
 def advise_on_other_task(architecture: str) -> str | None:
     """Return the clause that ends the refusal of an embedding model or a classifier, or None for any other model."""
     if architecture.endswith("ForSequenceClassification"):
-        return "it is a reranker or a classifier, which dspark does not serve as a GGUF either"
+        return "it is a reranker or a classifier, and of those dspark serves only BERT and RoBERTa with one label"
     if architecture not in EMBEDDING_MODELS:
         return None
     is_embedding_gemma = architecture == "Gemma3TextModel"

@@ -15,7 +15,7 @@ _POOLING_NAMES = {1: "mean", 2: "CLS", 3: "last"}
 """The values of `llama_pooling_type` that give one vector for a text."""
 POOLING_TYPES = {name: pooling_type for pooling_type, name in _POOLING_NAMES.items()}
 _RANK_POOLING = 4
-_RERANKER = "a reranker, and dspark has no reranking: name a language model or an embedding model"
+_RERANKER = "a reranker, which dspark serves only from safetensors: name its checkpoint instead of a GGUF"
 _GEMMA_DENSE_TENSORS = ("dense_2.weight", "dense_3.weight")
 
 
@@ -29,8 +29,13 @@ def read_pooling(read_value: ReadValue, requested: str | None = None) -> str | N
         return None
     is_image_encoder = read_value("general.architecture", "") == "clip"
     if requested and not is_image_encoder and _read_pooling_type(read_value) != _RANK_POOLING:
-        return next(name for name in POOLING_TYPES if name.lower() == requested)
+        return spell_pooling(requested)
     return _POOLING_NAMES.get(_read_pooling_type(read_value))
+
+
+def spell_pooling(option: str) -> str:
+    """Return the name of the pooling that a value of --pooling stands for."""
+    return next(name for name in POOLING_TYPES if name.lower() == option)
 
 
 def is_encoder(architecture: str) -> bool:

@@ -39,7 +39,7 @@ from dspark.models.files.weight_files import gguf_files, visible_files, weight_f
 logger = logging.getLogger(__name__)
 
 
-_DESCRIPTIONS = ("*.json", "*.jinja", "*.xz", "tokenizer*/*.json", "tokenizer*/*.jinja")
+_DESCRIPTIONS = ("*.json", "*.jinja", "*.xz", "tokenizer*/*.json", "tokenizer*/*.jinja", "[0-9]_*/*")
 """The patterns of a model's files other than its weights."""
 _MAX_COPIED_BYTES = 1 << 20
 """The size up to which such a file is kept in memory. Users edit these in place, which must not stop a server."""

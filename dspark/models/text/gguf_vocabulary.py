@@ -56,10 +56,17 @@ class GgufTokenizer:
     is_decision_model: bool = False
 
 
+def check_kind(model: str, pre: str) -> None:
+    """Raise ModelConfigError for an unknown algorithm or splitting, since a guess would silently give other tokens."""
+    if model not in _MODELS:
+        raise ModelConfigError(f"tokenizer.ggml.model {model!r} is not supported: only {', '.join(_MODELS)} are")
+    if model == "gpt2":
+        split_of(pre)
+
+
 def build(meta: GgufTokenizer) -> Tokenizer:
-    """Build the tokenizer. An unknown kind raises ModelConfigError, since a guess would silently give other tokens."""
-    if meta.model not in _MODELS:
-        raise ModelConfigError(f"tokenizer.ggml.model {meta.model!r} is not supported: only {', '.join(_MODELS)} are")
+    """Build the tokenizer. Raises ModelConfigError."""
+    check_kind(meta.model, meta.pre)
     _check(meta)
     tokenizer = _MODELS[meta.model](meta)
     if meta.needs_nfc:

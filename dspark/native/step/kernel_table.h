@@ -4,6 +4,7 @@
 #ifndef DSPARK_STEP_KERNEL_TABLE_H
 #define DSPARK_STEP_KERNEL_TABLE_H
 
+#include "encoder.h"
 #include "forward.h"
 #include "matmul/dequantize.h"
 #include "matmul/peak_benchmark.h"
@@ -14,6 +15,7 @@
 
 const kernel_table KERNEL_TABLE_NAME = {
     .forward = run_pass,
+    .encode = run_encoder,
     .matmul = run_matmul,
     .dequantize_column = dequantize_column,
     .row_major_matmul = run_row_major_matmul,

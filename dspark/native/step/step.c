@@ -21,7 +21,7 @@ static int has_cpu_feature(const char *feature)
 #endif
 
 /* Raise this whenever an argument or a structure changes its meaning. step_library.py refuses another version. */
-#define INTERFACE 29
+#define INTERFACE 30
 
 enum { PLAIN, AVX2, AVX_VNNI, AVX512, VNNI, DOTPROD, I8MM };
 extern const kernel_table step_plain, step_avx2, step_avx_vnni, step_avx512, step_vnni, step_dotprod, step_i8mm;
@@ -85,6 +85,11 @@ EXPORT size_t dspark_step_pass(int instruction_set, const network *net, const kv
                                const tap_inputs *taps, int threads)
 {
     return kernel_tables[instruction_set]->forward(net, cache, args, taps, threads);
+}
+
+EXPORT size_t dspark_step_encode(int instruction_set, const encoder_args *args, int threads)
+{
+    return kernel_tables[instruction_set]->encode(args, threads);
 }
 
 EXPORT size_t dspark_step_matmul(int instruction_set, const matmul_args *args, int threads)

@@ -384,6 +384,39 @@ typedef struct {
     int64_t rows, k;
 } moe_args;
 
+/* A linear layer of an encoder. Both of its sizes are multiples of BLOCK. */
+typedef struct {
+    const int16_t *panels;      /* [out_features / PANEL_COLUMNS, in_features / 2, PANEL_COLUMNS, 2] */
+    const float *scales, *bias; /* [out_features]; a column's quants have a Euclidean norm of MAX_QUANT_NORM */
+    int64_t out_features, in_features;
+} int16_matrix;
+
+typedef struct {
+    const float *weight, *bias;
+} layer_norm;
+
+/* A layer of BERT. Each norm follows the addition of its sublayer's output. */
+typedef struct {
+    int16_matrix qkv; /* all queries, with the softmax's scale, then all keys, and then all values */
+    int16_matrix out, up, down;
+    layer_norm attention_norm, ffn_norm;
+} encoder_layer;
+
+/* An encoder, and the sequences of one pass. */
+typedef struct {
+    const encoder_layer *layers;
+    layer_norm embedding_norm;
+    int64_t layer_count, hidden_size, heads;
+    double epsilon;
+    float *states;             /* [rows, hidden_size]: the sum of the embeddings, and afterwards the output */
+    const int64_t *first_rows; /* [sequence_count + 1]: where each sequence begins, and then the number of rows */
+    int64_t sequence_count;
+    int64_t
+        first_tokens_only; /* whether row i of the output is the first token of sequence i, and no other is needed */
+    void *scratch;
+    int64_t scratch_bytes;
+} encoder_args;
+
 /* The arguments of the benchmark of peak arithmetic throughput. */
 typedef struct {
     int64_t count;     /* the number of scalar multiply-adds */
@@ -402,6 +435,7 @@ enum dot_instruction {
  * small, it computes nothing and returns the bytes that it needs. */
 typedef struct {
     size_t (*forward)(const network *, const kv_cache *, const pass_args *, const tap_inputs *, int threads);
+    size_t (*encode)(const encoder_args *, int threads);
     size_t (*matmul)(const matmul_args *, int threads);
     void (*dequantize_column)(const matrix *, int64_t column, float *out);
     void (*row_major_matmul)(const row_major_matmul_args *, const openmp_threads *);

@@ -54,6 +54,8 @@ class Embedder:
     """The tokens up to which a pass is filled. A longer input has a pass of its own."""
     max_pass_inputs: int
     weight_bytes: int
+    is_normalized: bool = True
+    """Whether the answers scale the vectors to length 1."""
     pair_format: PairFormat | None = None
     """How a cross-encoder reads a query and a document. It is None for an embedding model."""
 
@@ -75,6 +77,7 @@ class EmbeddingEngine:
         self.model_name = model_name
         self.max_context = embedder.max_context
         self.dimensions = embedder.dimensions
+        self.is_normalized = embedder.is_normalized
         self.pair_format = embedder.pair_format
         """How a cross-encoder reads a query and a document. It is None for an embedding model."""
         self.failure: Exception | None = None

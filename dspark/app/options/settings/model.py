@@ -208,7 +208,7 @@ class ModelOptions:
     pooling: Annotated[
         Literal["mean", "cls", "last"] | None,
         common.llama_option(
-            "Serve a GGUF as an embedding model with this pooling. It is needed only if the file names none."
+            "Serve a model as an embedding model with this pooling. It is needed only if its files name none."
         ),
     ] = None
     auto_truncate: Annotated[

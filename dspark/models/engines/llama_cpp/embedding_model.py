@@ -1,36 +1,35 @@
 """Sizes an embedding model from its GGUF's header, and loads it into llama.cpp."""
 
+from collections.abc import Sequence
 from dataclasses import replace
+
+import numpy as np
+from numpy.typing import NDArray
 
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.device import Device
-from dspark.models.engines.engine import AUTO_LAYERS, Options, refuse_holes
+from dspark.models.engines.embedding import MAX_PASS_INPUTS, Embed, EmbeddingModel, InputTokenizer
+from dspark.models.engines.engine import AUTO_LAYERS, LLAMA, Options, refuse_holes
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.engine import LlamaCppEngine, select_gpus
 from dspark.models.engines.llama_cpp.library.embedding_context import EmbeddingContext
 from dspark.models.engines.llama_cpp.setup import Setup
-from dspark.models.engines.llama_cpp.word_piece import WordPieceTokenizer
-from dspark.models.files import gguf_purpose
+from dspark.models.files import encoder_tokenizers, gguf_purpose, kept_files
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_target import GgufSource
-from dspark.models.text.tokenizer import ChatTokenizer
+from dspark.models.text.pairs import TokenSequence
 
-MAX_PASS_INPUTS = 32
 VRAM_MARGIN_BYTES = 512 << 20
 """The VRAM that must remain for the GPU's runtime, and for the growth of the models that are there already."""
 _FP32_BYTES = 4
 _FP16_BYTES = 2
 
 
-class EmbeddingModel:
-    """An embedding model whose weights are not loaded. The constructor raises ModelConfigError.
+class LlamaEmbeddingModel(EmbeddingModel):
+    engine_name = LLAMA
 
-    `max_context` limits the tokens of one input. The file's own limit applies if that is lower.
-    """
-
-    def __init__(self, source: GgufSource, options: Options, max_context: int) -> None:
-        self.source = source
-        self._options = options
+    def __init__(self, source: GgufSource, options: Options, context_limit: int) -> None:
+        super().__init__(source, options, context_limit)
         self._setup = Setup.of(options)
         self._file = source.file.container
         self._file.check_llama_cpp_formats()
@@ -40,8 +39,8 @@ class EmbeddingModel:
         if purpose := gguf_purpose.describe_false_embedding_model(self._file):
             raise ModelConfigError(f"{source.path} is {purpose}")
         self.pooling = pooling
+        self.stated_pooling = gguf_purpose.read_pooling(self._file.optional)
         self.trained_context = self._read_size("context_length")
-        self.max_context = min(max_context, self.trained_context)
         self.weight_bytes = sum(path.stat().st_size for path in gguf_paths(source.path))
         architecture = self._file.required("general.architecture")
         is_encoder = gguf_purpose.is_encoder(architecture)
@@ -51,34 +50,36 @@ class EmbeddingModel:
 
     @property
     def pass_tokens(self) -> int:
-        """The tokens up to which a pass is filled with several inputs. A longer input has a pass of its own."""
         return self._options.max_num_batched_tokens or self._setup.micro_batch_tokens
 
     @property
     def ram_bytes(self) -> int:
-        """An estimate of the RAM that the weights and the longest pass take."""
         has_vram = any(not gpu.shares_memory for gpu in self.gpus) and self._setup.gpu_layers < 0
         return self._count_mask_bytes() if has_vram else self._count_device_bytes()
 
-    def list_warnings(self) -> list[str]:
-        """Return the reasons why the vectors may differ from those of the published model."""
-        warnings = []
-        file_pooling = gguf_purpose.read_pooling(self._file.optional)
-        if file_pooling not in (None, self.pooling):
-            warnings.append(
-                f"--pooling {self._options.pooling} replaces the {file_pooling} pooling that this GGUF names, which "
-                "changes every vector: leave it out unless the file is wrong"
-            )
-        return warnings
+    @property
+    def kernels(self) -> str:
+        return f"{library.version()}; {library.cpu_features()}"
 
-    def read_tokenizer(self) -> WordPieceTokenizer | ChatTokenizer:
-        """Load the model's tokenizer. Raises ModelConfigError."""
-        if self._file.required("tokenizer.ggml.model") == "bert":
-            return WordPieceTokenizer(self._file)
+    def read_tokenizer(self) -> InputTokenizer:
+        if self._file.required("tokenizer.ggml.model") == encoder_tokenizers.WORD_PIECE:
+            return encoder_tokenizers.from_gguf(self._file)
         return LlamaCppEngine.tokenizer(self.source)
 
-    def load(self) -> EmbeddingContext:
-        """Load the weights. Raises ModelConfigError."""
+    def load(self) -> Embed:
+        context = self.load_context()
+        path = self.source.path
+
+        def embed(inputs: Sequence[TokenSequence]) -> NDArray[np.float32]:
+            # llama.cpp reads the mapped file in every pass, and vectors of other weights would spoil an index for good.
+            kept_files.check(path)
+            vectors = context.embed([sequence.ids.tolist() for sequence in inputs])
+            kept_files.check(path)
+            return vectors
+
+        return embed
+
+    def load_context(self) -> EmbeddingContext:
         refuse_holes(self.source, self._options)
         path = gguf_paths(self.source.path)[0]
         setup = self._setup if self.gpus else replace(self._setup, gpu_layers=0)

@@ -34,6 +34,8 @@ _MAX_POPULATING_THREADS = 3
 _Q2_0_MERGED = 255
 """The packer's number for Q2_0 of which it keeps only one scale for every 128 weights."""
 
+type _ScratchUser = step_library.PassArgs | step_library.MatmulArgs | step_library.MoeArgs | step_library.EncoderArgs
+
 
 def in_pairs(values: np.ndarray, head_dim: int, rotated: int = 0) -> np.ndarray:
     """Reorder the heads along the first axis so that the elements which RoPE rotates together are adjacent.
@@ -60,7 +62,7 @@ class Buffer:
             self.array, self.address = np.frombuffer(memory, self.array.dtype), address_of(memory)
         return self.array[:size]
 
-    def lend(self, work: step_library.PassArgs | step_library.MatmulArgs | step_library.MoeArgs, size: int) -> None:
+    def lend(self, work: _ScratchUser, size: int) -> None:
         """Become the scratch memory of `work`, with `size` bytes."""
         self.take(size)
         work.scratch = self.address

@@ -12,11 +12,16 @@ from dspark_spark.requests.errors import engine_error
 from dspark_spark.requests.schema import EmbeddingRequest
 
 
-def build_answer(vectors: Vectors, fields: EmbeddingRequest, model: str, token_count: int) -> EmbeddingList:
+def build_answer(
+    vectors: Vectors, fields: EmbeddingRequest, model: str, token_count: int, is_normalized: bool
+) -> EmbeddingList:
     """Return the answer, with its vectors already encoded. Raises ApiError 500 for one that is not finite."""
+    vectors = vectors[:, : fields.dimensions]
+    if len(broken := np.flatnonzero(~np.isfinite(vectors).all(axis=1))):
+        raise engine_error(f"the vector of input[{broken[0]}] is not finite; the model's file may be damaged")
     data = [
         Embedding(index=index, embedding=_encode(vector, fields.encoding_format))
-        for index, vector in enumerate(_normalize(vectors[:, : fields.dimensions]))
+        for index, vector in enumerate(_normalize(vectors) if is_normalized else vectors)
     ]
     return EmbeddingList(data=data, model=model, usage=EmbeddingUsage(token_count, token_count))
 
@@ -24,8 +29,6 @@ def build_answer(vectors: Vectors, fields: EmbeddingRequest, model: str, token_c
 def _normalize(vectors: Vectors) -> Vectors:
     """Scale each vector to length 1, as OpenAI does. A vector of zeros stays as it is."""
     lengths = np.linalg.norm(vectors.astype(np.float64), axis=1, keepdims=True)
-    if len(broken := np.flatnonzero(~np.isfinite(lengths))):
-        raise engine_error(f"the vector of input[{broken[0]}] is not finite; the model's file may be damaged")
     normalized: Vectors = (vectors / np.where(lengths > 0, lengths, 1)).astype(np.float32)
     return normalized
 

@@ -141,7 +141,7 @@ class EmbeddingRoutes(EncoderRoutes):
         token_count = sum(map(len, inputs))
         access_record(request.scope).update(inputs=len(inputs), prompt_tokens=token_count)
         vectors = await self._await_engine(self.engine.embed(inputs))
-        answer = await asyncio.to_thread(build_answer, vectors, fields, model, token_count)
+        answer = await asyncio.to_thread(build_answer, vectors, fields, model, token_count, self.engine.is_normalized)
         return json_response(answer, headers=await ignored_headers(fields))
 
 

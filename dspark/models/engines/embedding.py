@@ -1,0 +1,100 @@
+"""The interface of a model that reads each input whole: an embedding model, or a cross-encoder.
+
+As with a `ModelEngine`, the constructor accepts or refuses the files, and only `load` reads the weights.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dspark.models.engines.device import Device
+from dspark.models.engines.engine import AUTO, Options
+from dspark.models.files.target_source import TargetSource
+from dspark.models.text.pairs import PairFormat, TokenSequence
+
+MAX_PASS_INPUTS = 32
+
+type Embed = Callable[[Sequence[TokenSequence]], NDArray[np.float32]]
+"""A function that runs one pass, and returns a vector for each input. A cross-encoder's vector is its one logit."""
+
+
+class InputTokenizer(Protocol):
+    """What an embedding server needs of a tokenizer."""
+
+    vocab_size: int
+    max_token_bytes: int
+
+    def encode(self, text: str, add_special: bool) -> list[int]: ...
+
+
+class EmbeddingModel(ABC):
+    """A model whose weights are not loaded. Every method raises ModelConfigError."""
+
+    engine_name: str
+    pooling: str
+    stated_pooling: str | None
+    """The pooling that the model's files name. --pooling may have replaced it."""
+    trained_context: int
+    weight_bytes: int
+    is_normalized = True
+    """Whether the model's vectors are to be scaled to length 1."""
+    is_cross_encoder = False
+    can_quantize = False
+    """Whether --quantization applies."""
+    gpus: Sequence[Device] = ()
+
+    def __init__(self, source: TargetSource, options: Options, context_limit: int) -> None:
+        self.source = source
+        self._options = options
+        self._context_limit = context_limit
+
+    @property
+    def max_context(self) -> int:
+        """The most tokens of one input."""
+        return min(self._context_limit, self.trained_context)
+
+    @property
+    @abstractmethod
+    def pass_tokens(self) -> int:
+        """The tokens up to which a pass is filled with several inputs. A longer input has a pass of its own."""
+
+    @property
+    @abstractmethod
+    def ram_bytes(self) -> int:
+        """An estimate of the RAM that the weights and the longest pass take."""
+
+    @property
+    @abstractmethod
+    def kernels(self) -> str:
+        """The code that computes the model, for /version."""
+
+    @abstractmethod
+    def read_tokenizer(self) -> InputTokenizer: ...
+
+    def read_pair_format(self) -> PairFormat | None:
+        """Return how a cross-encoder reads a query and a document, or None for an embedding model."""
+        return None
+
+    @abstractmethod
+    def load(self) -> Embed: ...
+
+    def list_warnings(self) -> list[str]:
+        """Return the options that have no effect, or that make the vectors differ from the published model's."""
+        options = self._options
+        ignored = []
+        if options.engine not in (AUTO, self.engine_name):
+            ignored.append(f"--engine {options.engine}")
+        if options.device != "cpu" and not self.gpus:
+            ignored.append(f"--device {options.device}")
+        if options.quantization != "none" and not self.can_quantize:
+            ignored.append(f"--quantization {options.quantization}")
+        warnings = [f"{option} does not apply to this model, which runs on {self.engine_name}" for option in ignored]
+        if self.stated_pooling not in (None, self.pooling):
+            warnings.append(
+                f"--pooling {options.pooling} replaces the {self.stated_pooling} pooling that this model names, which "
+                "changes every vector: leave it out unless the model's files are wrong"
+            )
+        return warnings
