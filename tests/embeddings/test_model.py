@@ -15,7 +15,7 @@ from dspark.models.config import EmbeddingModelError, ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.engines.llama_cpp import library, llama_install, messages
-from dspark.models.engines.llama_cpp.embedding_model import EmbeddingModel
+from dspark.models.engines.llama_cpp.embedding_model import LlamaEmbeddingModel
 from dspark.process.signals import exit_on_signals
 from dspark.random_models import tiny_gguf
 from dspark.random_models.gguf_writer import new_gguf
@@ -28,12 +28,12 @@ pytestmark = pytest.mark.usefixtures("with_llama_cpp")
 
 
 def open_model(path, max_context=8192, **options):
-    return EmbeddingModel(GgufSource("tiny", path), Options(threads=1, **options), max_context)
+    return LlamaEmbeddingModel(GgufSource("tiny", path), Options(threads=1, **options), max_context)
 
 
 @pytest.mark.parametrize("pooling", [MEAN, CLS, LAST])
 def test_each_input_of_a_pass_gets_the_pooling_of_the_file(tmp_path, pooling):
-    context = open_model(write_bert(tmp_path / "bert.gguf", pooling)).load()
+    context = open_model(write_bert(tmp_path / "bert.gguf", pooling)).load_context()
     random = np.random.default_rng(1)
     inputs = [random.integers(len(models.TOKENS), size=size).tolist() for size in (7, 1, models.CONTEXT, 30)]
     expected = [models.compute_bert(ids, pooling) for ids in inputs]
@@ -50,15 +50,15 @@ def test_the_option_supplies_or_replaces_the_pooling(tmp_path, in_file, option, 
         model_setup.describe(ModelOptions(str(path), pooling=option))
     model = open_model(path, pooling=option)
     ids = token_ids(" a", " b")
-    np.testing.assert_allclose(normalize(model.load().embed([ids]))[0], models.compute_bert(ids, pooling), atol=5e-3)
+    np.testing.assert_allclose(
+        normalize(model.load_context().embed([ids]))[0], models.compute_bert(ids, pooling), atol=5e-3
+    )
     assert bool(model.list_warnings()) == (in_file not in (None, pooling))
 
 
-def test_the_option_makes_no_embedding_model_of_a_reranker_or_a_checkpoint(tmp_path, packed_pair):
-    with pytest.raises(ModelConfigError, match="no reranking"):
+def test_the_option_makes_no_embedding_model_of_a_reranker(tmp_path):
+    with pytest.raises(ModelConfigError, match="only from safetensors"):
         model_setup.describe(ModelOptions(str(write_bert(tmp_path / "bert.gguf", RANK)), pooling="mean"))
-    with pytest.raises(ModelConfigError, match="--pooling needs an embedding model in GGUF"):
-        model_setup.describe(ModelOptions(str(packed_pair.target), pooling="mean"))
 
 
 @pytest.mark.parametrize(
@@ -67,8 +67,8 @@ def test_the_option_makes_no_embedding_model_of_a_reranker_or_a_checkpoint(tmp_p
         ("gemma-embedding", {}, "--sentence-transformers-dense-modules"),
         ("gemma-embedding", {"dense_2": 32}, "dense_3.weight"),
         ("gemma-embedding", {"dense_2": 32, "dense_3": 32}, None),
-        ("bert", {"cls": 32, "cls.output": 1}, "no reranking"),
-        ("jina-bert-v2", {"cls": 1}, "no reranking"),
+        ("bert", {"cls": 32, "cls.output": 1}, "only from safetensors"),
+        ("jina-bert-v2", {"cls": 1}, "only from safetensors"),
         ("bert", {"cls": 32}, None),
     ],
 )
@@ -94,11 +94,9 @@ def test_tensors_that_cannot_give_the_authors_vectors_are_refused(
 @pytest.mark.parametrize(
     ("architecture", "advice"),
     [
-        ("BertModel", "as an embedding model.*dspark serve"),
-        ("XLMRobertaModel", "as an embedding model"),
-        ("Qwen3Model", "as an embedding model"),
+        ("NomicBertModel", "as an embedding model.*dspark serve"),
         ("Gemma3TextModel", "--sentence-transformers-dense-modules"),
-        ("BertForSequenceClassification", "a reranker or a classifier"),
+        ("ElectraForSequenceClassification", "a reranker or a classifier"),
     ],
 )
 def test_the_refusal_of_a_checkpoint_says_what_its_gguf_would_do(architecture, advice):
@@ -109,8 +107,8 @@ def test_the_refusal_of_a_checkpoint_says_what_its_gguf_would_do(architecture, a
 @pytest.mark.parametrize(("architecture", "pooling"), [("gemma2", LAST), ("gemma2", MEAN), ("lfm2", LAST)])
 def test_a_decoder_gives_an_input_the_same_vector_in_any_pass(tmp_path, architecture, pooling):
     path = write_decoder(tmp_path / "decoder.gguf", architecture, pooling)
-    whole = open_model(path, 512).load()
-    in_micro_batches = open_model(path, 512, ubatch_size=64).load()
+    whole = open_model(path, 512).load_context()
+    in_micro_batches = open_model(path, 512, ubatch_size=64).load_context()
     inputs = [np.random.default_rng(size).integers(256, size=size).tolist() for size in (5, 150, 40)]
     alone = normalize(np.concatenate([whole.embed([ids]) for ids in inputs]))
     assert alone[0] @ alone[1] < 0.9
@@ -159,13 +157,13 @@ def test_only_a_server_takes_an_embedding_model(tmp_path, write):
 @pytest.mark.parametrize(
     ("pooling", "lacks_llama", "reason"),
     [
-        (RANK, False, "a reranker, and dspark has no reranking"),
+        (RANK, False, "only from safetensors"),
         (None, False, "without mean, CLS or last pooling"),
         (MEAN, True, "dspark install llama"),
     ],
 )
 def test_a_file_that_cannot_be_served_is_refused_with_the_reason(tmp_path, monkeypatch, pooling, lacks_llama, reason):
-    path = write_bert(tmp_path / "bert.gguf", pooling)
+    path = (write_decoder if lacks_llama else write_bert)(tmp_path / "model.gguf", pooling=pooling)
     if lacks_llama:
         monkeypatch.setattr(library, "obstacle", lambda: "llama-cpp-python is not installed")
         monkeypatch.setattr(llama_install.packages, "install_remedy", lambda name: f"dspark install {name}")
@@ -229,4 +227,4 @@ def test_sigterm_during_a_callback_of_the_load_ends_the_process(tmp_path, monkey
     model = open_model(write_bert(tmp_path / "bert.gguf"))
     monkeypatch.setattr(messages, "watchers", [lambda said: line in said and signal.raise_signal(signal.SIGTERM)])
     with pytest.raises(SystemExit, match="143"), exit_on_signals():
-        model.load()
+        model.load_context()

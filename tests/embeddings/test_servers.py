@@ -21,7 +21,7 @@ from tests.hub.other_programs import OWN_HOST, put
 from tests.router.routers import free_port, private_network
 from tests.support.processes import child, wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
+pytestmark = pytest.mark.system
 
 OLLAMA_NAME = "tiny-minilm:latest"
 

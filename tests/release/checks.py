@@ -180,7 +180,8 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Tests("embeddings", "tests/embeddings", 2, (LLAMA_CPP, *NAMESPACES), markers=EVERY_TEST),
         Check(
             "embeddings-accuracy",
-            f'{DOWNLOAD_MINILM} && {PYTHON} -m tests.benchmarks.bench_minilm accuracy "$DSPARK_TEST_EMBEDDING_GGUF"',
+            f'{DOWNLOAD_MINILM} && {PYTHON} -m tests.benchmarks.bench_embeddings accuracy "$DSPARK_TEST_EMBEDDING_GGUF"'
+            " --reference sentence-transformers/all-MiniLM-L6-v2",
             1,
             (EMBEDDING_GGUF, LLAMA_CPP, *NAMESPACES),
         ),

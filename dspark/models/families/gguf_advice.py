@@ -31,13 +31,12 @@ CONVERTIBLE = frozenset(_NAMES.split())
 `tests/models/test_beside_llama_cpp.py` compares them with its converter.
 """
 _EMBEDDING_NAMES = """
-    BertForMaskedLM BertModel CamembertModel DistilBertForMaskedLM DistilBertModel EmbeddingGemma2Model EuroBertModel
-    Gemma3TextModel JinaBertForMaskedLM JinaBertModel JinaEmbeddingsV5Model Lfm2BidirectionalForMaskedLM
-    Lfm2BidirectionalModel Lfm2Model LlamaBidirectionalModel ModernBertForMaskedLM ModernBertModel NeoBERT
-    NomicBertModel Qwen2Model Qwen3Model RobertaModel T5EncoderModel XLMRobertaModel
+    DistilBertForMaskedLM DistilBertModel EmbeddingGemma2Model EuroBertModel Gemma3TextModel JinaBertForMaskedLM
+    JinaBertModel JinaEmbeddingsV5Model Lfm2BidirectionalForMaskedLM Lfm2BidirectionalModel Lfm2Model
+    LlamaBidirectionalModel ModernBertForMaskedLM ModernBertModel NeoBERT NomicBertModel T5EncoderModel
 """
 EMBEDDING_MODELS = frozenset(_EMBEDDING_NAMES.split())
-"""The classes that the pinned llama.cpp converts, and under which embedding models are published."""
+"""The classes of embedding models that the pinned llama.cpp converts, and that dspark does not compute itself."""
 
 
 def advise_on_other_task(architecture: str) -> str | None:
