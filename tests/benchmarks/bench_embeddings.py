@@ -11,7 +11,7 @@ or if fewer than 49 of 50 queries get the same first hit.
 
 `speed` sends short and long inputs from one client and from eight, and shuffles the servers in every round. A short
 request is one query, or a query with ten sentences. A long one has four passages, or a query with ten. `--python` has
-sentence-transformers and ONNX Runtime, which `embedding_peer.py` serves.
+sentence-transformers and ONNX Runtime, which `bench_embeddings_peer.py` serves.
 """
 
 import argparse
@@ -135,7 +135,7 @@ def list_peers(options, reranks):
         command += ["-t", options.threads, "-c", 2048, "-np", 4, "-b", 512, "-ub", 512, "--cache-ram", 0]
         peers[f"llama-server, {file.name}"] = command
     if options.python:
-        command = [options.python, Path(__file__).with_name("embedding_peer.py"), options.model, options.threads]
+        command = [options.python, Path(__file__).with_name("bench_embeddings_peer.py"), options.model, options.threads]
         command += ["--reranks"] if reranks else []
         peers["sentence-transformers"] = command
         peers |= {f"ONNX Runtime, {file.name}": [*command, "--onnx", file] for file in options.onnx}

@@ -1,6 +1,5 @@
 """Embedding models and cross-encoders on the packed engine, beside transformers, and the files that it refuses."""
 
-import hashlib
 import json
 import shutil
 
@@ -13,9 +12,9 @@ from dspark.models.config import EmbeddingModelError, ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.engines.llama_cpp import library
-from dspark.models.engines.packed.encoder import PackedEncoder
-from dspark.models.files import encoder_files, encoder_tokenizers, safetensors_file
+from dspark.models.files import encoder_tokenizers, safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
+from dspark.models.files.gguf_source import embedded_gguf
 from dspark.models.files.stored_tensor import from_floats
 from dspark.models.text.pairs import TokenSequence
 from dspark.native import step_library
@@ -24,6 +23,7 @@ from dspark.startup.model_summary import summarize
 from dspark.targets.source import open_target
 from tests.embeddings import models
 from tests.embeddings.models import CLS, LAST, MEAN, normalize, write_bert, write_decoder
+from tests.native import bit_matrix
 
 WORDS = ["<s>", "<pad>", "</s>", "<unk>", *"abcdefghijkl"]
 SIZES = {"vocab_size": len(WORDS), "hidden_size": 64, "intermediate_size": 96, "num_hidden_layers": 2}
@@ -209,10 +209,19 @@ def test_a_gguf_needs_no_llama_cpp(tmp_path, pooling):
     np.testing.assert_allclose(normalize(plan(path).load()(inputs)), expected, atol=1e-3)
 
 
-@pytest.mark.parametrize(("architecture", "options"), [("gemma2", {}), ("llama", {"engine": "llama.cpp"})])
-def test_another_architecture_or_the_option_needs_llama_cpp(tmp_path, architecture, options):
+@pytest.mark.parametrize(("write", "options"), [(write_decoder, {}), (write_bert, {"engine": "llama.cpp"})])
+def test_another_architecture_or_the_option_needs_llama_cpp(tmp_path, write, options):
     with pytest.raises(ModelConfigError, match=r"needs llama\.cpp"):
-        plan(write_decoder(tmp_path / "decoder.gguf", architecture), **options)
+        plan(write(tmp_path / "model.gguf"), **options)
+
+
+@pytest.mark.system
+def test_a_decoders_gguf_needs_no_llama_cpp():
+    model = plan(embedded_gguf(), pooling="last")
+    texts = ["The cat sat on the mat.", "A cat is sitting on a rug.", "int main(void) { return"]
+    ids = [np.array(model.read_tokenizer().encode(text, True), np.int32) for text in texts]
+    cat, similar, code = normalize(model.load()([TokenSequence(one) for one in ids]))
+    assert cat @ similar > cat @ code
 
 
 def test_a_ggufs_unigram_vocabulary_splits_as_sentencepiece_does(tmp_path):
@@ -228,7 +237,5 @@ def test_a_ggufs_unigram_vocabulary_splits_as_sentencepiece_does(tmp_path):
 
 
 @pytest.mark.parametrize("instructions", step_library.usable_instructions())
-def test_every_instruction_set_gives_the_same_bits(tmp_path, instructions):
-    config, tensors = encoder_files.read_gguf(GgufContainer(write_bert(tmp_path / "bert.gguf")))
-    states = PackedEncoder(config, tensors, threads=3, instructions=instructions).encode(make_inputs(7, 1, 128, 30))
-    assert hashlib.sha256(np.concatenate(states)).hexdigest()[:16] == "DIGEST"
+def test_every_instruction_set_gives_the_known_bits(instructions):
+    assert bit_matrix.digest_encoder(instructions) == bit_matrix.KNOWN_ENCODER_DIGEST

@@ -11,13 +11,19 @@ Python for ARM and for Windows.
 import argparse
 import hashlib
 import sys
+from itertools import chain
 from pathlib import Path
 from unittest.mock import patch
 
+import numpy as np
 from gguf import GGMLQuantizationType as Kind
 
 from dspark.app.doctor import known_bits
 from dspark.app.doctor.known_bits import KV_FORMATS, Case, compute_digest
+from dspark.models.engines.packed.encoder import PackedEncoder
+from dspark.models.files import encoder_files
+from dspark.models.files.stored_tensor import from_floats
+from dspark.models.text.pairs import TokenSequence
 from dspark.native import step_library
 from dspark.random_models.hashed_networks import FAMILY_FIELDS, QUANTIZED_FORMATS
 
@@ -40,6 +46,7 @@ KNOWN_DIGESTS = {
     "GptOss": "1a777c5bbf3b9ef9",
     "MuseGlimmer": "b7fa82bbba9eb6d7",
 }
+KNOWN_ENCODER_DIGEST = "fa9127169421944a"
 WITH_EVERY_FORMAT = ("Llama", "Qwen3Moe")
 """A dense family and one with experts, whose matmuls all others share."""
 
@@ -66,11 +73,27 @@ def digest_family(family, instructions, shows_cases=False):
     return digest.hexdigest()[:16]
 
 
+def digest_encoder(instructions):
+    """Return the digest of BERT's hidden states, for inputs of which one exceeds a KV split."""
+    config = encoder_files.EncoderConfig(
+        hidden_size=64, intermediate_size=96, layers=2, heads=2, epsilon=1e-12, max_context=530
+    )
+    tensors = {}
+    for name, shape in encoder_files.list_shapes(config, {}).items():
+        values = np.frombuffer(hashlib.shake_128(name.encode()).digest(np.prod(shape)), np.int8)
+        tensors[name] = from_floats(values.astype(np.float32).reshape(shape) / (128 if len(shape) == 1 else 256))
+    inputs = [TokenSequence(np.zeros(length, np.int32)) for length in (7, 1, 530, 33)]
+    states = np.concatenate(PackedEncoder(config, tensors, threads=2, instructions=instructions).encode(inputs))
+    assert np.isfinite(states).all()
+    return hashlib.sha256(states).hexdigest()[:16]
+
+
 def print_tables(instructions):
     for case in known_bits.KNOWN_DIGESTS:
         print(f'    {case}: "{compute_digest(case, instructions)}",')
     for family in FAMILY_FIELDS:
         print(f'    "{family}": "{digest_family(family, instructions)}",')
+    print(f'KNOWN_ENCODER_DIGEST = "{digest_encoder(instructions)}"')
 
 
 def compare(instructions, options):
@@ -81,7 +104,7 @@ def compare(instructions, options):
         families = options.families.split(",")
         rows = ((name, digest_family(name, instructions, options.cases), KNOWN_DIGESTS.get(name)) for name in families)
     verdicts = []
-    for name, found, known in rows:
+    for name, found, known in chain(rows, [("Bert", digest_encoder(instructions), KNOWN_ENCODER_DIGEST)]):
         verdicts.append(found == known)
         print(f"{instructions:13} {found} {'known' if found == known else 'DIFFERS':8} {name}", flush=True)
     return all(verdicts)

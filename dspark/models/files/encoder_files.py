@@ -67,7 +67,7 @@ class EncoderConfig:
     epsilon: float
     max_context: int
     padding_id: int | None = None
-    """In RoBERTa's checkpoints, the position of the padding token. The other tokens count on from the next one."""
+    """The position of the padding token in RoBERTa's checkpoints. The other tokens count on from the next one."""
     has_classifier: bool = False
 
 
@@ -157,7 +157,7 @@ def list_classifier_layers(tensors: Mapping[str, StoredTensor]) -> tuple[DenseLa
 
 def _check_tensors(config: EncoderConfig, tensors: Mapping[str, StoredTensor], may_lack: tuple[str, ...]) -> None:
     """Raise ModelConfigError for a tensor that is missing, misshapen or left over."""
-    shapes = _list_shapes(config, tensors)
+    shapes = list_shapes(config, tensors)
     for name, shape in shapes.items():
         if name not in tensors and not name.endswith(may_lack):
             raise ModelConfigError(f"the encoder lacks the tensor {name}")
@@ -168,7 +168,8 @@ def _check_tensors(config: EncoderConfig, tensors: Mapping[str, StoredTensor], m
         raise ModelConfigError(f"the tensor {unknown[0]} is not supported in an encoder")
 
 
-def _list_shapes(config: EncoderConfig, tensors: Mapping[str, StoredTensor]) -> dict[str, tuple[int, ...]]:
+def list_shapes(config: EncoderConfig, tensors: Mapping[str, StoredTensor]) -> dict[str, tuple[int, ...]]:
+    """Return the shape of each tensor. The tables of embeddings get the rows that they have in `tensors`, if enough."""
     hidden_size = config.hidden_size
     weights: dict[str, tuple[int, ...]] = {"token_embd_norm": (hidden_size,)}
     for layer in range(config.layers):

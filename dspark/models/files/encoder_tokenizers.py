@@ -106,9 +106,11 @@ def _build_word_piece(file: GgufContainer, tokens: list[str], unknown_id: int) -
 def _build_unigram(file: GgufContainer, tokens: list[str], unknown_id: int) -> Tokenizer:
     scores = file.required("tokenizer.ggml.scores")
     charsmap = file.optional("tokenizer.ggml.precompiled_charsmap", ())
+    steps: list[normalizers.Normalizer] = []
     try:
         tokenizer = Tokenizer(models.Unigram(list(zip(tokens, scores, strict=True)), unknown_id))
-        steps = [normalizers.Precompiled(bytes(byte % 256 for byte in charsmap))] if charsmap else []
+        if charsmap:
+            steps.append(normalizers.Precompiled(bytes(byte % 256 for byte in charsmap)))
     except Exception as error:  # the library raises nothing narrower
         raise ModelConfigError(f"{file.path} has a damaged vocabulary ({error}): convert the model again") from None
     if file.optional("tokenizer.ggml.remove_extra_whitespaces", False):

@@ -104,7 +104,7 @@ class _PackedModel[Config: (EncoderConfig, DecoderConfig)](EmbeddingModel):
         super().__init__(source, options, context_limit)
         self._config: Config = config
         self._tensors = tensors
-        self._modules = modules
+        self._modules: SentenceModules = modules
         self.stated_pooling = modules.pooling
         pooling = gguf_purpose.spell_pooling(options.pooling) if options.pooling else modules.pooling
         if pooling is None:
