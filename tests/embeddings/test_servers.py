@@ -57,9 +57,10 @@ def check_embeddings(url, key="none", model="tiny-minilm"):
     np.testing.assert_allclose([one["embedding"] for one in answer.json()["data"]], expected, atol=5e-3)
 
 
-def test_a_model_of_ollama_is_served_alone_and_never_chosen_for_a_chat():
+def test_a_model_of_ollama_is_served_alone_and_never_chosen_for_a_chat(tmp_path):
     with child("serve", "tiny-minilm", "--port=0") as server:
         url = server.wait_for(r"^ready: (\S+)$")
+        overwrite_end(tmp_path / "ollama" / "blobs" / "sha256-ab")  # the packed engine has its own copy
         check_embeddings(url)
         tokenized = httpx.post(f"{url}/tokenize", json={"prompt": "Café"}, trust_env=False).json()
         assert tokenized["tokens"] == token_ids(" cafe")
@@ -185,14 +186,19 @@ def test_a_cluster_serves_it_behind_its_router(tmp_path):
             dspark("stop")
 
 
-def test_a_file_that_is_overwritten_in_place_gives_no_further_vector(tmp_path):
+def overwrite_end(file):
+    with file.open("r+b") as opened:
+        opened.seek(-1024, os.SEEK_END)
+        opened.write(bytes(range(64)) * 16)
+
+
+@pytest.mark.usefixtures("with_llama_cpp")
+def test_on_llama_cpp_a_file_that_is_overwritten_in_place_gives_no_further_vector(tmp_path):
     file = tmp_path / "ollama" / "blobs" / "sha256-ab"
-    with child("serve", "tiny-minilm", "--port=0") as server:
+    with child("serve", "tiny-minilm", "--port=0", "--engine=llama.cpp") as server:
         url = server.wait_for(r"^ready: (\S+)$")
         check_embeddings(url)
-        with file.open("r+b") as opened:
-            opened.seek(-1024, os.SEEK_END)
-            opened.write(bytes(range(64)) * 16)
+        overwrite_end(file)
         answer = httpx.post(f"{url}/v1/embeddings", json={"input": "a"}, trust_env=False, timeout=300)
         assert answer.is_server_error
         assert server.process.wait(300) == 1
