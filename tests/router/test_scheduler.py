@@ -226,6 +226,11 @@ def read(fields, **headers):
     return read_ticket(Headers({name.replace("_", "-"): value for name, value in headers.items()}), fields, 0)
 
 
+def test_each_question_and_each_reranked_document_takes_a_slot():
+    assert read({"questions": {"a": {}, "b": {}}}).slots == read({"query": "q", "documents": ["a", "b"]}).slots == 2
+    assert read({"messages": [], "documents": [{}, {}]}).slots == 1
+
+
 QUESTION = {"role": "user", "content": "Why?"}
 MARKED_QUESTION = {"role": "user", "content": [{"type": "text", "text": "Why?", "cache_control": {}}]}
 

@@ -23,6 +23,7 @@ from dspark_spark.http.admission import DECISION_PATHS, GENERATING_PATHS, RERANK
 from dspark_spark.http.app import guarded_app
 from dspark_spark.http.body import Media, read_body, read_json
 from dspark_spark.http.middleware import REQUEST_ID_HEADER, access_record
+from dspark_spark.http.missing_routes import OLLAMA_PREFIX, answer_missing_route
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.monitoring.metrics import CONTENT_TYPE
 from dspark_spark.requests import router_protocol
@@ -40,6 +41,8 @@ def build_app(fleet: ReplicaFleet, settings: EndpointSettings) -> ASGIApp:
     routes = [
         *(Route(path, router.generate, methods=["POST"]) for path in _SCHEDULED_PATHS),
         Route("/metrics", router.render_metrics),
+        # A replica would not know the URL that the client has used.
+        Route(OLLAMA_PREFIX + "{path:path}", answer_missing_route, methods=_METHODS),
         Route("/{path:path}", router.forward, methods=_METHODS),
     ]
     guarded = guarded_app(routes, settings)

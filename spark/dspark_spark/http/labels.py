@@ -15,6 +15,7 @@ import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from functools import cached_property
 
 from starlette.requests import Request
 
@@ -29,7 +30,7 @@ from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import interrupt_at_shutdown
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests import preparation
-from dspark_spark.requests.errors import ApiError, ContextOverflowError
+from dspark_spark.requests.errors import ApiError, bad_request
 from dspark_spark.requests.prompts import Ids, Prompt
 from dspark_spark.requests.schema import LabelFields
 from dspark_spark.requests.text_limit import TextLimit
@@ -42,7 +43,7 @@ ANSWER_PREFIX = "Answer:"
 
 @dataclass(frozen=True, slots=True)
 class LabelledPrompt:
-    """A prompt, and for each label the tokens that spell it, such as those of "A" and " A"."""
+    """A prompt that fits the context, and for each label the tokens that spell it, such as those of "A" and " A"."""
 
     prompt: Prompt
     label_token_ids: Sequence[Ids]
@@ -57,7 +58,7 @@ class LabelReadings:
     cached_tokens: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class LabelReader:
     """Renders and runs the prompts of one language model."""
 
@@ -83,6 +84,11 @@ class LabelReader:
         With `begins_answer`, the prompt ends in `ANSWER_PREFIX`. That also gets past the reasoning of a model whose
         template has no switch for it.
         """
+        if not self._shows_user_text:
+            message = (
+                "model: its chat template leaves the user's message out; serve a chat model, or a reranker's folder"
+            )
+            raise bad_request(message, "model")
         conversation = replace(conversation, enable_reasoning=False)
         if begins_answer:
             messages = [*conversation.messages, {"role": "assistant", "content": ANSWER_PREFIX}]
@@ -119,10 +125,14 @@ class LabelReader:
             )
         return readings
 
+    @cached_property
+    def _shows_user_text(self) -> bool:
+        """Whether a user's message reaches the prompt. A reranker's template takes other roles, and may drop it."""
+        samples = [Conversation([{"role": "user", "content": text}], selection=None, param="model") for text in "ab"]
+        return len({sample.prompt(self.tokenizer, self.adapter, self.engine.max_context) for sample in samples}) > 1
+
     def _build_request(self, labelled: LabelledPrompt, priority: int, scope: str) -> GenerateRequest:
         prompt = labelled.prompt
-        if len(prompt.ids) >= self.engine.max_context:
-            raise ContextOverflowError(len(prompt.ids), self.engine.max_context)
         named = tuple(itertools.chain.from_iterable(labelled.label_token_ids))
         params = SamplingParams(temperature=0, max_tokens=1, ignore_eos=True, logprobs=0, logprob_token_ids=named)
         return GenerateRequest(

@@ -5,7 +5,7 @@ from starlette.responses import Response
 
 from dspark_spark.requests.errors import ApiError, clip
 
-_OLLAMA_PREFIX = "/api/"
+OLLAMA_PREFIX = "/api/"
 _OLLAMA_COUNTERPARTS = {
     "chat": "/v1/chat/completions",
     "generate": "/v1/completions",
@@ -14,12 +14,12 @@ _OLLAMA_COUNTERPARTS = {
 }
 
 
-async def answer_missing_route(request: Request, error: Exception) -> Response:
+async def answer_missing_route(request: Request, error: Exception | None = None) -> Response:
     """Handle Starlette's 404. A route that only refuses has `include_in_schema` off, and is not listed."""
     path = request.scope["path"]
-    if f"{path}/".startswith(_OLLAMA_PREFIX):
+    if path.startswith(OLLAMA_PREFIX):
         advice = f"this server has OpenAI's API, and not Ollama's; give an OpenAI client {_find_origin(request)}/v1"
-        if counterpart := _OLLAMA_COUNTERPARTS.get(path.removeprefix(_OLLAMA_PREFIX)):
+        if counterpart := _OLLAMA_COUNTERPARTS.get(path.removeprefix(OLLAMA_PREFIX)):
             advice += f", where this route is {counterpart}"
     else:
         offered = [route.path for route in request.app.routes if route.include_in_schema and "POST" in route.methods]

@@ -17,6 +17,18 @@ def test_the_likeliest_come_in_order_and_all_is_finite(vocab):
     assert np.allclose(entry.top, np.stack([order, wanted], axis=1), atol=1e-5)
 
 
+def test_named_tokens_replace_the_likeliest(rig):
+    def read(**params):
+        return [
+            entry for delta in rig.answer([5], max_tokens=9, temperature=0, **params).deltas for entry in delta.logprobs
+        ]
+
+    everything = read(logprobs=288)
+    named = read(logprobs=5, logprob_token_ids=(70, 3, 70, 200))
+    for found, whole in zip(named, everything, strict=True):
+        np.testing.assert_allclose(found.top, [pair for pair in whole.top if pair[0] in (3, 70, 200)], atol=1e-4)
+
+
 @pytest.mark.parametrize("length", [1, 32, 33, 70])
 def test_a_prompt_is_scored_over_chunks_as_it_was_generated(rig, length):
     written = [entry for delta in rig.answer([5], max_tokens=length, logprobs=0).deltas for entry in delta.logprobs]

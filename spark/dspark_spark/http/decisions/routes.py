@@ -16,7 +16,7 @@ from dspark_spark.http.decisions.request import DecisionRequest, SystemOneReques
 from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.labels import LabelledPrompt, LabelReader, LabelReadings
 from dspark_spark.requests import preparation
-from dspark_spark.requests.errors import ApiError, json_response
+from dspark_spark.requests.errors import ApiError, ContextOverflowError, json_response
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,10 @@ class DecisionRoutes:
             ids_by_label = label_options(labels.tokenizer, questions[index])
             text = write_question(shared.messages[0]["content"], questions[index], list(ids_by_label))
             conversation = replace(shared, messages=[{"role": "user", "content": text}])
-            return LabelledPrompt(labels.render(conversation, begins_answer=True), list(ids_by_label.values()))
+            prompt = labels.render(conversation, begins_answer=True)
+            if len(prompt.ids) >= labels.engine.max_context:
+                raise ContextOverflowError(len(prompt.ids), labels.engine.max_context, input_param)
+            return LabelledPrompt(prompt, list(ids_by_label.values()))
 
         readings = await labels.read(request, fields, [question.text_length for question in questions], build_prompt)
         body = {} if readings is None else await preparation.run_if_large(build_reply, fields, model, readings)
