@@ -6,7 +6,7 @@ import shutil
 import numpy as np
 import pytest
 from tokenizers import Tokenizer, pre_tokenizers, processors
-from tokenizers.models import WordLevel
+from tokenizers.models import Unigram, WordLevel, WordPiece
 
 from dspark.models.config import EmbeddingModelError, ModelConfigError
 from dspark.models.engines import register
@@ -222,6 +222,19 @@ def test_a_decoders_gguf_needs_no_llama_cpp():
     ids = [np.array(model.read_tokenizer().encode(text, True), np.int32) for text in texts]
     cat, similar, code = normalize(model.load()([TokenSequence(one) for one in ids]))
     assert cat @ similar > cat @ code
+
+
+@pytest.mark.parametrize(
+    ("model", "config", "text"),
+    [
+        (Unigram([("<unk>", 0), ("\u2581a", -1), ("\u2581", -1)], 0), {"tokenizer_class": "XLMRobertaTokenizer"}, "a "),
+        (WordPiece({"[UNK]": 0, "a": 1}), {"tokenizer_class": "BertTokenizer", "do_lower_case": True}, "A"),
+    ],
+)
+def test_the_tokenizers_class_overrides_its_file_as_in_transformers(tmp_path, model, config, text):
+    Tokenizer(model).save(str(tmp_path / "tokenizer.json"))
+    put_json(tmp_path / "tokenizer_config.json", config)
+    assert encoder_tokenizers.from_directory(tmp_path, lowercases=False).encode(text, False) == [1]
 
 
 def test_a_ggufs_unigram_vocabulary_splits_as_sentencepiece_does(tmp_path):

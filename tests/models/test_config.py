@@ -80,7 +80,7 @@ def test_refusals_name_the_field(changes: dict[str, Any], named: str) -> None:
         ({"architectures": ["Qwen4MoeForCausalLM"], "quantization_config": {"quant_method": "gptq"}}, True),
         ({"architectures": ["Qwen4ForCausalLM"], "quantization_config": {"quant_method": "gptq"}}, False),
         ({"architectures": ["NemoChonkForCausalLM"]}, False),
-        ({"architectures": ["BertModel"]}, True),
+        ({"architectures": ["NomicBertModel"]}, True),
     ],
 )
 def test_a_refused_checkpoint_says_whether_its_gguf_would_run(changes: dict[str, Any], would_run: bool) -> None:

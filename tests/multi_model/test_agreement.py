@@ -59,7 +59,7 @@ MEANINGS = {
 """Each name with the one under which `dspark ls` shows its model, or None if every command must refuse it."""
 REFUSALS = {
     "org/Foreign": "`dspark run ORG/NAME-GGUF:Q4_K_M`",
-    "org/Embedder-GGUF:F16": "an embedding model, which needs the engine llama.cpp",
+    "org/Embedder-GGUF:F16": "an embedding model that needs llama.cpp",
     "all-minilm:latest": "an embedding model without mean, CLS or last pooling",
 }
 """A part of the reason why each of these models cannot be served."""

@@ -65,6 +65,7 @@ def _find_missing_addon(options: ModelOptions) -> str | None:
     """Return the add-on that would run the model on the GPU with these options, or None. Only headers are read."""
     from dspark.app.serving import process_setup
     from dspark.models.engines.llama_cpp import llama_install
+    from dspark.models.files.embedding_checkpoints import is_embedding_checkpoint
     from dspark.targets.source import GgufSource, locate
 
     lacks_torch = not packages.has("torch") and nvidia.has_visible_gpu()
@@ -80,7 +81,7 @@ def _find_missing_addon(options: ModelOptions) -> str | None:
     located = locate(options.target)  # its headers last as long as it does
     if isinstance(located.source, GgufSource):  # torch would expand its quantised weights
         return "llama" if llama_helps and llama_install.is_language_model(located.source) else None
-    return "torch" if torch_helps else None
+    return "torch" if torch_helps and not is_embedding_checkpoint(located.source.path) else None
 
 
 def _ask(addon: str) -> bool:

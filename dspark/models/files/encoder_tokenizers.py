@@ -4,15 +4,17 @@ llama.cpp has a WordPiece tokenizer too, but it normalises differently from the 
 trained. It keeps only the first letter of a Korean syllable, for example.
 """
 
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from gguf import TokenType
-from tokenizers import Regex, Tokenizer, models, normalizers, pre_tokenizers, processors
+from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, processors
 
 from dspark.models.config import ModelConfigError
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.text.pairs import PairFormat
-from dspark.models.text.tokenizer_files import stored_tokenizer
+from dspark.models.text.tokenizer_files import stored_tokenizer, tokenizer_config
 
 WORD_PIECE = "bert"
 UNIGRAM = "t5"
@@ -62,10 +64,32 @@ class EncoderTokenizer:
 def from_directory(folder: Path, *, lowercases: bool) -> EncoderTokenizer:
     """Load a checkpoint's tokenizer. Raises ModelConfigError."""
     tokenizer = stored_tokenizer(folder)
+    _apply_class(tokenizer, tokenizer_config(folder))
     if lowercases:
         later_steps = [] if tokenizer.normalizer is None else [tokenizer.normalizer]
         tokenizer.normalizer = normalizers.Sequence([normalizers.Lowercase(), *later_steps])
     return EncoderTokenizer(tokenizer)
+
+
+def _apply_class(tokenizer: Tokenizer, config: Mapping[str, Any]) -> None:
+    """Let tokenizer_config.json override tokenizer.json as it does in transformers. Published ones disagree."""
+    class_name = str(config.get("tokenizer_class")).removesuffix("Fast")
+    if class_name == "BertTokenizer" and isinstance(tokenizer.model, models.WordPiece):
+        strip_accents = config.get("strip_accents")
+        tokenizer.normalizer = normalizers.BertNormalizer(
+            handle_chinese_chars=bool(config.get("tokenize_chinese_chars", True)),
+            strip_accents=None if strip_accents is None else bool(strip_accents),
+            lowercase=bool(config.get("do_lower_case", True)),
+        )
+    elif class_name == "XLMRobertaTokenizer" and isinstance(tokenizer.model, models.Unigram):
+        _split_as_sentencepiece(tokenizer, adds_space=bool(config.get("add_prefix_space", True)), drops_spaces=True)
+
+
+def _split_as_sentencepiece(tokenizer: Tokenizer, *, adds_space: bool, drops_spaces: bool) -> None:
+    """Set the splitting into words. With `drops_spaces`, whitespace at the ends or after a space gives no token."""
+    mark_words = pre_tokenizers.Metaspace(prepend_scheme="always" if adds_space else "never")
+    steps = [pre_tokenizers.WhitespaceSplit(), mark_words] if drops_spaces else [mark_words]
+    tokenizer.pre_tokenizer = pre_tokenizers.Sequence(steps)
 
 
 def from_gguf(file: GgufContainer) -> EncoderTokenizer:
@@ -106,16 +130,15 @@ def _build_word_piece(file: GgufContainer, tokens: list[str], unknown_id: int) -
 def _build_unigram(file: GgufContainer, tokens: list[str], unknown_id: int) -> Tokenizer:
     scores = file.required("tokenizer.ggml.scores")
     charsmap = file.optional("tokenizer.ggml.precompiled_charsmap", ())
-    steps: list[normalizers.Normalizer] = []
     try:
         tokenizer = Tokenizer(models.Unigram(list(zip(tokens, scores, strict=True)), unknown_id))
         if charsmap:
-            steps.append(normalizers.Precompiled(bytes(byte % 256 for byte in charsmap)))
+            tokenizer.normalizer = normalizers.Precompiled(bytes(byte % 256 for byte in charsmap))
     except Exception as error:  # the library raises nothing narrower
         raise ModelConfigError(f"{file.path} has a damaged vocabulary ({error}): convert the model again") from None
-    if file.optional("tokenizer.ggml.remove_extra_whitespaces", False):
-        steps.append(normalizers.Replace(Regex(r"\A +| +\z| (?= )"), ""))
-    tokenizer.normalizer = normalizers.Sequence(steps)
-    adds_space = file.optional("tokenizer.ggml.add_space_prefix", False)
-    tokenizer.pre_tokenizer = pre_tokenizers.Metaspace(prepend_scheme="always" if adds_space else "never")
+    _split_as_sentencepiece(
+        tokenizer,
+        adds_space=file.optional("tokenizer.ggml.add_space_prefix", False),
+        drops_spaces=file.optional("tokenizer.ggml.remove_extra_whitespaces", False),
+    )
     return tokenizer

@@ -28,6 +28,8 @@ from dspark_spark.requests.tokenizer import TextTokenizer
 
 _SLICE_TOKENS = 8192
 """The tokens after which a request gives its thread back, so that others get it, and a cancellation takes effect."""
+_QUERY_CHARS = 256
+"""The length up to which a single text is tokenized sooner than a thread could take it over."""
 _SEND_TEXTS = (
     "Send texts instead. LangChain's OpenAIEmbeddings sends OpenAI's token ids unless you set "
     "check_embedding_ctx_length=False."
@@ -55,11 +57,15 @@ class InputReader:
     async def read(self, fields: EmbeddingRequest) -> list[TokenIds]:
         """Return the ids of each input. Raises ApiError 400."""
         truncation = self._choose_truncation(fields)
-        pending = iter(await preparation.run_if_large(_list_inputs, fields.input, self._max_inputs))
+        listed = await preparation.run_if_large(_list_inputs, fields.input, self._max_inputs)
+        pending = iter(listed)
         add_special = fields.add_special_tokens is not False
+        _, first_item = listed[0]
+        if len(listed) == 1 and isinstance(first_item, str) and len(first_item) <= _QUERY_CHARS:
+            return self._read_slice(pending, truncation, add_special)
         inputs: list[TokenIds] = []
-        while tokenized := await preparation.run(self._read_slice, pending, truncation, add_special):
-            inputs += tokenized
+        while len(inputs) < len(listed):
+            inputs += await preparation.run(self._read_slice, pending, truncation, add_special)
         return inputs
 
     def _choose_truncation(self, fields: EmbeddingRequest) -> _Truncation | None:

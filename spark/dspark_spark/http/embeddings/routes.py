@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Coroutine
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from starlette.applications import Starlette
@@ -141,7 +142,8 @@ class EmbeddingRoutes(EncoderRoutes):
         token_count = sum(map(len, inputs))
         access_record(request.scope).update(inputs=len(inputs), prompt_tokens=token_count)
         vectors = await self._await_engine(self.engine.embed(inputs))
-        answer = await asyncio.to_thread(build_answer, vectors, fields, model, token_count, self.engine.is_normalized)
+        build = partial(build_answer, vectors, fields, model, token_count, self.engine.is_normalized)
+        answer = build() if len(vectors) == 1 else await asyncio.to_thread(build)  # one costs less than a hand-over
         return json_response(answer, headers=await ignored_headers(fields))
 
 
