@@ -5,6 +5,7 @@
 
 import dataclasses
 import json
+import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -504,6 +505,11 @@ def add_path_to_errors(path: Path) -> Iterator[None]:
         if str(path) in str(error):
             raise
         raise ModelConfigError(f"{error} (in {path})") from None
+
+
+def without_path(refusal: str, path: Path) -> str:
+    """Reword a model's refusal for a place that names the model already."""
+    return refusal.replace(f" (in {path})", "").replace(f"{path}{os.sep}", "").replace(str(path), "it")
 
 
 @contextmanager

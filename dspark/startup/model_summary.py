@@ -16,7 +16,7 @@ from dspark.drafters.blocks import drafter_layouts
 from dspark.drafters.on_llama_cpp import graph
 from dspark.hub import ollama, wrong_names
 from dspark.models import families
-from dspark.models.config import ModelConfigError, read_json
+from dspark.models.config import ModelConfigError, read_json, without_path
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.files import embedding_checkpoints, gguf_container, gguf_purpose, sentence_modules
@@ -86,7 +86,10 @@ def _summarize_checkpoint(folder: Path, pooling: str | None) -> ModelSummary:
 
 def _summarize_embedding_checkpoint(folder: Path, pooling: str | None) -> ModelSummary:
     source = DirectorySource(folder.name, folder)
-    model = register.choose_embedding_model(source, Options(pooling=pooling), DEFAULT_EMBEDDING_CONTEXT_TOKENS)
+    try:
+        model = register.choose_embedding_model(source, Options(pooling=pooling), DEFAULT_EMBEDDING_CONTEXT_TOKENS)
+    except ModelConfigError as error:
+        return ModelSummary(refusal=without_path(str(error), folder))
     return ModelSummary(
         is_for_chat=False,
         is_embedding_model=True,
@@ -112,7 +115,7 @@ def _summarize_gguf(file: Path, pooling: str | None) -> ModelSummary:
         if purpose := gguf_purpose.describe_false_embedding_model(container):
             return ModelSummary(refusal=f"it is {purpose}")
         if obstacle := register.describe_embedding_obstacle(GgufSource(file.name, file), pooling):
-            return ModelSummary(refusal=obstacle.replace(f" (in {file})", "").replace(str(file), "it"))
+            return ModelSummary(refusal=without_path(obstacle, file))
     try:
         if container:
             ollama.check_layout("it", container)

@@ -34,6 +34,18 @@ def test_a_model_is_downloaded_once(hub, tmp_path, capsys):
     assert hub.asked == []
 
 
+def test_an_embedding_model_gets_its_modules_also_in_a_snapshot_that_lacks_them(hub):
+    kinds = {"Transformer": "", "Pooling": "1_Pooling"}
+    modules = [{"type": f"sentence_transformers.models.{kind}", "path": path} for kind, path in kinds.items()]
+    hub.files |= {"modules.json": json.dumps(modules).encode(), "1_Pooling/config.json": b'{"pooling_mode": "cls"}'}
+    snapshot = locate("org/Tiny").download()
+    (snapshot / "1_Pooling" / "config.json").unlink()
+    assert (open_target("org/Tiny").path / "1_Pooling" / "config.json").is_file()
+    hub.asked.clear()
+    open_target("org/Tiny")
+    assert hub.asked == []
+
+
 def test_a_drafter_is_downloaded_once(hub, tiny_pair, tmp_path, monkeypatch):
     hub.files = {file.name: file.read_bytes() for file in tiny_pair.drafter.iterdir()}
     assert (locate_drafter("org/Tiny").download() / "model.safetensors").read_bytes() == hub.files["model.safetensors"]

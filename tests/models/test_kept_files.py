@@ -19,13 +19,15 @@ import pytest
 
 from dspark import system
 from dspark.app.joining import task_files
-from dspark.app.serving import embedding_server, pinned_names, verifier_setup
+from dspark.app.serving import pinned_names, verifier_setup
 from dspark.app.serving.local_worker import LocalWorker
 from dspark.errors import WeightsChangedError
+from dspark.models.engines.llama_cpp.embedding_model import LlamaEmbeddingModel
 from dspark.models.files import kept_files, safetensors_file, weight_digests
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.scattered_rows import ScatteredRows
 from dspark.models.files.stored_tensor import as_floats
+from dspark.models.text.pairs import TokenSequence
 from dspark.targets.source import GgufSource, open_target
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from tests.hub.other_programs import OWN_HOST, put
@@ -430,14 +432,15 @@ def test_an_embedding_model_gives_no_vector_of_overwritten_weights(folder, momen
             steps.pop()(folder)
         return np.ones((len(inputs), 4), np.float32)
 
-    sizes = {"max_context": 8, "pass_tokens": 8, "weight_bytes": 512}
-    model = SimpleNamespace(source=open_target(str(folder)), load=lambda: SimpleNamespace(embed=embed), **sizes)
-    embedder = embedding_server._load(model)
-    assert embedder.embed([[1]]).shape == (1, 4)
+    model = SimpleNamespace(source=open_target(str(folder)), load_context=lambda: SimpleNamespace(embed=embed))
+    model.source.weights_digest()
+    checked_embed = LlamaEmbeddingModel.load(model)
+    inputs = [TokenSequence(np.ones(1, np.int32))]
+    assert checked_embed(inputs).shape == (1, 4)
     if moment == "during a pass":
         steps.append(overwrite_weights)
     else:
         overwrite_weights(folder)
         steps.append(lambda _folder: pytest.fail("the overwritten file has been read"))
     with pytest.raises(WeightsChangedError, match="has been overwritten"):
-        embedder.embed([[1]])
+        checked_embed(inputs)

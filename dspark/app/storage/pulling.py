@@ -66,7 +66,7 @@ def _add_remedy(remedy: str) -> Iterator[None]:
 
 def _download(located: source.LocatedTarget, target: DescribedTarget | None, with_drafter: bool) -> Path:
     if target is None:
-        _say(f"{located.name} is an embedding model: `dspark serve` offers it on /v1/embeddings")
+        _say(f"{located.name} is an embedding model or a reranker, for /v1/embeddings or /v1/rerank of `dspark serve`")
     elif with_drafter:
         pair = steps.choose(target, SpeculativeConfig(), _say, local_workers=1)
         # A separate worker and a server with guests take no companion unasked, and must start offline too.

@@ -11,7 +11,7 @@ from functools import cache
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
 
-from dspark.models.config import EmbeddingModelError, ModelConfigError
+from dspark.models.config import EmbeddingModelError, ModelConfigError, without_path
 from dspark.models.engines.engine import AUTO, LLAMA, ModelEngine, Options, OutOfScopeError
 
 if TYPE_CHECKING:
@@ -257,7 +257,7 @@ def choose_embedding_model(source: TargetSource, options: Options, context_limit
         try:
             return embedding_models.plan(source, options, context_limit)
         except ModelConfigError as error:
-            reason = str(error)
+            reason = without_path(str(error), source.path)
     if obstacle := llama_install.obstacle():
         raise ModelConfigError(f"{source.path} is an embedding model that needs {LLAMA} ({reason}), but {obstacle}")
     from dspark.models.engines.llama_cpp.embedding_model import LlamaEmbeddingModel
