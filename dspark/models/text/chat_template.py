@@ -65,6 +65,11 @@ class ChatTemplate:
             return f"not valid: line {error.lineno}: {error}"
         return ""
 
+    @cached_property
+    def _wants_tools_as_text(self) -> bool:
+        """Whether the template is older than the variable `tools`, and takes their JSON text and the date instead."""
+        return "functions" in self.source and re.search(r"\btools\b", self.source) is None
+
     def render(self, messages: list[dict[str, Any]], add_generation_prompt: bool, **more: Any) -> str:
         """The prompt text. `tools` and `documents` are None unless `more` has them. Raises ChatTemplateError."""
         if self.fault:
@@ -72,6 +77,9 @@ class ChatTemplate:
         if more.pop("continue_final_message", False):
             return self._unfinished(messages, more)
         seen = {"tools": None, "documents": None, **self.special_tokens, **more}
+        if self._wants_tools_as_text:
+            functions = json.dumps(seen["tools"] or [], ensure_ascii=False)
+            seen = {"functions": functions, "datetime": _format_now("%b %d %Y")} | seen
         try:
             return self._template.render(messages=messages, add_generation_prompt=add_generation_prompt, **seen)
         except (TemplateError, TypeError, IndexError) as error:  # a field of another type, or an empty list's `pop`
@@ -134,8 +142,12 @@ def _environment(uncover: Callable[[str], str]) -> _Sandbox:
     environment.filters["tojson"] = partial(_to_json, uncover)
     environment.globals["namespace"] = _namespace
     environment.globals["raise_exception"] = _refuse
-    environment.globals["strftime_now"] = lambda pattern: (fixed_time.get() or datetime.now()).strftime(pattern)
+    environment.globals["strftime_now"] = _format_now
     return environment
+
+
+def _format_now(pattern: str) -> str:
+    return (fixed_time.get() or datetime.now()).strftime(pattern)
 
 
 def _refuse(message: str) -> str:

@@ -22,7 +22,7 @@ GEMMA_WORD = r"[^{}\[\],:<]+"
 """A key without quotes, or a number and the like."""
 
 
-class _RawWriter(JsonWriter):
+class RawWriter(JsonWriter):
     """The base of the writers whose strings have no escapes."""
 
     def _raw_string(self, string: Scalar, end: str) -> RawString:
@@ -41,7 +41,7 @@ class _RawWriter(JsonWriter):
         return [value for _, value in self._shapes.unlisted(shape)]
 
 
-class GemmaWriter(_RawWriter):
+class GemmaWriter(RawWriter):
     """Writes Gemma's notation, `{key:<|"|>text<|"|>,other:[1,true]}`, where the quote is a special token."""
 
     def _punctuation_bodies(self) -> dict[str, str]:
@@ -56,7 +56,7 @@ class GemmaWriter(_RawWriter):
         if scalar.values is None:
             return super()._scalar(scalar)
         strings = [_text(value) for value in scalar.values if isinstance(value, str)]
-        words = [_text(word) for value in scalar.values if not isinstance(value, str) for word in _spellings(value)]
+        words = [_text(word) for value in scalar.values if not isinstance(value, str) for word in spellings(value)]
         texts = [self._quoted(" | ".join(strings))] if strings else []
         return texts + ([self._grammar.terminal(" | ".join(words))] if words else [])
 
@@ -82,7 +82,7 @@ class GemmaWriter(_RawWriter):
         return [f"{key()} {self._name(value)}" for value in self._other_values(shape)]
 
 
-class XmlWriter(_RawWriter):
+class XmlWriter(RawWriter):
     """Writes each key and its value between the `Tags` of the notation.
 
     An array or object as a value is JSON or Python. The end of any other value is part of its terminal: the lexer never
@@ -183,7 +183,7 @@ class XmlWriter(_RawWriter):
         texts = []
         for value in scalar.values:
             if not isinstance(value, str):
-                texts += [word for word in _spellings(value) if json.loads(xml_values.as_json(word, kinds)) == value]
+                texts += [word for word in spellings(value) if json.loads(xml_values.as_json(word, kinds)) == value]
             elif xml_values.stays_string(value, kinds):
                 texts.append(value)
         return " | ".join(map(_text, texts))
@@ -193,7 +193,7 @@ def _text(text: str) -> str:
     return json.dumps(text, ensure_ascii=False)
 
 
-def _spellings(value: object) -> list[str]:
+def spellings(value: object) -> list[str]:
     """Return the JSON and Python spellings of a value that is not a string."""
     text = json.dumps(value)
     return [text, *(word for word, meaning in xml_values.PYTHON_WORDS.items() if meaning == text)]

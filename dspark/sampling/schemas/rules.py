@@ -3,12 +3,13 @@
 import json
 from collections.abc import Sequence
 
+from dspark.sampling.schemas.elements import ElementWriter
 from dspark.sampling.schemas.gaps import SchemaCheck, SchemaGaps
 from dspark.sampling.schemas.notations import GemmaWriter, XmlWriter
 from dspark.sampling.schemas.python_values import PythonCallWriter
 from dspark.sampling.schemas.references import Path, dotted
 from dspark.sampling.schemas.shapes import Shapes, read_shapes
-from dspark.sampling.schemas.source import Schema
+from dspark.sampling.schemas.source import Notation, Schema
 from dspark.sampling.schemas.standard_form import StandardForm
 from dspark.sampling.schemas.validator_library import build_validator
 from dspark.sampling.schemas.writer import GrammarBuilder, JsonWriter, refused
@@ -27,8 +28,7 @@ def schema_rules(schemas: Sequence[Schema]) -> tuple[str, SchemaGaps]:
     for index, schema in enumerate(schemas):
         try:
             shapes, unenforced_paths = read_shapes(schema)
-            writer = _WRITERS[schema.notation] if isinstance(schema.notation, str) else XmlWriter
-            start = writer(grammar, schema, shapes, unenforced_paths).rule(shapes.root)
+            start = _writer_of(schema.notation)(grammar, schema, shapes, unenforced_paths).rule(shapes.root)
             paths = refused(unenforced_paths)
             if schema.strict and paths:
                 raise ValueError(f"no grammar can hold {dotted(paths[0])[1:]}; remove it, or send strict: false")
@@ -38,6 +38,12 @@ def schema_rules(schemas: Sequence[Schema]) -> tuple[str, SchemaGaps]:
             raise ValueError(f"{schema.name}: {error}" if schema.name else str(error)) from None
         grammar.lines.append(f"schema_{index}: {start}")
     return "\n".join(grammar.lines), gaps
+
+
+def _writer_of(notation: Notation) -> type[JsonWriter]:
+    if isinstance(notation, str):
+        return _WRITERS[notation]
+    return ElementWriter if notation.item_key else XmlWriter
 
 
 def _describe_gaps(schema: Schema, shapes: Shapes, unenforced: list[Path]) -> SchemaGaps:

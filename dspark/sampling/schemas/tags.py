@@ -27,6 +27,8 @@ class Tags:
     """Whether arrays and objects may be written as Python prints them."""
     has_cdata: bool = False
     """Whether a string may be in a CDATA section."""
+    item_key: str = ""
+    """The key of an array's items, if values are nested elements. `value_end` is then the prefix of every tag."""
 
     @property
     def literals(self) -> tuple[str, ...]:

@@ -119,6 +119,12 @@ class JsonWriter:
     def _empty_object(self) -> str:
         return f'{self._punctuation["{"]} "}}"'
 
+    def _empty_array(self) -> str:
+        return f'{self._punctuation["["]} "]"'
+
+    def _item(self, value: str) -> str:
+        return value
+
     def _name(self, node: Node) -> str:
         if node not in self._names:
             self.unenforced += node.unenforced
@@ -155,20 +161,20 @@ class JsonWriter:
         punctuation = self._punctuation
         first = list(takewhile(possible.__contains__, array.first))[: array.max_count]
         max_count = array.max_count if len(first) == len(array.first) and array.rest in possible else len(first)
-        empty = [f'{punctuation["["]} "]"'] if not array.min_count else []
+        empty = [self._empty_array()] if not array.min_count else []
         if max_count == 0:
             return empty
         if array.unique is not None and max_count != 1:
             values = array.rest.values
             if not first and values is not None and array.min_count <= len(values) <= _BITS:
-                items: list[tuple[str, list[str]]] = [(self._literal(value), []) for value in values]
+                items: list[tuple[str, list[str]]] = [(self._item(self._literal(value)), []) for value in values]
                 return [*empty, f"{punctuation['[']} {self._selection(items, 0, [], array.min_count, max_count, ']')}"]
             self.unenforced.append(array.unique)
-        names = [self._name(node) for node in first or [array.rest]]
+        names = [self._item(self._name(node)) for node in first or [array.rest]]
         tail = ""
         if max_count is None or max_count > len(names):
             tail = self._repeated(
-                self._name(array.rest), array.min_count - len(names), max_count and max_count - len(names)
+                self._item(self._name(array.rest)), array.min_count - len(names), max_count and max_count - len(names)
             )
         for index in range(len(names) - 1, 0, -1):
             rule = self._grammar.rule([f"{punctuation[',']} {names[index]} {tail}"])

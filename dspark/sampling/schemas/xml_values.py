@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from dspark.sampling.schemas import terminals
@@ -24,15 +24,43 @@ _KINDS = {type(None): "null", bool: "boolean", str: "string"}
 
 
 @dataclass(frozen=True, slots=True)
+class ElementType:
+    """The values that a nested element may have, which are those of any of `nodes`."""
+
+    shapes: Shapes
+    nodes: frozenset[Node]
+
+    @property
+    def kinds(self) -> frozenset[str]:
+        return kinds_of_nodes(self.shapes, list(self.nodes))
+
+    def of_item(self, index: int) -> ElementType:
+        arrays = (leaf for leaf in self._leaves() if isinstance(leaf, Array))
+        items = (array.first[index] if index < len(array.first) else array.rest for array in arrays)
+        return ElementType(self.shapes, frozenset(items))
+
+    def of_key(self, key: str) -> ElementType:
+        """Return the type of a member. In a union, the branches that list the key decide."""
+        objects = [leaf for leaf in self._leaves() if isinstance(leaf, Object)]
+        listed = frozenset(shape.listed[key] for shape in objects if key in shape.listed)
+        return ElementType(self.shapes, listed or frozenset(value for shape in objects for _, value in shape.others))
+
+    def _leaves(self) -> Iterator[Scalar | Array | Object]:
+        return (leaf for node in self.nodes for leaf in self.shapes.leaves(node))
+
+
+@dataclass(frozen=True, slots=True)
 class ParameterKinds:
     """The JSON types that each parameter of a function may have. `others` applies to unlisted parameters.
 
     `is_wrapped` says that the only parameter is an object that holds all arguments, as `xml_wrapping` describes.
+    `elements` has the types at every depth, for a notation of nested elements.
     """
 
     listed: Mapping[str, frozenset[str]]
     others: frozenset[str] = ALL_KINDS
     is_wrapped: bool = False
+    elements: ElementType | None = None
 
     def of(self, name: str) -> frozenset[str]:
         return self.listed.get(name, self.others)

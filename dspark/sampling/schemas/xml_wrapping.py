@@ -11,6 +11,7 @@ Inside that object everything is enforced as in a call in JSON, and the parser h
 The grammar and the parser both follow the one decision that is made here. The prompt does not depend on it.
 """
 
+from dataclasses import replace
 from functools import lru_cache
 
 from dspark.sampling.schemas import terminals, xml_values
@@ -36,6 +37,8 @@ def choose_parameters(schema: Schema, shapes: Shapes) -> ParameterKinds:
     kinds = xml_values.kinds_in(shapes)
     if isinstance(schema.notation, str):
         return kinds
+    if schema.notation.item_key:
+        return replace(kinds, elements=xml_values.ElementType(shapes, frozenset({shapes.root})))
     for branch in xml_values.branches_of(shapes):
         check = _BranchCheck(schema, shapes, kinds, branch)
         if check.breaks_calls() or (schema.replaces_json and check.is_weaker_than_json()):
@@ -44,8 +47,12 @@ def choose_parameters(schema: Schema, shapes: Shapes) -> ParameterKinds:
 
 
 def may_break_schema(schema: Schema, shapes: Shapes) -> bool:
-    """Return whether the parser may turn a call in a built-in XML notation into arguments that break the schema."""
-    if isinstance(schema.notation, str) or schema.replaces_json:
+    """Return whether the parser may turn a call in an XML notation into arguments that break the schema."""
+    if isinstance(schema.notation, str):
+        return False
+    if schema.notation.item_key:
+        return True  # nested elements have no JSON that could wrap them
+    if schema.replaces_json:
         return False
     kinds = xml_values.kinds_in(shapes)
     branches = xml_values.branches_of(shapes)

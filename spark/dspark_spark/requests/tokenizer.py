@@ -4,6 +4,7 @@ Purpose: the Protocol between the endpoint and whatever tokenizer the compositio
 """
 
 from collections.abc import Mapping, Sequence
+from itertools import groupby
 from typing import Any, Protocol
 
 APPENDED = "appended"
@@ -97,4 +98,7 @@ class ChatTokenizer(TextTokenizer, Protocol):
 def spelled(tokenizer: ChatTokenizer, ids: Sequence[int]) -> bytes:
     """The text of the ids, special tokens included."""
     special = tokenizer.special_texts
-    return b"".join(special[i].encode() if i in special else tokenizer.decode_bytes((i,)) for i in ids)
+    return b"".join(
+        "".join(special[token] for token in run).encode() if is_special else tokenizer.decode_bytes(tuple(run))
+        for is_special, run in groupby(ids, special.__contains__)
+    )

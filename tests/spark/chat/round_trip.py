@@ -197,9 +197,13 @@ def own_text(tokenizer, call_format, words, calls):
             return None
         # It leaves calls out, and the model writes them as the prompt explains.
         listed = families.written("granite", calls=calls).removesuffix("</s>")
+        if call_format == "lfm2":
+            [(name, values)] = calls
+            arguments = ", ".join(f"{key}={value!r}" for key, value in values.items())
+            listed = f"<|tool_call_start|>[{name}({arguments})]<|tool_call_end|>"
         hermes = f"<tool_call>\n{listed.partition('[')[2][:-1]}\n</tool_call>"
         return own_text(tokenizer, call_format, WORDS, []).replace(
-            WORDS, listed if call_format == "granite" else hermes
+            WORDS, listed if call_format in ("granite", "lfm2") else hermes
         )
     before, opens, _ = prompt.partition("<think>")
     # Some templates open the reasoning only in the prompt.

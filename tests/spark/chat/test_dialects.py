@@ -96,6 +96,19 @@ def test_the_vocabulary_shows_the_calls_of_a_template_that_knows_none(is_special
         assert set(model.tokenizer.encode("".join(tags))) <= set(model.engine.requests[-1].prompt_ids)
 
 
+def test_a_template_from_before_the_variable_tools_gets_them_as_text(model_of):
+    source = template(f"<|start|>{NAME}<|message|>{JSON}", ("<hm>", "</hm>"))
+    model = model_of(source.replace("{{ tools | tojson }}", "{{ functions + ' on ' + datetime }}"))
+    assert_round_trip(model, "<|start|>say_no<|message|>{}</s>", ("", "", [SAY_NO]))
+    assert model.prompt.startswith('[{"type": "function"')
+
+
+def test_a_known_format_takes_python_s_values_if_its_template_prints_them(model_of):
+    text = written("qwen3_coder", calls=[SAY]).replace('[{"a": [1.5, "}"]}]', str(SAY[1]["edits"]))
+    assert "'a'" in text
+    assert_round_trip(model_of("qwen3_coder"), text, ("", "", [SAY]))
+
+
 def with_spaces(text):
     for token in ("<|start|>", "<|channel|>", "<|constrain|>", "<|message|>"):
         text = text.replace(token, f"{token} ")

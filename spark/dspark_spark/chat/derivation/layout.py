@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from dspark_spark.chat.derivation.description import Layout
 from dspark_spark.chat.derivation.samples import CONTENT, FUNCTIONS, OFF, THOUGHT, TWO_TEXTS, Sampler, sample_answer
-from dspark_spark.chat.reasoning import MISTRAL, THINK, ReasoningMarkers
+from dspark_spark.chat.reasoning import INNER, MISTRAL, THINK, ReasoningMarkers
 from dspark_spark.chat.reasoning_switches import OTHER_SWITCHES
 from dspark_spark.chat.tools.formats import ContentFrame
 
@@ -35,13 +35,13 @@ def find_off_variables(sampler: Sampler) -> dict[str, str | int | bool]:
     if sampler.render(None, **OFF) != usual:
         return {}
     switches = ({name: value} for name, value in OTHER_SWITCHES.items())
-    return next((switch for switch in switches if sampler.render(None, **switch) not in ([], usual)), {})
+    return next((switch for switch in switches if sampler.render(None, **switch) not in ((), usual)), {})
 
 
 def _find_reasoning(sampler: Sampler) -> ReasoningMarkers | None:
     """Return the markers around a thought. A template that never writes one may still name the usual markers."""
     source = sampler.tokenizer.template_source
-    usual = next((markers for markers in (THINK, MISTRAL) if markers.close in source), None)
+    usual = next((markers for markers in (THINK, MISTRAL, INNER) if markers.close in source), None)
     close = _find_close(sampler)
     if not close or (usual is not None and close.startswith(usual.close)):
         return usual

@@ -1,4 +1,4 @@
-"""Finds the notation of a call's arguments: JSON, a Python call, or keys and values between tags."""
+"""Finds the notation of a call's arguments: JSON, Python, nested elements, or keys and values in tags."""
 
 import json
 import re
@@ -13,6 +13,10 @@ from dspark_spark.engine.api import Notation
 
 _KINDS = {str: "string", int: "number", float: "number", bool: "boolean", list: "array", dict: "object"}
 _PYTHON_CALL = re.compile(r"""\(\s*arg_a=(['"])Text7qa\1,\s*arg_b=(['"])Text7qb\2\s*\)""")
+_ELEMENTS = re.compile(
+    r"(?P<prefix>\S{1,40})<arg_a>Text7qa(?P=prefix)</arg_a>(?P=prefix)<arg_b>Text7qb(?P=prefix)</arg_b>"
+    r"(?P<end>(?P=prefix)</\w+>)"
+)
 
 
 def find_notation(sampler: Sampler) -> tuple[Notation, str]:
@@ -25,6 +29,12 @@ def find_notation(sampler: Sampler) -> tuple[Notation, str]:
                 return "json", text[brace.start() : end]
     if found := _PYTHON_CALL.search(text):
         return "python", found[0]
+    if found := _ELEMENTS.search(text):
+        prefix = found["prefix"]
+        item = re.search(rf"<arg_f>{re.escape(prefix)}<(\w+)>Text7qc", sampler.turn(calls=[(FUNCTIONS[0], VALUES)]))
+        if item is None:
+            raise DerivationError("an array is not written as elements")
+        return Tags(f"{prefix}<", ">", prefix, found["end"], item_key=item[1]), found[0]
     return _find_tags(sampler, text)
 
 

@@ -2,11 +2,10 @@
 
 import json
 import re
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import cached_property
+from functools import cache, cached_property
 from itertools import product, takewhile
 from typing import Any
 
@@ -74,9 +73,11 @@ class Sampler:
         self.tools = as_tools(FUNCTIONS, schema_of(VALUES))
         self._defaults = defaults
         self._deadline = time.thread_time() + max_cpu_seconds
-        self._cache: dict[str, list[int]] = {}
+        self._cache: dict[str, tuple[int, ...]] = {}
+        self._spell = cache(lambda token: spelled(tokenizer, (token,)))
+        self.as_text = cache(lambda ids: spelled(tokenizer, ids).decode("utf-8", "replace"))
 
-    def render(self, answer: PlainMessage | None, **variables: Any) -> list[int]:
+    def render(self, answer: PlainMessage | None, **variables: Any) -> tuple[int, ...]:
         """Return the ids of the question with `answer`, or else of its prompt. They are empty for a refusal."""
         messages = [{"role": "user", "content": QUESTION}, *self.dialect.rewrite([answer] if answer else [])]
         variables = {**self._defaults, "tools": self.tools, **ON, **variables}
@@ -95,11 +96,8 @@ class Sampler:
                 ids = []
             finally:
                 cpu_deadline.reset(deadline_token)
-            self._cache[key] = ids
+            self._cache[key] = tuple(ids)
         return self._cache[key]
-
-    def as_text(self, ids: Sequence[int]) -> str:
-        return spelled(self.tokenizer, ids).decode("utf-8", "replace")
 
     def after_question(self, answer: PlainMessage | None = None, **variables: Any) -> str:
         return self.as_text(self.render(answer, **variables)).partition(QUESTION)[2]
@@ -121,22 +119,32 @@ class Sampler:
         if has_eos:
             return tokens
         written = b"".join(piece for _, piece in tokens)
-        return _slice_bytes(tokens, 0, len(written.removesuffix(self._end_without_eos.encode())))
+        return _first_tokens(tokens, len(written.removesuffix(self._end_without_eos.encode())))
 
     def _until_eos(self, answer: PlainMessage) -> tuple[list[SpelledToken], bool]:
         """Return the tokens between the header of `answer` and the next EOS token, and whether there is one."""
         ids = self.render(answer)
-        before, question, text = self.as_text(ids).partition(QUESTION)
+        _, question, text = self.as_text(ids).partition(QUESTION)
         if len(text) > _MAX_ANSWER_CHARS:
             return [], False
         header = self.header if text.startswith(self.header) else self.common_prefix(text, self.header)
         # An answer without reasoning may lack an opening marker, but the model cannot write another header.
         if not question or len(self.atoms(self.header[len(header) :].strip())) > 1:
             return [], False
-        conversation = [(token, spelled(self.tokenizer, (token,))) for token in ids]
-        tokens = _slice_bytes(conversation, len((before + question + header).encode()), sys.maxsize)
+        tokens = self._last_tokens(ids, len(text[len(header) :].encode()))
         before_eos = list(takewhile(lambda token: token[0] not in self.tokenizer.eos_ids, tokens))
         return before_eos, len(before_eos) < len(tokens)
+
+    def _last_tokens(self, ids: Sequence[int], byte_count: int) -> list[SpelledToken]:
+        """Return the tokens of the last bytes of `ids`. Most of a sample is the list of tools, which is not spelled."""
+        tokens: list[SpelledToken] = []
+        for token in reversed(ids):
+            if byte_count <= 0:
+                break
+            piece = self._spell(token)[-byte_count:]
+            byte_count -= len(piece)
+            tokens += [(token, piece)] if piece else []
+        return tokens[::-1]
 
     @cached_property
     def _end_without_eos(self) -> str:
@@ -220,14 +228,13 @@ def _text_of(tokens: Sequence[SpelledToken]) -> str:
     return b"".join(piece for _, piece in tokens).decode("utf-8", "replace")
 
 
-def _slice_bytes(tokens: Sequence[SpelledToken], start: int, stop: int) -> list[SpelledToken]:
-    """Return the tokens within this range of bytes. A token that crosses a bound keeps the bytes inside it."""
+def _first_tokens(tokens: Sequence[SpelledToken], byte_count: int) -> list[SpelledToken]:
+    """Return the tokens of the first bytes. A token that crosses the bound keeps the bytes before it."""
     kept: list[SpelledToken] = []
-    offset = 0
     for token, piece in tokens:
-        if inside := piece[max(start - offset, 0) : max(stop - offset, 0)]:
-            kept.append((token, inside))
-        offset += len(piece)
+        if byte_count > 0:
+            kept.append((token, piece[:byte_count]))
+        byte_count -= len(piece)
     return kept
 
 

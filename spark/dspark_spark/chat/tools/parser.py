@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from dspark_spark.chat.markers import split_at_marker
 from dspark_spark.chat.tools.arguments import ArgumentReader, GemmaReader, JsonReader, PythonReader, XmlReader
+from dspark_spark.chat.tools.element_reader import ElementReader
 from dspark_spark.chat.tools.formats import ToolCallFormat
 from dspark_spark.engine.api import xml_values
 
@@ -111,8 +112,9 @@ class ToolParser:
         return pieces
 
     def _reader_of(self, call_format: ToolCallFormat, name: str) -> ArgumentReader:
-        if call_format.tags is not None:
-            return XmlReader(call_format.tags, self._kinds[name])
+        if (tags := call_format.tags) is not None:
+            kinds = self._kinds[name]
+            return XmlReader(tags, kinds) if kinds.elements is None else ElementReader(tags, kinds.elements)
         if call_format.notation == "python":
             return PythonReader()
         return GemmaReader() if call_format.notation == "gemma" else JsonReader()

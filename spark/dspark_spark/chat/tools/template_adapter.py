@@ -115,10 +115,10 @@ class TemplateAdapter:
         if self.alternates:
             messages = merge_adjacent(messages, ("user",))
         messages = self.dialect.rewrite(messages)
+        variables: dict[str, Any] = {"tools": []} if self.needs_tool_list else {}
         if not functions:
-            return messages, {"tools": []} if self.needs_tool_list else {}
+            return messages, variables
         text = "" if answer is None else _IN_JSON.format(schema=_json(answer))
-        variables = {}
         appended: tuple[str | int, ...] = ()
         if self.lists_tools:
             tools = [
@@ -243,7 +243,7 @@ def _detect_tool_format(tokenizer: ChatTokenizer, variables: Mapping[str, Any]) 
     name = SAMPLE_FUNCTION
     user = _QUESTION
     tools = [{"type": "function", "function": _function_spec(ToolDefinition(name))}]
-    call = {"id": "a" * 9, "type": "function", "function": {"name": name, "arguments": {"x": 1}}}
+    call = {"id": "a" * 9, "type": "function", "function": {"name": name, "arguments": {"x": 1, "y": ["z"]}}}
     call_message = {"role": "assistant", "content": "", "tool_calls": [call]}
     result = {"role": "tool", "content": "2", "tool_call_id": call["id"], "name": name}
     listing = prompt(user, tools=tools)
@@ -264,7 +264,7 @@ def _detect_tool_format(tokenizer: ChatTokenizer, variables: Mapping[str, Any]) 
             )
             return replace(
                 plain,
-                call_format=PARALLEL_HARMONY if is_parallel else call_format,
+                call_format=PARALLEL_HARMONY if is_parallel else _with_values_as_in(history, call_format),
                 lists_tools=True,
                 writes_calls=writes_calls,
                 nests_results=call_format.notation == "gemma" and f"response:{name}" not in history,
@@ -275,7 +275,7 @@ def _detect_tool_format(tokenizer: ChatTokenizer, variables: Mapping[str, Any]) 
             )
     # SmolLM3's template asks for Hermes's format, and leaves calls out of the history.
     if name in listing and '<tool_call>\n{"name"' in listing:
-        return replace(plain, lists_tools=True)
+        return replace(plain, lists_tools=True, special=_format_tokens(tokenizer, HERMES, ids))
     knows_no_calls = "tool_calls" not in tokenizer.template_source
     if name in listing and knows_no_calls and _is_token(tokenizer, LFM2.markers[0]):
         return replace(plain, call_format=LFM2, lists_tools=True, special=_format_tokens(tokenizer, LFM2, ids))
@@ -284,6 +284,13 @@ def _detect_tool_format(tokenizer: ChatTokenizer, variables: Mapping[str, Any]) 
     if name not in listing and not has_own_calls:
         return plain
     return with_derived_format(tokenizer, replace(plain, has_unknown_format=True))
+
+
+def _with_values_as_in(history: str, call_format: ToolCallFormat) -> ToolCallFormat:
+    """Allow arrays and objects in Python's spelling if the template prints them so, since a model follows it."""
+    if call_format.tags is None or repr(["z"]) not in history:
+        return call_format
+    return replace(call_format, notation=replace(call_format.tags, has_python_values=True))
 
 
 def _is_token(tokenizer: ChatTokenizer, text: str) -> bool:

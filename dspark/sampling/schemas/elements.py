@@ -1,0 +1,86 @@
+"""Grammar rules for tool call arguments as nested elements, as MiniMax-M3 writes them:
+
+    §<tags>§<item>a§</item>§<item>b§</item>§</tags>§<limit>5§</limit>§</invoke>
+
+`§` stands for the prefix of every tag, which is `Tags.value_end`. No string can contain it. Each lexeme here includes
+the prefix after it, because the lexer never goes back from a longer match, and a string would always offer one.
+"""
+
+import json
+
+from dspark.sampling.schemas import xml_values
+from dspark.sampling.schemas.markup_writer import MarkupWriter
+from dspark.sampling.schemas.notations import RawWriter, spellings
+from dspark.sampling.schemas.references import Path
+from dspark.sampling.schemas.shapes import Node, Object, Scalar, Shapes
+from dspark.sampling.schemas.source import Schema
+from dspark.sampling.schemas.writer import GrammarBuilder
+
+_CLOSING_START = '"</"'
+"""The end of every value's rule. The element around the value adds the key that its closing tag repeats."""
+_ANY_KEY = r"[^\/>\n][^>\n]*"
+
+
+class ElementWriter(RawWriter):
+    """Writes an object as one element for each key, and an array as one element for each item."""
+
+    def __init__(self, grammar: GrammarBuilder, schema: Schema, shapes: Shapes, unenforced: list[Path]) -> None:
+        super().__init__(grammar, schema, shapes, unenforced)
+        assert not isinstance(schema.notation, str)
+        self._tags = schema.notation
+        self._markup = MarkupWriter(grammar, dict(schema.special))
+        prefix = self._markup.literal(self._tags.value_end)
+        self._punctuation = {"{": prefix, "[": prefix, ",": "", "}": _CLOSING_START, "]": _CLOSING_START}
+
+    def rule(self, root: Node) -> str:
+        end = self._tags.end.removeprefix(f"{self._tags.value_end}</")
+        return self._grammar.rule([f"{super().rule(root)} {self._markup.literal(end)}"])
+
+    def _element(self, key: str, value: str) -> str:
+        literal = self._markup.literal
+        return f"{literal(f'<{key}>')} {value} {literal(f'{key}>')} {literal(self._tags.value_end)}"
+
+    def _item(self, value: str) -> str:
+        return self._element(self._tags.item_key, value)
+
+    def _empty_object(self) -> str:
+        return f"{self._punctuation['{']} {_CLOSING_START}"
+
+    def _empty_array(self) -> str:
+        return self._empty_object()
+
+    def _members(self, listed: dict[str, Node]) -> dict[str, str]:
+        return {name: self._element(name, self._name(node)) for name, node in listed.items()}
+
+    def _others(self, shape: Object) -> list[str]:
+        """Return the rules of unlisted members. No grammar can make their closing tags repeat their keys."""
+
+        def member(value: Node) -> str:
+            opening = self._grammar.terminal(f'"<" {self._other_key(shape, _ANY_KEY)} ">"')
+            closing = self._grammar.terminal(f'/{_ANY_KEY}/ ">"')
+            return f"{opening} {self._name(value)} {closing} {self._punctuation['{']}"
+
+        return list(map(member, self._other_values(shape)))
+
+    def _scalar(self, scalar: Scalar) -> list[str]:
+        prefix = self._tags.value_end
+        if xml_values.is_multiple(scalar):
+            return [f"{self._grammar.terminal(scalar.terminal)} {self._empty_object()}"]
+        if scalar.values is not None:
+            return [self._with_end(" | ".join(map(_spelled, scalar.values)))]
+        string = None if scalar.conditions is None else self._raw_string(scalar, prefix)
+        if string.may_end_by_intersection if string else scalar.has_bounds:
+            self._markup.avoid_forcing(prefix)
+        return [self._with_end(string.terminal if string else scalar.terminal)]
+
+    def _literal(self, value: object) -> str:
+        return self._with_end(_spelled(value))
+
+    def _with_end(self, body: str) -> str:
+        return f"{self._markup.with_end(body, self._tags.value_end)} {_CLOSING_START}"
+
+
+def _spelled(value: object) -> str:
+    """Return the terminal of a scalar's texts."""
+    texts = [value] if isinstance(value, str) else spellings(value)
+    return " | ".join(json.dumps(text, ensure_ascii=False) for text in texts)

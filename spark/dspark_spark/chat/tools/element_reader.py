@@ -1,0 +1,73 @@
+"""Reads tool call arguments that are nested elements as JSON. `dspark.sampling.schemas.elements` shows the notation."""
+
+import json
+import re
+from dataclasses import dataclass
+
+from dspark.sampling.schemas.tags import Tags
+from dspark_spark.chat.markers import split_at_marker
+from dspark_spark.chat.tools.arguments import ArgumentDelta
+from dspark_spark.engine.api import xml_values
+
+_BRACKETS = {"string": '""', "array": "[]", "object": "{}"}
+"""The types that an empty element can have, in the order of preference."""
+
+
+@dataclass(slots=True)
+class _Element:
+    """An open element. `kind` is its JSON type once its text has shown that, and `count` the number of its children."""
+
+    allowed: xml_values.ElementType
+    kind: str | None = None
+    count: int = 0
+
+
+class ElementReader:
+    """Converts nested elements. Only the schema tells `12` from "12", and an empty array from an empty string."""
+
+    def __init__(self, tags: Tags, arguments: xml_values.ElementType) -> None:
+        self.complete = False
+        self._tags = tags
+        self._tag = re.compile(f"{re.escape(tags.value_end)}<(/?)([^>]*)>")
+        self._open = [_Element(arguments)]
+
+    def read(self, text: str) -> ArgumentDelta | None:
+        element = self._open[-1]
+        value, prefix, _ = split_at_marker(text, (self._tags.value_end,))
+        if value:
+            return self._read_scalar(element, value, is_whole=bool(prefix))
+        if (tag := self._tag.match(text)) is None:
+            return None
+        converted = self._close(element) if tag[1] else self._open_child(element, tag[2])
+        return ArgumentDelta(tag.end(), converted, is_markup=True)
+
+    def _read_scalar(self, element: _Element, value: str, is_whole: bool) -> ArgumentDelta | None:
+        if element.kind == "string":
+            return ArgumentDelta(len(value), json.dumps(value, ensure_ascii=False)[1:-1])
+        if element.kind is not None:  # the rest of a key that contains `>`
+            return ArgumentDelta(len(value), "", is_markup=True)
+        kinds = element.allowed.kinds - {"array", "object"}
+        if xml_values.is_string(value[0], kinds):
+            element.kind = "string"
+            return ArgumentDelta(0, '"')
+        if not is_whole:
+            return None
+        element.kind = "scalar"
+        return ArgumentDelta(len(value), xml_values.as_json(value, kinds))
+
+    def _open_child(self, element: _Element, key: str) -> str:
+        if element.kind is None:
+            is_array = key == self._tags.item_key and "array" in element.allowed.kinds
+            element.kind = "array" if is_array else "object"
+        separator = ", " if element.count else _BRACKETS[element.kind][0]
+        is_item = element.kind == "array"
+        self._open.append(_Element(element.allowed.of_item(element.count) if is_item else element.allowed.of_key(key)))
+        element.count += 1
+        return separator if is_item else f"{separator}{json.dumps(key, ensure_ascii=False)}: "
+
+    def _close(self, element: _Element) -> str:
+        self._open.pop()
+        self.complete = not self._open
+        if element.kind is None:
+            return next((empty for kind, empty in _BRACKETS.items() if kind in element.allowed.kinds), '""')
+        return _BRACKETS.get(element.kind, "")[1:]
