@@ -7,7 +7,7 @@ from typing import NamedTuple
 from dspark_spark.chat.markers import as_bytes, from_bytes, split_at_marker
 from dspark_spark.chat.reasoning import ANSWER, MarkerState, ParserState, Phase, RequestReasoning, Spans
 from dspark_spark.chat.reasoning_budget import ReasoningBudget
-from dspark_spark.chat.tools.formats import ToolCallFormat
+from dspark_spark.chat.tools.formats import DERIVED, ToolCallFormat
 from dspark_spark.chat.tools.parser import ToolCallDelta, ToolParser
 from dspark_spark.chat.tools.selection import ToolDefinition, ToolSelection
 from dspark_spark.engine.api import Delta, StopScope, xml_values
@@ -42,7 +42,7 @@ class OutputSpec:
     def derived_markers(self) -> tuple[str, ...]:
         """The markers by which this parse differs from that of a server that has not derived the format."""
         of_reasoning = self.reasoning.parser.derived_markers if self.reasoning else ()
-        of_calls = self.calls.markers if self.calls and self.calls.name == "derived" else ()
+        of_calls = self.calls.markers if self.calls and self.calls.name == DERIVED else ()
         return (*of_reasoning, *of_calls)
 
     def tool(self, name: str) -> ToolDefinition:

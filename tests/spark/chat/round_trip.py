@@ -8,6 +8,7 @@ import json
 import re
 from contextlib import suppress
 from functools import partial
+from itertools import product
 from os.path import commonprefix
 
 from dspark.models.text.tokenizer import ChatTokenizer
@@ -139,7 +140,8 @@ def ends_of(source):
 
 def reasoning_on(source):
     """Return the variables that turn reasoning on. Hy3 has only an effort, which is `no_think` by default."""
-    return {"enable_thinking": True} | ({"reasoning_effort": "high"} if "'no_think'" in source else {})
+    switches = ["enable_thinking", *(["thinking"] if "if not thinking" in source else [])]
+    return dict.fromkeys(switches, True) | ({"reasoning_effort": "high"} if "'no_think'" in source else {})
 
 
 def _without_thought(tokenizer):
@@ -168,8 +170,8 @@ def _after_question(tokenizer, *said, reasons=True):
 
 def _renderings(tokenizer, words, calls):
     """Render an answer with calls in each shape that the template takes."""
-    for convert in (dict, partial(json.dumps, ensure_ascii=False)):
-        made = [plain_call(f"{number}" * 9, name, convert(values)) for number, (name, values) in enumerate(calls, 3)]
+    for id_form, convert in product(("{1}" * 9, "functions.{}:{}"), (dict, partial(json.dumps, ensure_ascii=False))):
+        made = [plain_call(id_form.format(name, n), name, convert(values)) for n, (name, values) in enumerate(calls, 3)]
         for content in (words,) if words else (None, ""):
             if text := _after_question(tokenizer, THOUGHTFUL | {"content": content, "tool_calls": made}):
                 yield text

@@ -18,7 +18,7 @@ from tests.spark.chat.round_trip import Judge
 FOLDER = os.environ.get("DSPARK_TEST_TEMPLATES")
 NO_CHAT_MODELS = ("-tts", "-ASR", "translate")
 """Parts of the names of templates for speech and translation."""
-MIN_PASSED_SHARE = 65 / 76
+MIN_PASSED_SHARE = 73 / 76
 PASSED = ("parsed", "parsed, no calls")
 
 

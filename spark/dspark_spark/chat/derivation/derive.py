@@ -19,7 +19,7 @@ logger = logging.getLogger(__name__)
 
 MAX_CPU_SECONDS = 5.0
 _CACHE_KIND = "chat-format"
-_REVISION = 6
+_REVISION = 7
 """Raise this with every change between two releases to the derivation, its description or the order fixes."""
 
 

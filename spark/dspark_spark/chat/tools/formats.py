@@ -1,8 +1,7 @@
 """The tool call formats of model families. The grammar, the parser and template detection share this description.
 
 Most formats are derived from the chat template (see `derivation`). Those here are written by hand, because their models
-write more than their templates show, or because their calls are part of a message header. `NAMED_SYNTAXES` in
-`derivation.description` has five more that are known in advance.
+write more than their templates show, or because their calls are part of a message header.
 """
 
 import re
@@ -16,6 +15,8 @@ from dspark_spark.requests.field_types import NAME
 Pieces = pieces.Pieces
 _GAP = pieces.GAP
 _BREAKS = pieces.BREAKS
+DERIVED = "derived"
+"""The name of every format that is not written here."""
 SAME_NAME = re.compile(NAME)
 """A placeholder in `before_arguments` for a repetition of the function's name."""
 
@@ -212,6 +213,7 @@ FORMATS = (
         first_only=True,
         lead="<|python_tag|>",
     ),
+    # The templates write an id after each call, which the models mostly leave out.
     ToolCallFormat("mistral", ("[TOOL_CALLS]",), *_LIST, short_ids=True),
     QWEN3_CODER,
     ToolCallFormat(

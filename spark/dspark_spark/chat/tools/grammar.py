@@ -6,6 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark_spark.chat.tools.call_rules import call_rules, start_rules
+from dspark_spark.chat.tools.formats import DERIVED
 from dspark_spark.chat.tools.selection import ToolDefinition, ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import (
@@ -101,8 +102,7 @@ def _arguments(adapter: TemplateAdapter, tool: ToolDefinition) -> Schema:
         schema.setdefault("additionalProperties", False)
     special = tuple(adapter.special.items())
     notation = adapter.call_format.notation
-    # Up to 0.8.0, such a model wrote its calls as JSON.
-    replaces_json = adapter.call_format.name == "derived" and notation != "json"
+    replaces_json = adapter.call_format.name == DERIVED and notation != "json"
     return Schema(
         path,
         schema_text(schema),

@@ -19,7 +19,7 @@ from dspark.process import derived_cache
 from dspark_spark.chat import message_order
 from dspark_spark.chat.content_frames import with_further_parts
 from dspark_spark.chat.derivation.derive import cache_key, derive_format
-from dspark_spark.chat.derivation.description import NAMED_SYNTAXES, DerivedFormat, Dialect, Layout
+from dspark_spark.chat.derivation.description import DerivedFormat, Dialect, Layout
 from dspark_spark.chat.image_templates import ImageSupport, probe_image_support
 from dspark_spark.chat.message_order import RETURNED, SAMPLE_FUNCTION, OrderFix, find_order_fixes, move_system_into_user
 from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, lines, merge_adjacent
@@ -253,8 +253,7 @@ def _detect_tool_format(tokenizer: ChatTokenizer, variables: Mapping[str, Any]) 
     ids = {text: token for token, text in tokenizer.special_texts.items() if text.strip()}
     # Of the templates with Qwen3-Coder's calls, only Qwen4's knows the effort "off".
     candidates = [QWEN4 if one is QWEN3_CODER and switches.off_effort == "off" else one for one in FORMATS]
-    named = [syntax.as_format(None) for syntax in NAMED_SYNTAXES.values() if syntax.marker in history]
-    for call_format in (*candidates, *named, GRANITE):
+    for call_format in (*candidates, GRANITE):
         writes_calls = call_format.markers[0] in history and call_format.is_in(history, name)
         is_known = writes_calls or (call_format is GRANITE and call_format.markers[0] in listing)
         if name in listing and is_known and ids.keys() >= set(call_format.tokens):
@@ -322,11 +321,9 @@ def with_derived_format(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> T
 def _with_derived_calls(adapter: TemplateAdapter, derived: DerivedFormat) -> TemplateAdapter:
     assert derived.calls is not None
     call_format = with_further_parts(derived.calls.as_format(derived.layout.frame), derived.layout.reasoning)
-    # Many templates pair results with calls by position. Formats with a name keep the prompts of earlier releases.
-    sorts_results = call_format.name == "derived"
     return replace(
         adapter,
-        call_format=replace(call_format, sorts_results=sorts_results),
+        call_format=call_format,
         lists_tools=derived.lists_tools,
         writes_calls=True,
         has_unknown_format=False,
