@@ -554,6 +554,8 @@ class Engine:
                 taps = step.result.taps[row : row + chunk]
                 self.contexts.extend(sequence, taps, send=sends_ahead and chunk < sequence.to_prefill)
             sequence.computed += chunk
+            if sequence.scores_prompt:
+                self.cache.save_scores(sequence, sequence.computed - chunk)
             self._output.outbox += self.prefills.commit_chunk(sequence, self.stopwatch.now_s())
             if sequence.checkpoints:
                 self.cache.save_checkpoints(sequence)

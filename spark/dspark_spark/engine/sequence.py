@@ -94,6 +94,7 @@ class Sequence:
     cached_tokens: int | None = None
     """The number of prompt tokens that the prefix cache had, once that is known."""
     prompt_logprobs: list[TokenLogprob] = field(default_factory=list)
+    """The logprobs of the prompt from its second token on, as far as they were cached or have been computed."""
     checkpoints: list[int] = field(default_factory=list)
     """The upcoming positions at which the prefix cache wants the recurrent state, in ascending order."""
     last_taps: Taps | None = None
@@ -132,9 +133,16 @@ class Sequence:
         return self.request.params.prompt_logprobs is not None and len(self.tokens) == self.prompt_length
 
     @property
+    def only_scores(self) -> bool:
+        """Whether the request wants the logprobs of its prompt and at most one token, as an evaluation does."""
+        return _only_scores(self.request.params)
+
+    @property
     def max_hit_tokens(self) -> int:
         """The most tokens that the request may take from the prefix cache. It computes those whose logits it needs."""
-        return 0 if self.scores_prompt or self.lost_hit else len(self.tokens) - 1
+        if self.lost_hit:
+            return 0
+        return len(self.prompt_logprobs) if self.scores_prompt else len(self.tokens) - 1
 
     @property
     def greedy(self) -> bool:
@@ -296,6 +304,8 @@ def new_sequence(
         raise ValueError("max_tokens, logprobs and prompt_logprobs must not be negative")
     if not all(0 <= token < vocab for token in params.logprob_token_ids):
         raise ValueError(f"logprob_token_ids has a token id outside the vocabulary of {vocab}")
+    if _only_scores(params):  # it has no use for drafts, and taps would limit its hit to whole blocks
+        request = replace(request, speculate=False)
     budget = replace(params, max_tokens=min(params.max_tokens, max_context - len(prompt)))
     tokens = images.fill_image_tokens(prompt, vocab, tokenizer.eos_ids)
     text_tokens = images.remove_image_tokens(prompt) if images else tokens
@@ -328,6 +338,10 @@ def new_sequence(
         sequence.resume(list(resumed))
     sequence.keys()  # a seed outside its range is refused here, not in the middle of a batch
     return sequence
+
+
+def _only_scores(params: SamplingParams) -> bool:
+    return params.prompt_logprobs is not None and params.max_tokens <= 1
 
 
 def sampling_policy(params: SamplingParams) -> SamplingPolicy:

@@ -89,7 +89,7 @@ def test_what_must_not_be_shared_is_not(packed):
     rig = rig_of(packed)
     assert [cached(rig, LONG, speculate=speculate) for speculate in (False, False, True, True)] == [0, 96, 0, 96]
     assert [cached(rig, LONG, cache_salt="a", speculate=False) for _ in range(2)] == [0, 96]
-    assert cached(rig, LONG, prompt_logprobs=0) == 0
+    assert cached(rig, LONG, prompt_logprobs=0) == 0  # no logprobs are cached
     assert cached(rig, LONG[:96]) == 80
     off = rig_of(packed, enable_prefix_caching=False)
     assert [cached(off, LONG) for _ in range(2)] == [0, 0]

@@ -334,7 +334,7 @@ class _Placer:
 
     def place(self, carried: CarriedText) -> CachedText | None:
         """Index a text where it was before, or else in the other place. Return it, unless neither can hold it."""
-        text = replace(carried.text, cached_tokens=0, states={}, spare_checkpoints=set())
+        text = replace(carried.text, cached_tokens=0, tail_end=0, states={}, spare_checkpoints=set())
         places = [self._put_in_slot, self._put_in_ram_tier]
         if not carried.had_slot:
             places.reverse()

@@ -74,6 +74,9 @@ class CachedText:
     images: ImageLayout = NO_IMAGES
     cached_tokens: int = 0
     """The number of leading tokens that have valid KV entries. It is a multiple of `BLOCK`."""
+    tail_end: int = 0
+    """The position up to which the text's slot has KV entries, if that is known to the token. Only a scored prompt
+    keeps those after `cached_tokens`, for the next prompt that differs from it in its last few tokens."""
     branch_position: int = 0
     """The length of the longest prefix that the text shared with a cached one when its request started."""
     last_used: int = 0
@@ -103,7 +106,7 @@ class CachedText:
     @property
     def kv_tokens(self) -> int:
         """The number of KV entries that the text needs in its slot."""
-        return max(self.cached_tokens, self.last_state_position)
+        return max(self.cached_tokens, self.last_state_position, self.tail_end)
 
     def hash_new_blocks(self) -> None:
         """Hash the blocks that the running request has completed since the last call."""
@@ -146,6 +149,11 @@ class CachedText:
             return False
         return self.images.identify_images(start, end) == other.images.identify_images(start, end)
 
+    def match_tail(self, other: CachedText, common: int) -> int:
+        """Return the common prefix to the token, given the `common` tokens that `match` has found."""
+        ends = range(common + 1, min(common + BLOCK, len(self.tokens) + 1))
+        return common + bisect_left(ends, True, key=lambda end: not self.equals_between(other, common, end))
+
     def find_state_position(self, limit: float) -> int:
         """Return the position of the last state at or before `limit`, or 0 if there is none."""
         return max((position for position in self.states if position <= limit), default=0)
@@ -184,6 +192,8 @@ class PrefixIndex:
             self._ref_counts[block_hash] -= 1
             if not self._ref_counts[block_hash]:
                 del self._ref_counts[block_hash]
+        if length == 0 or length < text.cached_tokens:
+            text.tail_end = 0
         text.cached_tokens = length
         for state in list(text.states.values()):
             if length == 0 or state.position >= length + BLOCK:
@@ -201,6 +211,7 @@ class PrefixIndex:
         for state in list(text.states.values()):
             if state.position > keep_tokens:
                 self.detach_state(text, state)
+        text.tail_end = 0
         self.truncate(text, keep_tokens)
 
     def attach_state(self, text: CachedText, state: CachedState, *, expects_hit: bool) -> None:

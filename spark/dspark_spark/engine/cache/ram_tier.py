@@ -1,7 +1,8 @@
 """The RAM tier of the prefix cache, to which texts are offloaded when they lose their slots (`--prefix-cache-gib`).
 
-Offloaded recurrent states share the same capacity, including those of texts that still have a slot. Only the target
-knows what a buffer holds, so it can as well be the serialized state of another runtime.
+Offloaded recurrent states share the same capacity, including those of texts that still have a slot, and so do the
+logprobs of prompts. Only the target knows what a buffer holds, so it can as well be the serialized state of another
+runtime.
 
 Invariants:
 
@@ -20,14 +21,20 @@ from bisect import bisect_right
 from typing import Any, cast
 
 from dspark.models.segments import SavingTarget, Target
+from dspark.sampling.logprobs import TokenLogprob
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.index import CachedState, CachedText, PrefixIndex, round_down, round_up
+from dspark_spark.engine.cache.score_cache import ScoreCache
 from dspark_spark.engine.cache.transfers import HostBuffer, TransferQueue
 
 MAX_OFFLOADED_TEXTS = 256
 """The limit on the number of texts, which exists because every new request is compared with each of them."""
 MAX_COPIED_PER_UNIQUE_TOKEN = 64
 """A text is offloaded only if at least one in this many of its tokens is unique. Otherwise recomputing is cheaper."""
+SCORES_DIVISOR = 8
+"""The logprobs of prompts take at most one part in this many of the tier. They are useless without KV entries."""
+
+type Evictable = CachedText | CachedState | ScoreCache
 
 
 class RamTier:
@@ -50,6 +57,7 @@ class RamTier:
         min_unique_tokens: int,
     ) -> None:
         self.buffers: dict[CachedText, HostBuffer] = {}
+        self.scores = ScoreCache(capacity_bytes // SCORES_DIVISOR)
         self.can_hold_states = capacity_bytes > 0 and capacity_bytes >= model.description.state_bytes(BLOCK)
         self._model = cast(SavingTarget, model)
         self._kv_cache = kv_cache
@@ -63,9 +71,10 @@ class RamTier:
 
     @property
     def used_bytes(self) -> int:
-        """The size of all texts with their taps, and of all states."""
+        """The size of all texts with their taps, of all states, and of the logprobs."""
         states = (state.buffer for state in self._index.offloaded_states if state.buffer is not None)
-        return sum(buffer.size_bytes for buffer in {*self.buffers.values(), *states, *self.find_states_in_transit()})
+        buffers = {*self.buffers.values(), *states, *self.find_states_in_transit()}
+        return self.scores.used_bytes + sum(buffer.size_bytes for buffer in buffers)
 
     @property
     def is_full_of_texts(self) -> bool:
@@ -91,11 +100,15 @@ class RamTier:
         if size_bytes > self.capacity_bytes:
             return not self.find_states_in_transit()
         staying = self.find_states_in_transit()
+        staying_bytes = 0
         for entry, cost in self._list_eviction_costs(None).items():
-            buffer = entry.buffer if isinstance(entry, CachedState) else self.buffers[entry]
-            if cost > position and buffer is not None:
+            if cost <= position:
+                continue
+            if isinstance(entry, ScoreCache):
+                staying_bytes += entry.used_bytes
+            elif buffer := entry.buffer if isinstance(entry, CachedState) else self.buffers[entry]:
                 staying.add(buffer)
-        staying_bytes = sum(buffer.size_bytes for buffer in staying)
+        staying_bytes += sum(buffer.size_bytes for buffer in staying)
         return staying_bytes + size_bytes <= self.capacity_bytes
 
     def reserve_state(self, position: int) -> HostBuffer:
@@ -139,6 +152,13 @@ class RamTier:
         self._transfers.add_state(state.slot, state.buffer, state.position)
         self._index.offloaded_states[state] = None
         return True
+
+    def insert_scores(self, text: CachedText, start: int, logprobs: list[TokenLogprob]) -> None:
+        """Keep the logprobs of the text's tokens from position `start`, and evict whatever is cheapest for them."""
+        self.scores.store(text, start, logprobs)
+        self.scores.last_used = self._index.clock
+        while self.scores.used_bytes and self.used_bytes > self.capacity_bytes:
+            self._evict_cheapest(math.inf, None)
 
     def remove(self, text: CachedText) -> None:
         """Remove a text, without counting it as evicted."""
@@ -184,6 +204,7 @@ class RamTier:
             self._index.truncate(text, round_down(length, BLOCK))
         buffer = HostBuffer(self.count_text_bytes(length))
         self.buffers[text] = buffer
+        text.tail_end = 0
         # An evicted buffer keeps its memory while it is being restored. The new one may have to wait for that memory.
         draining = {
             transfer: transfer.source.size_bytes
@@ -200,7 +221,7 @@ class RamTier:
             lacks_memory = self.used_bytes + size_bytes > self.capacity_bytes
             if not lacks_memory and not self.is_full_of_texts:
                 return True
-            if not self._evict_cheapest(self._index.eviction_cost(text), pinned, include_states=lacks_memory):
+            if not self._evict_cheapest(self._index.eviction_cost(text), pinned, only_texts=not lacks_memory):
                 break
         return False
 
@@ -211,27 +232,29 @@ class RamTier:
                 return False
         return True
 
-    def _list_eviction_costs(
-        self, pinned: CachedText | None, *, include_states: bool = True
-    ) -> dict[CachedText | CachedState, float]:
+    def _list_eviction_costs(self, pinned: CachedText | None, *, only_texts: bool = False) -> dict[Evictable, float]:
         """Return the entries that can be evicted, with their costs."""
-        costs: dict[CachedText | CachedState, float] = {
+        costs: dict[Evictable, float] = {
             text: self._index.eviction_cost(text) for text in self.buffers if text is not pinned
         }
-        if include_states:
+        if not only_texts:
             in_transit = self.find_states_in_transit()
             evictable = (state for state in self._index.offloaded_states if state.buffer not in in_transit)
             costs |= {state: self._index.state_eviction_cost(state) for state in evictable}
+            if self.scores.used_bytes:
+                costs[self.scores] = len(self.scores) / (1 + self._index.clock - self.scores.last_used)
         return costs
 
-    def _evict_cheapest(self, max_cost: float, pinned: CachedText | None, *, include_states: bool = True) -> bool:
+    def _evict_cheapest(self, max_cost: float, pinned: CachedText | None, *, only_texts: bool = False) -> bool:
         """Evict the entry with the lowest eviction cost, unless that exceeds `max_cost`. Return whether one went."""
-        costs = self._list_eviction_costs(pinned, include_states=include_states)
+        costs = self._list_eviction_costs(pinned, only_texts=only_texts)
         cheapest = min(costs, key=lambda entry: costs[entry], default=None)
         if cheapest is None or costs[cheapest] > max_cost:
             return False
         if isinstance(cheapest, CachedState):
             self._evict_state(cheapest)
+        elif isinstance(cheapest, ScoreCache):
+            cheapest.clear()
         else:
             self._evict_text(cheapest)
         return True

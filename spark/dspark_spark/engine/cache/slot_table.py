@@ -26,7 +26,7 @@ type Matches = dict[CachedText, int]
 class SlotTable:
     """The texts of the free and the running slots. It matches them with those of `ram_tier`, and evicts to that tier.
 
-    Hits are multiples of `hit_alignment`. `cuts_anywhere` is that of the target's `Description`.
+    Hits are multiples of `hit_alignment`. `cuts_anywhere` and `saves_states` are those of the target's `Description`.
     """
 
     def __init__(
@@ -38,6 +38,7 @@ class SlotTable:
         *,
         hit_alignment: int,
         cuts_anywhere: bool,
+        saves_states: bool,
     ) -> None:
         self.shared = SharedCells()
         """The cells that the slots share once all transfers are complete."""
@@ -50,6 +51,7 @@ class SlotTable:
         self._transfers = transfers
         self._hit_alignment = hit_alignment
         self._cuts_anywhere = cuts_anywhere
+        self._copies_any_length = cuts_anywhere and not saves_states
 
     def locate_texts(self) -> dict[CachedText, Location]:
         """Return where the KV entries of each text are, or will be once its transfers are complete."""
@@ -72,6 +74,16 @@ class SlotTable:
             length = round_down(reusable, self._hit_alignment)
             if length > text.cached_tokens:
                 self._index.insert(text, length)
+            if self.hits_to_the_token(sequence):
+                text.tail_end = min(sequence.computed, sequence.prompt_length)
+
+    def hits_to_the_token(self, sequence: Sequence) -> bool:
+        """Return whether the request's hit may end at any token, and its own text keeps its last partial block.
+
+        The choices of an evaluation's question differ in their last tokens, so whole blocks would cost each of them
+        many times its new tokens. Taps and states are not cached that finely.
+        """
+        return self._copies_any_length and sequence.only_scores
 
     def match(self, text: CachedText) -> Matches:
         """Match the text against every cached text with the same salt, those of free slots first.

@@ -148,6 +148,9 @@ class StateCache(PrefixCache):
         Return the positions of the inherited states that serve the branches within the hit.
         """
         hit = sequence.computed
+        if sequence.only_scores and self.ram_tier.can_hold_states:
+            # An evaluation's next prompt has another choice as its last token, and needs the logits before that.
+            text.predicted_branches.append(max(0, text.prompt_length - 2))
         checkpoints = set()
         expected = set()
         for branch in text.predicted_branches:

@@ -152,9 +152,9 @@ def test_a_thought_is_cached_to_its_end_whatever_follows_it(monkeypatch, rollbac
         assert server.cached(prompt + text[: end + 1] + words(20)) == 64 + end
 
 
-def test_a_scored_prompt_is_computed_in_full_and_leaves_its_state():
+def test_a_scored_prompt_leaves_its_state_and_its_logprobs():
     server, prompt = Server(), words(200)
-    assert [server.cached(prompt, prompt_logprobs=top) for top in (1, 1, None)] == [0, 0, 192]
+    assert [server.cached(prompt, prompt_logprobs=top) for top in (1, 1, None)] == [0, 192, 192]
     assert server.model.copies["saved"] == 1
 
 
