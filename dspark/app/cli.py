@@ -37,6 +37,7 @@ COMMAND_MODULES = {
     "dspark.app.commands.plan": ("plan",),
     "dspark.app.commands.outline": ("outline",),
     "dspark.app.commands.install": ("install",),
+    "dspark.offline.run_batch.command": ("run-batch",),
     "dspark.bench.commands": ("bench",),
     "dspark.soak.command": ("soak",),
     "dspark.conformance.commands": ("conformance",),

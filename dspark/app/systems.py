@@ -7,7 +7,7 @@ from dspark.errors import UserError
 
 EVERYWHERE = frozenset(
     {"serve", "chat", "spark", "worker", "outline", "keys", "check", "doctor", "status", "plan", "train", "export"}
-    | {"run", "logs", "stop", "pull", "ls", "rm", "hf", "join", "pairings", "install", "bench report"}
+    | {"run", "logs", "stop", "pull", "ls", "rm", "hf", "join", "pairings", "install", "run-batch", "bench report"}
 )
 """The commands that run on every system. All others belong to the launcher, or test and measure."""
 

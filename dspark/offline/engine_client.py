@@ -47,7 +47,7 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True)
-class _InFlight:
+class InFlight:
     """What is kept of a submitted request, whose body may be large."""
 
     key: int
@@ -92,6 +92,11 @@ class EngineClient:
         )
         threading.Thread(target=self._write_messages, name="dspark-llm", daemon=True).start()
 
+    @property
+    def exit_status(self) -> int | None:
+        """The exit status of the engine's process, or None while it runs."""
+        return self._child.process.returncode
+
     def wait_ready(self) -> None:
         """Wait until the model is loaded. Raises ValueError for wrong options, and RuntimeError for other failures."""
         if not self._child.wait_ready():
@@ -106,7 +111,7 @@ class EngineClient:
         """
         if os.getpid() != self._owner_pid:
             raise RuntimeError("an LLM works only in the process that created it")
-        in_flight: dict[int, _InFlight] = {}
+        in_flight: dict[int, InFlight] = {}
         undelivered: deque[dict[str, Any]] = deque()
 
         def deliver(message: Mapping[str, Any]) -> None:
@@ -123,10 +128,10 @@ class EngineClient:
         with self._batch_lock:
             try:
                 for key, request in requests:
-                    while in_flight and not _has_room(in_flight, request):
+                    while in_flight and not has_room(in_flight, request):
                         deliver_next()
                     request_id = next(self._request_ids)
-                    in_flight[request_id] = _InFlight(key, request.choices, len(request.body))
+                    in_flight[request_id] = InFlight(key, request.choices, len(request.body))
                     self._outgoing.put(encode({"id": request_id, **asdict(request)}))
                 while in_flight:
                     deliver_next()
@@ -193,7 +198,8 @@ class EngineClient:
             print(f"{line}\n", end="", file=sys.stderr, flush=True)
 
 
-def _has_room(in_flight: Mapping[int, _InFlight], request: Request) -> bool:
+def has_room(in_flight: Mapping[int, InFlight], request: Request) -> bool:
+    """Return whether the request may be submitted beside those in flight."""
     choices = request.choices + sum(one.choices for one in in_flight.values())
     body_bytes = len(request.body) + sum(one.body_bytes for one in in_flight.values())
     return choices <= MAX_CHOICES_IN_FLIGHT and body_bytes <= MAX_BYTES_IN_FLIGHT

@@ -29,6 +29,7 @@ _TESTING_TOOLS = ("soak", "conformance", *laboratory.COMMANDS)
 _USER_BENCHMARKS = ("report", "spec")
 TOPICS = {
     "Everyday commands": ("run", "serve", "chat", "install", "doctor", "status", "logs", "stop", "join", "pairings"),
+    "Batches": ("run-batch",),
     "Models and disk space": ("pull", "ls", "rm", "hf"),
     "Remote workers": ("worker", "spark", "check", "keys", "outline", "plan"),
     "Clusters": ("launch", "apply", "restart"),

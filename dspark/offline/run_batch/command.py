@@ -1,0 +1,94 @@
+"""Declares `dspark run-batch`, and connects it to a private engine or to a running server."""
+
+import os
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from typer import Option
+
+from dspark.app import console
+from dspark.app.options.common import complete_model
+from dspark.errors import UserError
+from dspark.process.api_keys import key_to_send
+
+if TYPE_CHECKING:
+    from dspark.offline.engine_client import EngineClient
+    from dspark.offline.run_batch.server_client import ServerClient
+
+
+def register(app: typer.Typer) -> None:
+    """Add the command."""
+    app.command("run-batch")(run_batch)
+
+
+def run_batch(
+    input_file: Annotated[Path, Option("--input-file", "-i", help="The requests, in OpenAI's batch format.")],
+    output_file: Annotated[Path, Option("--output-file", "-o", help="The file to which the replies are appended.")],
+    model: Annotated[
+        str | None, Option(help="The model to load, as `dspark serve` takes it.", autocompletion=complete_model)
+    ] = None,
+    config: Annotated[Path | None, Option(help="A file with options of `dspark serve` for that model.")] = None,
+    url: Annotated[str | None, Option(help="Send the requests to this running server or cluster instead.")] = None,
+    api_key_file: Annotated[
+        Path | None, Option(help="A file with the API key for --url. Without it, DSPARK_API_KEY is sent.")
+    ] = None,
+) -> None:
+    """Answer a file of requests: chats, embeddings, or those of any other POST route.
+
+    Each reply is saved as it ends. Run the same command again to send the lines that are missing or have failed.
+
+    The exit status is 1 if a line or the engine fails, 2 if the command cannot go on as given, and 130 after Ctrl-C.
+    """
+    from dspark.offline.run_batch.input_file import open_input
+    from dspark.offline.run_batch.job import Job, check_has_requests
+    from dspark.offline.run_batch.output_file import OutputFile
+
+    if bool(url) == bool(model or config):
+        raise UserError("give either a --model to load, perhaps with its --config, or the --url of a running server")
+    console.outlive_output()
+    with open_input(input_file) as source:
+        check_has_requests(source)
+        with closing(OutputFile(output_file)) as output:
+            job = Job(source, output)
+            if job.left_count:
+                with _connect(url, api_key_file) if url else _start_engine(model, config) as client:
+                    try:
+                        job.run(client)
+                    finally:
+                        console.note("\n".join(job.summarize()))
+            else:
+                console.note("\n".join(job.summarize()))
+    raise typer.Exit(1 if job.failed_count else 0)
+
+
+@contextmanager
+def _connect(url: str, api_key_file: Path | None) -> Iterator[ServerClient]:
+    from dspark.app.launcher import local_keys
+    from dspark.offline.run_batch.server_client import ServerClient
+
+    if key := key_to_send(api_key_file) if api_key_file else os.environ.get("DSPARK_API_KEY"):
+        yield ServerClient(url, key)
+    else:
+        access = local_keys.find_access(url)
+        yield ServerClient(access.url, access.api_key)
+
+
+@contextmanager
+def _start_engine(model: str | None, config: Path | None) -> Iterator[EngineClient]:
+    from dspark.offline.engine_client import EngineClient
+    from dspark.offline.keywords import to_engine_options
+
+    with closing(EngineClient(to_engine_options({"model": model, "config": config}), quiet=False)) as engine:
+        try:
+            engine.wait_ready()
+            yield engine
+        except UserError:
+            raise
+        except (ValueError, RuntimeError) as error:
+            if engine.exit_status is None:
+                raise
+            # The engine's log, which is on standard error already, has the cause.
+            raise SystemExit(2 if isinstance(error, ValueError) else "dspark: the engine has ended") from None

@@ -1,0 +1,167 @@
+"""Appends a batch's replies to its output, and reads what earlier runs have left there.
+
+Invariants:
+
+- A reply is handed to the operating system as soon as it ends, so a killed run loses at most half a line.
+- A successful reply is never removed. Only half a last line is, and the errors of the lines that are sent again.
+- A file with anything but replies is refused before it is changed.
+"""
+
+import json
+import os
+import shutil
+import tempfile
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from http import HTTPStatus
+from pathlib import Path
+from typing import IO, Any
+
+from dspark.errors import UserError
+from dspark.offline.engine_client import Reply
+from dspark.offline.run_batch.input_file import BatchLine, CustomId
+from dspark.system.files import try_lock
+
+ID_PREFIX = "batch_req_dspark_"
+"""The beginning of an output line's `id`. The digest of its request follows."""
+_LINE_START = f'{{"id": "{ID_PREFIX}'.encode()
+
+
+@dataclass(frozen=True, slots=True)
+class _StoredReply:
+    """What matters of a line that the output has already."""
+
+    custom_id: CustomId | None
+    digest: str | None
+    """The digest of its request, or None if another program has written the line."""
+    is_success: bool
+
+
+class OutputFile:
+    """The output of a batch, which is locked against a second run. Its methods raise UserError."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._is_stream = path.exists() and not path.is_file()
+        self._has_half_line = False
+        self._file = self._open()
+
+    def close(self) -> None:
+        with suppress(OSError):  # `_append` has reported it
+            self._file.close()
+
+    def read_answered(self) -> dict[CustomId, str | None]:
+        """Return the ids that have a successful reply, each with the digest of its request if that is known."""
+        with self._explaining_errors():
+            replies = (reply for _, reply in self._read_lines() if reply and reply.is_success)
+            return {reply.custom_id: reply.digest for reply in replies if reply.custom_id is not None}
+
+    def prepare(self, pending_ids: Collection[CustomId]) -> None:
+        """Remove half a last line, and the errors that this run will replace: those of `pending_ids` or of no id."""
+
+        def is_outdated(reply: _StoredReply | None) -> bool:
+            if reply is None or reply.is_success:
+                return False
+            return reply.custom_id in pending_ids or (reply.custom_id is None and reply.digest is not None)
+
+        with self._explaining_errors():
+            if any(is_outdated(reply) for _, reply in self._read_lines()):
+                self._replace_with(raw for raw, reply in self._read_lines() if not is_outdated(reply))
+            self._end_last_line()
+
+    def append_reply(self, line: BatchLine, reply: Reply) -> None:
+        """Append the server's reply to a line."""
+        response = {"status_code": reply.status, "request_id": reply.body.get("id", line.digest), "body": reply.body}
+        error = None
+        if reply.status != HTTPStatus.OK:
+            error = {"code": reply.body["error"].get("code") or "request_failed", "message": reply.error_message}
+        self._append(line, response, error)
+
+    def append_problem(self, line: BatchLine) -> None:
+        """Append the error of a line that is no request."""
+        self._append(line, None, {"code": "invalid_line", "message": line.problem})
+
+    def _append(self, line: BatchLine, response: dict[str, Any] | None, error: dict[str, Any] | None) -> None:
+        if self._has_half_line:  # after a failed write, as on a full disk, that half must stay the last line
+            return
+        record = {"id": ID_PREFIX + line.digest, "custom_id": line.custom_id, "response": response, "error": error}
+        raw = f"{json.dumps(record)}\n".encode()
+        self._has_half_line = True
+        with self._explaining_errors():
+            self._file.write(raw)
+            self._file.flush()
+        self._has_half_line = False
+
+    def _open(self) -> IO[bytes]:
+        with self._explaining_errors():
+            file: IO[bytes] = self.path.open("ab" if self._is_stream else "a+b")
+        with suppress(OSError):  # some network file systems have no locks
+            if not self._is_stream and not try_lock(file.fileno()):
+                file.close()
+                raise UserError(f"--output-file {self.path}: another `dspark run-batch` is writing it")
+        return file
+
+    def _read_lines(self) -> Iterator[tuple[bytes, _StoredReply | None]]:
+        """Yield each line with its reply, which is None for a blank line and for half a last line."""
+        if self._is_stream:
+            return
+        self._file.seek(0)
+        for number, raw in enumerate(self._file, 1):
+            reply = _parse_reply(raw)
+            if reply is None and raw.strip() and not _is_half_line(raw):
+                raise UserError(f"--output-file {self.path}: line {number} is no reply of a batch: name another file")
+            yield raw, reply
+
+    def _end_last_line(self) -> None:
+        last_raw, last_reply = b"\n", None
+        for last_raw, last_reply in self._read_lines():  # noqa: B007
+            pass
+        if last_raw.endswith(b"\n"):
+            return
+        if last_reply is None:
+            self._file.truncate(self._file.seek(-len(last_raw), os.SEEK_END))
+        else:
+            self._file.write(b"\n")
+
+    def _replace_with(self, lines: Iterator[bytes]) -> None:
+        """Write the lines to a new file, which takes the output's place once it is whole."""
+        real_path = self.path.resolve()
+        descriptor, new_name = tempfile.mkstemp(dir=real_path.parent, prefix=f".{real_path.name}.")
+        try:
+            with os.fdopen(descriptor, "wb") as new_file:
+                new_file.writelines(lines)
+                new_file.flush()
+                os.fsync(descriptor)
+            shutil.copymode(real_path, new_name)
+            self._file.close()  # Windows replaces no open file
+            os.replace(new_name, real_path)
+        finally:
+            Path(new_name).unlink(missing_ok=True)
+        self._file = self._open()
+
+    @contextmanager
+    def _explaining_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise UserError(f"--output-file {self.path}: {error.strerror}") from None
+
+
+def _parse_reply(raw: bytes) -> _StoredReply | None:
+    try:
+        record = json.loads(raw.decode("utf-8-sig"))
+        custom_id = record["custom_id"]
+        response = record["response"] or {}
+        is_success = not record.get("error") and response.get("status_code") == HTTPStatus.OK
+    except ValueError, LookupError, TypeError, AttributeError, RecursionError:
+        return None
+    if not isinstance(custom_id, str | int | None):
+        return None
+    _, is_ours, digest = str(record.get("id")).partition(ID_PREFIX)
+    return _StoredReply(custom_id, digest if is_ours else None, is_success)
+
+
+def _is_half_line(raw: bytes) -> bool:
+    """Return whether this is what a killed run leaves of its last line. A power cut may pad that with NUL bytes."""
+    return not raw.endswith(b"\n") and _LINE_START.startswith(raw.rstrip(b"\0")[: len(_LINE_START)])

@@ -1,0 +1,132 @@
+"""Sends a batch to a running server or a cluster, with a thread for each request in flight.
+
+A request that meets a busy, restarting or unreachable server is sent again. The threads are daemons, so Ctrl-C ends the
+process at once. That closes their connections, which cancels their requests.
+"""
+
+import json
+import queue
+import threading
+import time
+from collections.abc import Callable, Iterable
+from http import HTTPStatus
+from http.client import HTTPException
+
+from dspark.app import console
+from dspark.errors import UserError
+from dspark.offline.engine_client import InFlight, Reply, Request, has_room
+from dspark.process import http_client
+from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
+
+CHECK_TIMEOUT_S = 30.0
+REPLY_TIMEOUT_S = 6 * 3600.0
+"""The time that one request may take, including its wait behind the others."""
+MAX_OUTAGE_S = 600.0
+"""The time without any reply after which a failing request is not sent again."""
+FIRST_RETRY_DELAY_S = 0.25
+MAX_RETRY_DELAY_S = 10.0
+_RETRIED_STATUSES = (
+    HTTPStatus.TOO_MANY_REQUESTS,
+    HTTPStatus.BAD_GATEWAY,
+    HTTPStatus.SERVICE_UNAVAILABLE,
+    HTTPStatus.GATEWAY_TIMEOUT,
+)
+
+
+class ServerClient:
+    """The connection to the server at `url`. The constructor raises UserError unless it answers and takes the key."""
+
+    def __init__(self, url: str, api_key: str | None) -> None:
+        self._url = http_client.to_base_url(url)
+        if not self._url.startswith(("http://", "https://")):
+            raise UserError(f"--url {url}: give the server's base URL, such as http://127.0.0.1:8000")
+        key = (api_key or "").strip()
+        if not key.isprintable():  # the library's own error would quote it
+            raise UserError("an API key is one line of text")
+        self._headers = {"Authorization": f"Bearer {key}".encode().decode("latin-1")} if key else {}
+        self._last_reply_s = time.monotonic()
+        self._has_noted_outage = False
+        try:
+            reply = self._send(Request("/v1/models"), CHECK_TIMEOUT_S)
+        except (OSError, HTTPException, ValueError) as error:
+            raise UserError(f"cannot reach {self._url}: {error}") from None
+        if reply.status not in (HTTPStatus.OK, *_RETRIED_STATUSES):
+            raise UserError(f"{self._url}/v1/models answers {reply.status}: {reply.error_message}")
+
+    def exchange(self, requests: Iterable[tuple[int, Request]], on_reply: Callable[[int, Reply], None]) -> None:
+        """Send the requests as there is room, and call `on_reply` with each one's key and reply. Raises UserError."""
+        in_flight: dict[int, InFlight] = {}
+        ended: queue.SimpleQueue[tuple[int, Reply | Exception]] = queue.SimpleQueue()
+
+        def run(key: int, request: Request) -> None:
+            try:
+                ended.put((key, self._send_until_answered(request)))
+            except Exception as error:  # the caller's thread raises it
+                ended.put((key, error))
+
+        def deliver_next() -> None:
+            try:
+                key, outcome = ended.get(timeout=SIGNAL_POLL_INTERVAL_S)
+            except queue.Empty:
+                return
+            if isinstance(outcome, Exception):
+                raise outcome
+            del in_flight[key]
+            on_reply(key, outcome)
+
+        self._last_reply_s = time.monotonic()
+        for key, request in requests:
+            while in_flight and not (ended.empty() and has_room(in_flight, request)):
+                deliver_next()
+            in_flight[key] = InFlight(key, request.choices, len(request.body))
+            threading.Thread(target=run, args=(key, request), name="dspark-batch", daemon=True).start()
+        while in_flight:
+            deliver_next()
+
+    def _send_until_answered(self, request: Request) -> Reply:
+        delay_s = FIRST_RETRY_DELAY_S
+        first_failure_s = None
+        while True:
+            try:
+                reply = self._send(request, REPLY_TIMEOUT_S)
+            except (OSError, HTTPException) as error:
+                failure = str(error)
+            else:
+                if reply.status not in _RETRIED_STATUSES:
+                    self._last_reply_s = time.monotonic()
+                    return reply
+                failure = reply.error_message
+            first_failure_s = first_failure_s or time.monotonic()
+            if time.monotonic() - max(first_failure_s, self._last_reply_s) > MAX_OUTAGE_S:
+                raise UserError(f"{self._url} has answered no request for {MAX_OUTAGE_S:g} s: {failure}")
+            if not self._has_noted_outage:
+                self._has_noted_outage = True
+                console.note(f"{self._url}: {failure}. Such requests are sent again.")
+            time.sleep(delay_s)
+            delay_s = min(2 * delay_s, MAX_RETRY_DELAY_S)
+
+    def _send(self, request: Request, timeout_s: float) -> Reply:
+        """Send the request once. Raises OSError or HTTPException, and UserError if the key is refused."""
+        body = json.loads(request.body) if request.body else None
+        with http_client.request(self._url + request.path, body, headers=self._headers, timeout_s=timeout_s) as answer:
+            if answer.status == HTTPStatus.UNAUTHORIZED:
+                problem = "does not know this API key" if self._headers else "asks for an API key"
+                raise UserError(f"{self._url} {problem}: give one with --api-key-file or DSPARK_API_KEY")
+            return _read_reply(answer.status, answer.read(), answer.headers.get("x-dspark-ignored-params", ""))
+
+
+def _read_reply(status: int, raw: bytes, ignored_fields: str) -> Reply:
+    """Return the reply, with an error in the API's shape in place of anything else, such as a proxy's page."""
+    try:
+        body = json.loads(raw)
+    except ValueError:
+        body = None
+    match body:
+        case dict() if status == HTTPStatus.OK:
+            return Reply(status, body, ignored_fields)
+        case {"error": {"message": str()}}:
+            return Reply(status, body, ignored_fields)
+    message = f"the answer is not one of the API: {raw[:200].decode(errors='replace')}"
+    return Reply(
+        HTTPStatus.INTERNAL_SERVER_ERROR if status == HTTPStatus.OK else status, {"error": {"message": message}}, ""
+    )
