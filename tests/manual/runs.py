@@ -97,6 +97,11 @@ def a_trained_drafter(terminal):
     terminal.copy("tiny/drafter", "runs/my-drafter/checkpoint")
 
 
+def a_batch(terminal):
+    guide = (ROOT / "docs" / "guides" / "python.md").read_text("utf-8")
+    terminal.write("batch.jsonl", re.search(r"```json\n(.*?)```", guide, re.S)[1])
+
+
 def a_request_log(terminal):
     requests = ({"model": "m", "messages": [{"role": "user", "content": f"Say {number}."}]} for number in range(12))
     terminal.write("requests.jsonl", "\n".join(map(json.dumps, requests)))
@@ -383,6 +388,7 @@ SERVING = {
     r"dspark worker": listens,
     r"dspark spark": joins,
     r"dspark chat": chats,
+    r"dspark run-batch": after(a_batch, says("1 of 1 lines are answered")),
     r"dspark run .*--image": after(a_gguf_with_an_encoder, says("The answer reached its limit", "--max-tokens 1")),
     r"dspark run": says("The answer reached its limit", "--max-tokens 1"),
     r"cat notes.txt \| dspark run": summarises,

@@ -63,6 +63,7 @@ def test_the_guide_runs(packed_pair, tiny_worker, monkeypatch):
     names = runpy.run_path(str(script))
     assert len(names["reviews"]) == 2
     assert names["good"].outputs
+    assert names["remaining"] == []
     assert "context" in names["too_long"].error
     assert names["drafted_remotely"].speculation["from_workers"]["verified"] > 0
     with pytest.raises(RuntimeError, match="closed"):
