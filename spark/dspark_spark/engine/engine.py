@@ -555,7 +555,7 @@ class Engine:
                 self.contexts.extend(sequence, taps, send=sends_ahead and chunk < sequence.to_prefill)
             sequence.computed += chunk
             if sequence.scores_prompt:
-                self.cache.save_scores(sequence, sequence.computed - chunk)
+                self.cache.scored_prompts.save(sequence, sequence.computed - chunk)
             self._output.outbox += self.prefills.commit_chunk(sequence, self.stopwatch.now_s())
             if sequence.checkpoints:
                 self.cache.save_checkpoints(sequence)

@@ -28,6 +28,7 @@ from dspark_spark.engine.cache.config import CacheConfig
 from dspark_spark.engine.cache.index import CachedState, CachedText, PrefixIndex, round_down, round_up
 from dspark_spark.engine.cache.pool import KVPool
 from dspark_spark.engine.cache.ram_tier import RamTier
+from dspark_spark.engine.cache.scored_prompts import ScoredPrompts
 from dspark_spark.engine.cache.slot_table import Matches, SlotTable
 from dspark_spark.engine.cache.transfers import HostBuffer, TransferQueue
 from dspark_spark.engine.sequence import Sequence
@@ -87,6 +88,9 @@ class PrefixCache:
             cuts_anywhere=self._cuts_anywhere,
             saves_states=model.description.saves_states,
         )
+        self.scored_prompts = ScoredPrompts(
+            self.slots, self.ram_tier, hit_alignment=self.hit_alignment, cuts_anywhere=self._cuts_anywhere
+        )
 
     @property
     def free(self) -> dict[int, CachedText]:
@@ -113,7 +117,8 @@ class PrefixCache:
 
         # 1. Find the hit. Index it at once, so that the source's eviction cost covers only what comes after it.
         text = self._make_text(sequence)
-        self._read_scores(sequence, text)
+        if sequence.scores_prompt:
+            self.scored_prompts.load(sequence, text)
         matches = self.slots.match(text)
         text.branch_position = max(matches.values(), default=0)
         text.last_used = self.index.clock
@@ -163,15 +168,6 @@ class PrefixCache:
 
         `new_tokens` is the number of tokens that the request has just committed.
         """
-
-    def save_scores(self, sequence: Sequence, start: int) -> None:
-        """Cache the prompt logprobs that the request's last chunk, which began at `start`, has computed."""
-        _, text = self.running[sequence.slot]
-        end = sequence.computed
-        if not self._cuts_anywhere:  # the last bits of a partial chunk differ from those within a longer prompt
-            end = min(end, round_down(sequence.prompt_length, self.hit_alignment))
-        if self.ram_tier.scores.capacity_bytes:
-            self.ram_tier.insert_scores(text, start + 1, sequence.prompt_logprobs[start:end])
 
     def release(self, sequence: Sequence, keep: bool) -> None:
         """Free the request's slot. With `keep`, its KV entries stay cached for later requests."""
@@ -239,13 +235,15 @@ class PrefixCache:
             if leader.computed < leader.prompt_length
             and leader.request.priority <= sequence.request.priority
             and (leader.request.speculate or not sequence.request.speculate)
-            and (not sequence.scores_prompt or self._leaves_scores_for(leader, sequence))
         ]
         if not leaders:
             return False
         text = self._make_text(sequence)
         for leader, leader_text in leaders:
-            hit = self._predict_hit(sequence, text, leader, leader_text)
+            if sequence.scores_prompt:
+                hit = self.scored_prompts.predict_hit(sequence, text, leader, leader_text)
+            else:
+                hit = self.align_hit(sequence, min(text.match(leader_text), leader.prompt_length))
             if self._arrange_future_hit(leader, leader_text, hit):
                 return True
         return False
@@ -260,29 +258,6 @@ class PrefixCache:
         if not self._config.enabled:
             return CachedText()
         return CachedText(sequence.tokens, sequence.prompt_length, sequence.request.cache_salt, sequence.images)
-
-    def _read_scores(self, sequence: Sequence, text: CachedText) -> None:
-        """Give a request that scores its prompt the cached logprobs that it lacks."""
-        if sequence.scores_prompt:
-            top_count = sequence.request.params.prompt_logprobs or 0
-            sequence.prompt_logprobs += self.ram_tier.scores.read(text, 1 + len(sequence.prompt_logprobs), top_count)
-
-    def _leaves_scores_for(self, leader: Sequence, sequence: Sequence) -> bool:
-        """Return whether the `leader` caches prompt logprobs with as many top tokens as the other request wants."""
-        if sequence.lost_hit or not (leader.scores_prompt and self.ram_tier.scores.capacity_bytes):
-            return False
-        return (leader.request.params.prompt_logprobs or 0) >= (sequence.request.params.prompt_logprobs or 0)
-
-    def _predict_hit(self, sequence: Sequence, text: CachedText, leader: Sequence, leader_text: CachedText) -> int:
-        """Return the hit that the request will get once the running `leader` has computed its prompt."""
-        common = text.match(leader_text)
-        if not sequence.scores_prompt:
-            return self.align_hit(sequence, min(common, leader.prompt_length))
-        # The token after the hit needs a cached logprob, so it must be in the leader's prompt too.
-        hit = max(0, min(text.match_tail(leader_text, common), leader.prompt_length) - 1)
-        if self.slots.hits_to_the_token(sequence) and self.slots.hits_to_the_token(leader):
-            return hit
-        return round_down(hit, self.hit_alignment)
 
     def _find_longest_hit(self, sequence: Sequence, text: CachedText, matches: Matches) -> Hit:
         """Return the longest hit, without changing anything. A free slot wins a tie."""
