@@ -304,8 +304,8 @@ def new_sequence(
         raise ValueError("max_tokens, logprobs and prompt_logprobs must not be negative")
     if not all(0 <= token < vocab for token in params.logprob_token_ids):
         raise ValueError(f"logprob_token_ids has a token id outside the vocabulary of {vocab}")
-    if _only_scores(params):  # it has no use for drafts, and taps would limit its hit to whole blocks
-        request = replace(request, speculate=False)
+    # A request that only scores has no use for drafts, and taps would limit its hit to whole blocks.
+    request = replace(request, speculate=False) if _only_scores(params) else request
     budget = replace(params, max_tokens=min(params.max_tokens, max_context - len(prompt)))
     tokens = images.fill_image_tokens(prompt, vocab, tokenizer.eos_ids)
     text_tokens = images.remove_image_tokens(prompt) if images else tokens
