@@ -84,10 +84,10 @@ class Job:
         lines = [f"{self._output.path}: {answered_count:,} of {self.line_count:,} lines are answered{earlier}"]
         if self._ignored_fields:
             lines.append(f"warning: these parameters had no effect: {', '.join(sorted(self._ignored_fields))}")
+        if self.failed_count or self.left_count:
+            lines[0] += ". The same command sends the others again."
         if self.failed_count:
             lines.append(f"{self.failed_count:,} failed, such as {self._first_error}")
-        if self.failed_count or self.left_count:
-            lines.append("The same command sends the other lines again.")
         return lines
 
     def _make_requests(self) -> Iterator[tuple[int, Request]]:
