@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.models.engines.llama_cpp.word_piece import WordPieceTokenizer
+from dspark.models.files import encoder_tokenizers
 from dspark_spark.http.embeddings.inputs import InputReader
 from dspark_spark.requests.errors import ApiError
 from dspark_spark.requests.schema import EmbeddingRequest
@@ -14,14 +14,14 @@ SETTING = "check_embedding_ctx_length=False"
 
 
 def word_pieces():
-    values = {"tokens": TOKENS}
+    values = {"model": encoder_tokenizers.WORD_PIECE, "tokens": TOKENS}
     names = ("padding", "unknown", "bos", "seperator", "mask")
     values |= {f"{name}_token_id": token_id for name, token_id in zip(names, range(len(SPECIAL)), strict=True)}
 
     def read(key, default=None):
         return values.get(key.removeprefix("tokenizer.ggml."), default)
 
-    return WordPieceTokenizer(SimpleNamespace(required=read, optional=read))
+    return encoder_tokenizers.from_gguf(SimpleNamespace(required=read, optional=read))
 
 
 def new_reader(max_context=6, auto_truncate=False):
