@@ -15,6 +15,7 @@ from dspark.offline.images import inline_images
 from dspark.offline.keywords import to_engine_options
 from dspark.offline.outputs import RequestOutput
 from dspark.offline.params import SamplingParams
+from dspark.process.http_client import is_embedding_card
 
 Prompt = str | Sequence[int] | Mapping[str, Any]
 """A text, a list of token ids, `{"prompt": text}` or `{"prompt_token_ids": ids}`."""
@@ -49,6 +50,12 @@ class LLM:
         self._finalizer = weakref.finalize(self, self._engine.close)
         try:
             self._engine.wait_ready()
+            card = self._engine.get("/v1/models")["data"][0]
+            if is_embedding_card(card):
+                raise ValueError(
+                    f"{card['id']} is an embedding model or a reranker, which generates no text: "
+                    "name a language model, or give this one to `dspark run-batch` or `dspark serve`"
+                )
         except BaseException:
             self.close()
             raise

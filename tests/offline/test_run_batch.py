@@ -11,12 +11,14 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from typer.testing import CliRunner
 
+from dspark import LLM
 from dspark.app.cli import app
 from dspark.errors import UserError
 from dspark.offline.run_batch import server_client
 from dspark.offline.run_batch.input_file import open_input
 from dspark.offline.run_batch.job import Job
 from dspark.offline.run_batch.output_file import OutputFile
+from tests.embeddings.models import write_bert
 from tests.support.processes import wait_until
 
 
@@ -221,3 +223,15 @@ def test_a_batch_that_is_killed_twice_ends_with_each_id_once(packed_pair, tmp_pa
     subprocess.run(command, check=True)
     assert output.read_bytes().startswith(saved)
     assert read_ids(output) == list(range(600))
+
+
+@pytest.mark.system
+def test_an_embedding_model_answers_a_batch_but_is_no_llm(tmp_path, output):
+    model = write_bert(tmp_path / "bert.gguf")
+    source = tmp_path / "in.jsonl"
+    source.write_text(make_line("a", "/v1/embeddings", input=["a", "b"]))
+    result = CliRunner().invoke(app, ["run-batch", "-i", str(source), "-o", str(output), "--model", str(model)])
+    assert result.exit_code == 0, result.output
+    assert len(read_replies(output)[0]["response"]["body"]["data"]) == 2
+    with pytest.raises(ValueError, match="generates no text"):
+        LLM(model)

@@ -1,4 +1,4 @@
-"""The role of the engine behind an `LLM`, which answers on pipes instead of on a port."""
+"""The role of the engine behind an `LLM` or `dspark run-batch`, which answers on pipes instead of on a port."""
 
 from dspark.app.roles import single
 from dspark.app.roles.request import ServeRequest
@@ -8,4 +8,4 @@ def run(request: ServeRequest) -> None:
     start = single.Start(request, request.options.http, transport=request.transport)
     start.choose_model()
     start.configure_process()
-    start.serve()
+    start.serve_any_kind()
