@@ -48,6 +48,7 @@ from dspark.models.files.weight_files import (
     listed_weights,
     shards,
 )
+from dspark.models.text import readout
 from dspark.models.text.tokenizer_files import COMPAT_FOLDER, COMPAT_TOKENIZER, tokenizer_file
 from dspark.process import shared_files
 
@@ -71,6 +72,7 @@ DESCRIPTIONS = [
     PHRASES,
     INDEX,
     *sentence_modules.FILES,
+    readout.LOGIT_SCORE_FILE,
 ]
 """The files that dspark reads besides the weights. They are downloaded first."""
 REMEMBERED_S = 24 * 3600
@@ -249,6 +251,8 @@ def locate(where: str, role: _Role = _TARGET, check: Check | None = None) -> Loc
         _fetch_if_missing(repository, found, "tokenizer_config.json")
         if _may_be_embedding_model(repository, found):
             _fetch_if_missing(repository, found, *sentence_modules.FILES)
+        elif "rerank" in repository.lower():
+            _fetch_if_missing(repository, found, readout.LOGIT_SCORE_FILE, readout.SETTINGS_FILE)
     return Located(found)
 
 
