@@ -7,7 +7,10 @@ import pytest
 from openai.types import Decision
 
 from dspark.images.interface import Tile
+from dspark.models.engines.llama_cpp.engine import LlamaCppEngine
 from dspark.models.text.readout import DECISION_HEAD, Readout
+from dspark.random_models.tiny_gguf import write_gguf
+from dspark.targets.source import open_target
 from dspark_spark.http.admission import VALIDATE_ONLY
 from dspark_spark.http.generation import CHOICES_AT_ONCE
 from tests.reading.rig import TEMPLATE, client_of, error_of, language_model, make_tokenizer
@@ -227,6 +230,17 @@ async def test_an_image_is_prepared_once_for_all_questions():
 async def test_a_model_that_answers_in_another_way_is_refused(readout, said):
     async with language_model(readout=readout) as rig:
         assert said in error_of(await rig.post("/v1/systemone", state="", questions={"a": NOUL}), 404).message
+
+
+@pytest.mark.parametrize("is_on_llama_cpp", [False, True])
+def test_a_decision_model_s_gguf_is_recognised(tmp_path, request, is_on_llama_cpp):
+    path = tmp_path / "model.gguf"
+    write_gguf(path, pre="gpt-2", change=lambda writer, tensors: writer.add_string("gemma2.decision.type", "kev"))
+    source = open_target(str(path))
+    if is_on_llama_cpp:
+        request.getfixturevalue("with_llama_cpp")
+    tokenizer = LlamaCppEngine.tokenizer(source) if is_on_llama_cpp else source.tokenizer()
+    assert tokenizer.with_template(TEMPLATE).readout == DECISION_HEAD
 
 
 async def test_a_missing_route_says_what_exists():

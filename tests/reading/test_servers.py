@@ -1,11 +1,14 @@
 """Named tokens, decisions and reranking on a real engine, behind a gateway and behind a router."""
 
+import json
 import math
 import re
+import shutil
 
 import httpx
 import openai
 import pytest
+from tokenizers import Tokenizer
 
 from tests.support.processes import child
 
@@ -95,3 +98,27 @@ def test_keys_and_missing_routes(client):
         assert client.post(path, json={}, headers={"x-api-key": "wrong"}).status_code == 401
     assert "/v1/rerank" in client.get("/v1/classify").json()["error"]["message"]
     assert str(client.base_url.join("/v1")) in client.post("/api/chat", json={}).json()["error"]["message"]
+
+
+def test_a_decoder_in_sentence_transformers_format_has_the_scores_of_transformers(packed_pair, tmp_path):
+    import torch
+    import transformers
+
+    folder = shutil.copytree(packed_pair.target, tmp_path / "reranker")
+    (folder / "chat_template.jinja").write_text("{% for m in messages %}{{ m.role }}={{ m.content }};{% endfor %}")
+    modules = [{"type": "Transformer", "path": ""}, {"type": "LogitScore", "path": "1_LogitScore"}]
+    (folder / "modules.json").write_text(json.dumps(modules))
+    (folder / "1_LogitScore").mkdir()
+    (folder / "1_LogitScore" / "config.json").write_text('{"true_token_id": 16, "false_token_id": 15}')
+    documents = ["one", "two words", "and a third"]
+    with (
+        child("serve", str(folder), "--served-model-name=target", "--port=0", "--threads=1") as server,
+        httpx.Client(base_url=server.wait_for(r"ready: (http://[\d.:]+)"), timeout=120, trust_env=False) as client,
+    ):
+        results = post(client, "/v1/rerank", query="q", documents=documents)["results"]
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32).requires_grad_(False)
+    tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
+    for result in results:
+        ids = tokenizer.encode(f"query=q;document={documents[result['index']]};").ids
+        logits = model(torch.tensor([ids])).logits[0, -1]
+        assert result["relevance_score"] == pytest.approx(torch.sigmoid(logits[16] - logits[15]).item(), abs=0.01)

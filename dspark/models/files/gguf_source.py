@@ -25,6 +25,7 @@ from dspark.models.files.tensor_names import OUTSIDE_LAYERS, Part, gguf_parts
 from dspark.models.files.weight_files import visible_files
 from dspark.models.shapes import target_shapes
 from dspark.models.text.gguf_vocabulary import NFC_KEY, GgufTokenizer
+from dspark.models.text.readout import read_gguf_readout
 from dspark.process import packages
 
 # Metadata key (llama.cpp's spelling) -> the name that chat templates know.
@@ -157,7 +158,7 @@ class GgufFile:
             add_space_prefix=self.container.optional("tokenizer.ggml.add_space_prefix", True),
             architecture=self._architecture,
             needs_nfc=bool(self.container.optional(NFC_KEY, False)),
-            is_decision_model=bool(self.container.optional(f"{self._architecture}.decision.type", "")),
+            readout=read_gguf_readout(self.container.optional),
         )
 
     def _parts(self, config: DecoderConfig) -> Iterator[tuple[str, gguf.ReaderTensor, Part]]:

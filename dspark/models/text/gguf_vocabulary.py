@@ -6,6 +6,7 @@ from gguf import TokenType
 from tokenizers import AddedToken, Tokenizer, models, normalizers, processors
 
 from dspark.models.config import ModelConfigError
+from dspark.models.text.readout import CHAT_READOUT, Readout
 from dspark.models.text.splits import split_of
 
 SPACE = "\u2581"
@@ -53,7 +54,7 @@ class GgufTokenizer:
     add_space_prefix: bool = True
     architecture: str = "llama"
     needs_nfc: bool = False
-    is_decision_model: bool = False
+    readout: Readout = CHAT_READOUT
 
 
 def check_kind(model: str, pre: str) -> None:

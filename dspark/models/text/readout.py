@@ -1,7 +1,9 @@
 """What a language model's files say about reading scores from it, for reranking and decisions."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from dspark.models.config import ModelConfigError, read_json
 
@@ -24,6 +26,12 @@ class Readout:
 
 CHAT_READOUT = Readout()
 DECISION_HEAD = Readout(refusal="a decision model with a head or a prompt of its own, which dspark does not compute")
+
+
+def read_gguf_readout(read_value: Callable[[str, Any], Any]) -> Readout:
+    """Return the readout of a GGUF. `read_value` takes a key of its metadata and a default."""
+    is_decision_model = read_value(f"{read_value('general.architecture', '')}.decision.type", "")
+    return DECISION_HEAD if is_decision_model else CHAT_READOUT
 
 
 def read_readout(folder: Path, vocab_size: int) -> Readout:

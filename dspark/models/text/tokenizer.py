@@ -21,7 +21,7 @@ from dspark.models.text.chat_renderer import NO_TEMPLATE, Chat, ChatRenderer, re
 from dspark.models.text.chat_template import ChatTemplate, ChatTemplateError
 from dspark.models.text.control_text import ControlText, any_of, blank_covers, find_markers, has_covers
 from dspark.models.text.gguf_vocabulary import GgufTokenizer
-from dspark.models.text.readout import CHAT_READOUT, DECISION_HEAD, read_readout
+from dspark.models.text.readout import CHAT_READOUT, read_readout
 from dspark.models.text.tokenizer_files import chat_template, special_tokens, stored_tokenizer, tokenizer_config
 
 __all__ = ["ChatTemplateError", "ChatTokenizer", "from_directory", "from_gguf"]
@@ -281,7 +281,7 @@ def from_gguf(meta: GgufTokenizer, pieces: list[bytes] | None = None) -> ChatTok
         eos_ids=gguf_vocabulary.end_ids(meta),
         pieces=pieces,
     )
-    chat.readout = DECISION_HEAD if meta.is_decision_model else CHAT_READOUT
+    chat.readout = meta.readout
     return chat
 
 

@@ -33,6 +33,7 @@ from dspark.models.files.weight_digests import file_digest
 from dspark.models.saved import TRANSFER_BLOCK
 from dspark.models.segments import EMBEDDING_TAP, FINAL_NORM
 from dspark.models.text.gguf_vocabulary import NFC_KEY
+from dspark.models.text.readout import read_gguf_readout
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.native import step_library
 from dspark.process import host_memory, huge_pages, packages
@@ -138,7 +139,9 @@ class LlamaCppEngine(ModelEngine):
         gguf.file.container.required("tokenizer.ggml.model")
         probe.check_vocabulary(paths[0], file_digest(paths))
         needs_nfc = bool(gguf.file.container.optional(NFC_KEY, False))
-        return LlamaCppTokenizer(library.Vocabulary(paths[0]), needs_nfc=needs_nfc)
+        tokenizer = LlamaCppTokenizer(library.Vocabulary(paths[0]), needs_nfc=needs_nfc)
+        tokenizer.readout = read_gguf_readout(gguf.file.container.optional)
+        return tokenizer
 
     def weight_bytes(self) -> float:
         return sum(path.stat().st_size for path in self._paths) - offload.lazy_bytes(self)

@@ -71,6 +71,7 @@ class LlamaCppTokenizer(ChatTokenizer):
 
     def with_template(self, template: str) -> ChatTokenizer:
         other = LlamaCppTokenizer(self._vocabulary, template, needs_nfc=self._needs_nfc).ending_at(self.eos_ids)
+        other.readout = self.readout
         return other.with_system_prompt(self.default_system_prompt)
 
     def encode(self, text: str, add_special: bool = False) -> list[int]:
