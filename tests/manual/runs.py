@@ -42,6 +42,7 @@ NOT_RUN = {
     r"export ENABLE_OLLAMA_API": "it sets up Open WebUI; tests/clients/test_open_webui.py runs that with these values",
     r"dspark restart router": "it needs a running cluster; tests/launcher/test_service.py restarts a router",
     r"curl \S+/v1/embeddings": "it needs Ollama's model; tests/embeddings/test_servers.py asks a tiny one",
+    r"lm_eval ": "it needs a program that the tests do not install, and a data set",
     r"dspark stop coder": "it needs a server of several models; tests/multi_model/test_gateway.py runs it",
     r"dspark (pull|rm) ": "it changes the cache of models; tests/hub/test_storage.py runs it with a mock hub",
     r"dspark prove": "it takes minutes; tests/lab/proof/test_prove.py runs its tiers",

@@ -6,8 +6,10 @@ from pathlib import Path
 import pytest
 
 from dspark_spark.http.anthropic.request import MessageRequest
+from dspark_spark.http.decisions.request import DecisionRequest, SystemOneRequest
 from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.refusals import UNSUPPORTED_FEATURES
+from dspark_spark.http.rerank.request import RerankRequest
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests.schema import ChatRequest, CompletionRequest, EmbeddingRequest
@@ -35,6 +37,9 @@ def missing(names, text):
         (MessageRequest, "http-anthropic.md"),
         (InfillRequest, "http-infill.md"),
         (EmbeddingRequest, "http-embeddings.md"),
+        (RerankRequest, "http-rerank-decisions.md"),
+        (DecisionRequest, "http-rerank-decisions.md"),
+        (SystemOneRequest, "http-rerank-decisions.md"),
     ],
 )
 def test_parameters_are_documented(model, own_page):
