@@ -48,7 +48,9 @@ def is_reasoning_default(settings: EndpointSettings, tokenizer: ChatTokenizer) -
     """Return whether a server leaves reasoning on for a request that does not switch it."""
     variables = default_variables(settings.default_chat_template_kwargs)
     render = partial(rendered, tokenizer, {"role": "user", "content": "hello"})
-    switches = replace(probe_switches(render), defaults=variables, budget=settings.reasoning_budget)
+    switches = replace(
+        probe_switches(render, tokenizer.template_source), defaults=variables, budget=settings.reasoning_budget
+    )
     if (is_enabled := switches.is_enabled(None, {})) is not None:
         return is_enabled
     # The template decides, and copies of one model differ in that. One without a switch counts as reasoning.
