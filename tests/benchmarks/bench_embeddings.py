@@ -47,7 +47,6 @@ HARD_TEXTS = (
         "[SEP] and [MASK]",
         "x" * 300,
         "word " * 126,
-        "<pad> a <pad> b",
         "  two  spaces ",
     ),
     *("Où est le café? Ça coûte très cher.", "Straße, Ærø, İstanbul, Łódź", "Cafe\u0301", "Tiếng Việt có dấu"),

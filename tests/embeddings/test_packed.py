@@ -8,6 +8,7 @@ import pytest
 from tokenizers import Tokenizer, pre_tokenizers, processors
 from tokenizers.models import Unigram, WordLevel, WordPiece
 
+from dspark.app.multi_model.folder_models import FolderModels
 from dspark.models.config import EmbeddingModelError, ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
@@ -107,7 +108,7 @@ def test_a_checkpoint_gives_the_vectors_of_transformers_in_any_pass(tmp_path, cl
     assert summarize(tmp_path).is_embedding_model
     with pytest.raises(EmbeddingModelError):
         register.choose(open_target(str(tmp_path)), Options(role="verifier"))
-    inputs = make_inputs(7, 1, 590, 33)
+    inputs = make_inputs(7, 1, 590, 33)  # they have padding tokens, which RoBERTa's positions skip
     vectors = plan(tmp_path, threads=2).load()(inputs)
     embed_alone = plan(tmp_path).load()
     for sequence, vector in zip(inputs, vectors, strict=True):
@@ -192,6 +193,11 @@ def test_a_download_that_left_zeros_is_refused(bert):
         file.write(bytes(size))
     with pytest.raises(ModelConfigError, match="is all zeros"):
         plan(bert).load()
+
+
+@pytest.mark.system
+def test_a_folder_of_models_takes_no_module_for_a_model(bert):
+    assert [model.name for model in FolderModels(bert.parent).list_all()] == ["bert"]
 
 
 def test_the_option_makes_a_language_model_an_embedding_model(packed_pair):

@@ -28,6 +28,8 @@ MAX_NESTED_FOLDERS = 5000
 _CHECKPOINT_FILE = re.compile(r"config\.json|.*\.safetensors|pytorch_model.*\.bin")
 _SINGLE_FILE = re.compile(r".*\.(gguf|safetensors|bin|json|jinja|model|txt|md)")
 """The names of links that lead to no folder. A dot alone does not tell, since `qwen3.5` has one."""
+_MODULE_FOLDER = re.compile(r"\d_[A-Z][A-Za-z]+")
+"""The folders in which sentence-transformers saves parts of a checkpoint, such as `1_Pooling`."""
 _BROKEN_LINK = "it is a symbolic link to nothing: mount its disk, or delete the link"
 
 
@@ -53,11 +55,11 @@ class _Place(NamedTuple):
     """The real paths of the folders on the way, including this one."""
 
     def list_subfolders(self, contents: _Contents) -> list[_Place]:
-        """Return the places one level down, without the links that lead back up."""
+        """Return the places one level down, without the links that lead back up, and a checkpoint's modules."""
         return [
             _Place((*self.parts, name), (*self.real_ancestors, real_path))
             for name, real_path in contents.subfolders.items()
-            if real_path not in self.real_ancestors
+            if real_path not in self.real_ancestors and not (contents.has_checkpoint and _MODULE_FOLDER.fullmatch(name))
         ]
 
 

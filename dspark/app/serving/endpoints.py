@@ -532,7 +532,7 @@ def ready_lines(http: Http, model: str) -> list[str]:
 
 def _embedding_ready_lines(http: Http, model: str) -> list[str]:
     url = local_url(http.host, http.port)
-    return [f"ready: {url}", f"  OpenAI clients:  {url}/v1 (only for embeddings)", f"  the model:       {model}"]
+    return [f"ready: {url}", f"  OpenAI clients:  {url}/v1 (it generates no text)", f"  the model:       {model}"]
 
 
 def _shorten_path(path: Path) -> str:
