@@ -19,14 +19,13 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import ExifTags, Image, ImageSequence, JpegImagePlugin
 
-from dspark.images.formats import FORMAT_NAMES, PILLOW_FORMATS, detect_media_type
+from dspark.images.formats import FORMAT_NAMES, MAX_FILE_BYTES, PILLOW_FORMATS, detect_media_type
 from dspark.images.interface import ImageError, ImageFile
 from dspark.images.tone_mapping import ToneMapping, choose_tone_mapping, reduce_to_rgb
 
 type Pixels = NDArray[np.uint8]
 """A contiguous array of shape [height, width, 3]."""
 
-MAX_FILE_BYTES = 64 * 2**20
 MAX_FILE_PIXELS = 8192 * 8192
 MAX_JPEG_PIXELS = 16384 * 12288
 """The size of a phone's 200-megapixel sensor. A JPEG may be larger than other files, because it is decoded scaled."""

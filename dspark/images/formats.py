@@ -4,6 +4,7 @@ import re
 
 FORMAT_NAMES = "PNG, JPEG, WebP, GIF, AVIF, BMP or TIFF"
 PILLOW_FORMATS = ("PNG", "JPEG", "WEBP", "GIF", "AVIF", "BMP", "TIFF")
+MAX_FILE_BYTES = 64 * 2**20
 
 BASE64_SIGNATURE = r"iVBORw0KGgo|\\?/9j\\?/|UklGR|R0lGOD|AAAA.GZ0eXB|Qk[0-3]|SUk[qr]A|TU0AK"
 """A pattern for how these files begin in base64, in the same order. JSON writers may escape the slashes."""

@@ -53,7 +53,8 @@ def _read_file(image: Any) -> bytes:
     # Scripts without images need not wait for these imports.
     from PIL import Image
 
-    from dspark.images.decoding import MAX_FILE_BYTES, to_upright_rgb
+    from dspark.images.decoding import to_upright_rgb
+    from dspark.images.formats import MAX_FILE_BYTES
 
     if not isinstance(image, Image.Image):
         raise TypeError(f"an image is a PIL image, a pathlib.Path or the bytes of a file: got a {type(image).__name__}")

@@ -60,7 +60,7 @@ def test_an_open_photo_is_rotated_once(mode):
 
 
 def test_an_image_that_is_too_large_as_png_goes_as_jpeg(monkeypatch):
-    monkeypatch.setattr(decoding, "MAX_FILE_BYTES", PIXELS.size)
+    monkeypatch.setattr("dspark.images.formats.MAX_FILE_BYTES", PIXELS.size)
     assert decoding.check_file(received_file({"image_pil": IMAGE})) == "image/jpeg"
 
 

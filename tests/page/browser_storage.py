@@ -51,6 +51,7 @@ def record_chat(page):
     attach(page, "说明.txt", "Köln\n你好".encode())
     say(page, "second", 2)
     page.wait_for_selector(SAVED)
+    page.evaluate("onpagehide()")  # the tab's storage is otherwise written only after a pause
     storage = {"database": page.evaluate(READ_DATABASE), "sessionStorage": page.evaluate("({ ...sessionStorage })")}
     say(page, "third", 3)
     return storage | {"next_request": {name: asked[-1][name] for name in REQUEST_FIELDS}}

@@ -1,9 +1,21 @@
 """What a user does on the page, and scripted answers to it."""
 
 import json
+import shutil
 
 from tests.operating.conftest import API_KEY
 
+TIMEOUT_MS = 40_000
+OFFLINE = [
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+    "--disable-quic",
+    "--disable-gpu",
+    "--no-first-run",
+    "--no-proxy-server",
+    "--host-resolver-rules=MAP other.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+]
 SAVED = "#save:text-is('Saved')"
 STATE_WITH_IMAGES = {"model": "m", "takes_images": True, "engine": {}, "workers": [], "rounds": []}
 STORED = """async (name) => {
@@ -15,22 +27,79 @@ STORED = """async (name) => {
 }"""
 
 
+def launch_chromium(driver):
+    return driver.chromium.launch(executable_path=shutil.which("chromium"), args=OFFLINE)
+
+
 def open_tab(context, url):
     page = context.new_page()
     page.goto(url)
-    page.fill("#key", API_KEY)
+    enter_key(page)
     return page
 
 
 def reload(page):
     page.reload()
+    enter_key(page)
+
+
+def enter_key(page):
     page.fill("#key", API_KEY)
+    page.wait_for_selector("#login", state="hidden")
 
 
-def discard_chat(page):
+def new_chat(page):
     page.click("#clear")
-    page.click("#leave [value=discard]")
     page.wait_for_selector("#welcome")
+
+
+def listed_titles(page):
+    page.click("#list")
+    page.wait_for_selector("#library")
+    titles = page.locator(".resume .title").all_inner_texts()
+    page.keyboard.press("Escape")
+    return titles
+
+
+def resume(page, title, nth=0):
+    """Open a chat of the list, and return its answers."""
+    page.click("#list")
+    page.click(f".resume:has(.title:text-is('{title}')) >> nth={nth}")
+    page.wait_for_selector("#library", state="hidden")
+    return answers(page)
+
+
+def delete(page, title, nth=0):
+    page.click("#list")
+    row = page.locator(f".listed-chat:has(.title:text-is('{title}'))").nth(nth)
+    button_id = row.locator(".delete").get_attribute("id")
+    page.once("dialog", lambda dialog: dialog.accept())
+    row.locator(".delete").click()
+    page.wait_for_selector(f"#{button_id}", state="detached")
+    page.keyboard.press("Escape")
+
+
+def answers(page):
+    return page.locator(".answer").all_text_contents()
+
+
+def stored_turns(page):
+    """Return the question and the last answer's text of each turn of each saved chat, by title."""
+    chats = sorted(page.evaluate(STORED, "chats"), key=lambda chat: chat["title"])
+    return [[(turn["question"], text_of(turn["answers"][-1])) for turn in chat["turns"]] for chat in chats]
+
+
+def text_of(pieces):
+    return "".join(text for part, text, _ in pieces if part == "text")
+
+
+def contents(request):
+    return [message["content"] for message in request["messages"]]
+
+
+def send(page, text):
+    page.fill("#prompt", text)
+    page.press("#prompt", "Enter")
 
 
 def attach(page, name, content):
@@ -39,8 +108,7 @@ def attach(page, name, content):
 
 
 def say(page, text, turns):
-    page.fill("#prompt", text)
-    page.press("#prompt", "Enter")
+    send(page, text)
     page.wait_for_selector(f".turn:nth-child({turns}) .note:not(:empty)")
 
 

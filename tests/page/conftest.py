@@ -5,17 +5,7 @@ import shutil
 import pytest
 
 from tests.operating.conftest import deployment  # noqa: F401
-from tests.page.browsing import open_tab
-
-OFFLINE = [
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--disable-sync",
-    "--disable-quic",
-    "--disable-gpu",
-    "--no-proxy-server",
-    "--host-resolver-rules=MAP other.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-]
+from tests.page.browsing import TIMEOUT_MS, launch_chromium, open_tab
 
 
 @pytest.fixture(scope="module")
@@ -23,7 +13,7 @@ def browser():
     if not shutil.which("chromium"):
         pytest.skip("no chromium here")
     with pytest.importorskip("playwright.sync_api").sync_playwright() as driver:
-        yield driver.chromium.launch(executable_path=shutil.which("chromium"), args=OFFLINE)
+        yield launch_chromium(driver)
 
 
 @pytest.fixture
@@ -38,7 +28,7 @@ def page(browser, server_url):
     asked = []
     origin = server_url.replace("127.0.0.1", "other.test")  # as from another machine: no secure context
     with browser.new_context() as context:
-        context.set_default_timeout(120_000)
+        context.set_default_timeout(TIMEOUT_MS)
         context.on("weberror", lambda event: errors.append(event.error))
         context.on("request", lambda request: asked.append(request.url))
         yield open_tab(context, origin)

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.operating.conftest import API_KEY
-from tests.page.browsing import STATE_WITH_IMAGES, answer_with, attach, discard_chat, reload, say
+from tests.page.browsing import STATE_WITH_IMAGES, answer_with, attach, delete, enter_key, new_chat, reload, say
 from tests.support.image_files import data_url, plain_file
 from tests.support.markdown_texts import DEEP, HOSTILE, TOUR
 
@@ -76,7 +76,7 @@ def test_an_example_is_asked_with_the_servers_defaults_and_code_is_shown_as_code
     page.press("#prompt", "Enter")
     page.wait_for_selector(".note:not(:empty) >> nth=1")
     assert [message["content"] for message in asked[1]["messages"]] == [example, text, "more"]
-    discard_chat(page)
+    new_chat(page)
 
 
 def test_hostile_markdown_makes_no_link_no_picture_and_no_request(page):
@@ -99,7 +99,7 @@ def test_code_and_answer_are_copied_over_plain_http(page):
         assert page.input_value("#prompt") == text
 
 
-def test_a_reload_keeps_the_chat_but_not_the_key_and_new_chat_erases_it(page):
+def test_a_reload_keeps_the_chat_but_not_the_key_and_delete_erases_it(page):
     page.fill("#system", "be brief")
     page.fill("#temperature", "0")
     send(page, "hello", 40)
@@ -107,25 +107,26 @@ def test_a_reload_keeps_the_chat_but_not_the_key_and_new_chat_erases_it(page):
     page.wait_for_selector(".verdict b")
     before = page.inner_html("#messages")
     page.reload()
+    page.wait_for_selector(".verdict b")
     assert "<mark>" in before
     assert page.inner_html("#messages") == before
     stored = "JSON.stringify([sessionStorage, localStorage, document.cookie])"
     assert (page.input_value("#key"), API_KEY in page.evaluate(stored)) == ("", False)
     other = page.context.new_page()
     other.goto(page.url)
-    assert other.is_visible("#welcome")
-    page.fill("#key", API_KEY)
+    other.wait_for_selector("#welcome")
+    enter_key(page)
     asked = answer_with(page, "two")
     say(page, "more", 3)
     assert [message["role"] for message in asked[0]["messages"]] == ["system", "user", "assistant", "user"]
-    discard_chat(page)
+    delete(page, "hello")
     assert "hello" not in page.evaluate(stored)
 
 
 def test_a_browser_without_room_says_so_and_chats_on(page):
     page.evaluate("() => { Storage.prototype.setItem = () => { throw new Error('full') } }")
     assert "tokens/s" in send(page, "hello", 5)
-    assert page.is_visible("#unkept")
+    assert "a reload would lose" in page.inner_text("#save-note .bad")
 
 
 def test_editing_and_regenerating_replace_turns_unless_no_answer_comes(page):
@@ -155,7 +156,6 @@ def test_a_failed_replacement_is_tried_again_in_the_same_place(page):
         page.click(".regenerate:visible")
         page.wait_for_selector(".failed .bad")
     assert page.input_value("#prompt") == ""
-    assert page.evaluate("JSON.parse(sessionStorage['dspark chat 1 /']).turns.map(turn => turn.question)") == ["a", "b"]
     page.click(".regenerate:visible")
     page.wait_for_selector(".turn:has(.answer :text-is('C')) .note:not(:empty)")
     assert page.locator(".answer").all_inner_texts() == ["A", "C"]
@@ -238,7 +238,7 @@ def test_a_sampled_answer_is_the_same_without_and_with_drafts(page):
 
 def test_chat_rounds_trace_and_a_lost_worker(page, deployment):
     assert "256" in send(page, "long " * 500, 5)
-    discard_chat(page)
+    new_chat(page)
     assert "drafts accepted" in send(page, "hello", 60)
     for stage in ("drafter", "link", "verify"):
         page.wait_for_selector(f"#rounds i.{stage}", state="attached")
@@ -284,7 +284,7 @@ def test_images_are_pasted_dropped_attached_and_kept_with_their_message(page):
     chooser.value.set_files({"name": "blue.png", "mimeType": "image/png", "buffer": blue})
     page.wait_for_selector(".attachment:nth-child(3)")
     page.evaluate(GIVE_FILE, ["drop", list(b"%PDF-1.7"), "application/pdf"])
-    assert page.inner_text("#attachments .bad").startswith("<b>file</b> is neither Unicode text nor a PNG")
+    assert page.inner_text("#file-problems:not(:empty)").startswith("<b>file</b> is neither Unicode text nor a PNG")
     page.click(".attachment:nth-child(2) button")
 
     page.click("#send")  # images alone are a message
@@ -318,7 +318,9 @@ def test_a_server_without_images_says_why_and_the_message_is_not_lost(page):
     page.wait_for_selector(".attachment")
     page.fill("#prompt", "What is this?")
     page.press("#prompt", "Enter")
-    assert "it takes no images, because" in page.inner_text(".note:not(:empty)")
+    note = page.inner_text(".note:not(:empty)")
+    assert "it takes no images, because" in note
+    assert "messages[" not in note
     assert page.input_value("#prompt") == "What is this?"
     assert page.locator(".attachment").count() == 1
 

@@ -88,7 +88,7 @@ def test_hostile_text_stays_text_and_none_is_dropped():
     hostile, *deep = made = trees(*map(case, (HOSTILE, *DEEP.values())))
     found = [one for tree in made for one in elements(tree)]
     assert {one["tag"] for one in found} <= HARMLESS
-    assert {name for one in found for name in one["own"]} <= {"className", "ariaLabel", "value"}
+    assert {name for one in found for name in one["own"]} <= {"className", "ariaLabel", "value", "dir"}
     for kept in (
         "<script>",
         "javascript:",
@@ -117,6 +117,9 @@ def test_formulas_keep_every_character():
         "1. Step\n   \\[\n   a\n   - b\n   \\]\n2. Next": ["a\n- b"],
         "> $$\n> a\n> - b\n> $$": ["a\n- b"],
         "| $a_1$ |\n|-|\n| 其中$b$是 |": ["a_1", "b"],
+        "Thus\n\n$$\na\n\n- b\n\n\n= c\n\nd\ne\n$$\n\nend": ["a\n\n- b\n\n\n= c\n\nd\ne"],
+        "1. Step\n   \\[\n   a\n\n   b\n   \\]": ["a\n\nb"],
+        "It is $$ here\n\nand = $$ there": [],
         matrix: [matrix],
         f"\\[\n{matrix}\n\\]": [matrix],
         "`$a$` and `\\(b\\)`\n```\n$$c$$\n```": [],
@@ -144,6 +147,7 @@ def test_prices_variables_and_unfinished_formulas_stay_as_written():
 def test_a_stream_with_formulas_ends_as_the_whole_text_would_and_loses_no_letter():
     draw = random.Random(0)
     pieces = ["$", "$$", "\\[", "\\]", "\\(", "\\)", "a", "B", " ", "\n", "\n", "\n- ", "\n> ", "\n=\n", "\n```\n"]
+    pieces += ["\n$$\n", "\n\n"]
     sources = ["".join(draw.choices(pieces, k=30)) for _ in range(200)]
     made = trees(*(case(text, step) for step in (1, WHOLE) for text in sources))
     for text, streamed, whole in zip(sources, made[:200], made[200:], strict=True):

@@ -7,84 +7,81 @@ from pathlib import Path
 import pytest
 
 from tests.page.browser_storage import RESTORE_DATABASE, record_chat
-from tests.page.browsing import SAVED, STORED, answer_with, attach, open_tab, reload, save_first_turn, say
+from tests.page.browsing import (
+    SAVED,
+    STORED,
+    answer_with,
+    answers,
+    attach,
+    contents,
+    delete,
+    listed_titles,
+    new_chat,
+    open_tab,
+    reload,
+    resume,
+    save_first_turn,
+    say,
+    send,
+    stored_turns,
+)
+from tests.page.streams import Streams
 
 pytestmark = pytest.mark.slow
 
 RECORDINGS = sorted(Path(__file__).parents[1].glob("compatibility/*/browser.json"))
 
 
-def saved_titles(page):
-    page.click("#list")
-    page.wait_for_selector("#library")
-    titles = page.locator(".resume span").all_inner_texts()
-    page.keyboard.press("Escape")
-    return titles
-
-
-def resume(page, index):
-    """Open a chat of the list, and return its answers."""
-    page.click("#list")
-    page.click(f".resume >> nth={index}")
-    page.wait_for_selector("#library", state="hidden")
-    return page.locator(".answer").all_inner_texts()
-
-
-def test_new_chat_asks_first_and_another_tab_resumes_the_saved_chat(page):
+def test_an_unsaved_chat_stays_in_its_tab_and_another_tab_resumes_it_once_saved(page):
     answer_with(page, "A")
     page.fill("#system", "be brief")
     say(page, "first", 1)
-    page.click("#clear")
-    page.keyboard.press("Escape")
-    assert saved_titles(page) == []
-    page.click("#clear")
-    page.click("#leave [value=save]")
-    page.wait_for_selector("#welcome")
-
+    new_chat(page)
+    assert page.inner_text("#list") == "Chats · 1 not saved"
     other = open_tab(page.context, page.url)
+    assert listed_titles(other) == []
+    reload(page)
+    assert resume(page, "first") == ["A"]
+    page.click("#save")
+    page.wait_for_selector(SAVED)
+
     asked = answer_with(other, "B")
-    resume(other, 0)
+    resume(other, "first")
     say(other, "second", 2)
-    assert [message["content"] for message in asked[0]["messages"]] == ["be brief", "first", "A", "second"]
-    other.wait_for_selector(SAVED)
-    assert resume(page, 0) == ["A", "B"]
+    assert contents(asked[0]) == ["be brief", "first", "A", "second"]
+    page.wait_for_selector(".answer :text-is('B')")
 
 
 def test_every_chat_is_saved_on_request_and_a_deleted_one_stays_deleted(page):
     page.click("#list")
     page.check("#save-all")
     reload(page)
-    page.route("**/completions", lambda route: None)
-    page.fill("#prompt", "unanswered")
-    page.click("#send")
-    page.click("#clear")
-    page.wait_for_selector("#welcome")
-    answer_with(page, "A")
-    say(page, "second", 1)
-    reload(page)
-    page.wait_for_selector(SAVED)
-    assert saved_titles(page) == ["second", "unanswered"]
-
-    page.on("dialog", lambda dialog: dialog.accept())
-    page.click("#list")
-    page.click(".delete >> nth=0")
+    answer_with(page, "A", "B")
+    for question in ("first", "second"):
+        new_chat(page)
+        say(page, question, 1)
+        page.wait_for_selector(SAVED)
+    assert listed_titles(page) == ["second", "first"]
+    delete(page, "second")
     page.wait_for_selector("#welcome")
     reload(page)
-    assert saved_titles(page) == ["unanswered"]
+    assert listed_titles(page) == ["first"]
 
 
-def test_two_tabs_that_continue_one_chat_keep_both_versions(page):
+def test_two_tabs_that_continue_one_chat_at_once_keep_both_versions(page):
     answer_with(page, "A", "B")
     save_first_turn(page)
     other = open_tab(page.context, page.url)
-    answer_with(other, "C")
-    resume(other, 0)
-    for tab in (page, other):
-        say(tab, "more", 2)
-        tab.wait_for_selector(SAVED)
-    assert "as a copy" in other.inner_text("#save-note")
-    assert saved_titles(page) == ["first", "first"]
-    assert [resume(page, index) for index in (0, 1)] == [["A", "C"], ["A", "B"]]
+    streams = Streams(other)
+    resume(other, "first")
+    send(other, "more")
+    slow = streams.next()
+    say(page, "more", 2)
+    page.wait_for_selector(SAVED)
+    slow.finish("C")
+    other.wait_for_selector("#save-note:has-text('as a copy')")
+    other.wait_for_selector(SAVED)
+    assert sorted(stored_turns(page)) == [[("first", "A"), ("more", answer)] for answer in "BC"]
 
 
 def test_a_full_storage_keeps_the_earlier_version_and_offers_a_download(page):
@@ -95,31 +92,44 @@ def test_a_full_storage_keeps_the_earlier_version_and_offers_a_download(page):
     incompressible = random.Random(0).randbytes(200_000).hex()
     attach(page, "large.txt", incompressible.encode())
     say(page, "second", 2)
-    assert "storage is full" in page.inner_text("#save-note .bad")
-    page.click("#clear")
+    assert "browser's storage is full" in page.inner_text("#save-note .bad")
+    assert page.inner_text("#save") == "Save"
+    assert stored_turns(page) == [[("first", "A")]]
+    new_chat(page)
+    reload(page)
+    assert resume(page, "first") == ["A", "B"]
     with page.expect_download() as download:
-        page.click("#download")
+        page.click("#save-note .download")
     transcript = download.value.path().read_text()
     assert incompressible in transcript
     assert transcript.endswith("\n\nB\n")
-    page.click("#leave [value=discard]")
-    page.wait_for_selector("#welcome")
-    assert resume(page, 0) == ["A"]
 
 
-def test_a_saved_chat_that_is_too_large_for_the_tab_survives_a_reload(page):
-    page.fill("#length", "1")
-    attach(page, "large.txt", b"word " * 1_200_000)
-    save_first_turn(page)
+def test_a_full_tab_says_so_and_keeps_what_it_had_and_a_saved_chat_needs_no_room_there(page):
+    def add_large_turn(turn):
+        attach(page, "large.txt", f"wor{turn} ".encode() * 600_000)
+        say(page, f"question {turn}", turn)
+
+    answer_with(page, "A", "B", "C")
+    add_large_turn(1)
     reload(page)
-    assert "6,000,000 characters" in page.inner_text(".turn .file")
+    add_large_turn(2)
+    assert "tab's storage is full" in page.inner_text("#save-note .bad")
+    reload(page)
+    assert answers(page) == ["A"]
+    add_large_turn(2)
+    page.click("#save")
+    page.wait_for_selector(SAVED)
+    assert page.is_hidden("#save-note")
+    reload(page)
+    assert page.locator(".turn .file").all_inner_texts() == ["large.txt · 3,000,000 characters"] * 2
 
 
 def test_a_tab_of_0_6_0_keeps_its_chat(page):
     result = {"usage": {"completion_tokens": 1}, "seconds": 1, "isCut": False}
     turn = {"question": "first", "images": [], "results": [result], "answers": [[["text", "A", True]]]}
     stored = json.dumps({"turns": [turn], "fields": ["be brief", "0", "9", "unsent"]})
-    page.add_init_script(f"sessionStorage.setItem('dspark chat 1 /', {json.dumps(stored)})")
+    page.add_init_script(f"sessionStorage.clear(); sessionStorage.setItem('dspark chat 1 /', {json.dumps(stored)})")
     reload(page)
     asked = answer_with(page, "B")
     say(page, page.input_value("#prompt"), 2)
@@ -139,7 +149,7 @@ def test_an_attachment_is_stored_once_and_goes_with_its_last_chat(page):
     for remaining_chats in (1, 0):
         assert page.evaluate(STORED, "attachments") == ["shared content"]
         page.click(".delete >> nth=0")
-        page.wait_for_selector(f".saved-chat >> nth={remaining_chats}", state="detached")
+        page.wait_for_selector(f".listed-chat >> nth={remaining_chats}", state="detached")
     assert page.evaluate(STORED, "attachments") == []
 
 
@@ -151,7 +161,7 @@ def test_a_repetition_stores_no_attachment_again_and_stays_out_of_the_conversati
     page.wait_for_selector(".verdict b")
     page.wait_for_selector(SAVED)
     assert "only once" not in json.dumps(page.evaluate(STORED, "chats"))
-    resume(page, 0)
+    reload(page)
     asked = answer_with(page, "B")
     say(page, "second", 3)
     assert len(asked[0]["messages"]) == 3
@@ -165,12 +175,13 @@ def test_a_saved_chat_keeps_its_model_on_a_server_of_another(page):
     reload(page)
     other = open_tab(page.context, page.url)
     answer_with(other, "C")
-    resume(other, 0)
-    for tab in (page, other):
+    resume(other, "first")
+    for turn, tab in enumerate((page, other), 2):
         tab.wait_for_selector("#saved-model-note:has-text('held with earlier')")
-        say(tab, "more", 2)
+        tab.wait_for_selector(f".turn:nth-child({turn - 1})")
+        say(tab, "more", turn)
         tab.wait_for_selector(SAVED)
-    assert [chat["model"] for chat in page.evaluate(STORED, "chats")] == ["earlier", "earlier"]
+    assert [chat["model"] for chat in page.evaluate(STORED, "chats")] == ["earlier"]
 
 
 def test_attachments_of_one_length_are_told_apart_and_shared_between_tabs(page):
@@ -186,10 +197,11 @@ def check_that_a_recording_opens_whole(page, recorded, source):
     """Restore a browser's storage, and continue its chat from the `source`, which is "database" or "tab"."""
     page.evaluate(RESTORE_DATABASE, recorded["database"])
     if source == "tab":
-        page.add_init_script(f"Object.assign(sessionStorage, {json.dumps(recorded['sessionStorage'])})")
+        kept = json.dumps(recorded["sessionStorage"])
+        page.add_init_script(f"sessionStorage.clear(); Object.assign(sessionStorage, {kept})")
         reload(page)
     else:
-        assert resume(page, 0) == ["A", "B"]
+        assert resume(page, "first") == ["A", "B"]
     for store in recorded["database"]["stores"]:
         assert page.evaluate(STORED, store["name"]) == store["values"]
     asked = answer_with(page, "C")
@@ -199,10 +211,10 @@ def check_that_a_recording_opens_whole(page, recorded, source):
 
     other = open_tab(page.context, page.url)
     asked = answer_with(other, "D")
-    assert resume(other, 0) == ["A", "B", "C"]
+    assert resume(other, "first") == ["A", "B", "C"]
     say(other, "fourth", 4)
     assert asked[0]["messages"][:-2] == recorded["next_request"]["messages"]
-    assert saved_titles(other) == ["first"]
+    assert listed_titles(other) == ["first"]
 
 
 @pytest.mark.parametrize("source", ["database", "tab"])

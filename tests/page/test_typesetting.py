@@ -73,10 +73,14 @@ def test_a_library_that_hangs_costs_only_its_own_block(page):
 
 @pytest.mark.slow
 def test_a_growing_code_block_keeps_its_colours(page):
-    answer = page.evaluate_handle("import('./ui/answer.mjs').then(({ Answer }) => new Answer())")
-    answer.evaluate("answer => document.querySelector('#messages').append(answer.node)")
-    grow = "(answer, text) => (answer.add('text', text, false), answer.draw(), answer.node.innerHTML)"
     page.select_option("#colours", "syntax")
+    answer = page.evaluate_handle("import('./ui/answer.mjs').then(({ AnswerView }) => new AnswerView())")
+    answer.evaluate("answer => document.querySelector('#messages').append(answer.node)")
+    grow = """(answer, text) => {
+        (window.pieces ??= []).push(["text", text, false]);
+        answer.draw(pieces);
+        return answer.node.innerHTML;
+    }"""
     answer.evaluate(grow, "```python\nif a")
     page.wait_for_selector(".hljs-keyword")
     assert "if</span> a: 1" in answer.evaluate(grow, ": 1\n``")

@@ -60,7 +60,8 @@ def real_path(path: Path) -> str:
 def read_image(path: Path) -> Image:
     """Read an image file. Raises UserError for a file that no server would take."""
     # Questions without images need not wait for Pillow and numpy.
-    from dspark.images.decoding import MAX_FILE_BYTES, check_file
+    from dspark.images.decoding import check_file
+    from dspark.images.formats import MAX_FILE_BYTES
     from dspark.images.interface import ImageError
 
     _refuse_folder(path)

@@ -360,7 +360,12 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
     for warning in app.state.warnings:
         say(f"warning: {warning}")
     app.router.routes += ui.routes(
-        bridge, spark.tokenizer, spark.engine.trace, page=endpoint.http.ui, takes_images=app.state.takes_images
+        bridge,
+        spark.tokenizer,
+        spark.engine.trace,
+        settings,
+        page=endpoint.http.ui,
+        takes_images=app.state.takes_images,
     )
     device = str(spark.facts["device"])
     spark.engine.on_idle = device_health.DeviceWatch(device).poll

@@ -11,8 +11,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from dspark.images.formats import MAX_FILE_BYTES
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark_spark.engine.api import AsyncEngine
+from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.monitoring import pool_view
 from dspark_spark.monitoring.round_trace import RoundTrace
 from dspark_spark.page_files import FILES, FOLDER
@@ -30,7 +32,13 @@ _HEADERS = {
 
 
 def routes(
-    engine: AsyncEngine, tokenizer: ChatTokenizer, trace: RoundTrace, *, page: bool, takes_images: bool = False
+    engine: AsyncEngine,
+    tokenizer: ChatTokenizer,
+    trace: RoundTrace,
+    settings: EndpointSettings,
+    *,
+    page: bool,
+    takes_images: bool = False,
 ) -> list[Route]:
     """Plain functions, so that Starlette runs them in threads and no stream waits for them."""
 
@@ -52,14 +60,16 @@ def routes(
 
     served = [Route("/trace", trace_file)]
     if page:
-        served += file_routes()
+        served += page_routes(settings)
         served += [Route("/ui/state", state), Route("/ui/token-lengths", lambda request: _json(lengths()))]
     return served
 
 
-def file_routes() -> list[Route]:
-    """Return the routes of the page's static files, which need no engine."""
-    return [Route(path, partial(_file, *entry)) for path, entry in FILES.items()]
+def page_routes(settings: EndpointSettings) -> list[Route]:
+    """Return the routes that need no engine: the page's static files, and the limits on what the page may attach."""
+    limits = {"max_text_bytes": settings.max_body_bytes, "max_image_bytes": MAX_FILE_BYTES}
+    files = [Route(path, partial(_file, *entry)) for path, entry in FILES.items()]
+    return [*files, Route("/ui/limits", lambda request: _json(limits))]
 
 
 def _file(name: str, media_type: str, request: Request) -> Response:

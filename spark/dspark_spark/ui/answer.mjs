@@ -1,4 +1,4 @@
-// A model's answer in the document, while it grows. Its text becomes text nodes only.
+// Shows a model's answer, also while it grows. Its text becomes text nodes only.
 
 import { $, element } from "./dom.mjs";
 import { parse } from "./markdown.mjs";
@@ -18,6 +18,7 @@ function patch(parent, wanted, old = parent.firstChild) {
       else parent.append(made);
       old = made;
     }
+    if (one.job?.latex) old.dataset.source = one.job.source; // for selection.mjs
     if (one.job) typeset(old, one.job);
     else if (!isText) patch(old, one.children);
     else if (!one.startsWith(old.data)) old.data = one;
@@ -29,7 +30,7 @@ function patch(parent, wanted, old = parent.firstChild) {
 }
 
 // Only the blocks that may still change are parsed again.
-class Markdown {
+class MarkdownView {
   node = element("div", "markdown");
   #text = "";
   #drafted = "";
@@ -51,64 +52,42 @@ class Markdown {
     for (let count = 0; count < done.blocks; count++) this.#lastDone = next();
     this.#doneCharacters += done.characters;
   }
-
-  redraw() {
-    this.#doneCharacters = 0;
-    this.#lastDone = null;
-    this.draw();
-  }
-
-  clear() {
-    this.#text = "";
-    this.#drafted = "";
-    this.redraw();
-  }
 }
 
-export class Answer {
+export class AnswerView {
   node = element("div", "answer");
-  text = "";
-  thought = "";
-  pieces = []; // the arguments of `add` so far, from which the answer can be made again
-  #views = { text: new Markdown(), thought: new Markdown() };
-  #changed = new Set();
-  #fold = element("details", "thought", element("summary", "", "Reasoning"), this.#views.thought.node);
+  #pieces = null;
+  #views;
+  #fold;
   #isFoldedByHand = false;
+  #hasText = false;
+  #shownPieces = 0; // of which the last may still grow
+  #shownCharacters = 0; // of that last piece
 
-  constructor(pieces = []) {
-    this.node.append(this.#views.text.node);
+  // Draws what `pieces` has gained since the last call. The reasoning is unfolded until the text begins.
+  draw(pieces) {
+    if (pieces !== this.#pieces) this.#clear(); // reasoning that filled the context begins again
+    this.#pieces = pieces;
+    const changedParts = new Set();
+    for (let index = Math.max(this.#shownPieces - 1, 0); index < pieces.length; index++) {
+      const [part, text, isDrafted] = pieces[index];
+      this.#views[part].add(index < this.#shownPieces ? text.slice(this.#shownCharacters) : text, isDrafted);
+      changedParts.add(part);
+    }
+    this.#shownPieces = pieces.length;
+    this.#shownCharacters = pieces.at(-1)?.[1].length ?? 0;
+    for (const part of changedParts) this.#views[part].draw();
+    this.#hasText ||= changedParts.has("text");
+    if (changedParts.has("thought") && !this.#fold.parentNode) this.node.prepend(this.#fold);
+    if (!this.#isFoldedByHand) this.#fold.open = !this.#hasText;
+  }
+
+  #clear() {
+    this.#views = { text: new MarkdownView(), thought: new MarkdownView() };
+    this.#fold = element("details", "thought", element("summary", "", "Reasoning"), this.#views.thought.node);
     this.#fold.firstChild.onclick = () => (this.#isFoldedByHand = true);
-    for (const piece of pieces) this.add(...piece);
-    this.draw();
-  }
-
-  // `part` is "text", or "thought" for reasoning. Stored chats contain these names.
-  add(part, text, drafted) {
-    if (!text) return;
-    const last = this.pieces.at(-1);
-    if (last?.[0] === part && last[2] === drafted) last[1] += text;
-    else this.pieces.push([part, text, drafted]);
-    this[part] += text;
-    this.#views[part].add(text, drafted);
-    this.#changed.add(this.#views[part]);
-  }
-
-  // The reasoning is unfolded until the text begins.
-  draw() {
-    for (const view of this.#changed) view.draw();
-    this.#changed.clear();
-    if (this.thought && !this.#fold.parentNode) this.node.prepend(this.#fold);
-    if (!this.#isFoldedByHand) this.#fold.open = !this.text;
-  }
-
-  redraw() {
-    for (const view of Object.values(this.#views)) view.redraw();
-  }
-
-  clear() {
-    this.text = "";
-    this.thought = "";
-    this.pieces = [];
-    for (const view of Object.values(this.#views)) view.clear();
+    this.#hasText = false;
+    this.#shownPieces = 0;
+    this.node.replaceChildren(this.#views.text.node);
   }
 }

@@ -1,22 +1,38 @@
 // Requests to the server. Paths are relative, so that the page works behind a proxy's prefix.
 
-import { $ } from "./dom.mjs";
+let apiKey = "";
+
+export function setApiKey(key) {
+  apiKey = key.trim();
+}
+
+// A header takes only Latin-1, so any other character goes as its UTF-8 bytes, which the server accepts too.
+const asHeaderValue = (text) => Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("");
+
+function explainRefusal(key) {
+  if (!key) return "The server asks for an API key.";
+  const [oddCharacter] = key.match(/[^ -~]/u) ?? [];
+  if (!oddCharacter) return "The server does not know this API key.";
+  const codePoint = oddCharacter.codePointAt(0).toString(16).toUpperCase().padStart(4, "0");
+  const name = /\p{C}|\p{Z}/u.test(oddCharacter) ? "an invisible character" : `the character ${oddCharacter}`;
+  return `The server does not know this API key. It has ${name} (U+${codePoint}), which copying may have brought in.`;
+}
 
 // Returns the response, or throws an error that has the server's message and `code`.
 export async function call(path, options = {}) {
-  const key = $("key").value.trim();
-  const headers = { "content-type": "application/json", ...(key && { authorization: `Bearer ${key}` }) };
+  const key = apiKey;
+  const headers = { "content-type": "application/json", ...(key && { authorization: `Bearer ${asHeaderValue(key)}` }) };
   const response = await fetch(path, { ...options, headers }).catch(() => {
     throw new Error("The server does not answer.");
   });
   if (response.ok) return response;
-  if (response.status === 401) {
-    $("login").hidden = false;
-    throw new Error(key ? "The server does not know this API key." : "The server asks for an API key.");
-  }
+  if (response.status === 401) throw Object.assign(new Error(explainRefusal(key)), { code: "invalid_api_key" });
   const body = await response.json().catch(() => ({}));
-  const message = body.error?.message ?? `The server answered ${response.status}.`;
-  throw Object.assign(new Error(message), { code: body.error?.code });
+  const { message = `The server answered ${response.status}.`, param, code } = body.error ?? {};
+  // The path of a field within the request means nothing to someone who has not written the request.
+  const isAboutPart = param?.startsWith("messages[") && message.startsWith(param);
+  const shownMessage = isAboutPart ? `The server refuses this message${message.slice(param.length)}` : message;
+  throw Object.assign(new Error(shownMessage), { code });
 }
 
 export const getJson = async (path, signal) => (await call(path, { signal })).json();

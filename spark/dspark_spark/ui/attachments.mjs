@@ -1,15 +1,39 @@
-// The images and text files of a message. Images are data URLs, since the page loads none from elsewhere.
+// Reads the images and text files of a message, within the server's limits.
+// Images are data URLs, since the page loads none from elsewhere. An error's message continues the file's name.
 
-import { element } from "./dom.mjs";
+import { getJson } from "./api.mjs";
+import { joinPrompts, promptOf, promptText } from "./messages.mjs";
 import { decodeTextFile } from "./text_files.mjs";
 
 const IMAGE_TYPES = ["image/png", "image/jpeg", "image/webp", "image/gif", "image/avif", "image/bmp", "image/tiff"];
-const MAX_IMAGE_MIB = 64;
-const MAX_TEXT_MIB = 16;
+const MAX_SHRINK_FACTOR = 4; // from a file in UTF-16 with Windows line ends to its text in UTF-8
+const LIMITS_DEADLINE_MS = 10_000;
 
-function read(file, readerMethod, maxMib) {
+let limits = null;
+
+async function fetchLimits() {
+  try {
+    limits ??= await getJson("ui/limits", AbortSignal.timeout(LIMITS_DEADLINE_MS));
+  } catch (error) {
+    throw new Error(`cannot be checked against the server's limits. ${error.message.replace(/\.$/, "")}`);
+  }
+  return limits;
+}
+
+function tooLarge(maxBytes, what) {
+  return new Error(`is too large: the server takes ${Number((maxBytes / 2 ** 20).toFixed(2))} MiB ${what}`);
+}
+
+const tooMuchText = (maxBytes) => tooLarge(maxBytes, "of text in a message, with all its files");
+
+// Throws if the server would refuse the prompt's text for its size.
+export async function checkTextSize(prompt) {
+  const { max_text_bytes: maxBytes } = await fetchLimits();
+  if (new TextEncoder().encode(JSON.stringify(promptText(prompt))).length > maxBytes) throw tooMuchText(maxBytes);
+}
+
+function read(file, readerMethod) {
   return new Promise((resolve, reject) => {
-    if (file.size > maxMib * 2 ** 20) throw new Error(`is larger than ${maxMib} MiB`);
     const reader = new FileReader();
     reader.onload = () => resolve(reader.result);
     reader.onerror = () => reject(new Error("cannot be read"));
@@ -17,59 +41,17 @@ function read(file, readerMethod, maxMib) {
   });
 }
 
-export const thumbnail = (url) => Object.assign(element("img", "thumbnail"), { src: url, alt: "An attached image" });
-
-export function fileLabel({ name, text }) {
-  return element("span", "file", name, element("span", "quiet", ` · ${text.length.toLocaleString("en")} characters`));
-}
-
-// What the next message will have. It is shown in `node`, each item with a button that removes it.
-export class Attachments {
-  images = [];
-  files = [];
-
-  constructor(node, onChange) {
-    this.node = node;
-    this.onChange = onChange;
+// Returns a prompt of this file alone, if it can be added to the `unsent` prompt.
+export async function readAttachment(file, unsent) {
+  const { max_text_bytes: maxTextBytes, max_image_bytes: maxImageBytes } = await fetchLimits();
+  if (IMAGE_TYPES.includes(file.type)) {
+    if (file.size > maxImageBytes) throw tooLarge(maxImageBytes, "for an image");
+    return promptOf({ images: [await read(file, "readAsDataURL")] });
   }
-
-  get isEmpty() {
-    return !this.images.length && !this.files.length;
-  }
-
-  set(images, files) {
-    this.images = images;
-    this.files = files;
-    this.node.replaceChildren(
-      ...images.map((url, index) => removable(thumbnail(url), () => this.set(images.toSpliced(index, 1), files))),
-      ...files.map((file, index) => removable(fileLabel(file), () => this.set(images, files.toSpliced(index, 1)))),
-    );
-    this.onChange();
-  }
-
-  async add(files) {
-    const problems = [];
-    for (const file of [...files]) {
-      await this.#addOne(file).catch((error) => problems.push(`${file.name} ${error.message}.`));
-    }
-    this.node.querySelector(".bad")?.remove();
-    if (problems.length) this.node.append(Object.assign(element("p", "bad", problems.join(" ")), { role: "alert" }));
-  }
-
   // Text is known by its bytes, since browsers take a `.ts` file for a video.
-  async #addOne(file) {
-    if (IMAGE_TYPES.includes(file.type)) {
-      const url = await read(file, "readAsDataURL", MAX_IMAGE_MIB);
-      this.set([...this.images, url], this.files);
-      return;
-    }
-    const text = decodeTextFile(new Uint8Array(await read(file, "readAsArrayBuffer", MAX_TEXT_MIB)));
-    this.set(this.images, [...this.files, { name: file.name, text }]);
-  }
-}
-
-function removable(preview, onclick) {
-  const title = "Remove this attachment";
-  const remove = Object.assign(element("button", "", "×"), { type: "button", title, ariaLabel: title, onclick });
-  return element("span", "attachment", preview, remove);
+  if (file.size > MAX_SHRINK_FACTOR * maxTextBytes) throw tooMuchText(maxTextBytes);
+  const text = decodeTextFile(new Uint8Array(await read(file, "readAsArrayBuffer")));
+  const attachment = promptOf({ files: [{ name: file.name, text }] });
+  await checkTextSize(joinPrompts(unsent, attachment));
+  return attachment;
 }

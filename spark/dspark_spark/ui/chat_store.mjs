@@ -3,9 +3,13 @@
 // Each attachment is stored once, and is deleted with the last chat whose `attachmentIds` have it.
 
 import { attachContents, detachContents, listContents } from "./stored_attachments.mjs";
+import { upgradeTurn } from "./turns.mjs";
 
 const DATABASE = `dspark chats ${location.pathname}`; // one proxy may have several servers behind it
 const DATABASE_VERSION = 2;
+
+// Its messages are the ids of the records that other tabs have written or deleted.
+export const otherTabs = new BroadcastChannel(DATABASE);
 
 let knownIds = new Map(); // by content, for the chat that was stored last, so that a turn compares only what it adds
 
@@ -69,39 +73,43 @@ async function keepAttachment(content, attachments) {
   return resultOf(attachments.add(content, prefix + randomId()));
 }
 
-// Returns the id under which the record was stored. That is a new one if the stored chat has none of the
-// `knownRevisions`, because another tab has then changed it, and both versions must stay.
-export function writeChat(record, knownRevisions) {
-  return transact("readwrite", async (chats, attachments) => {
+// Stores the record and returns "written", unless another tab has "changed" or "deleted" it since this tab's version.
+// That version has one of the `knownRevisions`, and has been stored before if `wasStored`.
+export async function writeChat(record, knownRevisions, wasStored) {
+  const outcome = await transact("readwrite", async (chats, attachments) => {
+    const stored = await resultOf(chats.get(record.id));
+    if (!stored && wasStored) return "deleted";
+    if (stored && !knownRevisions.includes(stored.revision)) return "changed";
     const ids = new Map();
     for (const content of listContents(record.turns)) ids.set(content, await keepAttachment(content, attachments));
     knownIds = ids;
     const turns = detachContents(record.turns, ids);
-    const stored = await resultOf(chats.get(record.id));
-    const isConflict = stored && !knownRevisions.includes(stored.revision);
-    const id = isConflict ? randomId() : record.id;
-    await resultOf(chats.put({ ...record, id, savedAtMs: Date.now(), turns, attachmentIds: [...ids.values()] }));
+    await resultOf(chats.put({ ...record, savedAtMs: Date.now(), turns, attachmentIds: [...ids.values()] }));
     await deleteUnusedAttachments(stored, chats, attachments);
-    return id;
+    return "written";
   });
+  if (outcome === "written") otherTabs.postMessage(record.id);
+  return outcome;
 }
 
+// Returns the record, or null if there is none.
 export function readChat(id) {
   return transact("readonly", async (chats, attachments) => {
     const record = await resultOf(chats.get(id));
-    if (!record) throw new Error("That chat has been deleted.");
+    if (!record) return null;
     const contents = new Map();
     for (const key of record.attachmentIds ?? []) contents.set(key, await resultOf(attachments.get(key)));
-    return { ...record, turns: attachContents(record.turns, contents) };
+    return { ...record, turns: attachContents(record.turns, contents).map(upgradeTurn) };
   });
 }
 
-export function deleteChat(id) {
-  return transact("readwrite", async (chats, attachments) => {
+export async function deleteChat(id) {
+  await transact("readwrite", async (chats, attachments) => {
     const stored = await resultOf(chats.get(id));
     await resultOf(chats.delete(id));
     await deleteUnusedAttachments(stored, chats, attachments);
   });
+  otherTabs.postMessage(id);
 }
 
 // Returns the `id`, `savedAtMs` and `title` of each chat, the newest first.

@@ -3,11 +3,12 @@
 import { element } from "./dom.mjs";
 import { inSeconds, rateOf, usedOnlyLookup, waitOf } from "./results.mjs";
 import { timingOf, tokensPerSecond } from "./timing.mjs";
+import { joinPieces } from "./turns.mjs";
 
 const EVEN = 1.05; // rates that differ by less than this factor count as equal
 
 function verdictOn([first, second], [alone, drafted]) {
-  if (first.text !== second.text || first.thought !== second.thought) {
+  if (["text", "thought"].some((part) => joinPieces(first, part) !== joinPieces(second, part))) {
     return [element("b", "bad", "The texts differ."), " In bf16 and on GPUs a near-tie can fall the other way."];
   }
   const same = element("span", "same", "✓ The text is the same");
@@ -23,15 +24,15 @@ function verdictOn([first, second], [alone, drafted]) {
 export class Comparison {
   #verdict = element("p", "verdict", "Answering twice…");
 
-  constructor(answers) {
-    this.answers = answers;
+  constructor(answerViews) {
+    this.answerViews = answerViews;
     this.runs = ["Without drafts", "With drafts"].map((title, index) => {
       const bar = element("i", index ? "drafter" : "");
       const time = element("b", "time");
       const rate = element("span", "rate quiet");
       const wait = element("span", "wait quiet");
       const row = element("div", "run", title, element("div", "bar", bar), time, rate, wait);
-      const column = element("div", "", element("h3", "quiet", title), answers[index].node);
+      const column = element("div", "", element("h3", "quiet", title), answerViews[index].node);
       return { seconds: 0, bar, time, rate, wait, row, column };
     });
     const texts = element("div", "texts", ...this.runs.map((run) => run.column));
@@ -39,22 +40,29 @@ export class Comparison {
     this.node = element("div", "comparison", texts, result);
   }
 
+  // Shows the running answer's end, and its seconds of decoding so far.
   progress(index, seconds) {
+    const { node } = this.answerViews[index];
+    node.scrollTop = node.scrollHeight;
+    this.#showSeconds(index, seconds);
+  }
+
+  #showSeconds(index, seconds) {
     this.runs[index].time.textContent = inSeconds((this.runs[index].seconds = seconds));
-    this.answers[index].node.scrollTop = this.answers[index].node.scrollHeight;
     const longest = Math.max(...this.runs.map((run) => run.seconds));
     for (const run of this.runs) run.bar.style.width = `${longest && (100 * run.seconds) / longest}%`;
   }
 
   ended(index, result) {
-    this.progress(index, timingOf(result).decodeSeconds);
+    const { node } = this.answerViews[index];
+    if (node.isConnected) node.scrollTop = 0;
+    this.#showSeconds(index, timingOf(result).decodeSeconds);
     this.runs[index].rate.textContent = rateOf(result);
     this.runs[index].wait.textContent = waitOf(result);
-    this.answers[index].node.scrollTop = 0;
   }
 
-  conclude(results) {
+  conclude({ answers, results }) {
     results.forEach((result, index) => this.ended(index, result));
-    this.#verdict.replaceChildren(...(results.length === 2 ? verdictOn(this.answers, results) : []));
+    this.#verdict.replaceChildren(...(results.length === 2 ? verdictOn(answers, results) : []));
   }
 }

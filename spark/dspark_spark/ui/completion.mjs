@@ -1,12 +1,9 @@
-// Streams one chat completion into an `Answer`.
+// Streams one chat completion into the pieces of an answer.
 
 import { call, chunksOf } from "./api.mjs";
-import { following } from "./dom.mjs";
-import { PrefillBar } from "./prefill.mjs";
 import { Stopwatch } from "./timing.mjs";
+import { addPiece } from "./turns.mjs";
 
-// After a drawing, the next waits for this many times its duration, so that a long answer cannot freeze the page.
-const DRAW_PAUSE_FACTOR = 10;
 const COMMON_FIELDS = {
   stream: true,
   stream_options: { include_usage: true },
@@ -35,47 +32,34 @@ function piecesOf(text, origins) {
 }
 
 // Returns the last chunk's counts and `facts` about the model, the `seconds` from the request to that chunk, and their
-// `timing`. `onDraw` gets the seconds of decoding so far.
-export async function stream(modelName, fields, answer, signal, onDraw) {
+// `timing`. After each chunk, `onChunk` gets the `decodeSeconds` so far, and the progress of the `prefill` if it goes on.
+export async function stream(modelName, fields, pieces, signal, onChunk) {
   const body = JSON.stringify({ model: modelName, ...COMMON_FIELDS, ...fields });
   const started = performance.now();
   const stopwatch = new Stopwatch();
   const result = { seconds: 0, timing: stopwatch.timing, isCut: false };
   const add = (part, text, origins) => {
-    for (const piece of piecesOf(text ?? "", origins)) answer.add(part, ...piece);
+    for (const piece of piecesOf(text ?? "", origins)) addPiece(pieces, part, ...piece);
   };
-  let timer = null;
-  let nextDrawMs = 0;
-  const draw = () => {
-    clearTimeout(timer);
-    const began = performance.now();
-    following(() => answer.draw());
-    onDraw(result.timing.decodeSeconds);
-    timer = null;
-    nextDrawMs = performance.now() + DRAW_PAUSE_FACTOR * (performance.now() - began);
-  };
+  let prefill = null;
   const response = await call("v1/chat/completions", { method: "POST", body, signal });
-  const prefillBar = new PrefillBar(answer.node);
-  try {
-    for await (const chunk of chunksOf(response)) {
-      if (chunk.error) throw new Error(chunk.error.message);
-      result.seconds = (performance.now() - started) / 1000;
-      stopwatch.follow(chunk, result.seconds);
-      if (chunk.prompt_progress) prefillBar.update(chunk.prompt_progress);
-      for (const { delta, dspark, finish_reason } of chunk.choices) {
-        // The stream may have moved to a replica of a release that reports no progress.
-        if (delta.content || delta.reasoning) prefillBar.remove();
-        add("thought", delta.reasoning, delta.content ? null : dspark);
-        add("text", delta.content, dspark);
-        result.isCut ||= finish_reason === "length";
-      }
-      if (chunk.usage) Object.assign(result, { usage: chunk.usage, speculation: chunk.speculation });
-      if (chunk.dspark_chat) result.facts = chunk.dspark_chat;
-      timer ??= setTimeout(draw, nextDrawMs - performance.now());
+  for await (const chunk of chunksOf(response)) {
+    signal.throwIfAborted(); // a stopped turn must not grow by the chunks that had already arrived
+    if (chunk.error) throw new Error(chunk.error.message);
+    result.seconds = (performance.now() - started) / 1000;
+    stopwatch.follow(chunk, result.seconds);
+    prefill = chunk.prompt_progress ?? prefill;
+    for (const { delta, dspark, finish_reason } of chunk.choices) {
+      // The stream may have moved to a replica of a release that reports no progress.
+      if (delta.content || delta.reasoning) prefill = null;
+      add("thought", delta.reasoning, delta.content ? null : dspark);
+      add("text", delta.content, dspark);
+      result.isCut ||= finish_reason === "length";
     }
-  } finally {
-    prefillBar.remove();
-    draw();
+    if (chunk.usage) Object.assign(result, { usage: chunk.usage, speculation: chunk.speculation });
+    if (chunk.dspark_chat) result.facts = chunk.dspark_chat;
+    onChunk({ decodeSeconds: result.timing.decodeSeconds, prefill });
   }
+  signal.throwIfAborted();
   return result;
 }

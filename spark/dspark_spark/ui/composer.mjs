@@ -1,28 +1,62 @@
-// The form below the chat: the next message, its attachments and the settings.
+// The form below the chat. It shows the unsent prompt and the settings of a conversation, and hands each change to it.
 
-import { Attachments } from "./attachments.mjs";
-import { $ } from "./dom.mjs";
+import { readAttachment } from "./attachments.mjs";
+import { DEFAULT_SETTINGS } from "./conversation.mjs";
+import { $, action, element, fill, setAvailable } from "./dom.mjs";
 import { takesImages } from "./models.mjs";
+import { fileLabel, thumbnail } from "./turn_view.mjs";
 
-// A message may consist of attachments alone.
-const attachments = new Attachments($("attachments"), () => ($("prompt").required = attachments.isEmpty));
+const INPUT_METHOD_KEY_CODE = 229;
 
-export const unsent = () => ({ question: $("prompt").value, images: attachments.images, files: attachments.files });
-export const hasUnsent = () => Boolean($("prompt").value) || !attachments.isEmpty;
+let conversation = null;
+let drawnPrompt = {};
 
-export function setUnsent({ question, images = [], files = [] }) {
-  $("prompt").value = question;
-  attachments.set(images, files);
+// Safari ends a composition before the keydown of the key that has ended it, so only the key code tells.
+const belongsToInputMethod = (event) => event.isComposing || event.keyCode === INPUT_METHOD_KEY_CODE;
+
+const attach = (files) => conversation.attach([...files], readAttachment);
+
+// Setting an equal value would move the caret, and end a composition.
+function setValue(id, value) {
+  if ($(id).value !== value) $(id).value = value;
 }
 
-// Returns the settings as fields of a request. Those that are left empty are the server's to choose.
-export function requestSettings() {
-  const number = (id) => ($(id).value === "" ? undefined : $(id).valueAsNumber);
-  return {
-    temperature: number("temperature"),
-    max_tokens: number("length"),
-    enable_thinking: { on: true, off: false }[$("reasoning").value],
-  };
+// `kind` is "images" or "files".
+function removable(preview, kind, index) {
+  const remove = action("", "Remove this attachment", () => {
+    conversation.changeUnsent({ [kind]: conversation.unsent[kind].toSpliced(index, 1) });
+    $("prompt").focus();
+  });
+  remove.append("×");
+  return element("span", "attachment", preview, remove);
+}
+
+function showAttachments({ images, files }) {
+  if (images === drawnPrompt.images && files === drawnPrompt.files) return;
+  drawnPrompt = { images, files };
+  $("attachments").replaceChildren(
+    ...images.map((url, index) => removable(thumbnail(url), "images", index)),
+    ...files.map((file, index) => removable(fileLabel(file), "files", index)),
+  );
+}
+
+function dismissFileProblems() {
+  conversation.dismissFileProblems();
+  $("prompt").focus();
+}
+
+export function showComposer(shown) {
+  conversation = shown;
+  const { unsent, settings, fileProblems } = conversation;
+  setValue("prompt", unsent.question);
+  for (const name of Object.keys(DEFAULT_SETTINGS)) setValue(name, settings[name]);
+  showAttachments(unsent);
+  const dismiss = action("dismiss", "Dismiss these warnings", dismissFileProblems);
+  fill("file-problems", fileProblems.length ? [`${fileProblems.join(" ")} `, dismiss] : []);
+  // Each button keeps its place, so that a click that was meant for one cannot hit another.
+  setAvailable("stop", conversation.isRunning);
+  setAvailable("compare", conversation.canSend);
+  setAvailable("send", conversation.canSend);
 }
 
 // Only a narrow screen folds them.
@@ -31,12 +65,27 @@ function unfoldSettings(isUnfolded) {
   $("unfold").ariaExpanded = isUnfolded;
 }
 
+$("ask").onsubmit = (event) => {
+  event.preventDefault();
+  conversation.send();
+};
+$("compare").onclick = () => $("ask").reportValidity() && conversation.send({ compares: true });
+$("stop").onclick = () => conversation.stop();
+$("prompt").oninput = () => conversation.changeUnsent({ question: $("prompt").value });
+$("prompt").onkeydown = (event) => {
+  if (belongsToInputMethod(event)) return;
+  if (event.key === "Escape") conversation.cancelEdit();
+  if (event.key !== "Enter" || event.shiftKey) return;
+  event.preventDefault();
+  $("ask").requestSubmit();
+};
+$("settings").oninput = ({ target }) => conversation.setSetting(target.id, target.value);
 $("unfold").onclick = () => unfoldSettings(!$("settings").classList.contains("unfolded"));
 // The browser cannot point at a wrong value that is hidden.
 $("settings").addEventListener("invalid", () => unfoldSettings(true), { capture: true });
 $("attach").onclick = () => $("files").click();
 $("files").onchange = () => {
-  attachments.add($("files").files);
+  attach($("files").files);
   $("files").value = ""; // or the same file could not be chosen again
   $("prompt").focus();
 };
@@ -44,7 +93,7 @@ $("files").onchange = () => {
 document.onpaste = ({ clipboardData }) => {
   // Office programs copy an image of the text along with it, which must not get in the way of a text model.
   if (!takesImages && clipboardData.getData("text/plain")) return;
-  attachments.add(clipboardData.files);
+  attach(clipboardData.files);
 };
 document.ondragover = (event) => {
   if (event.dataTransfer.types.includes("Files")) event.preventDefault();
@@ -52,5 +101,5 @@ document.ondragover = (event) => {
 document.ondrop = (event) => {
   if (!event.dataTransfer.files.length) return;
   event.preventDefault(); // or the browser would leave the page to show the file
-  attachments.add(event.dataTransfer.files);
+  attach(event.dataTransfer.files);
 };

@@ -27,6 +27,13 @@ export class ContextWindow {
     return [...messages, userMessage(this.prompt)];
   }
 
+  // Names the larger of the two parts that are always sent.
+  describeOverflow() {
+    const isSystemLarger = this.system.length > charactersOf({ prompt: this.prompt, answerText: "" });
+    if (isSystemLarger) return "The system prompt leaves no room for this message, even without any earlier turns.";
+    return "This message is too long even without any earlier turns.";
+  }
+
   // Returns whether there was a turn to drop. The newest one is spared unless it is the only one.
   dropOldTurns() {
     const sizes = this.history.slice(this.droppedTurns).map(charactersOf);
@@ -50,7 +57,7 @@ export async function sendWhatFits(context, send) {
       if (!TOO_LONG_CODES.includes(error.code)) throw error;
       if (context.dropOldTurns()) continue;
       context.droppedTurns = droppedTurns; // a huge paste must not cost the history
-      throw new NothingLeftToDrop(`This message is too long even without any earlier turns. ${error.message}`);
+      throw new NothingLeftToDrop(`${context.describeOverflow()} ${error.message}`);
     }
   }
 }

@@ -48,8 +48,8 @@ function roundRow(round, longest) {
   return element("div", "round quiet", bar, milliseconds(lengthOf(round)), drafts);
 }
 
-// `state` is the answer of `ui/state`, or null if the model is not loaded.
-export function showDashboard(state) {
+// `state` is the answer of `ui/state`, or null with the `reason` why there is none.
+export function showDashboard(state, reason) {
   const { engine = {}, stages = [], workers = [], speedup = "", rounds = [] } = state ?? {};
   const longest = Math.max(...rounds.map(lengthOf));
   const alarms = Object.entries(engine.alarms ?? {});
@@ -58,7 +58,7 @@ export function showDashboard(state) {
   fill("stages", stages.map(stageRow));
   $("pipeline").hidden = !stages.length;
   Object.assign($("speedup"), { textContent: speedup, hidden: !speedup });
-  fill("workers", state ? workers.map(workerRow) : ["The model is not loaded."]);
+  fill("workers", state ? workers.map(workerRow) : [reason]);
   fill("rounds", rounds.map((round) => roundRow(round, longest)));
   $("trace").disabled = !state;
 }

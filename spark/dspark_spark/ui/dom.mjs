@@ -10,7 +10,7 @@ export function element(tag, className, ...children) {
 
 // Returns a button. Its label is drawn by the style sheet, so that it is no part of a selected text.
 export function action(name, title, onclick) {
-  const button = Object.assign(element("button", name), { title, ariaLabel: title });
+  const button = Object.assign(element("button", name), { type: "button", title, ariaLabel: title });
   button.onclick = () => onclick(button);
   return button;
 }
@@ -19,7 +19,12 @@ export function action(name, title, onclick) {
 export function fill(id, rows) {
   const panel = $(id).cloneNode();
   panel.append(...rows);
-  if (!panel.isEqualNode($(id))) $(id).replaceWith(panel);
+  if (!panel.isEqualNode($(id))) $(id).replaceChildren(...panel.childNodes);
+}
+
+// Unlike `disabled`, this leaves the keyboard's focus on the button.
+export function setAvailable(id, isAvailable) {
+  $(id).ariaDisabled = !isAvailable;
 }
 
 // Follows the end of the chat, unless the reader has scrolled away from it.

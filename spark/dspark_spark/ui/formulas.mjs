@@ -26,6 +26,8 @@ const LATEX_COMMAND = /\\(?:[ac-z][A-Za-z]+|begin|beta|binom|boxed)/;
 const START_OF_REGEX = /(?:\^|\bs\/)$/;
 // Code spans and other escapes are matched only to skip them.
 const DISPLAY_DELIMITERS = new RegExp(String.raw`\x60[^\x60]*\x60|\$+|\\(?:begin|end)\{${ENVIRONMENT}\}|\\.`, "g");
+const LONE_OPENING = /^(?:\$\$|\\\[|\\begin\{.*\})$/;
+const MAX_LINES_AFTER_GAP = 40;
 
 function looksLikeRegex(text) {
   return !LATEX_COMMAND.test(text) && SIGNS_OF_REGEX.some((sign) => sign.test(text));
@@ -83,19 +85,40 @@ function closerAfter(line, closer) {
   return closer;
 }
 
+// Returns whether a formula that is open at an empty line ends soon after it.
+function closesAfterGap(state, emptyLine, endLine, closer) {
+  const horizon = emptyLine + MAX_LINES_AFTER_GAP;
+  for (let line = emptyLine; line < Math.min(endLine, horizon); line++) {
+    if (state.isEmpty(line)) continue;
+    const text = state.getLines(line, line + 1, 0, false).trim();
+    if (state.sCount[line] < state.blkIndent || text.startsWith("```")) return false;
+    if (!closerAfter(text, closer)) return true;
+  }
+  const mayStillClose = state.bMarks.length - 1 <= horizon;
+  if (mayStillClose) state.env.undecidedLine = Math.min(state.env.undecidedLine, emptyLine);
+  return false;
+}
+
 // Reads a paragraph with a formula of several lines, in which `- x` starts no list and `=` underlines no heading.
-// An empty line or a code fence always ends it, so that a stray opening cannot swallow the answer.
+// A stray opening must not swallow the answer. So a code fence always ends the paragraph, and so does an empty line,
+// unless the opening has a line to itself and the formula ends soon.
 function readParagraph(state, firstLine, endLine) {
   const interrupters = state.md.block.ruler.getRules("paragraph");
   let closer = null;
   let hasFormula = false;
+  let mayHaveGaps = false;
   let line = firstLine;
-  for (; line < endLine && !state.isEmpty(line); line++) {
+  for (; line < endLine; line++) {
+    if (state.isEmpty(line)) {
+      if (closer && mayHaveGaps && closesAfterGap(state, line, endLine, closer)) continue;
+      break;
+    }
     const text = state.getLines(line, line + 1, 0, false).trim();
     const leavesListItem = state.sCount[line] < Math.min(state.blkIndent, state.sCount[line - 1]);
     const isInFormula = closer && !leavesListItem && !text.startsWith("```");
     const startsBlock = () => /^(=+|-+)$/.test(text) || interrupters.some((rule) => rule(state, line, endLine, true));
     if (line > firstLine && !isInFormula && startsBlock()) break;
+    if (!closer) mayHaveGaps = LONE_OPENING.test(text);
     closer = closerAfter(text, closer);
     hasFormula ||= Boolean(closer);
   }

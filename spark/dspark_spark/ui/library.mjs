@@ -1,38 +1,107 @@
-// The dialog that lists the saved chats.
+// The dialog that lists the chats, and the toolbar's word on whether the shown one is saved.
 
-import { listChats, readChat } from "./chat_store.mjs";
-import { $, action, element, fill } from "./dom.mjs";
-import { eraseChat, resumeChat, setSaveAll } from "./saving.mjs";
+import { $, action, element, fill, setAvailable } from "./dom.mjs";
+import { savesEveryChat } from "./keeper.mjs";
+import { writePreference } from "./preferences.mjs";
 import { downloadTranscript } from "./transcript.mjs";
+
+const CONFLICT_NOTES = {
+  changed: "Another tab has changed this chat, so this version is saved as a copy.",
+  deleted: "Another tab has deleted this chat. What you see ends with this tab, unless you press Save.",
+};
+
+function describeStorageProblem({ saveError, isAtRisk, record }) {
+  if (saveError?.name === "QuotaExceededError") {
+    return "The latest changes are not saved: the browser's storage is full. Delete some chats, or download this one.";
+  }
+  if (saveError) return "The latest changes are not saved: the browser refuses. Let this site store data, or download the chat.";
+  if (!isAtRisk) return null;
+  const remedy = record ? "Send the message" : "Press Save";
+  return `This tab's storage is full, so a reload would lose the latest changes. ${remedy}, or delete chats that are not saved.`;
+}
+
+function describeState({ keeper, savedAtMs }) {
+  const states = [];
+  if (keeper?.conversation.isRunning) states.push(element("b", "good writing", "Writing…"));
+  else if (keeper?.conversation.attempt) states.push(element("b", "bad", "Not answered"));
+  if (keeper && describeStorageProblem(keeper)) states.push(element("b", "bad", "Not stored"));
+  const time = savedAtMs && new Date(savedAtMs).toLocaleString(undefined, { dateStyle: "medium", timeStyle: "short" });
+  return [...states.flatMap((state) => [state, " · "]), time || "Not saved"];
+}
 
 const showError = (error) => fill("library-error", [error.message]);
 
-async function showList() {
-  $("saved-chats").replaceChildren(...(await listChats()).map(row));
+export class Library {
+  #chats;
+
+  constructor(chats) {
+    this.#chats = chats;
+    $("save").onclick = () => chats.shown.save();
+    $("list").onclick = async () => {
+      fill("library-error", []);
+      await this.#drawList();
+      $("library").showModal();
+    };
+    $("save-all").onchange = ({ target }) => {
+      writePreference("save every chat", target.checked);
+      chats.saveIfWanted();
+    };
+  }
+
+  draw() {
+    const { shown, keepers } = this.#chats;
+    fill("save", [shown.isSaved ? "Saved" : "Save"]);
+    setAvailable("save", !shown.isSaved && shown.conversation.turns.length > 0);
+
+    const others = keepers.filter((keeper) => keeper !== shown && !keeper.isDispensable);
+    const writing = others.filter((keeper) => keeper.conversation.isRunning).length;
+    const unsaved = others.filter((keeper) => !keeper.isSaved).length;
+    if (writing) fill("other-chats", [` · ${writing} writing`]);
+    else fill("other-chats", unsaved ? [` · ${unsaved} not saved`] : []);
+
+    const problem = describeStorageProblem(shown);
+    const download = action("download", "Download this chat", () => this.#download(this.#chats.shown.id));
+    const problemNotes = problem ? [element("span", "bad", ` ${problem} `, download)] : [];
+    fill("save-note", [...(shown.conflict ? [CONFLICT_NOTES[shown.conflict]] : []), ...problemNotes]);
+    if ($("library").open) this.#drawList();
+  }
+
+  async #download(id) {
+    downloadTranscript(await this.#chats.read(id));
+  }
+
+  async #drawList() {
+    const listed = await this.#chats.list(showError);
+    const focusedId = document.activeElement.id;
+    $("save-all").checked = savesEveryChat();
+    fill("chat-list", listed.map((chat) => this.#row(chat)));
+    if ($("library").open && document.activeElement === document.body) ($(focusedId) ?? $("save-all")).focus();
+  }
+
+  // Returns an event handler that does `work`, and then updates the list.
+  #handler(work) {
+    return () => work().catch(showError).then(() => this.#drawList());
+  }
+
+  #row(chat) {
+    const { id, title, keeper } = chat;
+    const titleNode = Object.assign(element("span", "title", title), { dir: "auto" });
+    const resume = element("button", "resume", titleNode, element("span", "quiet", ...describeState(chat)));
+    if (keeper === this.#chats.shown) resume.ariaCurrent = true;
+    resume.onclick = this.#handler(async () => {
+      await this.#chats.open(id);
+      $("library").close();
+      if (matchMedia("(pointer: fine)").matches) $("prompt").focus(); // on a phone, the keyboard would cover the chat
+    });
+    const erase = async () => {
+      if (confirm(`Delete "${title}" from this browser?`)) await this.#chats.erase(id);
+    };
+    const buttons = [
+      resume,
+      action("download", "Download this chat", this.#handler(() => this.#download(id))),
+      action("delete", "Delete this chat", this.#handler(erase)),
+    ];
+    for (const button of buttons) button.id = `${button.className}-${id}`; // so that the focus outlasts a redrawing
+    return element("div", "listed-chat", ...buttons);
+  }
 }
-
-// Returns an event handler that does `work`, and then updates the list, which other tabs may have changed too.
-const handler = (work) => () => work().catch(showError).then(showList).catch(showError);
-
-function row({ id, savedAtMs, title }) {
-  const time = new Date(savedAtMs).toLocaleString(undefined, { dateStyle: "medium", timeStyle: "short" });
-  const resume = element("button", "resume", element("span", "", title), element("time", "quiet", time));
-  resume.onclick = handler(async () => {
-    await resumeChat(id);
-    $("library").close();
-  });
-  const download = handler(async () => downloadTranscript(await readChat(id)));
-  const erase = handler(async () => {
-    if (confirm(`Delete "${title}" from this browser?`)) await eraseChat(id);
-  });
-  const actions = [action("download", "Download this chat", download), action("delete", "Delete this chat", erase)];
-  return element("div", "saved-chat", resume, ...actions);
-}
-
-export async function openLibrary() {
-  fill("library-error", []);
-  await showList().catch(showError);
-  $("library").showModal();
-}
-
-$("save-all").onchange = handler(() => setSaveAll($("save-all").checked));

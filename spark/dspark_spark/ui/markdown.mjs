@@ -125,17 +125,26 @@ class Source {
   }
 }
 
+// A list's numbers stand in its padding, which must be as wide as the longest.
+function numberItem(item, list, digits) {
+  item.own.value = Number(digits);
+  if (digits.length <= (list.numberDigits ?? 2)) return;
+  list.numberDigits = digits.length;
+  list.own.style = `padding-inline-start: ${digits.length + 2}ch`;
+}
+
 // `drafted` has a "0" or a "1" for each code unit of the text, which must have no carriage return.
 // No further text can change the first `done.blocks` blocks, and the text after `done.characters` can be parsed alone.
 export function parse(text, drafted, highlightsCode = false) {
   const source = new Source(text, drafted);
   const open = [node("")];
   let done = { blocks: 0, characters: 0 };
-  for (const token of parser.parse(text, {})) {
+  const env = { undecidedLine: Infinity }; // from there on, a formula that has not ended yet may take in further blocks
+  for (const token of parser.parse(text, env)) {
     const { children } = open.at(-1);
     if (token.map) source.enter(...token.map);
     // Until two of its lines are whole, a block may still turn out to belong to the one above.
-    if (token.map && !token.level && token.map[0] + 2 < source.lines.length) {
+    if (token.map && !token.level && token.map[0] + 2 < source.lines.length && token.map[0] < env.undecidedLine) {
       done = { blocks: children.length, characters: source.starts[token.map[0]] };
     }
     if (token.type === "inline") open.at(-1).children = source.inline(token);
@@ -148,7 +157,8 @@ export function parse(text, drafted, highlightsCode = false) {
       const side = token.attrGet("style")?.match(/right|center/);
       if (side) block.own.className = side[0];
       if (token.tag === "li") source.take(token.info + token.markup);
-      if (token.tag === "li" && token.info) block.own.value = Number(token.info);
+      if (token.tag === "li" && token.info) numberItem(block, open.at(-1), token.info);
+      if (!token.level) block.own.dir = "auto";
       children.push(block);
       if (token.nesting) open.push(block);
     }

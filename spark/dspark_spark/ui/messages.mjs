@@ -1,6 +1,11 @@
 // Turns what the user wrote and attached into a message of the API.
 // A prompt has a `question`, and perhaps `images` (data URLs) and text `files` (each with `name` and `text`).
 
+export const EMPTY_PROMPT = { question: "", images: [], files: [] };
+
+export const promptOf = ({ question = "", images = [], files = [] }) => ({ question, images, files });
+export const isBlank = ({ question, images, files }) => !question.trim() && !images.length && !files.length;
+
 function quoteFile({ name, text }) {
   let fence = "```";
   for (const [run] of text.matchAll(/`{3,}/g)) {
@@ -19,9 +24,11 @@ export function userMessage(prompt) {
   return { role: "user", content: [...images, { type: "text", text }] };
 }
 
-export function isSamePrompt(first, second) {
-  const images = first.images ?? [];
-  const otherImages = second.images ?? [];
-  const hasSameImages = images.length === otherImages.length && images.every((url, index) => url === otherImages[index]);
-  return hasSameImages && promptText(first) === promptText(second);
+// Returns one prompt that has all of both.
+export function joinPrompts(first, second) {
+  return {
+    question: [first.question, second.question].filter(Boolean).join("\n\n"),
+    images: [...first.images, ...second.images],
+    files: [...first.files, ...second.files],
+  };
 }

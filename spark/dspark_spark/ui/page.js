@@ -1,24 +1,65 @@
-// The page's entry: connects the chat to its controls, and polls the server's state.
+// The page's entry: shows one of the tab's conversations, and polls the server's state.
 
-import * as chat from "./chat.mjs";
+import { setApiKey } from "./api.mjs";
+import { ChatView } from "./chat_view.mjs";
+import { Chats } from "./chats.mjs";
+import { showComposer } from "./composer.mjs";
 import { saveTrace, showDashboard } from "./dashboard.mjs";
-import { $, copyWith, fill, following } from "./dom.mjs";
-import { openLibrary } from "./library.mjs";
-import { modelName, refreshModel } from "./models.mjs";
+import { $, copyWith, fill } from "./dom.mjs";
+import { Library } from "./library.mjs";
+import { fetchAdvice, showModel, showPlacement } from "./model_menu.mjs";
+import { answeringModel, explainMissingState, fetchState } from "./models.mjs";
 import { readPreference, writePreference } from "./preferences.mjs";
-import { restoreTab, startNewChat } from "./saving.mjs";
+import { copySelection } from "./selection.mjs";
 
 const POLL_MS = 1000;
-const INPUT_METHOD_KEY_CODE = 229;
 
-// Safari ends a composition before the keydown of the key that has ended it, so only the key code tells.
-const belongsToInputMethod = (event) => event.isComposing || event.keyCode === INPUT_METHOD_KEY_CODE;
+const chats = new Chats();
+const library = new Library(chats);
+let view = null;
+let latestRefresh = 0;
 
+const shownConversation = () => chats.shown.conversation;
 const showTrouble = (error) => fill("trouble", [error.message]);
 
+function openView() {
+  view?.close();
+  view = new ChatView(shownConversation());
+}
+
+function draw(changeKind) {
+  if (changeKind === "progress") return view.drawProgress();
+  const conversation = shownConversation();
+  showComposer(conversation);
+  showModel(conversation);
+  library.draw();
+  if (view?.conversation === conversation) view.draw();
+  else openView();
+}
+
+function showLogin(isNeeded) {
+  if (isNeeded === !$("login").hidden) return;
+  const hadFocus = $("login").contains(document.activeElement);
+  $("login").hidden = !isNeeded;
+  if (isNeeded && !$("key").value && !$("prompt").value) $("key").focus();
+  if (hadFocus) $("prompt").focus();
+}
+
 async function refresh() {
-  showDashboard(await refreshModel(AbortSignal.timeout(10 * POLL_MS)));
-  fill("trouble", []);
+  const thisRefresh = ++latestRefresh;
+  const conversation = shownConversation();
+  const signal = AbortSignal.timeout(10 * POLL_MS);
+  const { state = null, error } = await fetchState(conversation.model, signal).then(
+    (state) => ({ state }),
+    (error) => ({ error }),
+  );
+  if (state) await fetchAdvice(conversation, signal);
+  if (thisRefresh !== latestRefresh) return; // it was for another key or model
+  fill("trouble", error ? [error.message] : []);
+  showLogin(error?.code === "invalid_api_key");
+  showDashboard(state, error ? `Unknown. ${error.message}` : explainMissingState(conversation.model));
+  showPlacement(state);
+  showModel(shownConversation());
 }
 
 async function poll() {
@@ -29,22 +70,39 @@ async function poll() {
 function setColours(colours) {
   $("colours").value = colours;
   document.body.dataset.colours = colours;
-  following(chat.redraw);
 }
 
-$("ask").onsubmit = (event) => {
+function useKey() {
+  setApiKey($("key").value);
+  refresh().catch(showTrouble);
+}
+
+// The first click of a double click may have put another button under the pointer, or given this one another meaning.
+function ignoreRepeatedClick(event) {
+  if (event.detail < 2 || !event.target.closest("button")) return;
   event.preventDefault();
-  chat.sendUnsent(event.submitter === $("compare"));
-};
-$("prompt").onkeydown = (event) => {
-  if (belongsToInputMethod(event)) return;
-  if (event.key === "Escape") chat.setEdited(null);
-  if (event.key !== "Enter" || event.shiftKey) return;
+  event.stopPropagation();
+}
+
+setColours(readPreference("colours") ?? "drafts");
+await chats.restore();
+chats.onChange = draw;
+document.querySelector("main").hidden = false;
+draw();
+$("prompt").focus();
+
+document.addEventListener("click", ignoreRepeatedClick, { capture: true });
+document.oncopy = copySelection;
+$("key").oninput = useKey;
+$("login").onsubmit = (event) => {
   event.preventDefault();
-  $("ask").requestSubmit();
+  useKey();
 };
 for (const example of $("examples").children) {
-  example.onclick = () => chat.ask({ question: example.textContent.replace(/\s+/g, " ") }, false);
+  example.onclick = () => {
+    if (example.matches(":focus-visible")) $("prompt").focus();
+    shownConversation().ask(example.textContent.replace(/\s+/g, " "));
+  };
 }
 $("messages").onclick = ({ target }) => {
   if (target.matches("figcaption .copy")) copyWith(target, target.closest("figure").lastChild.textContent);
@@ -52,12 +110,24 @@ $("messages").onclick = ({ target }) => {
 $("colours").onchange = ({ target }) => {
   writePreference("colours", target.value);
   setColours(target.value);
+  openView();
 };
-$("stop").onclick = chat.stop;
-$("clear").onclick = startNewChat;
-$("list").onclick = openLibrary;
-$("trace").onclick = () => saveTrace(modelName).catch(showTrouble);
+$("models").onchange = ({ target }) => {
+  shownConversation().setModel(target.value);
+  refresh().catch(showTrouble);
+};
+$("clear").onclick = () => {
+  chats.startNew();
+  $("prompt").focus();
+};
+$("skip").onclick = () => $("prompt").focus();
+$("trace").onclick = () => saveTrace(answeringModel(shownConversation().model)).catch(showTrouble);
+window.onbeforeunload = (event) => {
+  chats.keepInTab();
+  if (chats.wouldLoseWork) event.preventDefault();
+};
+// A phone may drop a hidden tab without a further event.
+document.onvisibilitychange = window.onpagehide = () => chats.keepInTab();
 
-setColours(readPreference("colours") ?? "drafts");
-restoreTab();
+setApiKey($("key").value); // the browser may have filled it in
 poll();

@@ -27,15 +27,15 @@ export class PrefillBar {
     this.#answerNode = answerNode;
   }
 
-  // Takes the `prompt_progress` of a chunk.
+  // Takes the `prompt_progress` of a chunk, or nothing if no prefill goes on.
   update(progress) {
-    if (progress.processed >= progress.total) return this.remove();
+    if (!progress || progress.processed >= progress.total) return this.#remove();
     Object.assign(this.#bar, { max: progress.total, value: progress.processed });
     this.#text.textContent = describe(progress);
     this.#timer ??= setTimeout(() => following(() => this.#answerNode.after(this.#node)), SHOWN_AFTER_MS);
   }
 
-  remove() {
+  #remove() {
     clearTimeout(this.#timer);
     this.#timer = null;
     this.#node.remove();

@@ -1,6 +1,5 @@
 // The counts and times of an answer, as the line below it shows them.
 
-import { element } from "./dom.mjs";
 import { addTimings, timingOf, tokensPerSecond } from "./timing.mjs";
 
 export const inSeconds = (seconds) => `${seconds.toFixed(seconds < 10 ? 2 : 1)} s`;
@@ -22,20 +21,21 @@ function sources(speculation) {
   return ` (workers ${workers.accepted} of ${workers.verified}, prompt lookup ${lookup.accepted} of ${lookup.verified})`;
 }
 
+function describeCut({ isCut, facts }) {
+  if (!isCut) return "";
+  if (facts?.is_context_full) return `, cut because the context of ${facts.max_model_len} tokens is full`;
+  return ", cut at the limit on tokens";
+}
+
 export function counts(result) {
-  const { usage, speculation, isCut } = result;
+  const { usage, speculation } = result;
   const time = tokensPerSecond(result) ? ` in ${inSeconds(timingOf(result).decodeSeconds)}` : "";
-  const parts = [`${usage.completion_tokens} tokens${time}${isCut ? ", cut at the limit" : ""}`, waitOf(result)];
+  const parts = [`${usage.completion_tokens} tokens${time}${describeCut(result)}`, waitOf(result)];
   if (speculation?.verified) {
     parts.push(`${speculation.accepted} of ${speculation.verified} drafts accepted${sources(speculation)}`);
     parts.push(`acceptance length ${speculation.mean_tokens_per_step.toFixed(2)}`);
   } else parts.push("no drafts");
   return parts.join(" · ");
-}
-
-export function summary(result) {
-  const rate = rateOf(result);
-  return rate ? [element("b", "", rate), ` · ${counts(result)}`] : [counts(result)];
 }
 
 function addDraftCounts(first, second) {
@@ -50,6 +50,7 @@ export function joinResults(first, second) {
     seconds: first.seconds + second.seconds,
     timing: addTimings(first.timing, second.timing),
     isCut: second.isCut,
+    facts: second.facts,
   };
   if (!first.speculation || !second.speculation) return joined;
   const stepsOf = ({ usage, speculation }) => usage.completion_tokens / (speculation.mean_tokens_per_step || 1);

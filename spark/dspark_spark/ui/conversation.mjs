@@ -1,0 +1,234 @@
+// A conversation, which owns its turns, draft, attachments, model, settings and running answer. It needs no document.
+//
+// Invariants:
+// - An answer grows in the `attempt`, outside of `turns`. It replaces a turn only once it is complete, or by `keepAttempt`.
+// - What the user typed or attached is in one of `draft`, `edit`, the running attempt and `turns`, until the user removes it.
+
+import { EMPTY_PROMPT, isBlank, joinPrompts, promptOf } from "./messages.mjs";
+import { hasAnswerText, isComparison, isComplete } from "./turns.mjs";
+
+const TITLE_CHARACTERS = 60;
+export const DEFAULT_SETTINGS = { system: "", temperature: "", length: "", reasoning: "" }; // empty: the server decides
+
+export class Conversation {
+  turns; // as turns.mjs describes them
+  model; // the name that the user chose, or else that of the first model to answer
+  settings;
+  draft; // the prompt of the next turn
+  edit; // null, or the `index` of the turn that is being rewritten, with its new `prompt`
+  // Null, or the running answer, or the last one if it has ended without becoming a turn. Its `turn` takes the place
+  // of `replacedCount` turns at `index`. Its `origin` is "draft" or "edit" if its prompt goes back there when no answer comes.
+  attempt;
+  fileProblems = []; // why files were not attached to the unsent prompt
+  // Is called with "content" for the turns, model and settings, "progress" for a growing answer, and otherwise "unsent".
+  onChange = () => {};
+  #generate;
+  #controller = null;
+  #filesBeingRead = 0;
+
+  // `generate` writes an answer, as in generation.mjs. `state` has any of the fields of `content` and `unsentState`.
+  constructor(generate, state = {}) {
+    this.#generate = generate;
+    this.#setContent(state);
+    this.draft = state.draft ?? EMPTY_PROMPT;
+    this.edit = state.edit ?? null;
+    this.attempt = state.attempt ?? null;
+  }
+
+  get content() {
+    return { model: this.model, settings: this.settings, turns: this.turns };
+  }
+
+  get unsentState() {
+    return { draft: this.draft, edit: this.edit, attempt: this.attempt };
+  }
+
+  get title() {
+    const { question, files } = this.turns[0] ?? this.attempt?.turn ?? this.draft;
+    const subject = question.trim() || files?.[0]?.name || "Untitled";
+    return subject.slice(0, TITLE_CHARACTERS).replace(/\s+/g, " ");
+  }
+
+  // The prompt in the message box.
+  get unsent() {
+    return this.edit?.prompt ?? this.draft;
+  }
+
+  get isRunning() {
+    return Boolean(this.attempt?.isRunning);
+  }
+
+  get hasUnsentWork() {
+    return Boolean(this.edit || this.attempt || this.#filesBeingRead) || !isBlank(this.draft);
+  }
+
+  get canSend() {
+    return !this.isRunning && !this.#filesBeingRead && !isBlank(this.unsent);
+  }
+
+  // A running answer stands where it will be, and one that has failed stands below the turns that it was to replace.
+  get shownTurns() {
+    if (!this.attempt) return this.turns;
+    const { turn, index, replacedCount } = this.attempt;
+    return this.isRunning ? this.turns.toSpliced(index, replacedCount, turn) : [...this.turns, turn];
+  }
+
+  setModel(name) {
+    this.model = name;
+    this.onChange("content");
+  }
+
+  setSetting(name, value) {
+    this.settings = { ...this.settings, [name]: value };
+    this.onChange("content");
+  }
+
+  changeUnsent(fields) {
+    const prompt = { ...this.unsent, ...fields };
+    if (this.edit) this.edit = { ...this.edit, prompt };
+    else this.draft = prompt;
+    this.onChange("unsent");
+  }
+
+  // `readFile` gets a file and the unsent prompt. It returns a prompt of that file alone, or throws the reason not to.
+  async attach(files, readFile) {
+    this.#filesBeingRead += files.length;
+    for (const file of files) {
+      try {
+        const attachment = await readFile(file, this.unsent);
+        this.changeUnsent(joinPrompts(this.unsent, attachment));
+      } catch (error) {
+        this.fileProblems = [...this.fileProblems, `${file.name} ${error.message}.`];
+      }
+      this.#filesBeingRead--;
+      this.onChange("unsent");
+    }
+  }
+
+  dismissFileProblems() {
+    this.fileProblems = [];
+    this.onChange("unsent");
+  }
+
+  beginEdit(turn) {
+    if (this.isRunning || this.edit) return;
+    this.edit = { index: this.turns.indexOf(turn), prompt: promptOf(turn) };
+    this.onChange("unsent");
+  }
+
+  cancelEdit() {
+    this.edit = null;
+    this.onChange("unsent");
+  }
+
+  // Sends the prompt in the message box. An edit replaces its turn and all later ones.
+  async send({ compares = false } = {}) {
+    if (!this.canSend) return;
+    const prompt = this.unsent;
+    const index = this.edit?.index ?? this.turns.length;
+    const origin = this.edit ? "edit" : "draft";
+    if (this.edit) this.edit = null;
+    else this.draft = EMPTY_PROMPT;
+    this.fileProblems = [];
+    await this.#run({ turn: newTurn(prompt, compares), index, replacedCount: this.turns.length - index, origin });
+  }
+
+  // Asks a question that did not come from the message box. If no answer comes, it goes there.
+  async ask(question) {
+    await this.#run({ turn: newTurn({ question }, false), index: this.turns.length, replacedCount: 0, origin: "draft" });
+  }
+
+  async regenerate(turn) {
+    const index = this.turns.indexOf(turn);
+    await this.#run({ turn: newTurn(promptOf(turn), isComparison(turn)), index, replacedCount: 1 });
+  }
+
+  // Has the model that wrote this turn's answer write it twice more, without and with drafts.
+  async repeat(original) {
+    const turn = { ...newTurn({ question: original.question }, true), isRepetition: true };
+    await this.#run({ turn, index: this.turns.length, replacedCount: 0 }, original);
+  }
+
+  // Ends the running answer. That also works for one that a reload has cut off.
+  stop() {
+    if (!this.isRunning) return;
+    this.#controller?.abort();
+    this.#conclude();
+  }
+
+  // Lets the incomplete answer of a failed attempt replace its turns after all.
+  keepAttempt() {
+    const { turn, index, replacedCount, origin } = this.attempt;
+    if (origin === "edit" && this.edit?.index === index && this.edit.prompt.question === turn.question) this.edit = null;
+    if (this.edit?.index > index && this.edit.index < index + replacedCount) this.#moveEditToDraft();
+    this.#commit();
+  }
+
+  // Takes the content that another tab has stored. Its turns are others, so an edit or a sent prompt goes to the draft.
+  replaceContent(content) {
+    if (this.isRunning && this.attempt.origin) this.draft = joinPrompts(promptOf(this.attempt.turn), this.draft);
+    this.attempt = null;
+    this.#moveEditToDraft();
+    this.#setContent(content);
+    this.onChange("unsent");
+  }
+
+  #setContent({ turns = [], model = null, settings }) {
+    this.turns = turns;
+    this.model = model;
+    this.settings = { ...DEFAULT_SETTINGS, ...settings };
+  }
+
+  #moveEditToDraft() {
+    if (this.edit) this.draft = joinPrompts(this.edit.prompt, this.draft);
+    this.edit = null;
+  }
+
+  async #run(placement, repeatedTurn = null) {
+    if (this.isRunning) return;
+    const attempt = { ...placement, isRunning: true, askedModel: repeatedTurn?.model ?? this.model };
+    const earlierTurns = this.turns.slice(0, repeatedTurn ? this.turns.indexOf(repeatedTurn) : attempt.index);
+    const history = earlierTurns.filter((turn) => !turn.isRepetition && hasAnswerText(turn));
+    this.attempt = attempt;
+    this.#controller = new AbortController();
+    const { signal } = this.#controller;
+    this.onChange("unsent");
+    try {
+      await this.#generate({
+        attempt,
+        history,
+        repeatedTurn,
+        settings: this.settings,
+        signal,
+        onProgress: () => this.onChange("progress"),
+      });
+    } catch (error) {
+      if (!signal.aborted) attempt.turn.failure = error.message;
+    }
+    if (!signal.aborted) this.#conclude();
+  }
+
+  #conclude() {
+    const { turn, index, replacedCount, origin } = this.attempt;
+    this.attempt.isRunning = false;
+    const isUsable = replacedCount ? isComplete(turn) && hasAnswerText(turn) : isComplete(turn) || hasAnswerText(turn);
+    if (isUsable) return this.#commit();
+    if (origin === "edit") this.edit = { index, prompt: promptOf(turn) };
+    if (origin === "draft") this.draft = joinPrompts(promptOf(turn), this.draft);
+    this.onChange("unsent");
+  }
+
+  #commit() {
+    const { turn, index, replacedCount, askedModel } = this.attempt;
+    // A new chat may have inherited the name of a model that this server does not have.
+    const isFirstAnswer = !this.turns.length && this.model === askedModel;
+    if (isFirstAnswer || !this.model) this.model = turn.model;
+    this.turns = this.turns.toSpliced(index, replacedCount, turn);
+    this.attempt = null;
+    this.onChange("content");
+  }
+}
+
+function newTurn(prompt, compares) {
+  return { ...promptOf(prompt), answers: compares ? [[], []] : [[]], results: [] };
+}

@@ -1,0 +1,181 @@
+// Keeps one conversation from being lost. The API key is never stored.
+//
+// The tab's storage has all that is not saved: the draft, the edit, the attempt, and any content that the database lacks.
+// The content goes to the database only if the user asks for that, since the next person at the computer would find it.
+// No write replaces a version that this tab has not seen, and none brings back a chat that another tab has deleted.
+
+import { deleteChat, randomId, readChat, writeChat } from "./chat_store.mjs";
+import { Conversation } from "./conversation.mjs";
+import { generate } from "./generation.mjs";
+import { readPreference } from "./preferences.mjs";
+import { removeEntry, writeEntry } from "./tab_store.mjs";
+
+const TAB_WRITE_DELAY_MS = 500; // so that not every key press writes
+
+export const savesEveryChat = () => Boolean(readPreference("save every chat"));
+
+const newRecord = () => ({ id: randomId(), revisions: [], isStored: false });
+
+export class Keeper {
+  id; // within this tab
+  conversation;
+  record; // null, or the `id` in the database, the `revisions` that this tab may overwrite, and whether it `isStored` yet
+  hasUnsavedChanges;
+  conflict; // null, or what another tab has done to the record: "changed" or "deleted"
+  saveError = null;
+  fitsTab = true;
+  #onChange;
+  #queue = Promise.resolve();
+  #timer = null;
+  #isOutdated = false; // the database has a newer version, which must wait for the end of an answer or an edit
+  #isClosed = false;
+
+  // `entry` is from the tab's storage, or has just the content of a conversation. `onChange` is as for a conversation.
+  constructor(id, entry, onChange) {
+    this.id = id;
+    this.conversation = new Conversation(generate, entry);
+    this.record = entry.record ?? null;
+    this.hasUnsavedChanges = entry.hasUnsavedChanges ?? false;
+    this.conflict = entry.conflict ?? null;
+    this.#onChange = onChange;
+    this.conversation.onChange = (kind) => this.#noteChange(kind);
+  }
+
+  // Returns the keeper for an entry of the tab's storage, after a reload.
+  static async restore(id, entry, onChange) {
+    const stored = entry.turns ? null : await readChat(entry.record.id);
+    const keeper = new Keeper(id, { ...entry, turns: entry.turns ?? stored?.turns }, onChange);
+    if (entry.turns) keeper.followOtherTab();
+    else keeper.#takeStoredVersion(stored);
+    if (!entry.turns && !stored) keeper.conversation.replaceContent(keeper.conversation.content);
+    keeper.conversation.stop();
+    keeper.saveIfWanted();
+    return keeper;
+  }
+
+  get isSaved() {
+    return Boolean(this.record?.isStored) && !this.hasUnsavedChanges;
+  }
+
+  // The content of a saved chat need not fit into the tab, since it is on its way to the database.
+  get isAtRisk() {
+    const isBeingSaved = this.record && this.hasUnsavedChanges && !this.saveError;
+    return !this.fitsTab && !isBeingSaved && !this.isDispensable;
+  }
+
+  // Whether the tab can forget this conversation without a loss.
+  get isDispensable() {
+    const { turns, settings, hasUnsentWork } = this.conversation;
+    const hasOwnSystemPrompt = this.hasUnsavedChanges && settings.system.trim();
+    return !hasUnsentWork && (this.isSaved || !(turns.length || hasOwnSystemPrompt));
+  }
+
+  save() {
+    if (!this.conversation.turns.length) return;
+    if (!this.record) {
+      this.record = newRecord();
+      this.hasUnsavedChanges = true;
+      this.conflict = null;
+    }
+    this.#enqueue(() => this.#write());
+  }
+
+  saveIfWanted() {
+    if (this.record || (savesEveryChat() && this.conflict !== "deleted")) this.save();
+  }
+
+  // Looks at what another tab has done to the record.
+  followOtherTab() {
+    const follow = async () => this.record?.isStored && this.#takeStoredVersion(await readChat(this.record.id), true);
+    this.#enqueue(follow).catch(() => {}); // the next write checks the record too, and reports its error
+  }
+
+  keepInTab() {
+    clearTimeout(this.#timer);
+    this.#timer = null;
+    if (this.#isClosed) return;
+    const { conversation, record, hasUnsavedChanges, conflict } = this;
+    const entry = { ...conversation.content, ...conversation.unsentState, record, hasUnsavedChanges, conflict };
+    if (this.isSaved) delete entry.turns;
+    this.fitsTab = writeEntry(this.id, entry);
+    this.#onChange("unsent");
+  }
+
+  // Removes the conversation from the tab. A saved one stays in the database.
+  close() {
+    this.#isClosed = true;
+    this.conversation.stop();
+    removeEntry(this.id);
+  }
+
+  erase() {
+    return this.#enqueue(async () => {
+      if (this.record?.isStored) await deleteChat(this.record.id);
+      this.close();
+    });
+  }
+
+  // Accesses take turns, since each builds on the revision of the one before.
+  #enqueue(access) {
+    const result = this.#queue.then(() => this.#isClosed || access());
+    this.#queue = result.catch(() => {});
+    return result;
+  }
+
+  #noteChange(kind) {
+    if (this.#isClosed) return;
+    if (kind === "content") {
+      this.hasUnsavedChanges = true;
+      this.saveIfWanted();
+    }
+    if (this.#isOutdated && !this.#isInUse) this.followOtherTab();
+    if (kind !== "progress") this.#timer ??= setTimeout(() => this.keepInTab(), TAB_WRITE_DELAY_MS);
+    this.#onChange(kind);
+  }
+
+  get #isInUse() {
+    return this.conversation.isRunning || Boolean(this.conversation.edit) || this.hasUnsavedChanges;
+  }
+
+  #takeStoredVersion(stored, waitsWhileInUse = false) {
+    this.#isOutdated = false;
+    if (!stored) this.#loseRecord("deleted");
+    else if (this.record.revisions.includes(stored.revision)) return;
+    else if (waitsWhileInUse && this.#isInUse) this.#isOutdated = true;
+    else {
+      this.record = { ...this.record, revisions: [stored.revision] };
+      this.conversation.replaceContent(stored);
+    }
+    this.keepInTab();
+  }
+
+  // If another tab has changed the record, both versions must stay, so this one gets a record of its own.
+  #loseRecord(conflict) {
+    this.conflict = conflict;
+    this.record = conflict === "changed" ? newRecord() : null;
+    this.saveError = null;
+    this.#isOutdated = false;
+  }
+
+  async #write() {
+    if (!this.record || !this.hasUnsavedChanges) return;
+    const { id, revisions, isStored } = this.record;
+    const { title, content } = this.conversation;
+    const revision = randomId();
+    // The tab notes the revision first, or after a reload in mid-write it would take it for another tab's.
+    revisions.push(revision);
+    this.keepInTab();
+    try {
+      const outcome = await writeChat({ ...content, title, id, revision }, revisions, isStored);
+      this.saveError = null;
+      if (outcome === "written") {
+        this.record = { id, revisions: [revision], isStored: true };
+        this.hasUnsavedChanges = Object.entries(this.conversation.content).some(([name, now]) => now !== content[name]);
+      } else this.#loseRecord(outcome);
+    } catch (error) {
+      this.saveError = error ?? new Error("The write was aborted.");
+    }
+    this.keepInTab();
+    if (this.record && this.record.id !== id) await this.#write();
+  }
+}
