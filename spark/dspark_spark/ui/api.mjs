@@ -31,7 +31,7 @@ export async function call(path, options = {}) {
   const { message = `The server answered ${response.status}.`, param, code } = body.error ?? {};
   // The path of a field within the request means nothing to someone who has not written the request.
   const isAboutPart = param?.startsWith("messages[") && message.startsWith(param);
-  const shownMessage = isAboutPart ? `The server refuses this message${message.slice(param.length)}` : message;
+  const shownMessage = isAboutPart ? `A part of this message${message.slice(param.length)}` : message;
   throw Object.assign(new Error(shownMessage), { code });
 }
 
