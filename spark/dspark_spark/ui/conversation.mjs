@@ -158,8 +158,9 @@ export class Conversation {
 
   // Lets the incomplete answer of a failed attempt replace its turns after all.
   keepAttempt() {
-    const { turn, index, replacedCount, origin } = this.attempt;
-    if (origin === "edit" && this.edit?.index === index && this.edit.prompt.question === turn.question) this.edit = null;
+    const { turn, index, replacedCount } = this.attempt;
+    const isEditKept = this.edit?.index === index && JSON.stringify(this.edit.prompt) === JSON.stringify(promptOf(turn));
+    if (isEditKept) this.edit = null;
     if (this.edit?.index > index && this.edit.index < index + replacedCount) this.#moveEditToDraft();
     this.#commit();
   }
