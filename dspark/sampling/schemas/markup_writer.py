@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from dspark.sampling.schemas.pieces import Pieces, as_lark, until_token
+from dspark.sampling.schemas.pieces import Pieces, as_lark, split_at_token, until_token
 from dspark.sampling.schemas.writer import GrammarBuilder
 
 
@@ -25,6 +25,11 @@ class MarkupWriter:
         """Return the terminal `body` and the tag `end`. The tag joins the terminal up to its first special token."""
         letters, rest = until_token(end, self._special)
         return f"{self._grammar.terminal(f'({body}) {as_lark((letters,), {})}')} {self.literal(rest)}"
+
+    def split(self, pieces: Pieces) -> tuple[str, str]:
+        """Return `pieces` in Lark's syntax: the part that can join a terminal, and the rest from a special token on."""
+        letters, rest = split_at_token(pieces, self._special)
+        return as_lark(letters, {}), as_lark(rest, self._special)
 
     def avoid_forcing(self, end: str) -> None:
         """Keep llguidance from forcing the tag `end`, if that begins with a special token."""

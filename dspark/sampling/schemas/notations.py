@@ -4,30 +4,31 @@ import json
 import re
 from itertools import product
 
-from dspark.sampling.schemas import terminals, xml_values
+from dspark.sampling.schemas import string_ends, terminals, xml_values
 from dspark.sampling.schemas.markup_writer import MarkupWriter
-from dspark.sampling.schemas.pieces import BREAKS, as_lark
+from dspark.sampling.schemas.pieces import BREAKS, Pieces, as_lark
 from dspark.sampling.schemas.python_values import PythonWriter
-from dspark.sampling.schemas.raw_strings import RawString, raw_string
+from dspark.sampling.schemas.raw_strings import RawString, not_ending_with, raw_string, within_tags, without
 from dspark.sampling.schemas.references import Path
 from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.tags import CDATA_END, CDATA_START
-from dspark.sampling.schemas.writer import GrammarBuilder, JsonWriter
+from dspark.sampling.schemas.writer import GrammarBuilder, JoinedForms, JsonWriter
 from dspark.sampling.schemas.xml_values import ALL_KINDS, WRAPPER_NAME
 from dspark.sampling.schemas.xml_wrapping import choose_parameters
 
 GEMMA_QUOTE = '<|"|>'
 GEMMA_WORD = r"[^{}\[\],:<]+"
 """A key without quotes, or a number and the like."""
+_LINE_BREAK = ("\n",)
 
 
 class RawWriter(JsonWriter):
     """The base of the writers whose strings have no escapes."""
 
-    def _raw_string(self, string: Scalar, end: str) -> RawString:
-        """Return the terminal of a string that ends with `end`, and report the keywords that it does not enforce."""
-        raw = raw_string(self._schema, string, end)
+    def _raw_string(self, string: Scalar, undelimited: str) -> RawString:
+        """Return what `raw_string` does, and report the keywords that its terminal does not enforce."""
+        raw = raw_string(self._schema, string, undelimited)
         self.unenforced += raw.unenforced
         return raw
 
@@ -49,7 +50,7 @@ class GemmaWriter(RawWriter):
 
     def _scalar(self, scalar: Scalar) -> list[str]:
         if scalar.conditions is not None:
-            string = self._raw_string(scalar, GEMMA_QUOTE)
+            string = self._raw_string(scalar, without((GEMMA_QUOTE,)))
             if string.may_end_by_intersection:
                 self._grammar.disable_forcing()
             return [self._quoted(string.terminal)]
@@ -86,7 +87,8 @@ class XmlWriter(RawWriter):
     """Writes each key and its value between the `Tags` of the notation.
 
     An array or object as a value is JSON or Python. The end of any other value is part of its terminal: the lexer never
-    goes back from a longer match, and a string would always offer one.
+    goes back from a longer match, and a string would always offer one. For the same reason, a string that ends by a
+    slip includes the markup that shows this (see `string_ends`).
     """
 
     def __init__(self, grammar: GrammarBuilder, schema: Schema, shapes: Shapes, unenforced: list[Path]) -> None:
@@ -94,8 +96,9 @@ class XmlWriter(RawWriter):
         assert not isinstance(schema.notation, str)
         self._tags = schema.notation
         self._markup = MarkupWriter(grammar, dict(schema.special))
-        self._punctuation = {"{": "", ",": "", "}": self._markup.frame((BREAKS, self._tags.end))}
-        self._key_start = self._markup.frame((BREAKS, self._tags.key_start))
+        key_start = self._markup.frame((BREAKS, self._tags.key_start))
+        self._punctuation = {"{": key_start, ",": key_start, "}": self._markup.frame((BREAKS, *self._tags.closing))}
+        self._slipped_members: dict[str, JoinedForms] = {}
         container_writer = PythonWriter if self._tags.has_python_values else JsonWriter
         self._json = container_writer(grammar, schema, shapes, unenforced)
         self._kinds = choose_parameters(schema, shapes)
@@ -104,35 +107,79 @@ class XmlWriter(RawWriter):
         if not self._kinds.is_wrapped:
             return super().rule(root)
         [wrapper] = self._members({WRAPPER_NAME: root}).values()
-        end = self._punctuation["}"]
-        return self._grammar.rule([f"{wrapper} {end}"])
+        return self._grammar.rule([f"{self._punctuation['{']} {wrapper} {self._punctuation['}']}"])
 
     def _empty_object(self) -> str:
         return self._punctuation["}"]
 
+    def _has_fixed_order(self, shape: Object, members: dict[str, str], others: list[str]) -> bool:
+        """Prefer the rules for a free order, which alone allow slips, wherever they can count the members."""
+        return shape.min_count > len(members) or bool(
+            others and shape.max_count and super()._has_fixed_order(shape, members, others)
+        )
+
+    def _joined_forms(self, item: str) -> JoinedForms | None:
+        return self._slipped_members.get(item)
+
     def _members(self, listed: dict[str, Node]) -> dict[str, str]:
-        keys = {name: self._markup.literal(name + self._tags.key_end) for name in listed}
         return {
-            name: f"{self._key_start} {keys[name]} {self._value(node, self._kinds.of(name))}"
+            name: self._member(self._markup.literal(name + self._tags.key_end), node, self._kinds.of(name))
             for name, node in listed.items()
         }
 
     def _others(self, shape: Object) -> list[str]:
         def key() -> str:
-            name = self._other_key(shape, self._tags.key_pattern)
-            return f"{self._key_start} {self._markup.with_end(name, self._tags.key_end)}"
+            return self._markup.with_end(self._other_key(shape, self._tags.key_pattern), self._tags.key_end)
 
-        return [f"{key()} {self._value(value, self._kinds.others)}" for value in self._other_values(shape)]
+        return [self._member(key(), value, self._kinds.others) for value in self._other_values(shape)]
 
-    def _value(self, node: Node, kinds: frozenset[str]) -> str:
-        """Return the rule for a parameter's value, which the parser reads as one of `kinds`."""
+    def _member(self, key: str, node: Node, kinds: frozenset[str]) -> str:
+        """Return the rule for a parameter whose value the parser reads as one of `kinds`, and note its slips."""
         texts = []
+        scalars = []
         for one in self._shapes.unions(node, self._options):
             self.unenforced += one.unenforced
             for option, (start, read_as) in product(self._options(one), self._tags.starts(kinds)):
                 if not isinstance(option, Node) and (text := self._option_rule(option, read_as)):
-                    texts.append(f"{self._markup.frame(start)} {text}")
-        return self._grammar.rule(texts)
+                    frame = self._markup.frame(start)
+                    texts.append(f"{frame} {text}")
+                    if isinstance(option, Scalar) and not xml_values.is_multiple(option):
+                        scalars.append((frame, option, read_as))
+        member = f"{key} {self._grammar.rule(texts)}"
+        # Outside a string, the mask leads the model to the correct tag.
+        if any(scalar.conditions is not None for _, scalar, _ in scalars):
+            before_key, before_end = (
+                [f"{frame} {text}" for frame, *value in scalars for text in self._slipped(*value, following)]
+                for following in ((self._tags.key_start,), self._tags.closing)
+            )
+            if before_key:
+                slips = (self._grammar.rule(one) if one else "" for one in (before_key, before_end))
+                self._slipped_members[member] = JoinedForms(key, *slips)
+        return member
+
+    def _slipped(self, scalar: Scalar, kinds: frozenset[str], following: Pieces) -> list[str]:
+        """Return the rule for a scalar that ends by a slip, with the markup `following`. There may be none."""
+        tags = self._tags
+        letters, from_token = self._markup.split(following)
+        body = self._unquoted(scalar, kinds)
+        # Before a special token, llguidance fails on a terminal that cannot go on.
+        if not body or (from_token and scalar.conditions != []):
+            return []
+        body = self._grammar.terminal(self._outside_cdata(body) if tags.has_cdata else body)
+        # Each form leaves to the value just what the parser does, so that its keywords hold.
+        forms = []
+        for closing in string_ends.inexact_tags(tags):
+            closing_letters, has_token = self._markup.split(closing)
+            lacks_break = tags.has_own_lines and closing[0] != "\n"
+            value = f"({body} & {not_ending_with(_LINE_BREAK)})" if lacks_break else body
+            forms += [] if has_token else [f"{value} {closing_letters}"]
+        if following in string_ends.unmistakable_markup(tags):
+            forms.append(f'({body} & {not_ending_with(string_ends.any_tag(tags))}) "\\n"')
+            forms += [f'({body} & "")'] if tags.has_own_lines else []
+        if not forms:
+            return []
+        terminal = self._grammar.terminal(" | ".join(f"{form} {letters}" for form in forms))
+        return [f"{terminal} {from_token}"]
 
     def _option_rule(self, option: Scalar | Array | Object, kinds: frozenset[str]) -> str:
         """Return the rule for a value with its end tag, or "" if all its texts would be parsed as another type."""
@@ -152,19 +199,22 @@ class XmlWriter(RawWriter):
         """Return whether a scalar's terminal has a negation or an intersection that may rule out all further text."""
         if scalar.conditions is None:
             return scalar.has_bounds
-        string = raw_string(self._schema, scalar, self._tags.value_end)
+        string = raw_string(self._schema, scalar, within_tags(self._tags))
         has_further_negations = kinds != {"string"} or self._tags.has_cdata
         return string.may_end_by_intersection or (bool(string.enforced) and has_further_negations)
 
     def _with_cdata(self, body: str, scalar: Scalar) -> str:
         """Extend a scalar's terminal by its strings in a CDATA section."""
-        plain = f"(({body}) & ~({_text(CDATA_START)} {terminals.ANY_BYTES}))"
+        plain = self._outside_cdata(body)
         if scalar.conditions is not None:
-            # Templates do not escape the end of the section, and the parser takes it as such only before the end tag.
-            inner = self._raw_string(scalar, CDATA_END + self._tags.value_end).terminal
+            inner = self._raw_string(scalar, without(string_ends.cdata_end(self._tags).pieces)).terminal
         else:
             inner = " | ".join(_text(one) for one in scalar.values or () if isinstance(one, str))
-        return f"{plain} | {_text(CDATA_START)} ({inner}) {_text(CDATA_END)}" if inner else plain
+        section_end = as_lark((CDATA_END, string_ends.WHITE_SPACE), {})
+        return f"{plain} | {_text(CDATA_START)} ({inner}) {section_end}" if inner else plain
+
+    def _outside_cdata(self, body: str) -> str:
+        return f"(({body}) & ~({_text(CDATA_START)} {terminals.ANY_BYTES}))"
 
     def _unquoted(self, scalar: Scalar, kinds: frozenset[str]) -> str:
         """Return a scalar's terminal, without the strings that would be parsed as another type.
@@ -177,7 +227,7 @@ class XmlWriter(RawWriter):
                 if kinds == ALL_KINDS
                 else [f"~{xml_values.look_terminal(kind)}" for kind in sorted(kinds - {"string"})]
             )
-            return " & ".join([self._raw_string(scalar, self._tags.value_end).terminal, *others])
+            return " & ".join([self._raw_string(scalar, within_tags(self._tags)).terminal, *others])
         if scalar.values is None:
             return scalar.terminal
         texts = []

@@ -36,6 +36,15 @@ def until_token(text: str, special: Collection[str]) -> tuple[str, str]:
     return letters, text[len(letters) :]
 
 
+def split_at_token(pieces: Pieces, special: Collection[str]) -> tuple[Pieces, Pieces]:
+    """Split `pieces` before their first special token."""
+    for index, piece in enumerate(pieces):
+        letters, rest = until_token(piece, special) if isinstance(piece, str) else ("", "")
+        if rest:
+            return (*pieces[:index], letters), (rest, *pieces[index + 1 :])
+    return pieces, ()
+
+
 def _parts(text: str, special: Collection[str]) -> list[str]:
     """Split `text` into alternating plain text and special tokens."""
     tokens = sorted((token for token in special if token in text), key=len, reverse=True)

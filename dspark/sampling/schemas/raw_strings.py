@@ -1,14 +1,17 @@
 """Terminals for strings without quotes and escapes, as XML and Gemma's notation write them."""
 
-import json
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
-from dspark.sampling.schemas import terminals
+from dspark.sampling.schemas import string_ends, terminals
+from dspark.sampling.schemas.pieces import Pieces, as_lark
 from dspark.sampling.schemas.references import Path
 from dspark.sampling.schemas.shapes import Scalar
 from dspark.sampling.schemas.source import Schema
+from dspark.sampling.schemas.tags import Tags
 
 _ANY_TEXT = "/(?s:.*)/"
 _OPEN_ENDED_PATTERN = re.compile(r"[^|]*(?<!\\)(\]|\.|\\[dwsDWS])[+*]\$")
@@ -40,9 +43,33 @@ class RawString:
         return has_max_length and not _OPEN_ENDED_PATTERN.fullmatch(self.patterns[0])
 
 
-def raw_string(schema: Schema, string: Scalar, end: str) -> RawString:
-    """Return the terminal of a string that cannot contain its delimiter `end`."""
-    kept = [f"~({_ANY_TEXT} {json.dumps(end, ensure_ascii=False)} {terminals.ANY_BYTES})", _ANY_TEXT]
+def without(*markups: Pieces) -> str:
+    """Return the terminal of the texts that contain none of `markups`."""
+    return f"~({_ANY_TEXT} ({_any_of(markups)}) {terminals.ANY_BYTES})"
+
+
+def not_ending_with(markup: Pieces) -> str:
+    return f"~({_ANY_TEXT} {as_lark(markup, {})})"
+
+
+@cache
+def within_tags(tags: Tags) -> str:
+    """Return the terminal of the texts in which the parser finds no end of a string."""
+    kept = [without(*(end.pieces for end in string_ends.all_ends(tags)))]
+    if first_ends := string_ends.ends_at_start(tags):
+        kept.append(f"~(({_any_of(end.pieces for end in first_ends)}) {terminals.ANY_BYTES})")
+    if not tags.has_own_lines:
+        kept.append(not_ending_with((tags.value_end,)))  # the markup after the string would make that an end
+    return " & ".join(kept)
+
+
+def _any_of(markups: Iterable[Pieces]) -> str:
+    return " | ".join(as_lark(markup, {}) for markup in markups)
+
+
+def raw_string(schema: Schema, string: Scalar, undelimited: str) -> RawString:
+    """Return the terminal of a string. `undelimited` is the terminal of the texts that do not contain its delimiter."""
+    kept = [undelimited, _ANY_TEXT]
     enforced: list[tuple[str, Any]] = []
     unenforced = []
     for path, condition in string.conditions or ():

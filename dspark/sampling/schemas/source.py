@@ -56,7 +56,11 @@ class Schema:
         """Rebuild a schema from its `astuple`, which has passed through JSON."""
         schema = cls(*fields)
         notation: Any = schema.notation
-        return schema if isinstance(notation, str) else replace(schema, notation=Tags(*notation))
+        return schema if isinstance(notation, str) else replace(schema, notation=Tags(*_as_tuples(notation)))
+
+
+def _as_tuples(value: Any) -> Any:
+    return tuple(map(_as_tuples, value)) if isinstance(value, list) else value
 
 
 def schema_text(schema: object) -> str:

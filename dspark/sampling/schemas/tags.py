@@ -29,11 +29,23 @@ class Tags:
     """Whether a string may be in a CDATA section."""
     item_key: str = ""
     """The key of an array's items, if values are nested elements. `value_end` is then the prefix of every tag."""
+    outer_end: str = ""
+    """A further tag that always follows `end`, after `BREAKS`."""
+
+    @property
+    def has_own_lines(self) -> bool:
+        """Whether a value has lines of its own, so that its closing tag begins a line."""
+        return self.value_end.startswith("\n")
+
+    @property
+    def closing(self) -> Pieces:
+        """The markup after the last argument."""
+        return (self.end, BREAKS, self.outer_end) if self.outer_end else (self.end,)
 
     @property
     def literals(self) -> tuple[str, ...]:
         starts = (start for start, _ in self.typed_starts)
-        return self.key_start, self.key_end, self.value_start, *starts, self.value_end, self.end
+        return self.key_start, self.key_end, self.value_start, *starts, self.value_end, self.end, self.outer_end
 
     @property
     def key_pattern(self) -> str:

@@ -6,8 +6,9 @@ twice. One with more has a rule for each run of 64, and cannot go back to an ear
 
 import json
 from collections.abc import Sequence
-from functools import reduce
+from functools import cache, reduce
 from itertools import takewhile
+from typing import NamedTuple
 
 from dspark.sampling.schemas import terminals
 from dspark.sampling.schemas.pieces import COLON, GAP, as_lark
@@ -30,6 +31,17 @@ _TOLERATED = ("uniqueItems", "oneOf")
 
 Generators write them for every set and union. The finished text is validated against them.
 """
+
+
+class JoinedForms(NamedTuple):
+    """A member's `key`, and the rules for its value joined with a following comma or with the closing bracket.
+
+    The last is empty if there is no such form.
+    """
+
+    key: str
+    before_comma: str
+    before_end: str
 
 
 class GrammarBuilder:
@@ -200,14 +212,21 @@ class JsonWriter:
         if shape.max_count == 0 or not (listed or others):
             return empty
         members = self._members(listed)
-        in_order = len(shape.required) == len(listed) and (not self._schema.arguments or len(listed) < 2)
-        if in_order or shape.min_count > len(listed):
+        if self._has_fixed_order(shape, members, others):
             other = f"({' | '.join(others)})"
             fixed = list(members.values()) or [other]
             tail = self._repeated(other, shape.min_count - len(fixed), shape.max_count and shape.max_count - len(fixed))
             inner = f" {punctuation[',']} ".join(fixed)
             return [*empty, f"{punctuation['{']} {inner} {tail if others else ''} {punctuation['}']}"]
         return [*empty, f"{punctuation['{']} {self._any_order(shape, members, [] if shape.max_count else others)}"]
+
+    def _has_fixed_order(self, shape: Object, members: dict[str, str], others: list[str]) -> bool:
+        in_order = len(shape.required) == len(members) and (not self._schema.arguments or len(members) < 2)
+        return in_order or shape.min_count > len(members)
+
+    def _joined_forms(self, item: str) -> JoinedForms | None:
+        """Return the forms of a member whose value includes the punctuation after it, if it has any."""
+        return None
 
     def _any_order(self, shape: Object, members: dict[str, str], others: list[str]) -> str:
         """Return a rule for an object's members in a free order, so that skipping one does not rule it out.
@@ -227,7 +246,7 @@ class JsonWriter:
             max_count = None
         later = None
         may_end = True
-        for start in reversed(range(0, len(names), _BITS)):
+        for start in reversed(range(0, len(names) or 1, _BITS)):
             required: list[tuple[str, list[str]]] = []
             optional: list[tuple[str, list[str]]] = []
             for name in names[start : start + _BITS]:
@@ -259,9 +278,30 @@ class JsonWriter:
         if the object cannot end before that run.
         """
         pick = self._grammar.new_name()
-        more = self._grammar.new_name()
         size = len(items)
         max_count = size if max_count is None else min(max_count, size)
+        # A count in a condition is below 64.
+        may_add = f"bit_count_lt(_, {max_count})" if max_count < size else f"not(is_ones([0:{size}]))"
+        if_more = _when([] if others or later else [may_add])
+        if_enough = _when(
+            [
+                *_first_bits_set(required),
+                *([f"bit_count_gt(_, {min_count - 1})"] if min_count > max(1, required) else []),
+            ]
+        )
+
+        @cache
+        def rest(before_comma: str, before_end: str) -> str:
+            name = self._grammar.new_name()
+            endings = [f"{before_end}{if_enough}"] if end and before_end else []
+            self._grammar.add(f"{name}::_", [f"{before_comma} {pick}::_{if_more}", *endings])
+            return name
+
+        def forms(item: str) -> list[str]:
+            plain = f"{item} {rest(self._punctuation[','], self._punctuation[end] if end else '')}"
+            joined = self._joined_forms(item)
+            return [plain, f"{joined.key} {rest(joined.before_comma, joined.before_end)}"] if joined else [plain]
+
         options = []
         for bit, (item, conditions) in enumerate(items):
             below_max = (
@@ -269,18 +309,11 @@ class JsonWriter:
                 if required <= bit and max_count < size
                 else []
             )
-            options.append(f"{item} {more}::set_bit({bit}){_when([f'bit_clear({bit})', *conditions, *below_max])}")
-        options += [f"{other} {more}::_" for other in others]
+            if_allowed = _when([f"bit_clear({bit})", *conditions, *below_max])
+            options += [f"{form}::set_bit({bit}){if_allowed}" for form in forms(item)]
+        options += [f"{form}::_" for other in others for form in forms(other)]
         options += [f"{later}{_when(_first_bits_set(required))}"] if later else []
         self._grammar.add(f"{pick}::_", options)
-        # A count in a condition is below 64.
-        may_add = f"bit_count_lt(_, {max_count})" if max_count < size else f"not(is_ones([0:{size}]))"
-        goes_on = f"{self._punctuation[',']} {pick}::_{_when([] if others or later else [may_add])}"
-        enough = [
-            *_first_bits_set(required),
-            *([f"bit_count_gt(_, {min_count - 1})"] if min_count > max(1, required) else []),
-        ]
-        self._grammar.add(f"{more}::_", [goes_on, *([f"{self._punctuation[end]}{_when(enough)}"] if end else [])])
         return f"{pick}::0"
 
 

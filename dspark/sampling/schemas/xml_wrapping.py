@@ -16,10 +16,11 @@ from functools import lru_cache
 
 from dspark.sampling.schemas import terminals, xml_values
 from dspark.sampling.schemas.any_value import allows_any_value
-from dspark.sampling.schemas.raw_strings import raw_string
+from dspark.sampling.schemas.raw_strings import raw_string, within_tags
 from dspark.sampling.schemas.references import Path
 from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes, read_shapes
 from dspark.sampling.schemas.source import Schema
+from dspark.sampling.schemas.string_ends import end_finders
 from dspark.sampling.schemas.xml_values import ALL_KINDS, WRAPPED, ParameterKinds
 
 
@@ -79,13 +80,16 @@ class _BranchCheck:
             return True
         for node, kinds in self._values:
             leaves = list(self._shapes.leaves(node))
-            if any(_ends_early(text, self._tags.value_end) for leaf in leaves for text in _listed_strings(leaf)):
+            if not all(self._is_read_whole(text) for leaf in leaves for text in _listed_strings(leaf)):
                 return True
             strings = [leaf for leaf in leaves if isinstance(leaf, Scalar) and _is_only_strings(leaf)]
             competing = self._competing_kinds(kinds)
             if len(strings) == len(leaves) and not any(self._has_text(string, competing) for string in strings):
                 return True
         return False
+
+    def _is_read_whole(self, text: str) -> bool:
+        return end_finders(self._tags).from_start.split(f"{text}{self._tags.value_end}\n")[0] == text
 
     def is_weaker_than_json(self) -> bool:
         """Return whether JSON would enforce more, or allow values that the schema asks for and XML cannot spell."""
@@ -133,7 +137,7 @@ class _BranchCheck:
         """Return whether a scalar's keywords are enforced, and whether the strings that they ask for stay strings."""
         if scalar.conditions is None:
             return all(xml_values.stays_string(text, competing | {"string"}) for text in _listed_strings(scalar))
-        string = raw_string(self._schema, scalar, self._tags.value_end)
+        string = raw_string(self._schema, scalar, within_tags(self._tags))
         if not unenforced_in_json.issuperset(string.unenforced):
             return False
         if not string.patterns:
@@ -153,7 +157,7 @@ class _BranchCheck:
             return any(xml_values.stays_string(text, competing | {"string"}) for text in _listed_strings(string))
         if not string.conditions or not competing or competing | {"string"} == ALL_KINDS:
             return True
-        terminal = raw_string(self._schema, string, self._tags.value_end).terminal
+        terminal = raw_string(self._schema, string, within_tags(self._tags)).terminal
         return not _is_empty(f"{terminal} & ~({_looks(competing)})")
 
 

@@ -17,9 +17,14 @@ def split_at_marker(text: str, markers: Sequence[str], is_last: bool = False) ->
         return text.partition(min(found)[1])
     if is_last:
         return text, "", ""
+    before = without_cut_marker(text, markers)
+    return before, "", text[len(before) :]
+
+
+def without_cut_marker(text: str, markers: Sequence[str]) -> str:
+    """Return `text` without the suffix that may still grow into one of `markers`."""
     partial_length = max(size for marker in markers for size in range(len(marker)) if text.endswith(marker[:size]))
-    split = len(text) - partial_length
-    return text[:split], "", text[split:]
+    return text[: len(text) - partial_length]
 
 
 def as_bytes(text: str) -> str:

@@ -93,7 +93,7 @@ def test_the_history_reaches_the_model_as_text(model_of, family):
 @pytest.mark.parametrize(
     ("family", "text"),
     [
-        ("granite", 'Sure. <tool_call>[{"name": "say_no", "arguments": {}}]</s>'),
+        ("granite", 'Sure.\n<tool_call>[{"name": "say_no", "arguments": {}}]</s>'),
         ("qwen3_coder", "Sure.\n<function=say_no>\n</function>\n</tool_call></s>"),
         ("granite", 'Sure.<|tool_call|>[\n  {"name":"say_no",\n   "arguments":{ }}\n]</s>'),
         ("glm", "</think>Sure.\n<tool_call>say_no\n</tool_call>\n</s>"),

@@ -5,7 +5,8 @@ import re
 from typing import NamedTuple, Protocol
 
 from dspark.sampling.schemas.python_values import PYTHON_WORD
-from dspark.sampling.schemas.tags import CDATA_END, CDATA_START, Tags
+from dspark.sampling.schemas.string_ends import end_finders
+from dspark.sampling.schemas.tags import CDATA_START, Tags
 from dspark_spark.chat.markers import split_at_marker
 from dspark_spark.engine.api import GEMMA_QUOTE, GEMMA_WORD, pieces, xml_values
 
@@ -140,7 +141,8 @@ class XmlReader:
         self._kinds: frozenset[str] | None = None
         self._streaming: str | None = None
         self._container: ArgumentReader | None = None
-        self._value_end = tags.value_end
+        self._finders = end_finders(tags)
+        self._finder = self._finders.from_start
 
     def read(self, text: str) -> ArgumentDelta | None:
         if self._kinds is None:
@@ -155,27 +157,28 @@ class XmlReader:
         if len(text) < len(CDATA_START):
             return None
         self._streaming = "string"
-        self._value_end = CDATA_END + self._tags.value_end
+        self._finder = self._finders.in_cdata
         return ArgumentDelta(len(CDATA_START), '"', is_markup=True)
 
     def _value(self, text: str, kinds: frozenset[str]) -> ArgumentDelta | None:
-        value, end, _ = split_at_marker(text, (self._value_end,))
-        if end and not value and self._streaming:
+        value, end = self._finder.split(text)
+        if end is not None and not value and self._streaming:
             closing = '"' if self._streaming == "string" else ""
             self._kinds = None
             self._streaming = None
-            self._value_end = self._tags.value_end
+            self._finder = self._finders.from_start
             return ArgumentDelta(len(end), closing, is_markup=True)
         if self._streaming:
             return _string_step(value)
         if value and xml_values.is_string(value[0], kinds):
             self._streaming = "string"
+            self._finder = self._finders.in_value
             return ArgumentDelta(0, '"')
         if value[:1] in ("[", "{") and kinds != xml_values.ALL_KINDS:
             self._streaming = "json"
             self._container = PythonReader() if self._tags.has_python_values else JsonReader()
             return self._container.read(text)
-        if end:
+        if end is not None:
             self._streaming = "json"
             return ArgumentDelta(len(value), xml_values.as_json(value, kinds))
         return None
@@ -184,7 +187,7 @@ class XmlReader:
         tags = self._tags
         # The value of a wrapper is the whole object of the arguments, so its own name and braces are left out.
         is_wrapped = self._parameters.is_wrapped
-        if found := re.match(pieces.as_regex((pieces.BREAKS, tags.end)), text):
+        if found := re.match(pieces.as_regex((pieces.BREAKS, *tags.closing)), text):
             self.complete = True
             closing = "{}" if self._opening == "{" else "}"
             return ArgumentDelta(found.end(), "" if is_wrapped else closing, is_markup=True)

@@ -33,7 +33,7 @@ def start_rules(
         return [f"start: {calls} | {answer_rule}"]
     if call_format.first_only:
         return [f"start: {calls} | TEXT", f"TEXT: ANY & ~(({_any_of(call_format.markers)}) ANY)", _ANY]
-    return _free_text_rules("start", call_format.markers, special)
+    return _free_text_rules("start", call_format.markers, special, line_markers=call_format.line_markers)
 
 
 def _framed_rules(
@@ -69,13 +69,25 @@ def _framed_rules(
 
 
 def _free_text_rules(
-    name: str, markers: Sequence[str], special: Mapping[str, int], close: str = "", following: str = "calls"
+    name: str,
+    markers: Sequence[str],
+    special: Mapping[str, int],
+    close: str = "",
+    following: str = "calls",
+    line_markers: Sequence[str] = (),
 ) -> list[str]:
     """Return the rule `name` for free text. It may end with `close`, or with a marker and the rule `following`."""
     parts = {marker: pieces.until_token(marker, special) for marker in (*markers, close)}
     tokens = [marker for marker, (_, rest) in parts.items() if rest]
+
+    def to_marker(text: str) -> str:
+        line_start = rf'({text} "\n")? /[ \t]*/'
+        spelled = (marker for marker in markers if marker not in tokens)
+        options = (f"{line_start if one in line_markers else text} {json.dumps(one)}" for one in spelled)
+        return f"to_marker[lazy]: {' | '.join(options)}"
+
     if not tokens:
-        return [f"{name}: ANY | to_marker {following}", f"to_marker[lazy]: ANY ({_any_of(markers)})", _ANY]
+        return [f"{name}: ANY | to_marker {following}", to_marker("ANY"), _ANY]
     # The parser could not tell such a token from its letters.
     terminals = [_ANY, f"TEXT: /(?s:.+)/ & ~(ANY ({_any_of(tokens)}) ANY)"]
     alternatives = ["TEXT?"]
@@ -84,9 +96,9 @@ def _free_text_rules(
         terminals += [f"BEFORE_{number}: TEXT? {json.dumps(letters)}"] if letters else []
         ending = f"{pieces.as_lark((rest,), special)} {following}" if marker in markers else _closing(rest, special)
         alternatives.append(f"{f'BEFORE_{number}' if letters else 'TEXT?'} {ending}")
-    if spelled := _any_of([marker for marker in markers if marker not in tokens]):
+    if any(marker not in tokens for marker in markers):
         alternatives.append(f"to_marker {following}")
-        terminals.append(f"to_marker[lazy]: TEXT? ({spelled})")
+        terminals.append(to_marker("TEXT?"))
     return [f"{name}: {' | '.join(alternatives)}", *terminals]
 
 

@@ -47,6 +47,8 @@ class ToolCallFormat:
     closing: Pieces = ()
     first_only: bool = False
     """Whether the markers also occur in prose, and so count only at the start of the answer."""
+    line_markers: tuple[str, ...] = ()
+    """The markers that are ordinary text, and so count only where nothing but blanks precedes them in their line."""
     lead: str | None = None
     """A special token that may precede the marker."""
     short_ids: bool = False
@@ -85,6 +87,14 @@ class ToolCallFormat:
     def triggers(self) -> tuple[str, ...]:
         """The texts that lead from the content to the calls."""
         return (self.frame.before_calls + self.markers[0],) if self.frame else self.markers
+
+    @cached_property
+    def any_marker(self) -> re.Pattern[str]:
+        """The pattern of a marker that begins the calls. If a match has blanks too, a group holds the marker."""
+        patterns = (
+            rf"^[ \t]*({re.escape(one)})" if one in self.line_markers else re.escape(one) for one in self.markers
+        )
+        return re.compile("|".join(patterns), re.MULTILINE)
 
     @cached_property
     def first_head(self) -> re.Pattern[str]:
@@ -144,7 +154,9 @@ HERMES = ToolCallFormat(
     closing=(_GAP, "}", _GAP, *_CLOSED),
     end="</tool_call>",
 )
-GRANITE = ToolCallFormat("granite", ("<|tool_call|>", "<tool_call>"), *_LIST, tokens=("<|tool_call|>",))
+GRANITE = ToolCallFormat(
+    "granite", ("<|tool_call|>", "<tool_call>"), *_LIST, line_markers=("<tool_call>",), tokens=("<|tool_call|>",)
+)
 """Granite 3's. Its template names the first marker and writes no calls, and the models also spell the second."""
 LFM2 = ToolCallFormat(
     "lfm2",
@@ -184,17 +196,19 @@ QWEN3_CODER = ToolCallFormat(
     "qwen3_coder",
     # The model sometimes leaves out its first `<tool_call>`.
     markers=("<tool_call>", "<function="),
+    line_markers=("<function=",),
     opening=(re.compile(r"(?:\n{0,2}<function=)?"),),
     before_arguments=(">",),
-    between=(_BREAKS, *_CLOSED, "<tool_call>", _BREAKS, "<function="),
-    closing=(_BREAKS, *_CLOSED),
-    notation=Tags("<parameter=", ">\n", "\n</parameter>", "</function>"),
+    between=(_BREAKS, "<tool_call>", _BREAKS, "<function="),
+    closing=(_BREAKS,),
+    notation=Tags("<parameter=", ">\n", "\n</parameter>", "</function>", outer_end="</tool_call>"),
     end="</tool_call>",
 )
 QWEN4 = replace(
     QWEN3_CODER,
     name="qwen4",
     markers=("<tool_call>",),
+    line_markers=(),
     opening=(_BREAKS, "<function="),
     marker_is_token=True,
     may_end_reasoning=False,

@@ -68,6 +68,7 @@ async def call_grammar(
         return grammar, grammar.gaps
     ends = (*call_format.triggers, *([frame.close] if frame and frame.close else []))
     text = FreeText(tokenizer, tuple(marker.encode() for marker in ends), grammar, grammar)
+    text = text if call_format.line_markers else replace(text, mid_line=grammar)
     return BeforeFreeText(text, frame.opening.encode()) if frame and frame.opening else text, grammar.gaps
 
 
@@ -158,6 +159,8 @@ class FreeText:
 
     llguidance walks the whole vocabulary to compute a mask for free text. But after complete characters that begin no
     marker, the same tokens are allowed as at the start. `pending` holds the bytes since the last such point.
+
+    If a marker counts only at the start of a line, there is a second such mask, that of the state `mid_line`.
     """
 
     tokenizer: ChatTokenizer
@@ -165,6 +168,8 @@ class FreeText:
     start: Grammar
     current: Grammar
     pending: bytes = b""
+    mid_line: Grammar | None = None
+    is_mid_line: bool = False
 
     @property
     def costly(self) -> bool:
@@ -185,7 +190,14 @@ class FreeText:
         in_marker = any(text.endswith(marker[:size]) for marker in self.markers for size in range(1, len(marker)))
         if in_marker or text.decode("utf-8", "replace").endswith("\ufffd"):
             return replace(self, current=self.current.after(token), pending=text)
-        return replace(self, current=self.start, pending=b"") if self.pending else self
+        _, line_break, line = text.rpartition(b"\n")
+        is_mid_line = bool(line.strip(b" \t")) or (self.is_mid_line and not line_break)
+        if is_mid_line == self.is_mid_line and not self.pending:
+            return self
+        if not is_mid_line:
+            return replace(self, current=self.start, pending=b"", is_mid_line=False)
+        mid_line = self.mid_line or self.current.after(token)
+        return replace(self, current=mid_line, pending=b"", mid_line=mid_line, is_mid_line=True)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -210,5 +222,5 @@ class BeforeFreeText:
         piece = spelled(self.text.tokenizer, (token,))
         if not self.missing.startswith(piece):
             return state
-        text = replace(self.text, start=state, current=state)
+        text = replace(self.text, start=state, current=state, mid_line=state)
         return text if piece == self.missing else BeforeFreeText(text, self.missing[len(piece) :])

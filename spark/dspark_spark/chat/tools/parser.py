@@ -4,11 +4,10 @@ The result does not depend on how the text is chunked. One speculative round may
 begin the next. A grammar has already constrained the calls, so nothing is repaired here.
 """
 
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from dspark_spark.chat.markers import split_at_marker
+from dspark_spark.chat.markers import without_cut_marker
 from dspark_spark.chat.tools.arguments import ArgumentReader, GemmaReader, JsonReader, PythonReader, XmlReader
 from dspark_spark.chat.tools.element_reader import ElementReader
 from dspark_spark.chat.tools.formats import ToolCallFormat
@@ -47,6 +46,7 @@ class ToolParser:
         self._call_format = call_format
         self._kinds = kinds or {}
         self._pending = ""
+        self._has_content = False
         self.in_calls = False
         self._reader: ArgumentReader = JsonReader()
         self._taken: list[tuple[str, bool]] = []
@@ -74,11 +74,14 @@ class ToolParser:
 
     def _take_content(self, call_format: ToolCallFormat, is_last: bool) -> str:
         pending = self._pending
-        find = re.match if call_format.first_only else re.search
-        if found := find("|".join(map(re.escape, call_format.markers)), pending):
+        # Content is released without its final white space, so the rest of a begun line is never at a line's start.
+        before = "." if self._has_content else ""
+        find = call_format.any_marker.match if call_format.first_only else call_format.any_marker.search
+        if found := find(before + pending, len(before)):
             self.in_calls = True
-            content = self._take(len(pending[: found.start()].rstrip()))
-            self._take(found.start() - len(content), is_markup=True)
+            marker_start = found.start(found.lastindex or 0) - len(before)
+            content = self._take(len(pending[:marker_start].rstrip()))
+            self._take(marker_start - len(content), is_markup=True)
             return content
         if is_last:
             return self._take(len(pending))
@@ -88,7 +91,9 @@ class ToolParser:
             self._call_format = None
             return self._take(len(pending))
         # Trailing whitespace is held back too, because it is dropped if a call follows.
-        return self._take(len(split_at_marker(pending, call_format.markers)[0].rstrip()))
+        content = self._take(len(without_cut_marker(pending, call_format.markers).rstrip()))
+        self._has_content |= bool(content)
+        return content
 
     def _pieces(self, call_format: ToolCallFormat) -> list[ToolCallDelta]:
         pieces = []

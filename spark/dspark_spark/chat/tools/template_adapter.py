@@ -21,8 +21,9 @@ from dspark_spark.chat.content_frames import with_further_parts
 from dspark_spark.chat.derivation.derive import cache_key, derive_format
 from dspark_spark.chat.derivation.description import DerivedFormat, Dialect, Layout
 from dspark_spark.chat.image_templates import ImageSupport, probe_image_support
+from dspark_spark.chat.markers import TAG
 from dspark_spark.chat.message_order import RETURNED, SAMPLE_FUNCTION, OrderFix, find_order_fixes, move_system_into_user
-from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, lines, merge_adjacent
+from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, lines, merge_adjacent, plain_call
 from dspark_spark.chat.reasoning_switches import ReasoningSwitches, probe_switches, without_switches
 from dspark_spark.chat.tools.formats import (
     FORMATS,
@@ -186,9 +187,28 @@ def probe_template(tokenizer: ChatTokenizer, defaults: Mapping[str, Any] | None 
     adapter = _detect_tool_format(tokenizer, variables)
     if not rendered(tokenizer, _QUESTION, **variables):
         adapter = replace(adapter, needs_tool_list=bool(rendered(tokenizer, _QUESTION, tools=[], **variables)))
+    if _is_marker_for_lines(tokenizer, adapter):
+        call_format = adapter.call_format
+        adapter = replace(adapter, call_format=replace(call_format, line_markers=call_format.markers))
     plain, with_tools = _order_fixes(tokenizer, adapter)
     image_support = probe_image_support(partial(rendered, tokenizer))
     return replace(adapter, order_fixes=plain, order_fixes_with_tools=with_tools, image_support=image_support)
+
+
+def _is_marker_for_lines(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> bool:
+    """Return whether the calls' marker is ordinary text, which the model has only seen at the start of a line."""
+    call_format = adapter.call_format
+    marker = call_format.markers[0]
+    if call_format.first_only or call_format.in_header or call_format.frame:
+        return False
+    has_token = any(len(tokenizer.encode(tag, False)) == 1 for tag in (marker, *TAG.findall(marker)))
+    if has_token or any(token in marker for token in adapter.special):
+        return False
+    words = "sample_words"
+    answer = {"role": "assistant", "content": words, "tool_calls": [plain_call("a" * 9, SAMPLE_FUNCTION, {})]}
+    messages, variables = adapter.for_template([_QUESTION, answer], [ToolDefinition(SAMPLE_FUNCTION)])
+    history = rendered(tokenizer, *messages, **adapter.probe_variables, **variables)
+    return re.search(rf"{words}\s*\n[ \t]*{re.escape(marker)}", history) is not None
 
 
 def _order_fixes(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> list[tuple[OrderFix, ...]]:

@@ -1,0 +1,125 @@
+"""Where a string between XML tags ends. The grammar and the parser both follow this one description.
+
+Such a string has no escapes. It may mention its own tags, and a model may misplace, misspell or omit the closing tag.
+What follows a tag tells a mention from such a slip: only after a slip does the markup of the call go on.
+"""
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache
+
+from dspark.sampling.schemas.pieces import Pieces, as_regex
+from dspark.sampling.schemas.tags import CDATA_END, Tags
+
+WHITE_SPACE = re.compile(r"[ \t\r\n]{0,32}")
+_BLANKS = re.compile(r"[ \t\r]{0,8}")
+_MISSPELLING = re.compile(r"(?:[0-9A-Za-z_\/]{1,12}>?)?")
+"""What models write in place of the tag's last character, as in `</parameter1>` and `</parameter/>`."""
+
+
+@dataclass(frozen=True, slots=True)
+class StringEnd:
+    """The markup `closing`, which ends a string if `following` comes after it.
+
+    Each pattern among the pieces must also match every prefix of its matches.
+    """
+
+    closing: Pieces
+    following: Pieces = ()
+
+    @property
+    def pieces(self) -> Pieces:
+        return *self.closing, *self.following
+
+
+def exact_ends(tags: Tags) -> list[StringEnd]:
+    """Return the ends by the correct tag. Within a line, that tag is a mention if ordinary text follows it."""
+    if tags.has_own_lines:
+        return [StringEnd((tags.value_end,))]
+    first_characters = dict.fromkeys(("\n", tags.key_start[0], tags.end[0]))
+    return [StringEnd((tags.value_end,), (character,)) for character in first_characters]
+
+
+def inexact_tags(tags: Tags) -> list[Pieces]:
+    """Return each misspelled or misplaced closing tag, with the white space after it. None contains an exact end."""
+    tag = tags.value_end.lstrip("\n")
+    misspelled = (tag[:-1], _MISSPELLING)
+    if not tags.has_own_lines:
+        return [(*misspelled, WHITE_SPACE), (tag, " ", WHITE_SPACE)]
+    line_end = (_BLANKS, "\n", WHITE_SPACE)
+    return [("\n", *misspelled, *line_end), (*misspelled, *line_end), (tag, *line_end)]
+
+
+def any_tag(tags: Tags) -> Pieces:
+    """Return the closing tag in any spelling, with any white space after it."""
+    tag = tags.value_end.lstrip("\n")
+    return tag[:-1], _MISSPELLING, re.compile(f"[{re.escape(tag[-1])}]?"), _BLANKS, WHITE_SPACE
+
+
+def unmistakable_markup(tags: Tags) -> list[Pieces]:
+    """Return the markup that ends a string without a closing tag, if it begins a line.
+
+    A single tag such as `</function>` is not enough, since it may be the last line of a file.
+    """
+    return [(tags.key_start,), *([tags.closing] if tags.outer_end else [])]
+
+
+def all_ends(tags: Tags) -> list[StringEnd]:
+    """Return the exact ends of a string, and then those by a slip."""
+    closings = inexact_tags(tags)
+    return [
+        *exact_ends(tags),
+        *(StringEnd(closing, following) for closing in closings for following in ((tags.key_start,), tags.closing)),
+        *(StringEnd(("\n",), following) for following in unmistakable_markup(tags)),
+    ]
+
+
+def ends_at_start(tags: Tags) -> list[StringEnd]:
+    """Return the further ends of an empty string. If values have their own lines, it stands at the start of one."""
+    return [StringEnd((), following) for following in unmistakable_markup(tags)] if tags.has_own_lines else []
+
+
+def cdata_end(tags: Tags) -> StringEnd:
+    """Return the end of a CDATA section. Templates do not escape `]]>`, so it counts only before the closing tag."""
+    return StringEnd((CDATA_END, WHITE_SPACE, tags.value_end))
+
+
+class EndFinder:
+    """Finds the first of `ends` in a streamed string. `first_ends` count only at the start of the text."""
+
+    def __init__(self, ends: Sequence[StringEnd], first_ends: Sequence[StringEnd] = ()) -> None:
+        anchored = [*(("", end) for end in ends), *((r"\A", end) for end in first_ends)]
+        wholes = (f"{anchor}{as_regex(end.closing)}(?={as_regex(end.following)})" for anchor, end in anchored)
+        self._whole = re.compile("|".join(wholes))
+        self._whole_or_cut = re.compile("|".join(anchor + _whole_or_cut(end.pieces) for anchor, end in anchored))
+
+    def split(self, text: str) -> tuple[str, str | None]:
+        """Return the beginning of `text` that is certain to be the string, and the closing markup if that follows."""
+        begun = self._whole_or_cut.search(text)
+        assert begun is not None
+        whole = self._whole.match(text, begun.start())
+        return text[: begun.start()], whole[0] if whole else None
+
+
+@dataclass(frozen=True, slots=True)
+class EndFinders:
+    """The finders of one notation: for a value from its start, for the rest of a value, and for a CDATA section."""
+
+    from_start: EndFinder
+    in_value: EndFinder
+    in_cdata: EndFinder
+
+
+@cache
+def end_finders(tags: Tags) -> EndFinders:
+    ends = all_ends(tags)
+    return EndFinders(EndFinder(ends, ends_at_start(tags)), EndFinder(ends), EndFinder([cdata_end(tags)]))
+
+
+def _whole_or_cut(pieces: Pieces) -> str:
+    """Return a regular expression for `pieces`, and for any prefix of them at the end of the text."""
+    return "".join(
+        "".join(rf"(?:{re.escape(letter)}|\Z)" for letter in piece) if isinstance(piece, str) else piece.pattern
+        for piece in pieces
+    )
