@@ -153,7 +153,7 @@ class _Plan:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class EditState:
-    """What the edits of one row depend on; made by ``first_state`` and ``after`` only.
+    """What the edits of one row depend on; made only in this module.
 
     Fields:
         generated: number of tokens generated so far.
@@ -295,6 +295,13 @@ def first_state(edits: LogitEdits, prompt: Sequence[int], vocab: int) -> EditSta
     counts = TokenCounts(seen, np.zeros_like(seen))
     dry = None if edits.dry is None else edits.dry.first_state(prompt)
     return EditState(_plan(edits, vocab), 0, counts, (), edits.grammar, window, dry, edits.token_ban)
+
+
+def with_token_ban(state: EditState | None, ban: TokenBan, generated: int) -> EditState:
+    """Return `state` with `ban` as the server's bans from here on, after `generated` tokens."""
+    state = state or first_state(LogitEdits(token_ban=ban), prompt=(), vocab=0)  # a ban needs neither
+    assert state is not None
+    return replace(state, generated=generated, token_ban=ban)
 
 
 def _plan(edits: LogitEdits, vocab: int) -> _Plan:

@@ -19,7 +19,7 @@ from dspark.training.scripts import whole_sentences
 from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.chat.output_parser import OutputParser, OutputSpec
 from dspark_spark.engine.api import GenerateRequest
-from dspark_spark.engine.sequence import first_edits
+from dspark_spark.engine.sequence import after_replacement, first_edits
 from dspark_spark.engine.text import TextStream
 from dspark_spark.http.chat_jobs import ChatJobs
 from dspark_spark.monitoring.finish_reasons import FINISH_LENGTH
@@ -68,8 +68,9 @@ class ServedAnswer:
 
     def commit(self, token: int) -> int:
         """Take the sampled token, and return the one that stands in the answer. Raises GrammarError."""
-        if self._forcer is not None:
-            token = self._forcer.substitute(token)
+        if self._forcer is not None and (forced := self._forcer.substitute(token)) != token:
+            self._forcer, self._edits = after_replacement(self._forcer, self._edits, token, self._text.token_count)
+            token = forced
         if self._edits is not None:
             edits = self._edits.after(token)
             if isinstance(edits.grammar, SubstitutedToken):

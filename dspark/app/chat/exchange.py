@@ -80,7 +80,7 @@ class Exchange:
                     return
                 # The context may have ended inside a character, which the model then writes again.
                 self.answer.text = self.answer.text.rstrip("\ufffd")
-                if self.answer.reasoning and not self.answer.text:  # chat templates cannot continue reasoning
+                if self.answer.reasoning and not self.answer.text:  # not every server can continue reasoning
                     yield Piece(_REASONING_RESTARTS, is_reasoning=True, is_drafted=False)
             self.history = self.history.drop_older_half(self.client.max_context())
 

@@ -24,6 +24,8 @@ from jinja2.utils import Namespace
 
 from dspark.errors import UserError
 
+IN_REASONING = "reasoning"
+"""A value of `continue_final_message`: the last message's content and reasoning follow the generation prompt."""
 _AROUND_RESULTS = (("<tool_response>",), ("</tool_response>",))
 _ESCAPED_IN_ASCII_JSON = re.compile("[^\x00-\x7e]")
 
@@ -74,7 +76,11 @@ class ChatTemplate:
         """The prompt text. `tools` and `documents` are None unless `more` has them. Raises ChatTemplateError."""
         if self.fault:
             raise ChatTemplateError(f"the model's chat template is {self.fault}")
-        if more.pop("continue_final_message", False):
+        continued = more.pop("continue_final_message", False)
+        if continued == IN_REASONING:
+            *earlier, last = messages
+            return f"{self.render(earlier, True, **more)}{last['content']}{last['reasoning_content']}"
+        if continued:
             return self._unfinished(messages, more)
         seen = {"tools": None, "documents": None, **self.special_tokens, **more}
         if self._wants_tools_as_text:

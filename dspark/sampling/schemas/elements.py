@@ -11,6 +11,7 @@ import json
 from dspark.sampling.schemas import xml_values
 from dspark.sampling.schemas.markup_writer import MarkupWriter
 from dspark.sampling.schemas.notations import RawWriter, spellings
+from dspark.sampling.schemas.raw_strings import without
 from dspark.sampling.schemas.references import Path
 from dspark.sampling.schemas.shapes import Node, Object, Scalar, Shapes
 from dspark.sampling.schemas.source import Schema
@@ -68,7 +69,7 @@ class ElementWriter(RawWriter):
             return [f"{self._grammar.terminal(scalar.terminal)} {self._empty_object()}"]
         if scalar.values is not None:
             return [self._with_end(" | ".join(map(_spelled, scalar.values)))]
-        string = None if scalar.conditions is None else self._raw_string(scalar, prefix)
+        string = None if scalar.conditions is None else self._raw_string(scalar, without((prefix,)))
         if string.may_end_by_intersection if string else scalar.has_bounds:
             self._markup.avoid_forcing(prefix)
         return [self._with_end(string.terminal if string else scalar.terminal)]

@@ -23,7 +23,7 @@ def as_lark(pieces: Pieces, special: Mapping[str, int]) -> str:
     words = []
     for piece in pieces:
         if isinstance(piece, str):
-            parts = filter(None, _parts(piece, special))
+            parts = filter(None, split_by_tokens(piece, special))
             words += [f"<[{special[one]}]>" if one in special else json.dumps(one, ensure_ascii=False) for one in parts]
         else:
             words.append(f"/{piece.pattern}/")
@@ -32,7 +32,7 @@ def as_lark(pieces: Pieces, special: Mapping[str, int]) -> str:
 
 def until_token(text: str, special: Collection[str]) -> tuple[str, str]:
     """Split `text` before its first special token."""
-    letters = _parts(text, special)[0]
+    letters = split_by_tokens(text, special)[0]
     return letters, text[len(letters) :]
 
 
@@ -45,7 +45,7 @@ def split_at_token(pieces: Pieces, special: Collection[str]) -> tuple[Pieces, Pi
     return pieces, ()
 
 
-def _parts(text: str, special: Collection[str]) -> list[str]:
+def split_by_tokens(text: str, special: Collection[str]) -> list[str]:
     """Split `text` into alternating plain text and special tokens."""
     tokens = sorted((token for token in special if token in text), key=len, reverse=True)
     return re.split(f"({'|'.join(map(re.escape, tokens))})", text) if tokens else [text]

@@ -170,7 +170,8 @@ class ChannelReasoningParser(ReasoningParser):
 
     def closing_tokens(self, state: ParserState, token: int) -> tuple[int, ...]:
         """Return the tokens that end the reasoning, up to the model's choice between a tool call and the answer."""
-        return self._close
+        has_ended_message = isinstance(state, ChannelState) and state.pending == self.end
+        return self._close[1:] if has_ended_message else self._close
 
     def message_mask(self, pending: str | None, may_end: bool, size: int) -> NDArray[np.bool_]:
         """Return the token mask for free text in a message's body.
@@ -215,7 +216,8 @@ class ChannelGrammar:
         if self.header_state is not None:
             return self.header_state.allowed()
         pending = self.state.pending if isinstance(self.state, ChannelState) else None
-        may_end = self.state.phase is Phase.ANSWER and not self.must_call
+        # Inside reasoning, the `ReasoningBudget` closes the message in place of EOS.
+        may_end = self.state.phase is Phase.REASONING or (self.state.phase is Phase.ANSWER and not self.must_call)
         return self.parser.message_mask(pending, may_end, self.headers.allowed().size)
 
     def after(self, token: int) -> Grammar:
@@ -297,7 +299,7 @@ async def message_grammar(
     rules = parser.header_rules(adapter, selection, answer is not None)
     schemas = () if selection is None else await argument_schemas(adapter, selection)
     first = await Constraint("tools", GrammarSpec("lark", "\n".join(rules), schemas=schemas)).compile(engine)
-    is_continued = start.phase is Phase.ANSWER
-    if is_continued and answer is not None and not must_call:
+    if start.phase is Phase.ANSWER and answer is not None and not must_call:
         return answer, SchemaGaps()
-    return ChannelGrammar(parser, start, first, None if is_continued else first, answer, must_call), first.gaps
+    header_state = first if start.phase is Phase.START else None
+    return ChannelGrammar(parser, start, first, header_state, answer, must_call), first.gaps

@@ -12,7 +12,7 @@ from enum import Enum, auto
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark_spark.chat.markers import as_bytes, is_cut_marker, split_at_longest_marker, split_at_marker
+from dspark_spark.chat.markers import TAG, as_bytes, is_cut_marker, split_at_longest_marker, split_at_marker
 from dspark_spark.chat.reasoning import (
     IN_CALL,
     THINK,
@@ -165,6 +165,8 @@ class FramedReasoningParser(MarkerReasoningParser):
         super().__init__(tokenizer, markers or THINK, True, call_tokens, (frame.opening, frame.close))
         self.derived_markers = (*self.stray_markers, frame.opening, frame.close, frame.before_calls)
         self._can_reason = markers is not None
+        self._closing_tags = TAG.findall(self._markers.close)[1:]
+        self.reasoning_opening = self.reasoning_opening if markers else ""
         self._frame = ContentFrame(*map(as_bytes, (frame.opening, frame.close, frame.before_calls)))
 
     def initial_state(
@@ -192,6 +194,16 @@ class FramedReasoningParser(MarkerReasoningParser):
         if isinstance(state, ContentState):
             return state.place is _Place.LATE_REASONING
         return isinstance(state, MarkerState) and super().is_reasoning(state)
+
+    def leaves_reasoning(self, state: ParserState, token: int) -> bool:
+        """Also count the frame's markers, since Kimi K3 may open or close its content without closing its reasoning."""
+        assert isinstance(state, MarkerState)
+        piece = self.piece(token)
+        text = state.pending + piece
+        # The content's opening may be the last part of the reasoning's closing marker.
+        is_opening = is_cut_marker(text, self._frame.opening) or piece in self._closing_tags
+        is_frame = is_opening or is_cut_marker(text, self._frame.close)
+        return (is_frame and not self._markers.close.startswith(text)) or super().leaves_reasoning(state, token)
 
     def closing_tokens(self, state: ParserState, token: int) -> tuple[int, ...]:
         if isinstance(state, ContentState):

@@ -9,12 +9,13 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dspark.images.interface import PreparedImage
+from dspark.models.text.chat_template import IN_REASONING
 from dspark.models.text.control_text import any_of
 from dspark_spark.chat.documents import Document, template_shows_documents, write_documents
 from dspark_spark.chat.image_parts import ImagePart
 from dspark_spark.chat.image_templates import ImageSupport
 from dspark_spark.chat.media import ONLY_TEXT_MODEL, MediaReader
-from dspark_spark.chat.messages import PlainMessage, merge_adjacent, plain_messages, require_field
+from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, merge_adjacent, plain_messages, require_field
 from dspark_spark.chat.order_check import adapt_to_order
 from dspark_spark.chat.rendering import rendering_within
 from dspark_spark.chat.tools.selection import Toolbox, ToolDefinition, ToolSelection
@@ -77,6 +78,17 @@ class Conversation:
     documents: Sequence[Document] = ()
     image_parts: Sequence[ImagePart] = ()
     images: Mapping[str, PreparedImage] = field(default_factory=dict)
+    begun_reasoning: PlainMessage | None = None
+    """A message with the reasoning that follows the generation prompt, and with the markup that opens it."""
+
+    def continues_reasoning(self, adapter: TemplateAdapter) -> bool:
+        """Return whether the answer goes on inside the reasoning of the last message, which has nothing else."""
+        parser = adapter.reasoning_parser
+        if not (self.continues and parser and parser.reasoning_opening and len(self.messages) > 1):
+            return False
+        last = self.messages[-1]
+        is_cut = last["role"] == "assistant" and REASONING_KEY in last and not (last["content"] or "tool_calls" in last)
+        return is_cut and adapter.switches.is_enabled(self.enable_reasoning, self.variables) is not False
 
     def with_images(
         self, images: Mapping[str, PreparedImage], omitted: Sequence[tuple[ImagePart, str]]
@@ -146,10 +158,25 @@ class Conversation:
         with rendering_within(TextLimit(limit.max_context, self.param, counts_only=True)):
             if self.documents:
                 return self._place_documents(tokenizer, adapter).render(tokenizer, adapter, limit)
+            if self.continues_reasoning(adapter):
+                return self._with_begun_reasoning(tokenizer, adapter, limit).render(tokenizer, adapter, limit)
             # This comes first, since it refuses what is too large to be checked.
             prompt = self._render(tokenizer, adapter, limit)
             adapted = self._adapt_to_order(tokenizer, adapter)
             return prompt if adapted is adapter else self._render(tokenizer, adapted, limit)
+
+    def _with_begun_reasoning(
+        self, tokenizer: ChatTokenizer, adapter: TemplateAdapter, limit: TextLimit
+    ) -> Conversation:
+        """Return the conversation with the last message's reasoning after the prompt, where the model has written it.
+
+        A template would close that reasoning, trim it or leave it out.
+        """
+        assert adapter.reasoning_parser is not None
+        *earlier, last = self.messages
+        asked = replace(self, messages=earlier, add_generation_prompt=True, continues=False, enable_reasoning=True)
+        opening = adapter.reasoning_parser.opening_after(asked.render(tokenizer, adapter, limit).ids)
+        return replace(asked, begun_reasoning=last | {APPENDED: opening})
 
     def _place_documents(self, tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> Conversation:
         """Return the conversation with its `documents` among the template's variables, or else in a message."""
@@ -199,13 +226,14 @@ class Conversation:
         messages = self._messages_for(tokenizer)
         messages, variables = adapter.for_template(messages, listed_tools, self.answer_schema if may_answer else None)
         variables |= adapter.switches.variables(self.enable_reasoning, self.effort[1], self.variables)
+        messages = [*messages, self.begun_reasoning] if self.begun_reasoning else messages
         others = [*variables.values(), *(one[key] for one in messages for key in _OTHER_PROMPT_KEYS if key in one)]
         texts = [json.dumps(value, ensure_ascii=False) for value in others]
         if not limit.truncated_side:
             texts += [message["content"] for message in messages]
         check_size(tokenizer, texts, limit.max_context, self.param)
-        if self.continues:
-            variables["continue_final_message"] = True
+        if self.continues or self.begun_reasoning:
+            variables["continue_final_message"] = IN_REASONING if self.begun_reasoning else True
         marks = (
             [*self.images, adapter.image_support.marker] if self.images and adapter.image_support else [*self.images]
         )
@@ -248,7 +276,7 @@ class Conversation:
         Return None if the template refuses the parts, or if the prompt does not have exactly one marker for each.
         """
         # A message can be continued only if its content is a string.
-        finished_count = len(messages) - 1 if self.continues else len(messages)
+        finished_count = len(messages) - 1 if self.continues or self.begun_reasoning else len(messages)
         finished, placeholders = support.split_into_parts(messages[:finished_count], id_by_placeholder)
         marker_id = min(id_by_placeholder.values()) - 1
         id_by_text = id_by_placeholder | {support.marker: marker_id}

@@ -96,4 +96,4 @@ def detect_chat_format(tokenizer: ChatTokenizer, parser_name: str | None, variab
         warnings.append(
             "the chat template has a reasoning format that dspark does not know: reasoning stays in `content`"
         )
-    return ChatFormat(adapter, reasoning_parser, warnings)
+    return ChatFormat(replace(adapter, reasoning_parser=reasoning_parser), reasoning_parser, warnings)

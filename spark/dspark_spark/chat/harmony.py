@@ -9,7 +9,7 @@ import json
 import re
 from collections.abc import Sequence
 
-from dspark_spark.chat.channels import START, ChannelReasoningParser, ChannelState
+from dspark_spark.chat.channels import MESSAGE, START, ChannelReasoningParser, ChannelState
 from dspark_spark.chat.reasoning import ParserState
 from dspark_spark.chat.tools.formats import HARMONY
 from dspark_spark.chat.tools.selection import ToolSelection
@@ -26,6 +26,7 @@ class HarmonyReasoningParser(ChannelReasoningParser):
     """The reasoning parser for the harmony format."""
 
     first_words = (START, CHANNEL, " to=")
+    reasoning_opening = f"{CHANNEL}analysis{MESSAGE}"
 
     def __init__(self, tokenizer: ChatTokenizer) -> None:
         super().__init__(tokenizer, HARMONY, END, CHANNEL)

@@ -25,6 +25,7 @@ class MuseReasoningParser(ChannelReasoningParser):
     """The reasoning parser for Muse's format."""
 
     first_words = (START, MESSAGE, _TO)
+    reasoning_opening = f"{_TO}self{MESSAGE}"
 
     def __init__(self, tokenizer: ChatTokenizer) -> None:
         super().__init__(tokenizer, MUSE, "<|eom|>")

@@ -130,9 +130,7 @@ class OutputParser:
         if self._state is ANSWER:
             return [(Phase.ANSWER, text, is_last)]
         state, found = self._state.after(as_bytes(text), is_last and not ends_turn)
-        has_called = (
-            ends_turn and isinstance(state, MarkerState) and state.watch is not None and state.watch.may_be_complete
-        )
+        has_called = ends_turn and isinstance(state, MarkerState) and state.may_end_in_call
         more: Spans = []
         if has_called:
             state = ANSWER

@@ -18,6 +18,7 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from dspark.sampling.schemas.pieces import split_by_tokens
 from dspark_spark.chat.calls_in_reasoning import CallWatch, call_watch
 from dspark_spark.chat.markers import TAG, as_bytes, from_bytes, is_cut_marker, split_at_marker
 from dspark_spark.chat.tools.formats import ToolCallFormat
@@ -120,6 +121,11 @@ class MarkerState:
     def in_call(self) -> bool:
         return self.watch is not None and self.watch.in_call
 
+    @property
+    def may_end_in_call(self) -> bool:
+        """Whether the reasoning ends with what may be a whole call, which EOS would then confirm."""
+        return self.watch is not None and self.watch.may_be_complete
+
     def after(self, text: str, is_last: bool = False) -> tuple[ParserState, Spans]:
         phase = self.phase
         markers = self.markers
@@ -216,6 +222,8 @@ class ReasoningParser(ABC):
     """The markers that a model may write into its answer if it has not noticed that its reasoning was closed."""
     derived_markers: tuple[str, ...] = ()
     """The markers, if a server without the derivation would parse the same output differently."""
+    reasoning_opening = ""
+    """The markup with which an output begins its reasoning, encoded by `as_bytes`. It is empty if there is none."""
 
     def __init__(
         self, tokenizer: ChatTokenizer, markers: Iterable[str], call_tokens: Mapping[int, bytes] | None = None
@@ -246,6 +254,11 @@ class ReasoningParser(ABC):
         last_characters = self._last_characters
         return {token: piece for token, piece in enumerate(self._pieces) if not last_characters.isdisjoint(piece)}
 
+    @cached_property
+    def stray_tokens(self) -> list[int]:
+        """Those of the `stray_markers` that are single tokens."""
+        return [ids[0] for ids in map(self._ids, self.stray_markers) if len(ids) == 1]
+
     def piece(self, token: int) -> str:
         return (self._special_texts.get(token) or self._tokenizer.decode_bytes((token,))).decode("latin-1")
 
@@ -264,6 +277,21 @@ class ReasoningParser(ABC):
         `continued_text` is the text of the message that is continued, if any. `constrained` says that the answer is
         structured output. `calls` is the tool call format, if calls are allowed.
         """
+
+    def state_within_reasoning(self, constrained: bool, calls: ToolCallFormat | None) -> ParserState:
+        """Return the state in which an output begins that continues earlier reasoning."""
+        return self.initial_state((), None, constrained, calls).after(self.reasoning_opening)[0]
+
+    def opening_after(self, prompt: Sequence[int]) -> list[str | int]:
+        """Return the texts and special tokens that open the reasoning after `prompt`, unless that has done so."""
+        if self.initial_state(prompt, None, False).phase is Phase.REASONING:
+            return []
+        ids = {text.decode(): token for token, text in self.special_markers.items()}
+        return [ids.get(part, part) for part in split_by_tokens(from_bytes(self.reasoning_opening), ids)]
+
+    def leaves_reasoning(self, state: ParserState, token: int) -> bool:
+        """Return whether `token`, chosen inside the reasoning, shows that the model has left it without closing it."""
+        return token in self.ends and not (isinstance(state, MarkerState) and state.may_end_in_call)
 
     @abstractmethod
     def is_reasoning(self, state: ParserState) -> bool:
@@ -315,6 +343,7 @@ class MarkerReasoningParser(ReasoningParser):
         )
         self._last_characters |= {self._markers.opening[-1], self._markers.close[-1]}
         self.opening_marker = self._markers.opening
+        self.reasoning_opening = self._markers.open
         self._masks: dict[tuple[str, bool], NDArray[np.bool_]] = {}
         self._cut = self._ids(_CUT)
 
@@ -406,13 +435,16 @@ class MarkerReasoningParser(ReasoningParser):
         return self._close if token == self._close[0] else self._cut + self._close
 
     def reasoning_mask(self, state: MarkerState, size: int) -> NDArray[np.bool_]:
-        """Return the token mask inside reasoning: any text, but no EOS and no token that extends into the answer."""
+        """Return the token mask inside reasoning: any text, but no token that extends into the answer.
+
+        EOS is allowed, since the `ReasoningBudget` closes the reasoning in its place.
+        """
         pending = state.pending
         may_call = state.watch is not None
         key = (pending, may_call)
         if key not in self._masks:
             mask = self.text_mask(size)
-            mask[list(self._special_texts if may_call else self.special_markers)] = True
+            mask[[*self.ends, *(self._special_texts if may_call else self.special_markers)]] = True
             for close in self._markers.closes:
                 after_close = {token: (pending + piece).partition(close)[2] for token, piece in self.closing.items()}
                 mask[[token for token, text in after_close.items() if not _GAP.startswith(text)]] = False
@@ -471,9 +503,9 @@ class ReasoningGrammar:
         first = self.answer.allowed()
         if state.phase is Phase.REASONING:
             mask = parser.reasoning_mask(state, first.size)
-            if state.watch and state.watch.may_be_complete and advance_grammar(self.call, parser.ends[:1]):
+            if state.may_end_in_call and not advance_grammar(self.call, parser.ends[:1]):
                 mask = mask.copy()
-                mask[parser.ends] = True
+                mask[parser.ends] = False
             return mask
         if state.phase is Phase.GAP:
             mask = first.copy()
@@ -487,8 +519,8 @@ class ReasoningGrammar:
         if not self._mask[token]:
             raise GrammarError(f"token {token} is not allowed before the answer")
         piece = self.parser.piece(token)
-        if self.call is not None and token in self.parser.ends:
-            return self.call.after(token)
+        if self.state.phase is Phase.REASONING and token in self.parser.ends:
+            return self.call.after(token) if self.call is not None and self.state.may_end_in_call else self
         state, spans = self.state.after(piece)
         is_in_frame = not isinstance(state, MarkerState) and self.state.answer not in (None, state)
         if not piece or is_in_frame or any(text for phase, text in spans if phase is Phase.ANSWER):

@@ -1,8 +1,13 @@
-"""The reasoning budget: forces the closing marker at a limit on reasoning tokens, and then bans the opening one."""
+"""Closes a model's reasoning for it: at a limit on reasoning tokens, or where the model would end its turn inside it.
 
+The server forces the closing marker, and then bans the tokens by which the model would avoid its answer.
+"""
+
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from dspark_spark.chat.content_frames import ContentState
 from dspark_spark.chat.markers import as_bytes, split_at_marker
 from dspark_spark.chat.reasoning import (
     ANSWER,
@@ -14,64 +19,111 @@ from dspark_spark.chat.reasoning import (
     RequestReasoning,
 )
 from dspark_spark.chat.tools.formats import ToolCallFormat
+from dspark_spark.engine.api import TokenBan
 
 EFFORT_TOKENS = {"minimal": 256, "low": 1024, "medium": 4096, "high": 16384, "xhigh": -1, "max": -1}
 """The token budget of each reasoning effort. As in a request, -1 means no limit."""
 
 
 def make_reasoning_budget(
-    reasoning: RequestReasoning | None, tokens: int | None, must_call: bool, names: Sequence[str] = ()
+    reasoning: RequestReasoning | None,
+    tokens: int | None,
+    must_call: bool,
+    names: Sequence[str] = (),
+    ignore_eos: bool = False,
 ) -> ReasoningBudget | None:
-    """Return a budget of `tokens` reasoning tokens, or None if there is no reasoning or no limit.
+    """Return a budget of `tokens` reasoning tokens, or None if it could never close any reasoning.
 
     `must_call` says that the answer has to be a tool call. `names` are the functions that may be called.
     """
-    if reasoning is None or tokens is None or tokens < 0:
+    limit = math.inf if tokens is None or tokens < 0 else tokens
+    if reasoning is None or (ignore_eos and limit == math.inf):
         return None
-    return ReasoningBudget(reasoning.parser, reasoning.start, tokens, must_call, names)
+    return ReasoningBudget(reasoning.parser, reasoning.start, limit, must_call, names, ignore_eos)
 
 
 @dataclass(frozen=True, slots=True)
 class ReasoningBudget:
     """The state of a reasoning budget, which implements `TokenForcer`.
 
-    `tokens_left` is the budget for all further reasoning, without markers. `forced` holds the tokens that remain to be
-    forced. `cut_short` says that the server has closed the reasoning, and that no text has begun since.
+    `tokens_left` is the budget for all further reasoning, without markers. It may be infinite, and a model that leaves
+    its reasoning without closing it has spent it. `forced` holds the tokens that remain to be forced. `cut_short` says
+    that the server has closed the reasoning, and that no text has begun since.
     """
 
     parser: ReasoningParser
     state: ParserState
-    tokens_left: int
+    tokens_left: float
     must_call: bool
     names: Sequence[str]
+    ignore_eos: bool
     forced: tuple[int, ...] = ()
     cut_short: bool = False
+
+    @property
+    def has_limit(self) -> bool:
+        return self.tokens_left != math.inf
 
     def substitute(self, token: int) -> int:
         """Return the token to commit when the model has chosen `token`."""
         forced = self._tokens_to_force(token)
         return forced[0] if forced else token
 
+    def replacing(self, token: int, ban: TokenBan | None) -> tuple[ReasoningBudget, TokenBan | None]:
+        """Spend the budget if `token` would have left the reasoning unclosed, and keep the model from trying again."""
+        if self.forced or not self._leaves_unclosed(token):
+            return self, ban
+        spent = replace(self, tokens_left=0, forced=self._tokens_to_force(token), cut_short=True)
+        return spent, EmptyAnswerBan(self.parser, self.state, ban)
+
     def after(self, token: int) -> ReasoningBudget | None:
         """Return the budget after committing `token`, or None once no more reasoning can follow."""
         state = self.state.after(self.parser.piece(token))[0]
-        if state is ANSWER or state is IN_CALL:
+        if state is ANSWER or state is IN_CALL or (state.phase is Phase.ANSWER and not self.has_limit):
             return None
         if self.forced:
             return replace(self, state=state, forced=self.forced[1:])
         if self.tokens_left:
             tokens_left = self.tokens_left - 1 if self.parser.is_reasoning(self.state) else self.tokens_left
-            return ReasoningBudget(self.parser, state, tokens_left, self.must_call, self.names)
+            return ReasoningBudget(self.parser, state, tokens_left, self.must_call, self.names, self.ignore_eos)
         cut_short = self.parser.is_reasoning(self.state) or (self.cut_short and state.phase is Phase.START)
         return replace(self, state=state, forced=self._tokens_to_force(token)[1:], cut_short=cut_short)
 
+    def _leaves_unclosed(self, token: int) -> bool:
+        is_open = self.state.phase is Phase.REASONING and not self.ignore_eos
+        return is_open and self.parser.leaves_reasoning(self.state, token)
+
     def _tokens_to_force(self, token: int) -> tuple[int, ...]:
         """Return the tokens to force in place of the `token` that the model has chosen, if any."""
-        if self.forced or self.tokens_left:
+        if self.forced:
             return self.forced
-        if self.parser.is_reasoning(self.state):
+        if self._leaves_unclosed(token) or (not self.tokens_left and self.parser.is_reasoning(self.state)):
             return self.parser.closing_tokens(self.state, token)
         return self.parser.tokens_to_answer(self.state, token, self.must_call, self.names) if self.cut_short else ()
+
+
+@dataclass(frozen=True, slots=True)
+class EmptyAnswerBan:
+    """Bans EOS and the markers of reasoning until the answer has begun. It implements `TokenBan`.
+
+    `others` are the request's further bans. A ban slows sampling down, so this one begins only when it is needed.
+    """
+
+    parser: ReasoningParser
+    state: ParserState
+    others: TokenBan | None
+
+    def banned(self) -> Sequence[int]:
+        return [*self.parser.ends, *self.parser.stray_tokens, *(self.others.banned() if self.others else ())]
+
+    def after(self, token: int) -> TokenBan | None:
+        state, spans = self.state.after(self.parser.piece(token))
+        others = self.others and self.others.after(token)
+        has_text = any(text.strip() for phase, text in spans if phase in (Phase.ANSWER, Phase.CALL))
+        # Once a frame has begun, a grammar may allow nothing but EOS after it.
+        if has_text or isinstance(state, ContentState):
+            return others
+        return EmptyAnswerBan(self.parser, state, others)
 
 
 def make_reopening_ban(

@@ -41,12 +41,16 @@ returns the text in spans, possibly delayed, each with whether stop strings coun
 class TokenForcer(Protocol):
     """A rule that forces tokens into a text, whatever the target has chosen.
 
-    Each instance is an immutable state that depends only on the tokens so far. Unlike a grammar it edits no logits, so
-    it does not slow sampling down.
+    Each instance is an immutable state that depends only on the target's choices so far. Unlike a grammar it edits no
+    logits, so it does not slow sampling down.
     """
 
     def substitute(self, token: int) -> int:
         """Return the token to commit if the target chooses `token` here. It is the same unless another is forced."""
+        ...
+
+    def replacing(self, token: int, ban: TokenBan | None) -> tuple[TokenForcer, TokenBan | None]:
+        """Return this state and the server's `ban` once `token` is replaced, before its substitute is committed."""
         ...
 
     def after(self, token: int) -> TokenForcer | None:

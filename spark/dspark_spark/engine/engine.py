@@ -579,7 +579,9 @@ class Engine:
         length_before = len(sequence.tokens)
         drafts = proposal.tokens if proposal else []
         max_grammar_drafts = 0 if sequence.edits is None else self.rounds.max_grammar_drafts(sequence)
-        delta = sequence.commit(drafts, accepted, outcome.token, outcome.logprobs, max_grammar_drafts)
+        delta = sequence.commit(
+            drafts, accepted, outcome.token, outcome.logprobs, max_grammar_drafts, outcome.replaced_token
+        )
         if proposal is not None:
             delivered = min(accepted, len(sequence.tokens) - length_before)  # not those after the end of the text
             outcome.plain_steps = max(1, min(1 + outcome.saved_steps, len(sequence.tokens) - length_before))

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 
 from dspark.models.segments import ImageSpan, Taps
-from dspark.sampling.logit_edits import EditState, LogitEdits, first_state
+from dspark.sampling.logit_edits import EditState, LogitEdits, first_state, with_token_ban
 from dspark.sampling.logprobs import TokenLogprob
 from dspark.sampling.philox import Keys
 from dspark.sampling.processors import SamplingPolicy
@@ -216,8 +216,11 @@ class Sequence:
         token: int,
         logprobs: tuple[TokenLogprob, ...] = (),
         max_grammar_drafts: int = 0,
+        replaced_token: int | None = None,
     ) -> Delta | Callable[[], Delta]:
         """Take `accepted` drafts, the token after them, and the tokens that a grammar then leaves no choice about.
+
+        `replaced_token` is the target's own choice, if the server has forced `token` in its place.
 
         The forced tokens are left to the next round if they begin a `grammar_draft` of at most `max_grammar_drafts`.
         Its pass has to compute them anyway, and can then verify the guess after them too.
@@ -232,7 +235,12 @@ class Sequence:
         pushed = None if self.text.try_defer(run) else self.text.push(run)
         if pushed is not None:
             del run[pushed.kept_count :]
-        self._append(run)
+        if replaced_token is None:
+            self._append(run)
+        else:
+            self._append(run[:accepted])
+            self._note_replacement(replaced_token)
+            self._append(run[accepted:])
         if self.prediction is not None:
             self.prediction.catch_up()  # also without drafts, since `stats` needs its index
         self.catching_up = len(run) > accepted + 1
@@ -260,6 +268,11 @@ class Sequence:
             self.text_tokens += run
         for committed in run if self.token_forcer is not None else ():
             self.token_forcer = self.token_forcer and self.token_forcer.after(committed)
+
+    def _note_replacement(self, token: int) -> None:
+        if self.token_forcer is not None:
+            generated = len(self.tokens) - self.prompt_length
+            self.token_forcer, self.edits = after_replacement(self.token_forcer, self.edit_state(), token, generated)
 
     def _build_delta(self, pushed: Pushed, kept: list[int], accepted: int, logprobs: tuple[TokenLogprob, ...]) -> Delta:
         scores = tuple(self.prompt_logprobs)
@@ -383,6 +396,15 @@ def first_edits(
         token_ban=params.token_ban,
     )
     return first_state(edits, request.prompt_ids, vocab)
+
+
+def after_replacement(
+    forcer: TokenForcer, edits: EditState | None, token: int, generated: int
+) -> tuple[TokenForcer, EditState | None]:
+    """Return both states once `forcer` has replaced the `token` that the target chose after `generated` others."""
+    earlier_ban = edits.token_ban if edits else None
+    forcer, ban = forcer.replacing(token, earlier_ban)
+    return forcer, edits if ban is None or ban is earlier_ban else with_token_ban(edits, ban, generated)
 
 
 def request_seed(seed: int | None, choice: int = 0) -> int:

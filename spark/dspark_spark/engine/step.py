@@ -46,6 +46,8 @@ class Outcome:
     """The taps of the anchor and the drafts, or None for the token that follows a prefill."""
     accepted: int = 0
     token: int = 0
+    replaced_token: int | None = None
+    """The token that the target has chosen, if the server forces `token` in its place."""
     error: Exception | None = None
     """The error that ends the request instead."""
     logprobs: tuple[TokenLogprob, ...] = ()
@@ -205,14 +207,16 @@ class Step:
                 outcome.token = sample(sequence, np.asarray(logits[rows]))
             else:
                 outcome.accepted, outcome.token = verify_proposal(sequence, np.asarray(logits[rows]), proposal, method)
-            token_forcer = sequence.token_forcer
-            if token_forcer is not None:
-                outcome.accepted, outcome.token = apply_forced_tokens(
-                    token_forcer, drafts, outcome.accepted, outcome.token
+            if sequence.token_forcer is not None:
+                outcome.accepted, outcome.token, outcome.replaced_token = apply_forced_tokens(
+                    sequence.token_forcer, drafts, outcome.accepted, outcome.token
                 )
             outcome.saved_steps = outcome.accepted
             if sequence.edits is not None:
-                outcome.accepted, outcome.token = apply_substitution(sequence, drafts, outcome.accepted, outcome.token)
+                substituted = apply_substitution(sequence, drafts, outcome.accepted, outcome.token)
+                if substituted != (outcome.accepted, outcome.token):
+                    outcome.accepted, outcome.token = substituted
+                    outcome.replaced_token = None
                 outcome.saved_steps = _count_saved_steps(sequence, drafts[: outcome.accepted])
         except (LogitsError, GrammarError, ResidualIdentityError) as error:
             outcome.error = error

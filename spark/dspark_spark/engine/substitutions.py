@@ -3,9 +3,9 @@
 The round ends at such a token. What is committed is a function of a text that has the target's distribution, so it is
 the same with and without drafts.
 
-A reasoning budget forces its closing marker in this way. Its place depends only on the text before it, so drafts cannot
-move it. From there on, the opening marker is banned in the logits, because a model would try it again after any forced
-token.
+A reasoning budget forces its closing marker in this way. Its place depends only on the target's choices up to there, so
+drafts cannot move it. From there on, the opening marker or EOS is banned in the logits, because a model would try it
+again after any forced token.
 """
 
 from collections.abc import Sequence as Tokens
@@ -15,15 +15,20 @@ from dspark_spark.engine.api import TokenForcer
 from dspark_spark.engine.sequence import Sequence
 
 
-def apply_forced_tokens(state: TokenForcer | None, drafts: Tokens[int], accepted: int, token: int) -> tuple[int, int]:
-    """End the round at its first forced token. Return how many drafts to commit, and the token after them."""
+def apply_forced_tokens(
+    state: TokenForcer | None, drafts: Tokens[int], accepted: int, token: int
+) -> tuple[int, int, int | None]:
+    """End the round at its first forced token.
+
+    Return how many drafts to commit, the token after them, and the token that this replaces, if any.
+    """
     for index, chosen in enumerate((*drafts[:accepted], token)):
         if state is None:
             break
         if (forced := state.substitute(chosen)) != chosen:
-            return index, forced
+            return index, forced, chosen
         state = state.after(chosen)
-    return accepted, token
+    return accepted, token, None
 
 
 def apply_substitution(sequence: Sequence, drafts: Tokens[int], accepted: int, token: int) -> tuple[int, int]:

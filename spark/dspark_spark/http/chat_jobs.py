@@ -73,8 +73,10 @@ class ChatJobs:
         gaps += header_gaps
         budget, ignored = self._reasoning_limit(fields, conversation, reasoning)
         names = [tool.name for tool in selection.allowed] if selection else []
-        token_forcer = make_reasoning_budget(reasoning, budget, selection is not None and selection.required, names)
-        output_spec = OutputSpec(reasoning=reasoning, budget=None if constraint else token_forcer)
+        must_call = selection is not None and selection.required
+        token_forcer = make_reasoning_budget(reasoning, budget, must_call, names, params.ignore_eos)
+        limits_free_text = token_forcer is not None and token_forcer.has_limit and constraint is None
+        output_spec = OutputSpec(reasoning=reasoning, budget=token_forcer if limits_free_text else None)
         shown = dict(params.shown_tokens)
         if selection is not None:
             # In an answer that is JSON, a marker is part of a string.
@@ -190,8 +192,10 @@ class ChatJobs:
     def _reasoning_start(self, conversation: Conversation, prompt: Ids, constrained: bool) -> RequestReasoning | None:
         if self.reasoning_parser is None:
             return None
-        continued_text = conversation.messages[-1]["content"] if conversation.continues else None
-        start = self.reasoning_parser.initial_state(
-            prompt, continued_text, constrained, self.adapter.call_format if conversation.selection else None
-        )
+        calls = self.adapter.call_format if conversation.selection else None
+        if conversation.continues_reasoning(self.adapter):
+            start = self.reasoning_parser.state_within_reasoning(constrained, calls)
+        else:
+            continued_text = conversation.messages[-1]["content"] if conversation.continues else None
+            start = self.reasoning_parser.initial_state(prompt, continued_text, constrained, calls)
         return None if start is ANSWER else RequestReasoning(self.reasoning_parser, start)

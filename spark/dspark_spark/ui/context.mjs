@@ -80,7 +80,7 @@ export async function answerInFull(context, send, answer, maxTokens) {
       }
       total = joinResults(total, latest);
     } else {
-      answer.clear(); // reasoning cannot be continued
+      answer.clear(); // the reasoning begins again, as in `dspark run`
       latest = await sendWhatFits(context, send);
       total = latest;
     }

@@ -55,10 +55,14 @@ class Model:
         return self.post("/v1/chat/completions", {"messages": USER} | fields)
 
     def allows(self, text):
-        """Whether the grammar of the last request has this whole text."""
-        state = self.engine.requests[-1].params.grammar
+        """Whether the grammar of the last request has this whole text, and the server would not replace its EOS."""
+        params = self.engine.requests[-1].params
+        state, forcer = params.grammar, params.token_forcer
         try:
             for token in self.tokenizer.encode(text) if isinstance(text, str) else text:
+                if forcer and token in self.tokenizer.eos_ids and forcer.substitute(token) != token:
+                    return False
+                forcer = forcer and forcer.after(token)
                 if isinstance(state := state.after(token), SubstitutedToken):
                     return False
         except GrammarError:

@@ -68,7 +68,7 @@ def test_each_api_states_a_budget(endpoint, route, fields, tokens, ignored):
     assert (answer.status_code, answer.headers.get(IGNORED)) == (200, ignored)
     dictation = endpoint.engine.requests[-1].params.token_forcer
     if tokens is None:
-        assert dictation is None
+        assert not dictation.has_limit
     else:
         text = bytes(committed(dictation, b"<think>" + b"a" * (tokens + 11)))
         assert text == b"<think>" + b"a" * tokens + b"\n</think>aa"
@@ -152,7 +152,7 @@ def test_gpt_oss_chooses_any_next_channel_but_that_of_thoughts(gpt_oss, fields, 
 
 def test_gpt_oss_is_told_its_effort_and_may_end_its_own_reasoning(gpt_oss):
     gpt_oss.chat(reasoning_effort="low")
-    assert gpt_oss.engine.requests[-1].params.token_forcer is None
+    assert not gpt_oss.engine.requests[-1].params.token_forcer.has_limit
     gpt_oss.chat(thinking_token_budget=2)
     chosen = gpt_oss.tokenizer.encode(families.written("harmony", "1", "words"))
     assert committed(gpt_oss.engine.requests[-1].params.token_forcer, chosen) == chosen

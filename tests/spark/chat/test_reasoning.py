@@ -105,7 +105,7 @@ def test_messages(endpoint, client):
 def test_a_grammar_begins_after_the_reasoning(endpoint, client, fields, answer):
     endpoint.chat(**fields)
     assert all(allows(endpoint, before + answer) for before in (BLOCK, f"{BLOCK}\n", f"{BLOCK}\n\n"))
-    assert not any(allows(endpoint, text) for text in ("<think>a", BLOCK, f"{BLOCK}words", BLOCK + "\n" * 5 + answer))
+    assert not any(allows(endpoint, text) for text in (BLOCK, f"{BLOCK}words", BLOCK + "\n" * 5 + answer))
     assert allows(endpoint, answer)
 
 

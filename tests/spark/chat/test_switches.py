@@ -41,7 +41,7 @@ def outcome(model, body, route="chat/completions"):
     answer = model.endpoint.post(f"/v1/{route}", body if route == "responses" else {"messages": USER} | body)
     assert (answer.status_code, answer.headers.get(IGNORED)) == (200, None), answer.text
     budget = model.engine.requests[-1].params.token_forcer
-    return model.prompt.endswith("<think>"), budget and budget.tokens_left
+    return model.prompt.endswith("<think>"), budget.tokens_left if budget and budget.has_limit else None
 
 
 @pytest.mark.parametrize("route", EFFORTS)

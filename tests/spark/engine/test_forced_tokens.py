@@ -1,4 +1,6 @@
-"""A thought ends at its budget, and the text is the same, wherever in a round of drafts that is."""
+"""A thought ends at its budget or at EOS, and the text is the same, wherever in a round of drafts that is."""
+
+from dataclasses import replace
 
 import pytest
 
@@ -63,3 +65,32 @@ def test_a_model_that_wants_to_reason_again_answers_instead(parts, in_thought, s
     ban = make_reopening_ban(budget, len(wanted), None)
     for drafts in ({"speculate": False}, {"prediction": tuple(wanted)}):
         assert rig.answer(PROMPT, token_ban=ban, **asked, **drafts).ids == [*wanted[:-3], 9, 9, 9]
+
+
+@pytest.mark.parametrize("sampling", SAMPLING, ids=["greedy", "seeded", "edited"])
+def test_eos_closes_the_thought_with_and_without_drafts(parts, in_thought, sampling):
+    """A token of the free text plays EOS, so that nothing edits the logits before it."""
+    rig, close = build_rig(parts, copies=PromptLookupSettings()), parts.tokenizer.encode(CLOSE)
+    free = rig.answer(PROMPT, speculate=False, **sampling).ids
+    for eos in dict.fromkeys(free[:10]):
+        parser = MarkerReasoningParser(parts.tokenizer)
+        parser.ends = [eos]
+        asked = sampling | {"token_forcer": make_reasoning_budget(replace(in_thought, parser=parser), None, False)}
+        plain = rig.answer(PROMPT, speculate=False, **asked).ids
+        answer_start = free.index(eos) + len(close)
+        assert plain[:answer_start] == free[: free.index(eos)] + close
+        assert plain[answer_start] != eos
+        for guess in ((), free, plain):
+            assert rig.answer(PROMPT, prediction=tuple(guess), **asked).ids == plain
+    rig.check_idle()
+
+
+@pytest.mark.parametrize("sampling", SAMPLING[:2], ids=["greedy", "seeded"])
+def test_a_model_that_only_wants_to_stop_still_answers(parts, in_thought, sampling):
+    rig, eos = build_rig(parts, copies=PromptLookupSettings()), parts.tokenizer.eos_ids[0]
+    [letter] = parts.tokenizer.encode("a")
+    asked = sampling | {"logit_bias": {eos: 100.0, letter: 50.0}, "ignore_eos": False}
+    asked["token_forcer"] = make_reasoning_budget(in_thought, None, False)
+    wanted = [*parts.tokenizer.encode(CLOSE), letter, eos]
+    for drafts in ({"speculate": False}, {"prediction": (eos,) * 20}, {"prediction": (*wanted[:-2], eos, eos)}):
+        assert rig.answer(PROMPT, **asked, **drafts).ids == wanted

@@ -24,6 +24,7 @@ from dspark_spark.chat.image_templates import ImageSupport, probe_image_support
 from dspark_spark.chat.markers import TAG
 from dspark_spark.chat.message_order import RETURNED, SAMPLE_FUNCTION, OrderFix, find_order_fixes, move_system_into_user
 from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, lines, merge_adjacent, plain_call
+from dspark_spark.chat.reasoning import ReasoningParser
 from dspark_spark.chat.reasoning_switches import ReasoningSwitches, probe_switches, without_switches
 from dspark_spark.chat.tools.formats import (
     FORMATS,
@@ -93,6 +94,8 @@ class TemplateAdapter:
     """Whether the template refuses a request without tools unless it gets an empty list."""
     probe_variables: Mapping[str, Any] = field(default_factory=dict)
     """The server's default variables with which the template is probed, since they may change its format."""
+    reasoning_parser: ReasoningParser | None = field(default=None, compare=False)
+    """The parser whose markers open a thought that is continued."""
 
     @property
     def knows_tools(self) -> bool:

@@ -6,7 +6,7 @@ from typing import Annotated, Self
 
 from pydantic import Field
 
-from dspark_spark.engine.api import TokenForcer
+from dspark_spark.engine.api import TokenBan, TokenForcer
 from dspark_spark.http.infill.fim_tokens import FimTokens
 from dspark_spark.requests import field_types, generation_fields
 from dspark_spark.requests.field_types import StrictModel, at_most, optional
@@ -80,6 +80,9 @@ class _Indented:
         found = self.outside.search(text)
         # A token that also ends the line before is kept, and the next one ends the text.
         return self.fim_tokens.ends[0] if found and not text[: found.start()].strip() else token
+
+    def replacing(self, token: int, ban: TokenBan | None) -> tuple[TokenForcer, TokenBan | None]:
+        return self, ban
 
     def after(self, token: int) -> TokenForcer:
         text = self._with(token)
