@@ -207,9 +207,11 @@ def test_a_batch_that_is_killed_twice_ends_with_each_id_once(packed_pair, tmp_pa
         ("/v1/messages", {"messages": messages, "max_tokens": 4}),
         ("/v1/responses", {"input": "hello", "max_output_tokens": 4}),
         ("/tokenize", {"prompt": "hello"}),
+        ("/v1/decisions", {"input": "hello", "questions": [{"name": "a", "type": "predicate", "instructions": "Hi?"}]}),
+        ("/v1/systemone", {"state": "hello", "questions": {"a": {"type": "noul", "instructions": "Hi?"}}}),
     ]
     source = tmp_path / "in.jsonl"
-    source.write_text("\n".join(make_line(number, url, **body) for number, (url, body) in enumerate(120 * routes)))
+    source.write_text("\n".join(make_line(number, url, **body) for number, (url, body) in enumerate(80 * routes)))
     config = tmp_path / "config.yaml"
     config.write_text("threads: 1\nnum-speculative-tokens: 0\n")
     command = [sys.executable, "-P", "-m", "dspark.cli", "run-batch", "-i", source, "-o", output]
@@ -222,7 +224,7 @@ def test_a_batch_that_is_killed_twice_ends_with_each_id_once(packed_pair, tmp_pa
     saved = output.read_bytes().rpartition(b"\n")[0]
     subprocess.run(command, check=True)
     assert output.read_bytes().startswith(saved)
-    assert read_ids(output) == list(range(600))
+    assert read_ids(output) == list(range(560))
 
 
 @pytest.mark.system
