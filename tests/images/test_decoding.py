@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 from PIL import ExifTags, Image, ImageDraw, ImageFile, ImageOps
 
-from dspark.images.decoding import MAX_FILE_BYTES, decode_image, to_upright_rgb
+from dspark.images.decoding import decode_image, to_upright_rgb
+from dspark.images.formats import MAX_FILE_BYTES
 from dspark.images.interface import ImageError
 from tests.support.image_files import plain_file, saved
 

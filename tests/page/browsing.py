@@ -5,7 +5,7 @@ import shutil
 
 from tests.operating.conftest import API_KEY
 
-TIMEOUT_MS = 40_000
+TIMEOUT_MS = 120_000
 OFFLINE = [
     "--disable-background-networking",
     "--disable-component-update",

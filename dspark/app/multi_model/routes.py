@@ -77,7 +77,7 @@ def build_app(
         Route("/trace", gateway.forward_if_loaded),
     ]
     if has_page:
-        routes += ui.page_routes(settings)
+        routes += ui.page_routes(settings.max_body_bytes)
         routes += [Route("/ui/state", gateway.forward_if_loaded), Route(_TOKEN_LENGTHS_PATH, gateway.forward_get)]
     return guarded_app(routes, replace(settings, limited_get_paths=(*DESCRIBING_PATHS, _TOKEN_LENGTHS_PATH)))
 

@@ -363,7 +363,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
         bridge,
         spark.tokenizer,
         spark.engine.trace,
-        settings,
+        max_body_bytes=settings.max_body_bytes,
         page=endpoint.http.ui,
         takes_images=app.state.takes_images,
     )

@@ -14,7 +14,6 @@ from starlette.routing import Route
 from dspark.images.formats import MAX_FILE_BYTES
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark_spark.engine.api import AsyncEngine
-from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.monitoring import pool_view
 from dspark_spark.monitoring.round_trace import RoundTrace
 from dspark_spark.page_files import FILES, FOLDER
@@ -35,8 +34,8 @@ def routes(
     engine: AsyncEngine,
     tokenizer: ChatTokenizer,
     trace: RoundTrace,
-    settings: EndpointSettings,
     *,
+    max_body_bytes: int,
     page: bool,
     takes_images: bool = False,
 ) -> list[Route]:
@@ -60,14 +59,14 @@ def routes(
 
     served = [Route("/trace", trace_file)]
     if page:
-        served += page_routes(settings)
+        served += page_routes(max_body_bytes)
         served += [Route("/ui/state", state), Route("/ui/token-lengths", lambda request: _json(lengths()))]
     return served
 
 
-def page_routes(settings: EndpointSettings) -> list[Route]:
+def page_routes(max_body_bytes: int) -> list[Route]:
     """Return the routes that need no engine: the page's static files, and the limits on what the page may attach."""
-    limits = {"max_text_bytes": settings.max_body_bytes, "max_image_bytes": MAX_FILE_BYTES}
+    limits = {"max_text_bytes": max_body_bytes, "max_image_bytes": MAX_FILE_BYTES}
     files = [Route(path, partial(_file, *entry)) for path, entry in FILES.items()]
     return [*files, Route("/ui/limits", lambda request: _json(limits))]
 
