@@ -27,6 +27,7 @@ from statistics import median
 
 import httpx
 import numpy as np
+import psutil
 
 from tests.router.routers import private_network
 from tests.support.processes import child, wait_until
@@ -54,6 +55,8 @@ HARD_TEXTS = (
     *("I love it 😀👍🏽", "👨‍👩‍👧", "ΟΔΟΣ Привет, мир", "हिन्दी भाषा में वाक्य", "مَرْحَبًا بالعالم"),
 )
 WORDS = [word for topic in sorted(topics) for word in topics[topic].split() if word.strip(".,").isalpha()]
+PROCESSES = {}
+"""The process of each server, by its URL."""
 PORTS = count(9000)
 CLIENT = httpx.Client(trust_env=False, timeout=300)
 
@@ -104,6 +107,7 @@ def dspark_server(options):
     """Yield the URL, and whether the model is a reranker."""
     with child("serve", *list_serve_options(options), "--port=0") as server:
         url = server.wait_for(r"^ready: (\S+)")
+        PROCESSES[url] = psutil.Process(server.process.pid)
         yield url, CLIENT.get(f"{url}/ready").json()["engine"]["task"] == "score"
 
 
@@ -120,7 +124,8 @@ def peer_server(command):
     words = list(map(str, [*command, "--port", port]))
     with subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         try:
-            wait_until(is_ready, interval_s=0.2)
+            wait_until(is_ready, timeout_s=300, interval_s=0.2)
+            PROCESSES[url] = psutil.Process(process.pid)
             yield url
         finally:
             process.terminate()
@@ -202,6 +207,7 @@ def describe_agreement(answers, own_answers):
 def time_case(options, urls, reranks, is_long, client_count):
     request_count = max(int(options.scale * (8 if is_long else 24 if reranks else 128)), client_count)
     durations_s = {name: [] for name in urls}
+    cpu_s = {name: -sum(PROCESSES[url].cpu_times()[:2]) for name, url in urls.items()}
     answers = {}
     for round_number in range(options.rounds):
         # No text repeats, so that no server gains from a cache.
@@ -210,12 +216,16 @@ def time_case(options, urls, reranks, is_long, client_count):
         for name in random.Random(round_number).sample(list(urls), len(urls)):
             duration_s, answers[name] = time_requests(urls[name], bodies, client_count)
             durations_s[name].append(duration_s)
+    for name, url in urls.items():
+        cpu_s[name] += sum(PROCESSES[url].cpu_times()[:2])
     tokens = median(answer["usage"]["total_tokens"] for answer in answers["dspark"])
     print(f"requests of about {tokens:.0f} tokens, {client_count} at a time:")
     for name, values in durations_s.items():
         speedup = median(np.divide(values, durations_s["dspark"]))
         comparison = f"dspark is {speedup:.2f} times as fast; {describe_agreement(answers[name], answers['dspark'])}"
-        print(f"  {name}: {request_count / median(values):.1f} requests/s", "" if name == "dspark" else comparison)
+        cpu_ms = 1000 * cpu_s[name] / (request_count * options.rounds)
+        speed = f"{request_count / median(values):.1f} requests/s, {cpu_ms:.1f} ms of CPU each;"
+        print(f"  {name}: {speed}", "" if name == "dspark" else comparison)
 
 
 def check_speed(options):
