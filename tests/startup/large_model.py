@@ -1,5 +1,6 @@
 """The engine of a model of real size that has no weights, for plans of memory."""
 
+from pathlib import Path
 from types import SimpleNamespace
 
 from dspark.models.config import DecoderConfig
@@ -17,7 +18,8 @@ LLAMA_8B = DecoderConfig(128256, 4096, 32, 32, 8, 128, 14336, 1e-5, 131072, Fals
 def engine(config=LLAMA_8B, device="cuda", dtype="bf16"):
     shapes = target_shapes(config).items()
     stored = [(name, SimpleNamespace(kind=0, packed_kind=None, shape=shape)) for name, shape in shapes]
-    return register.choose(SimpleNamespace(config=config, stored=stored.copy), Options(device=device, dtype=dtype))
+    source = SimpleNamespace(config=config, stored=stored.copy, path=Path("no such folder"))
+    return register.choose(source, Options(device=device, dtype=dtype))
 
 
 def pair_of(engine, drafter=None, speculative=None, is_named=True):
