@@ -36,17 +36,16 @@ def main() -> None:
     if sys.argv[1:2] == ["run"]:
         head_start.begin()
     from dspark.app import cli
+    from dspark.process import garbage
 
     if head_start.is_waiting_child(sys.argv[1:]):
         sys.argv[2:] = head_start.receive_arguments(sys.argv[1])
-        if sys.argv[1] == "serve":
+        if sys.argv[1] == "serve" and "--single-answer" not in sys.argv:
             from dspark.app.serving import worker_setup
 
             worker_setup.give_worker_head_start()
 
-    # Freezing and unfreezing moves all objects to the oldest generation without a scan.
-    gc.freeze()
-    gc.unfreeze()
+    garbage.age_existing_objects()
     gc.enable()
     signal.signal(signal.SIGINT, handler)
     cli.main()

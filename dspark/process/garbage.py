@@ -32,6 +32,13 @@ def defer_collection() -> Iterator[None]:
         gc.set_threshold(*_DEFAULT_THRESHOLD)
 
 
+def age_existing_objects() -> None:
+    """Move all objects to the oldest generation without a scan. Call it after imports, which leave little garbage."""
+    if not gc.get_freeze_count():
+        gc.freeze()
+        gc.unfreeze()
+
+
 def _skip_final_collection() -> None:
     if "triton" not in sys.modules:  # whose bindings print pages about leaks where objects stay frozen
         gc.freeze()

@@ -2,15 +2,20 @@
 
 import json
 from collections.abc import Iterable, Iterator, Mapping
+from functools import cache
 from http.client import HTTPResponse
 from typing import Any, cast
 from urllib.error import HTTPError, URLError
-from urllib.request import ProxyHandler, Request, build_opener
+from urllib.request import OpenerDirector, ProxyHandler, Request, build_opener
 
 END_OF_STREAM = b"[DONE]"
 """The data of the last server-sent event in OpenAI's API."""
 
-_OPENER = build_opener(ProxyHandler({}))
+
+@cache
+def _opener() -> OpenerDirector:
+    """Return the opener. Building it reads the system's certificates, which is too slow for an import."""
+    return build_opener(ProxyHandler({}))
 
 
 def to_base_url(typed_url: str) -> str:
@@ -33,7 +38,7 @@ def request(
     for name, value in (headers or {}).items():
         prepared.add_unredirected_header(name, value)  # an API key must not follow a redirect to another host
     try:
-        return cast(HTTPResponse, _OPENER.open(prepared, timeout=timeout_s))
+        return cast(HTTPResponse, _opener().open(prepared, timeout=timeout_s))
     except HTTPError as refusal:
         return cast(HTTPResponse, refusal)  # it wraps the response, and has its methods
     except URLError as error:

@@ -25,8 +25,7 @@ from dspark_spark.engine.api import GenerateRequest
 from dspark_spark.engine.image_embeddings import EMBEDDING_BUDGET_BYTES
 from dspark_spark.engine.step import Step
 from dspark_spark.ranks import group_target
-from dspark_workers import server as worker_server
-from dspark_workers.in_process import InProcessWorker
+from dspark_workers.in_process import IndependentWorker
 from tests.lab.steady_depth import SteadyPlanner, steady_depth
 from tests.parallel.threads import leading, own_library
 from tests.support.rig import Reader
@@ -111,13 +110,6 @@ class PausingPlanner(SteadyPlanner):
     def begin_step(self, *load):
         self.step_count += 1
         return super().begin_step(*load) and self.step_count % 30 < 18
-
-
-class ThreadlessWorker(InProcessWorker):
-    """A worker as `dspark worker` builds it, which runs whenever the verifier polls."""
-
-    def load(self, *_):
-        self._worker = worker_server.build(self._settings)
 
 
 class Server:
@@ -245,7 +237,9 @@ def _make_worker(model, verifier):
         parent_pid=1,  # a worker with a parent takes the verifier's sizes
         remembering=verifier.remembering,
     )
-    return ThreadlessWorker(settings, None, None)
+    worker = IndependentWorker(settings)
+    worker.build()
+    return worker
 
 
 def _spread_over_ranks(engine, rank_count, stack):

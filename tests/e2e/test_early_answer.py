@@ -1,4 +1,4 @@
-"""The server of a single question answers while its drafter loads, and drafts once that is up."""
+"""The server of a single question answers before it loads its drafter, and that of a chat starts its worker early."""
 
 import subprocess
 from contextlib import contextmanager
@@ -9,9 +9,7 @@ import pytest
 
 from dspark import system
 from dspark.app.instances import children, head_start
-from dspark.process import derived_cache
 from dspark_spark.monitoring import pool_view
-from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -19,9 +17,9 @@ QUESTION = {"messages": [{"role": "user", "content": "Why is the sky blue?"}], "
 
 
 @contextmanager
-def serve_single_answer(**options):
-    arguments = ["--target=embedded", "--single-answer", "--threads=1"]
-    with children.private_server(arguments, shows_progress=False, verbose=False, **options) as access:
+def serve_single_answer():
+    arguments = ["--target=embedded", "--single-answer", "--threads=2"]
+    with children.private_server(arguments, shows_progress=False, verbose=False) as access:
         headers = {"authorization": f"Bearer {access.api_key}"}
         with httpx.Client(base_url=access.url, headers=headers, trust_env=False, timeout=120) as client:
             yield client
@@ -32,38 +30,25 @@ def view_drafter(client):
     return view
 
 
-def ask(client):
-    return client.post("/v1/chat/completions", json=QUESTION).json()["choices"][0]["message"]["content"]
+def ask(client, **fields):
+    return client.post("/v1/chat/completions", json=QUESTION | fields).json()["choices"][0]["message"]["content"]
 
 
 @pytest.mark.expensive
-def test_a_repeated_start_does_not_wait_for_its_drafter(tmp_path, monkeypatch, capfd):
-    monkeypatch.setenv(derived_cache.FOLDER_VARIABLE, str(tmp_path))
-    with serve_single_answer() as client:
-        assert view_drafter(client).is_drafting
-        expected = ask(client)
-
+def test_a_single_answer_needs_no_worker_process_and_begins_before_its_drafter_loads(capfd):
     earlier_children = set(psutil.Process().children())
-    workers = []
-
-    def find_worker():
+    with serve_single_answer() as client:
         (server,) = set(psutil.Process().children()) - earlier_children
-        workers.extend(child for child in server.children() if "worker" in child.cmdline())
-        return workers
-
-    def suspend_worker():
-        wait_until(find_worker)
-        workers[0].suspend()
-
-    with serve_single_answer(meanwhile=suspend_worker) as client:
-        assert ask(client) == expected
+        assert not server.children()
+        first_token = ask(client, max_tokens=1)
         assert not view_drafter(client).is_drafting
         assert not view_drafter(client).is_down
-        workers[0].resume()
-        wait_until(lambda: view_drafter(client).is_drafting)
-        assert ask(client) == expected
+
+        answer = ask(client)
+        assert answer.startswith(first_token)
+        assert view_drafter(client).is_drafting
+        assert ask(client) == answer
         assert view_drafter(client).figures["accepted"]
-    assert not workers[0].is_running()
     assert capfd.readouterr().err == ""
 
 

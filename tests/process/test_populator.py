@@ -9,10 +9,12 @@ import pytest
 from dspark import system
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.packed.target import PackedTarget
+from dspark.models.engines.packed.weight_memory import WeightMemory
 from dspark.models.engines.packed.weights import Panels
 from dspark.models.files.stored_tensor import from_floats
 from dspark.process import huge_pages
 from tests.models.random_sources import source_of
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.skipif(not huge_pages.are_offered(), reason="this system has no huge pages")
 
@@ -53,6 +55,21 @@ def test_panels_have_the_same_bytes_and_give_back_what_they_have_not_used(monkey
         resident_bytes = count_resident_bytes(range(panels.base, panels.base + 2 * panels.size))
         assert panels.size <= resident_bytes < panels.size + huge_pages.SIZE
     assert packed_bytes["1"] == packed_bytes["2"]
+
+
+@pytest.mark.parametrize("prepared_mib", [16, 64], ids=["too small", "too large"])
+def test_memory_that_was_cleared_early_holds_the_same_bytes_and_no_more(prepared_mib):
+    matrix = from_floats(np.random.default_rng(0).random((6144, 1024), np.float32))
+    memory = WeightMemory(prepared_mib << 20)
+    addresses = range(memory.base, memory.base + memory.size_bytes)
+    memory.begin_clearing()
+    wait_until(lambda: count_resident_bytes(addresses) == memory.size_bytes)
+    early, plain = Panels({"used": matrix}, memory=memory), Panels({"used": matrix})
+    for panels in (early, plain):
+        panels.matrix("used")
+        panels.forget_file()
+    assert ctypes.string_at(early.base, early.size) == ctypes.string_at(plain.base, plain.size)
+    assert count_resident_bytes(addresses) == (early.size if early.size < memory.size_bytes else 0)
 
 
 def test_a_second_copy_of_tied_embeddings_takes_no_memory(monkeypatch):

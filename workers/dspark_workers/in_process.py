@@ -1,8 +1,8 @@
-"""A worker inside the verifier's process, for a drafter that shares the target's weights or KV cache.
+"""Workers inside the verifier's process: for a drafter that shares the target's memory, and for a single answer.
 
-It exchanges the same frames as any other worker, so the verifier checks its drafts in the same way. It has no thread,
-and runs a step when the verifier polls for a reply. It therefore never competes with the target, whose device and
-threads it uses.
+Such a worker exchanges the same frames as any other, so the verifier checks its drafts in the same way. It has no
+thread, and runs a step when the verifier polls for a reply. It therefore never competes with the target, whose device
+and threads it uses.
 """
 
 import weakref
@@ -25,36 +25,24 @@ LocateRequest = Callable[[int], tuple[int, int] | None]
 
 
 class InProcessWorker:
-    """The verifier's `LocalDrafter`. It lives as long as the target whose memory it shares, so `stop` frees nothing."""
+    """The verifier's `LocalDrafter`. It lives as long as the target, so `stop` frees nothing."""
 
     endpoints = (IN_PROCESS,)
     is_ready = True
 
-    def __init__(self, settings: server.WorkerSettings, target: TargetOutline, spec: DrafterSpec) -> None:
-        self._settings = settings
-        self._target = target
-        self._spec = spec
+    def __init__(self) -> None:
         self._server = InprocServer()
         self._worker: Worker | None = None
 
     def load(self, target: Target, cache: Any, locate_request: LocateRequest) -> None:
-        """Load the drafter next to the loaded `target`. Raises UserError if that fails."""
-
-        def locate(state_slot: int) -> tuple[int, int] | None:
-            leases = (lease for peer in peers.values() for lease in peer.leases.values())
-            return next((locate_request(one.session) for one in leases if one.state_slot == state_slot), None)
-
-        beside = ColocatedTarget(target, cache, locate)
-        register_cleanup = partial(weakref.finalize, self)
-        self._worker = server.build_beside(self._settings, self._target, self._spec, beside, register_cleanup)
-        peers = self._worker.peers
+        """Load whatever needs the loaded `target`. Raises UserError if that fails."""
 
     def security_of(self, endpoint: str) -> Security:
         """Return no protection, because the link never leaves this process."""
         return Security()
 
     def start(self) -> None:
-        """Do nothing, because `load` has already started the worker."""
+        """Do nothing, because the worker needs no start."""
 
     def stop(self) -> int | None:
         """Return the number of bytes that stopping has freed, which is None for this worker."""
@@ -66,6 +54,38 @@ class InProcessWorker:
     def _run_step(self) -> None:
         if (worker := self._worker) is not None:
             server.run_step(worker, self._server, 0)
+
+
+class IndependentWorker(InProcessWorker):
+    """A worker as `dspark worker` builds it, with weights of its own. It answers nothing before `build`."""
+
+    def __init__(self, settings: server.WorkerSettings) -> None:
+        super().__init__()
+        self._settings = settings
+
+    def build(self) -> None:
+        """Load the drafter, or raise UserError."""
+        self._worker = server.build(self._settings, partial(weakref.finalize, self))
+
+
+class ColocatedWorker(InProcessWorker):
+    """A worker whose drafter shares the target's weights or KV cache."""
+
+    def __init__(self, settings: server.WorkerSettings, target: TargetOutline, spec: DrafterSpec) -> None:
+        super().__init__()
+        self._settings = settings
+        self._target = target
+        self._spec = spec
+
+    def load(self, target: Target, cache: Any, locate_request: LocateRequest) -> None:
+        def locate(state_slot: int) -> tuple[int, int] | None:
+            leases = (lease for peer in peers.values() for lease in peer.leases.values())
+            return next((locate_request(one.session) for one in leases if one.state_slot == state_slot), None)
+
+        beside = ColocatedTarget(target, cache, locate)
+        register_cleanup = partial(weakref.finalize, self)
+        self._worker = server.build_beside(self._settings, self._target, self._spec, beside, register_cleanup)
+        peers = self._worker.peers
 
 
 class _Client:

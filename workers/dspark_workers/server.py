@@ -41,6 +41,7 @@ from dspark_proto.limits import DEADLINE_MS_MAX, IN_FLIGHT_MIN
 from dspark_proto.transports import Security, ServerTransport, TransportError, open_server
 from dspark_proto.transports.dialer import hides
 from dspark_proto.transports.endpoint import scheme_of
+from dspark_proto.transports.inproc import IN_PROCESS
 from dspark_workers import activity
 from dspark_workers.draft_savings import gains_from_five_bits, gains_from_shortlist
 from dspark_workers.health import Health, served
@@ -280,7 +281,7 @@ def _worker(
         # The verifier's deadline counts: a bound of ours would shorten it without anybody asking.
         step_deadline_ms=DEADLINE_MS_MAX,
         versions=spoken_versions(compatibility, drafter=True, allow_v1=settings.allow_v1),
-        authentication=None if loading.beside else _authentication(settings),
+        authentication=None if settings.endpoint == IN_PROCESS else _authentication(settings),
     )
     answers = AnswerMemory() if settings.remember_answers or settings.answers_folder else None
     if settings.answers_folder:

@@ -15,6 +15,7 @@ from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import (
     default_pair,
     endpoints,
+    late_drafter,
     link_keys,
     model_setup,
     pinned_names,
@@ -113,11 +114,17 @@ class Start:
         list_paired_machines = None
         if paired and not options.workers_file:
             list_paired_machines = request.context.with_resource(paired.offer_drafting(resolved, options))
+        is_alone = paired is None and request.place.size == 1
+        if is_alone:
+            resolved.pair.engine.prepare_load()
+        late = None
+        if options.single_answer and is_alone and not options.names_workers and late_drafter.is_possible(resolved):
+            late = late_drafter.LateDrafter(resolved, options.drafting, options.remembering)
         # The drafters load while the target does.
         with worker_setup.local_workers(
             replace(resolved.child_options, threads=self._worker_threads),
             resolved.pair,
-            self.worker_count,
+            0 if late else self.worker_count,
             options.drafting,
             restart=request.options.restart_worker,
             scheme=QUICKEST_SCHEME,
@@ -126,7 +133,7 @@ class Start:
             drains=not options.single_answer,
         ) as local_workers:
             sampling_defaults = read_sampling_defaults(resolved, self.endpoint.http)
-            verifier = Verifier(resolved, options, sampling_defaults, local_workers, list_paired_machines)
+            verifier = Verifier(resolved, options, sampling_defaults, local_workers, list_paired_machines, late)
             run_verifier(verifier, request.place, self.endpoint, paired)
 
     def serve_any_kind(self) -> None:

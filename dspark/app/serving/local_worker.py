@@ -218,10 +218,6 @@ class LocalWorker:
             raise WorkerStartError(f"the drafter worker has ended ({self._child.explain_end()})")
         raise self._explain_failed_start("ended at start")
 
-    def is_loading(self) -> bool:
-        """Return whether the child is running, but has not been ready since `start`."""
-        return not self.was_ready_since_start and not self._supervisor.has_given_up
-
     def stop(self, *, drains: bool = True) -> None:
         """Terminate the child and wait for it. Kill it after `STOP_TIMEOUT_S`, or at once without `drains`."""
         self.ask_to_stop()

@@ -14,6 +14,7 @@ from dspark import system
 from dspark.app.console import say
 from dspark.app.options.settings import Decoding, Drafting, Link, ModelOptions, Remembering, Sampler
 from dspark.app.serving import cores, endpoints, worker_setup
+from dspark.app.serving.late_drafter import LateDrafter
 from dspark.app.serving.local_worker import (
     START_TIMEOUT_S,
     LocalWorker,
@@ -25,6 +26,7 @@ from dspark.app.serving.model_setup import ResolvedModel
 from dspark.errors import WeightsChangedError
 from dspark.models.engines.engine import PACKED, ModelEngine
 from dspark.models.files import kept_files
+from dspark.process import garbage
 from dspark.process.children import link as parent_link
 from dspark.process.device_health import check_device
 from dspark.process.packages import NEEDS_TORCH
@@ -81,8 +83,10 @@ class Verifier:
         sampling_defaults: SamplingDefaults,
         local_workers: Sequence[LocalWorker] = (),
         list_paired_machines: Callable[[], Sequence[DraftingMachine]] | None = None,
+        late_drafter: LateDrafter | None = None,
     ) -> None:
         self.model = model
+        self._late_drafter = late_drafter
         self.options = options
         self.has_served = False
         self._sampling_defaults = sampling_defaults
@@ -107,6 +111,8 @@ class Verifier:
         `limits` are those of the group's machines, and replace the sizes of the memory plan.
         """
         in_process = worker_setup.in_process_worker(self.model, self.options.drafting, self.options.remembering)
+        if self._late_drafter:
+            in_process = self._late_drafter.worker
         settings = replace(
             spark_settings(self.model, self.options),
             local_drafter=self._local_workers or in_process,
@@ -122,19 +128,18 @@ class Verifier:
         spark.engine.on_delivered.append(weights_watch.poll)
         if (files := spark.engine.core.files) is not None:
             files.are_weights_intact = weights_watch.are_loaded_weights_intact
-        has_profile = group is None and self._restore_profile(spark)
-        if self.options.single_answer:
-            spark.engine.profiles_while_idle = False
-            # A loading worker would distort the trial passes, and the failure of a named one must end the start.
-            if has_profile and not self.model.pair.is_named:
-                self._skip_waiting_for_worker(spark)
+        if group is None:
+            self._restore_profile(spark)
+        spark.engine.profiles_while_idle = not self.options.single_answer
+        if self._late_drafter:
+            self._late_drafter.load_once_decoding(spark.engine, START_TIMEOUT_S)
         deadline_s = time.monotonic() + START_TIMEOUT_S
         while self._starting_workers:
             self._await_worker(self._starting_workers.pop(), deadline_s)
         return spark
 
-    def _restore_profile(self, spark: Spark) -> bool:
-        """Give the planner the pass times of earlier starts, and return whether there are any.
+    def _restore_profile(self, spark: Spark) -> None:
+        """Give the planner the pass times of earlier starts.
 
         Only the packed engine keeps them. The times of the others also depend on GPUs, drivers and offloaded layers.
         """
@@ -142,18 +147,10 @@ class Verifier:
 
         planner = spark.engine.core.planner
         if planner is None or spark.facts["engine"] != "packed":
-            return False
+            return
         model = [spark.facts[name] for name in ("weights_digest", "kernels", "dtype", "quantization", "kv_cache_dtype")]
         machine = [cores.cpu_name(), len(system.allowed_cpus()), self.model.pair.engine.options.threads]
         planner.stored_profile = StoredProfile(repr([model, machine]).encode())
-        return bool(planner.stored_profile.fastest_s)
-
-    def _skip_waiting_for_worker(self, spark: Spark) -> None:
-        """Let the prompt begin while a lone local worker loads. Its link comes up as soon as it listens."""
-        from dspark_spark.drafting.draft_link import DraftLink
-
-        if self._starting_workers and isinstance(spark.engine.link, DraftLink):
-            spark.engine.link.is_worker_loading = self._starting_workers.pop().is_loading
 
     def _await_worker(self, worker: LocalWorker, deadline_s: float) -> None:
         """Wait until a local worker is ready. Its failure ends the start only if an option of the user has caused it.
@@ -176,7 +173,7 @@ class Verifier:
     def serve(self, spark: Spark, endpoint: endpoints.Endpoint) -> None:
         """Answer requests until a signal arrives or the engine fails."""
         self.has_served = True
-        if self._local_workers and not self._local_workers.is_ready:
+        if self._late_drafter or (self._local_workers and not self._local_workers.is_ready):
             endpoint = replace(endpoint, waits_for_worker=False)
         endpoints.serve_endpoint(spark, endpoint, self._sampling_defaults, self.options.security.tls)
 
@@ -287,6 +284,7 @@ def load_spark(pair: Pair, settings: SparkSettings) -> Spark:
     from dspark.startup.plan import DrafterFallback, choose_drafter_fallback
     from dspark_spark.build import LocalDrafterError, build
 
+    garbage.age_existing_objects()
     check_device(pair.engine.options.device)
     try:
         return build(pair, settings)

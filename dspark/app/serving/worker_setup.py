@@ -136,12 +136,12 @@ def in_process_worker(model: ResolvedModel, drafting: Drafting, remembering: Rem
     spec = model.pair.in_process
     if spec is None:
         return None
-    from dspark_workers.in_process import InProcessWorker
+    from dspark_workers.in_process import ColocatedWorker
 
     say(f"llama.cpp computes the {spec.graph.form.value} beside the target, in this process")
     options = llama_options.for_local_worker(model.child_options)
     settings = worker_settings(options, drafting, Link(), WorkerHttp(), spec.location, IN_PROCESS, None, remembering)
-    return InProcessWorker(settings, model.pair.outline, replace(spec, location=spec.pinned_location))
+    return ColocatedWorker(settings, model.pair.outline, replace(spec, location=spec.pinned_location))
 
 
 def worker_settings(

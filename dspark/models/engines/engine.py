@@ -251,6 +251,9 @@ class ModelEngine(ABC):
         if self.options.role == "verifier":  # a damaged draft model changes no answer
             refuse_holes(self.source, self.options)
 
+    def prepare_load(self) -> None:  # noqa: B027
+        """Begin in the background whatever shortens the next `load` of the whole model. It needs the memory plan."""
+
     def load(self, positions: int | None = None, share: Share | None = None) -> Target:
         """Load the model, or this rank's `share` of it.
 

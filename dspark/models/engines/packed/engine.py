@@ -16,6 +16,7 @@ from dspark.models.engines.packed.saved_layers import SavedLayers
 from dspark.models.engines.packed.stage import PackedStage
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.engines.packed.thread_tuner import make_thread_tuner
+from dspark.models.engines.packed.weight_memory import WeightMemory
 from dspark.models.engines.packed.weights import best_instructions, packed_bytes, packed_kind
 from dspark.models.engines.shares import Share, in_blocks
 from dspark.models.files.stored_tensor import StoredTensor
@@ -82,6 +83,7 @@ class PackedEngine(DecoderEngine):
         if source.config.delta_net:
             self.layout += f", Gated DeltaNet {arithmetic.DELTA_NET_VERSION}"
         self._layout_before_load = self.layout
+        self._prepared_memory: WeightMemory | None = None
 
     @staticmethod
     def check_machine() -> None:
@@ -159,10 +161,16 @@ class PackedEngine(DecoderEngine):
             return self.options.draft_quantization
         return self.options.quantization
 
+    def prepare_load(self) -> None:
+        if self.options.threads != 1:
+            self._prepared_memory = WeightMemory(int(self.weight_bytes()))
+            self._prepared_memory.begin_clearing()
+
     def _load(self, positions: int | None, share: Share | None) -> PackedTarget:
         arguments = self._list_arguments(positions, has_ngrams=self._config.ngrams is not None)
         tensors = self._tensors()
-        model = PackedTarget(self._config, tensors, share=share, **arguments)
+        memory, self._prepared_memory = self._prepared_memory, None
+        model = PackedTarget(self._config, tensors, share=share, memory=memory, **arguments)
         # A rank does not tune its threads, because its passes also wait for the other ranks.
         self._configure(model, tensors, tunes_threads=share is None)
         return model

@@ -20,6 +20,7 @@ from dspark.models.engines.packed.kv_transforms import KvTransforms
 from dspark.models.engines.packed.quantize import is_quantized
 from dspark.models.engines.packed.thread_tuner import MIN_LARGE_BATCH_TOKENS, BatchShape, ThreadTuner
 from dspark.models.engines.packed.tree_inputs import TreeInputs
+from dspark.models.engines.packed.weight_memory import WeightMemory
 from dspark.models.engines.packed.weights import Buffer, Panels
 from dspark.models.engines.shares import Share, compact_code_bytes
 from dspark.models.files.ngram_table import NgramTable
@@ -82,6 +83,7 @@ class PackedNetwork:
         threads: int | None = None,
         share: Share | None = None,
         ngram_table: NgramTable | None = None,
+        memory: WeightMemory | None = None,
     ) -> None:
         if config.ngrams and ngram_table is None:
             raise ValueError("a network with n-grams needs their table")
@@ -92,7 +94,7 @@ class PackedNetwork:
         self.positions = positions
         self.threads = threads or step_library.threads()
         self.thread_tuner: ThreadTuner | None = None
-        self.panels = Panels(stored, instructions)
+        self.panels = Panels(stored, instructions, memory)
         self._assembly = Assembly(config, stored, self.panels, narrow)
         self._numbers = Buffer(np.int32)
         self._places = Buffer(np.int64)

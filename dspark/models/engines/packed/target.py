@@ -21,6 +21,7 @@ from dspark.models.engines.packed.native_support import obstacle
 from dspark.models.engines.packed.network import PackedNetwork, PassResult
 from dspark.models.engines.packed.rings import PackedRings
 from dspark.models.engines.packed.thread_tuner import ThreadTuner
+from dspark.models.engines.packed.weight_memory import WeightMemory
 from dspark.models.engines.packed.weights import packed_kind
 from dspark.models.engines.shares import Share
 from dspark.models.files.ngram_table import NgramTable
@@ -71,6 +72,7 @@ class PackedTarget:
         share: Share | None = None,
         ngram_table: NgramTable | None = None,
         layers: range | None = None,
+        memory: WeightMemory | None = None,
     ) -> None:
         if reason := obstacle(config):
             raise ModelConfigError(reason)
@@ -105,6 +107,7 @@ class PackedTarget:
             threads=threads,
             share=share,
             ngram_table=ngram_table,
+            memory=memory,
         )
         self.has_kv_transforms = kv_bytes == 1 and self._network.add_kv_transforms()
         self._network.forget_file()

@@ -18,9 +18,10 @@ import numpy as np
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.packed.arm_timing import DOTPROD, I8MM, choose_arm_instructions
 from dspark.models.engines.packed.quantize import rows_in
+from dspark.models.engines.packed.weight_memory import WeightMemory
 from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.stored_tensor import NewerFormat, Stack, StoredTensor, block_sizes, format_name
-from dspark.native import numa, step_library
+from dspark.native import step_library
 from dspark.native.step_library import padded
 from dspark.process import huge_pages
 from dspark.system import address_of, anonymous_memory, decommit
@@ -73,9 +74,12 @@ class Panels:
     """All matrices of a model in one piece of memory, in huge pages where the system has them.
 
     `instructions` is one of `step_library.usable_instructions()`, by default the best. Its vectors set a panel's width.
+    `memory` is used if it is large enough.
     """
 
-    def __init__(self, stored: Mapping[str, StoredTensor], instructions: str | None = None) -> None:
+    def __init__(
+        self, stored: Mapping[str, StoredTensor], instructions: str | None = None, memory: WeightMemory | None = None
+    ) -> None:
         native = step_library.library()
         assert native is not None
         self.native = native
@@ -95,18 +99,23 @@ class Panels:
             size += matrix_bytes + -matrix_bytes % _LINE
         self.size = 0
         """The bytes that are packed so far. Q2_0 may leave the end of the memory unused, which then takes no pages."""
-        self.memory = anonymous_memory(size + _HUGE_PAGE, huge=size >= _HUGE_PAGE)
-        self.base = address_of(self.memory)
-        numa.spread(native, self.base, size + _HUGE_PAGE)
-        self.base += -self.base % _HUGE_PAGE
-        self._populator = self._start_populator(size)
+        cleared_bytes = memory.end_clearing() if memory else 0
+        if memory is None or memory.size_bytes < size:
+            if memory is not None:
+                decommit(memory.mapping, 0, len(memory.mapping))
+            memory = WeightMemory(size)
+            cleared_bytes = 0
+        self.memory = memory.mapping
+        self.base = memory.base
+        self._is_written_ahead = cleared_bytes > 0
+        self._populator = self._start_populator(cleared_bytes, size)
 
-    def _start_populator(self, size_bytes: int) -> huge_pages.Populator | None:
-        """Start to fault in the memory, unless the packer would do that as quickly by itself."""
+    def _start_populator(self, cleared_bytes: int, size_bytes: int) -> huge_pages.Populator | None:
+        """Start to fault in the rest of the memory, unless the packer would do that as quickly by itself."""
         thread_count = min(step_library.threads() - 1, _MAX_POPULATING_THREADS)
-        if size_bytes <= _PIECE or thread_count == 0 or not huge_pages.are_offered():
+        if size_bytes - cleared_bytes <= _PIECE or thread_count == 0 or not huge_pages.are_offered():
             return None
-        whole_pages = range(self.base, self.base + size_bytes - size_bytes % _HUGE_PAGE)
+        whole_pages = range(self.base + cleared_bytes, self.base + size_bytes - size_bytes % _HUGE_PAGE)
         return huge_pages.Populator(self.memory, whole_pages, thread_count)
 
     def forget_file(self) -> None:
@@ -114,7 +123,7 @@ class Panels:
         self._stored = {}
         if self._populator is not None:
             self._populator.stop()
-            # It may have run into the end that Q2_0 leaves unused.
+        if self._populator is not None or self._is_written_ahead:  # either may reach the end that Q2_0 leaves unused
             unused_offset = self.base - address_of(self.memory) + self.size + -self.size % _HUGE_PAGE
             decommit(self.memory, unused_offset, len(self.memory) - unused_offset)
 

@@ -1,0 +1,80 @@
+"""The drafter of a server that exists for a single answer. It runs in the server's process, and loads late.
+
+A worker's interpreter would need half as much CPU time as the rest of the start. Drafts cannot speed up the first
+token, so the drafter loads only once the answer has begun.
+"""
+
+import logging
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dspark.app.options import llama_options
+from dspark.app.options.settings import Drafting, Link, Remembering, WorkerHttp
+from dspark.app.serving import pinned_names, process_setup, worker_setup
+from dspark.app.serving.model_setup import ResolvedModel
+from dspark.models.engines.engine import PACKED
+from dspark_proto.transports.inproc import IN_PROCESS
+
+if TYPE_CHECKING:
+    from dspark_spark.engine.runner import EngineRunner
+
+logger = logging.getLogger(__name__)
+
+
+def is_possible(model: ResolvedModel) -> bool:
+    """Return whether dspark has chosen the drafter, and the packed engine computes both it and the target.
+
+    The failure of a named drafter must end the start. llama.cpp and torch may abort, so they keep a worker process.
+    """
+    from dspark.drafters.blocks import packed_drafter
+    from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
+    from dspark.drafters.draft_model import ModelSpec
+
+    pair = model.pair
+    if pair.drafter is None or pair.is_named or not pair.drafts_locally or pair.engine.name != PACKED:
+        return False
+    spec = pair.drafter.config
+    options = process_setup.draft_engine_options(model.requested)
+    if isinstance(spec, ModelSpec):
+        return spec.engine(options).name == PACKED
+    return isinstance(spec, CheckpointSpec) and options.packed and packed_drafter.is_supported(spec.network)
+
+
+class LateDrafter:
+    """Holds the `worker` of a model for which `is_possible` is true, and decides when it loads."""
+
+    def __init__(self, model: ResolvedModel, drafting: Drafting, remembering: Remembering) -> None:
+        from dspark_workers.in_process import IndependentWorker
+
+        pair = model.pair
+        assert pair.drafter is not None
+        settings = worker_setup.worker_settings(
+            llama_options.for_local_worker(model.child_options),
+            worker_setup.drafting_for(pair, drafting),
+            Link(),
+            WorkerHttp(),
+            Path(pinned_names.of_drafter(pair.drafter)),
+            IN_PROCESS,
+            os.getpid(),  # a worker with a parent takes the verifier's sizes
+            remembering,
+        )
+        self.worker = IndependentWorker(settings)
+        self._is_pending = True
+
+    def load_once_decoding(self, runner: EngineRunner, timeout_s: float) -> None:
+        """Have the engine's thread load the drafter after its first decode pass, unless the answer ends there."""
+        from dspark_spark.drafting.draft_link import DraftLink
+
+        def load_if_due() -> None:
+            if self._is_pending and runner.decode_pass_count and runner.core.scheduler.running:
+                self._is_pending = False
+                try:
+                    with runner.expecting(timeout_s):
+                        self.worker.build()
+                except Exception as error:  # the answer goes on, and the link finds the drafter down
+                    logger.warning("the drafter does not load: %s", error)
+
+        assert isinstance(runner.link, DraftLink)
+        runner.link.is_worker_loading = lambda: self._is_pending
+        runner.on_delivered.append(load_if_due)
