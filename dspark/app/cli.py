@@ -52,7 +52,7 @@ _COMMAND_HINTS = {
 }
 
 
-class Root(help_pages.Group):
+class RootCommandGroup(help_pages.PlainHelpGroup):
     """The `dspark` group. It loads a command on demand, so that no process pays for importing all the others."""
 
     _commands: dict[str, Any]
@@ -83,7 +83,7 @@ class Root(help_pages.Group):
         except Exception as error:
             # typer prints a usage error, but a parent needs it too. Its class differs between releases of typer.
             if format_message := getattr(error, "format_message", None):
-                link.send(link.Event.FAILURE, reason=format_message())
+                link.send(link.ChildEvent.FAILURE, reason=format_message())
             raise
 
     def _load(self, name: str) -> Any:
@@ -108,7 +108,7 @@ def _declare_commands(register: Callable[[typer.Typer], None]) -> typer.Typer:
 
 
 app = typer.Typer(
-    cls=Root,
+    cls=RootCommandGroup,
     no_args_is_help=True,
     rich_markup_mode=None,
     context_settings={"help_option_names": help_pages.HELP_FLAGS},

@@ -42,7 +42,7 @@ def main(target: str | None = None) -> int:
         return 0
     attempts = llama.plan_attempts([*llama.gpu_backends(), CPU] if is_needed else llama.gpu_backends())
     # The CPU's wheel comes last here, because a build uses all instructions that the processor has.
-    attempts.sort(key=lambda attempt: isinstance(attempt, llama.Wheel) and attempt.backend is CPU)
+    attempts.sort(key=lambda attempt: isinstance(attempt, llama.LlamaWheel) and attempt.backend is CPU)
     if attempts and target is not None:
         why = f"no other engine serves {target}" if is_needed else "it runs a GGUF on this machine's GPU"
         staging.say(f"installing llama.cpp, because {why} ({SWITCH}=0 leaves it out)")

@@ -26,7 +26,7 @@ from typing import Any
 from dspark.bench.peer_servers import DsparkServer
 from dspark.bench.record import Repetition, pooled, pooled_ratio, remarks, shown
 from dspark.bench.report import three_quartiles
-from dspark.bench.runner import Arm, BenchRunner
+from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.bench.serial_time import pass_logs
 from dspark.bench.speculation import BenchOptions
 from dspark.errors import UserError
@@ -85,7 +85,7 @@ def run(options: BenchOptions, other: Path, log: Callable[[str], None]) -> dict[
         prompts = options.prompts_for(ours)
         for case in options.cases:
             count = options.prompts if case.one_by_one else options.repetitions
-            arms = runner.measure(case, [Arm(THIS, ours), Arm(OTHER, theirs)], prompts, count)
+            arms = runner.measure(case, [BenchArm(THIS, ours), BenchArm(OTHER, theirs)], prompts, count)
             if case.one_by_one:
                 our_ms = our_logs.serial_ms_per_step([one.answers[0] for one in arms[THIS]])
                 their_ms = their_logs.serial_ms_per_step([one.answers[0] for one in arms[OTHER]])

@@ -42,7 +42,7 @@ _QUESTION_PLACES = 12
 
 
 @dataclass(frozen=True, slots=True)
-class Case:
+class BenchCase:
     """A workload of `streams` concurrent requests.
 
     A nonzero `prefill` measures the prefill of a prompt of that many tokens. With `answered`, that prompt also gets a
@@ -89,14 +89,14 @@ class Case:
         return not (self.alone or self.prefill)
 
 
-def named_case(name: str) -> Case:
+def named_case(name: str) -> BenchCase:
     """Return the case with this name, in one of the forms that the error lists. Raises UserError."""
     if found := _AGENT.fullmatch(name):
-        return Case(name, 1, source_tokens=int(found[1]), answer_tokens=int(found[2]))
+        return BenchCase(name, 1, source_tokens=int(found[1]), answer_tokens=int(found[2]))
     if found := _HISTORY.fullmatch(name):
-        return Case(name, 1, history=int(found[2]), about=bool(found[1]))
+        return BenchCase(name, 1, history=int(found[2]), about=bool(found[1]))
     if found := _PREFILL.fullmatch(name):
-        return Case(name, 1, prefill=int(found[2]), alone=found[1] == "after", answered=found[1] == "after")
+        return BenchCase(name, 1, prefill=int(found[2]), alone=found[1] == "after", answered=found[1] == "after")
     found = _ANSWERS.fullmatch(name)
     if not found or int(found[2] or 1) > MAX_STREAMS or float(found[3] or 0) > MAX_TEMPERATURE:
         raise UserError(
@@ -105,11 +105,13 @@ def named_case(name: str) -> Case:
             f"prefill_TOKENS, after_TOKENS, behind_TOKENS or about_TOKENS; the sets are {', '.join(_CASE_SETS)}, "
             f"with at most {MAX_STREAMS} requests and a temperature of at most {MAX_TEMPERATURE:g}"
         )
-    return Case(name, int(found[2] or 1), float(found[3] or 0), prompt_set=found[1], uses_chat_sampling=bool(found[4]))
+    return BenchCase(
+        name, int(found[2] or 1), float(found[3] or 0), prompt_set=found[1], uses_chat_sampling=bool(found[4])
+    )
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class BenchRequest:
     """One request of a benchmark.
 
     Every server gets the same prompt `tokens`, which were made from the text `question`. Requests with `cached` share a
@@ -141,7 +143,7 @@ class Request:
         return {**prompt, **sampling, **UNTRUNCATED_SAMPLING, **self.sampling, **seed}
 
 
-class Prompts:
+class BenchPrompts:
     """The requests of a run."""
 
     def __init__(
@@ -170,7 +172,7 @@ class Prompts:
         self._chat_sampling = chat_sampling
         self._histories: dict[int, Messages] = {}
 
-    def tokenize_all(self, cases: Sequence[Case]) -> None:
+    def tokenize_all(self, cases: Sequence[BenchCase]) -> None:
         """Tokenize all prompts now, so that the requests of `cases` can later be built without a running server."""
         for texts in (PROMPT_SETS["people"], *map(self.texts, cases)):
             for text in texts:
@@ -179,14 +181,14 @@ class Prompts:
             for repetition in range(len(agent_turn.TURNS) if case.source_tokens else 0):
                 self._agent_request(case, repetition)
 
-    def texts(self, case: Case) -> Sequence[str]:
+    def texts(self, case: BenchCase) -> Sequence[str]:
         return _CASE_SETS[case.prompt_set] if case.prompt_set else self._texts
 
-    def have_predictions(self, case: Case) -> bool:
+    def have_predictions(self, case: BenchCase) -> bool:
         asks_its_set = not case.prefill and not case.source_tokens and case.history is None
         return asks_its_set and all(text in PREDICTIONS for text in self.texts(case))
 
-    def requests(self, case: Case, repetition: int) -> list[Request]:
+    def requests(self, case: BenchCase, repetition: int) -> list[BenchRequest]:
         """Return the requests of one repetition. No two repetitions begin alike, as long as the prompts last."""
         texts = self.texts(case)
         if case.source_tokens:
@@ -201,42 +203,44 @@ class Prompts:
             whole = [token for text in texts for token in self._tokens(text)]
             excerpt = [whole[at % len(whole)] for at in range(61 * repetition, 61 * repetition + case.prefill)]
             length = self._max_tokens if case.answered else self._after_prefill
-            return [Request(excerpt, length, case.temperature, ignore_eos=True)]
+            return [BenchRequest(excerpt, length, case.temperature, ignore_eos=True)]
         count = case.requests or case.streams
         seed = repetition if case.seeded else None
         chosen = [texts[number % len(texts)] for number in range(repetition * count, (repetition + 1) * count)]
         requests = [
-            Request(self._tokens(text), self._max_tokens, case.temperature, self._ignore_eos, text, seed)
+            BenchRequest(self._tokens(text), self._max_tokens, case.temperature, self._ignore_eos, text, seed)
             for text in chosen
         ]
         sampling = self._sampling(case)
         return [replace(one, schema=SCHEMA_BY_QUESTION.get(one.question), sampling=sampling) for one in requests]
 
-    def _sampling(self, case: Case) -> Mapping[str, float]:
+    def _sampling(self, case: BenchCase) -> Mapping[str, float]:
         if not case.uses_chat_sampling:
             return {}
         assert self._chat_sampling is not None
         return self._chat_sampling
 
-    def _agent_request(self, case: Case, repetition: int) -> Request:
+    def _agent_request(self, case: BenchCase, repetition: int) -> BenchRequest:
         question = agent_turn.write_question(repetition, case.source_tokens, lambda text: len(self._tokens(text)))
-        return Request(self._tokens(question), case.answer_tokens, case.temperature, ignore_eos=True, question=question)
+        return BenchRequest(
+            self._tokens(question), case.answer_tokens, case.temperature, ignore_eos=True, question=question
+        )
 
-    def schema_warm_up(self, case: Case) -> list[Request]:
+    def schema_warm_up(self, case: BenchCase) -> list[BenchRequest]:
         """Return the requests that make a server compile the case's schemas, so that no arm pays for that."""
         if case.prompt_set != JSON_SET:
             return []
         tokens = self._tokens("Answer in JSON.")
-        return [Request(tokens, WARM_UP_TOKENS, case.temperature, ignore_eos=False, schema=one) for one in SCHEMAS]
+        return [BenchRequest(tokens, WARM_UP_TOKENS, case.temperature, ignore_eos=False, schema=one) for one in SCHEMAS]
 
-    def earlier_turn(self, case: Case) -> list[Request]:
+    def earlier_turn(self, case: BenchCase) -> list[BenchRequest]:
         """Return the request that makes a server and its drafter prefill the case's chat history, if it has one."""
         return [self._request_after_history(case.history, "Count to ten.", WARM_UP_TOKENS)] if case.history else []
 
-    def _request_after_history(self, length: int, question: str, max_tokens: int) -> Request:
+    def _request_after_history(self, length: int, question: str, max_tokens: int) -> BenchRequest:
         assert self._tokenize_chat is not None
         tokens = self._tokenize_chat([*self._history(length), {"role": "user", "content": question}])
-        return Request(tokens, max_tokens, 0.0, self._ignore_eos, question, cached=True)
+        return BenchRequest(tokens, max_tokens, 0.0, self._ignore_eos, question, cached=True)
 
     def _history(self, length: int) -> Messages:
         tokenize = self._tokenize_chat
@@ -245,9 +249,11 @@ class Prompts:
             self._histories[length] = history(length, lambda messages: len(tokenize(messages)))
         return self._histories[length]
 
-    def warm_up(self, case: Case) -> list[Request]:
+    def warm_up(self, case: BenchCase) -> list[BenchRequest]:
         """Return warm-up requests from the tails of the last chat prompts. Whole ones take a large model too long."""
         texts = PROMPT_SETS["people"]
         tokens = min(WARM_UP_TOKENS, self._max_tokens)
         ends = [self._tokens(texts[-1 - number % len(texts)])[-WARM_UP_TOKENS:] for number in range(case.streams)]
-        return [Request(end, tokens, case.temperature, ignore_eos=True, sampling=self._sampling(case)) for end in ends]
+        return [
+            BenchRequest(end, tokens, case.temperature, ignore_eos=True, sampling=self._sampling(case)) for end in ends
+        ]

@@ -17,7 +17,7 @@ from dspark.random_models.published_sizes import MODELS
 
 def register(app: typer.Typer) -> None:
     """Add the group `bench`. In a checkout, it also gets the developers' benchmarks."""
-    bench = typer.Typer(cls=help_pages.Group, no_args_is_help=True, help="Measure speed and acceptance.")
+    bench = typer.Typer(cls=help_pages.PlainHelpGroup, no_args_is_help=True, help="Measure speed and acceptance.")
     bench.command("spec")(bench_spec)
     bench.command("report")(bench_report)
     bench.command("plan")(bench_plan)

@@ -11,7 +11,7 @@ from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
 
-from dspark.app.doctor.checks import CannotCheckError, Outcome, Verdict
+from dspark.app.doctor.checks import CannotCheckError, DoctorOutcome, DoctorVerdict
 from dspark.errors import UserError
 from dspark.process import packages
 
@@ -21,7 +21,7 @@ _LLAMA_BACKENDS = {"cuda": ("CUDA",), "metal": ("MTL", "Metal"), "rocm": ("ROCm"
 """llama.cpp's names for the back end of each value of `--device`."""
 
 
-def list_drivers() -> Outcome:
+def list_drivers() -> DoctorOutcome:
     """List the GPUs and drivers that the vendors' tools know. No serial number or UUID is read."""
     rows = [["macOS", platform.mac_ver()[0]]] if platform.system() == "Darwin" else []
     cards = _run_tool("nvidia-smi", "--query-gpu=name,memory.total,driver_version", "--format=csv,noheader")
@@ -36,7 +36,7 @@ def list_drivers() -> Outcome:
     return _list(rows or [["driver", "unknown, since neither nvidia-smi, ROCm nor vulkaninfo names one"]])
 
 
-def list_torch_gpus(device: str) -> Outcome:
+def list_torch_gpus(device: str) -> DoctorOutcome:
     """List torch's CUDA devices. This passes only if torch can use `device`."""
     from dspark.process.device_health import check_device
 
@@ -45,7 +45,7 @@ def list_torch_gpus(device: str) -> Outcome:
     except UserError as error:
         reason = f"torch cannot use {device}" if packages.has("torch") else "torch is not installed"
         remedy = "check the driver with `nvidia-smi`, and run `dspark install torch`"
-        return Outcome(Verdict.NOT_CHECKED, f"{reason}: {remedy}", details=str(error))
+        return DoctorOutcome(DoctorVerdict.NOT_CHECKED, f"{reason}: {remedy}", details=str(error))
     import torch
 
     rows = [["torch", f"{torch.__version__}, for CUDA {torch.version.cuda or 'none'}"]]
@@ -59,7 +59,7 @@ def list_torch_gpus(device: str) -> Outcome:
     return _list(rows)
 
 
-def list_llama_gpus(backend: str, index: int) -> Outcome:
+def list_llama_gpus(backend: str, index: int) -> DoctorOutcome:
     """List llama.cpp's GPUs. This passes only if GPU `index` is of `backend`, which may be `auto`."""
     from dspark.app.serving.unused_gpu import explain_missing_gpu
     from dspark.models.engines.llama_cpp import library, llama_install
@@ -79,12 +79,12 @@ def list_llama_gpus(backend: str, index: int) -> Outcome:
         reason = f"this llama.cpp computes with {gpus[index].backend}: {remedy}"
     else:
         return _list(rows)
-    return Outcome(Verdict.NOT_CHECKED, reason, table=[["", "this machine"], *rows])
+    return DoctorOutcome(DoctorVerdict.NOT_CHECKED, reason, table=[["", "this machine"], *rows])
 
 
-def _list(rows: list[list[str]]) -> Outcome:
+def _list(rows: list[list[str]]) -> DoctorOutcome:
     summary = "; ".join(f"{name}: {value}" for name, value in rows)
-    return Outcome(Verdict.PASSED, summary, table=[["", "this machine"], *rows])
+    return DoctorOutcome(DoctorVerdict.PASSED, summary, table=[["", "this machine"], *rows])
 
 
 def _run_tool(name: str, *arguments: str) -> str:

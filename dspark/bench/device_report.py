@@ -24,9 +24,9 @@ from pathlib import Path
 
 from dspark import __version__
 from dspark.app.doctor.check_process import run_check
-from dspark.app.doctor.checks import Check, Outcome, Verdict
+from dspark.app.doctor.checks import DoctorCheck, DoctorOutcome, DoctorVerdict
 from dspark.bench import device_plan
-from dspark.bench.device_plan import Group, Step
+from dspark.bench.device_plan import DeviceCheckGroup, DeviceCheckStep
 from dspark.bench.machine_report import describe_machine
 from dspark.bench.redaction import Redactor
 from dspark.bench.report import Log
@@ -41,8 +41,8 @@ _MIN_CHECK_S = 1.0
 _MAX_LINE_CHARACTERS = 400
 _MAX_DETAILS_CHARACTERS = 3000
 """The length of an error's output. It keeps a page of failures near the 65,536 characters that an issue can hold."""
-_NOT_REACHED = Outcome(Verdict.NOT_CHECKED, "the report was stopped before this check had ended")
-_OUT_OF_TIME = Outcome(Verdict.NOT_CHECKED, "the report's time ran out: give a larger --seconds")
+_NOT_REACHED = DoctorOutcome(DoctorVerdict.NOT_CHECKED, "the report was stopped before this check had ended")
+_OUT_OF_TIME = DoctorOutcome(DoctorVerdict.NOT_CHECKED, "the report's time ran out: give a larger --seconds")
 
 
 class DeviceReport:
@@ -58,7 +58,7 @@ class DeviceReport:
         self._groups = device_plan.plan(device, target)
         self._redactor = Redactor([target] if target else [])
         self._machine = describe_machine()
-        self._listings: dict[str, Outcome] = {}
+        self._listings: dict[str, DoctorOutcome] = {}
         self._outcomes = {_title(group, step): _NOT_REACHED for group in self._groups for step in group.steps}
         self.is_saved = False
 
@@ -66,7 +66,7 @@ class DeviceReport:
     def has_passed(self) -> bool:
         """Whether the report has reached its end, no check has failed, and at least one has passed."""
         counts = self._count_verdicts()
-        return counts[Verdict.PASSED] > 0 and counts[Verdict.FAILED] == 0 and not self._is_cut_short
+        return counts[DoctorVerdict.PASSED] > 0 and counts[DoctorVerdict.FAILED] == 0 and not self._is_cut_short
 
     @property
     def _is_cut_short(self) -> bool:
@@ -95,30 +95,30 @@ class DeviceReport:
         if is_stream:
             self._save(output)
 
-    def _list(self, check: Check, log: Log) -> None:
+    def _list(self, check: DoctorCheck, log: Log) -> None:
         if check.title not in self._listings:
             self._listings[check.title] = self._run_in_time(check)
             log(f"{check.title}: {self._listings[check.title].summary}")
 
-    def _run_step(self, group: Group, step: Step, log: Log) -> Outcome:
+    def _run_step(self, group: DeviceCheckGroup, step: DeviceCheckStep, log: Log) -> DoctorOutcome:
         listing = self._listings[group.list_gpus.title]
         if step.obstacle:
-            return Outcome(Verdict.NOT_CHECKED, step.obstacle)
-        if listing.verdict is Verdict.FAILED:
-            return Outcome(Verdict.NOT_CHECKED, "listing the GPUs has failed")
-        if listing.verdict is not Verdict.PASSED:
-            return Outcome(Verdict.NOT_CHECKED, listing.summary)
+            return DoctorOutcome(DoctorVerdict.NOT_CHECKED, step.obstacle)
+        if listing.verdict is DoctorVerdict.FAILED:
+            return DoctorOutcome(DoctorVerdict.NOT_CHECKED, "listing the GPUs has failed")
+        if listing.verdict is not DoctorVerdict.PASSED:
+            return DoctorOutcome(DoctorVerdict.NOT_CHECKED, listing.summary)
         if step.download:
             log(f"{_title(group, step)}: downloading the model, unless it is here")
             download = self._run_in_time(step.download)
-            if download.verdict is Verdict.NOT_CHECKED:
+            if download.verdict is DoctorVerdict.NOT_CHECKED:
                 return download
-            if download.verdict is not Verdict.PASSED:
+            if download.verdict is not DoctorVerdict.PASSED:
                 remedy = "get it with `dspark pull`, and run the report again"
-                return Outcome(Verdict.NOT_CHECKED, f"the model is not here ({download.summary}): {remedy}")
+                return DoctorOutcome(DoctorVerdict.NOT_CHECKED, f"the model is not here ({download.summary}): {remedy}")
         return self._run_in_time(step.check)
 
-    def _run_in_time(self, check: Check) -> Outcome:
+    def _run_in_time(self, check: DoctorCheck) -> DoctorOutcome:
         """Run a check. One that the report's deadline cuts short has not shown a hang, and so has not failed."""
         remaining_s = self._deadline_s - time.monotonic()
         if remaining_s < _MIN_CHECK_S:
@@ -137,25 +137,27 @@ class DeviceReport:
             shared_files.replace_text(output, page)
         self.is_saved = True
 
-    def _list_results(self) -> dict[str, Outcome]:
+    def _list_results(self) -> dict[str, DoctorOutcome]:
         """Return the outcomes by their titles. A listing is no check, and counts only if it has failed."""
-        failed_listings = {title: one for title, one in self._listings.items() if one.verdict is Verdict.FAILED}
+        failed_listings = {title: one for title, one in self._listings.items() if one.verdict is DoctorVerdict.FAILED}
         return failed_listings | self._outcomes
 
-    def _count_verdicts(self) -> Counter[Verdict]:
+    def _count_verdicts(self) -> Counter[DoctorVerdict]:
         return Counter(outcome.verdict for outcome in self._list_results().values())
 
     def _describe_verdict(self) -> str:
         counts = self._count_verdicts()
-        if counts[Verdict.FAILED]:
+        if counts[DoctorVerdict.FAILED]:
             verdict = "**FAILED.** Do not rely on this GPU for what has failed, and please report this page."
-        elif not counts[Verdict.PASSED]:
+        elif not counts[DoctorVerdict.PASSED]:
             verdict = "**No verdict,** because no check could run."
         elif self._is_cut_short:
             verdict = "**Incomplete.** Nothing has failed, but the report ended before its last check."
         else:
-            verdict = "**Passed,** as far as the checks could run." if counts[Verdict.NOT_CHECKED] else "**Passed.**"
-        totals = ", ".join(f"{counts[one]} {one}" for one in Verdict if counts[one])
+            verdict = (
+                "**Passed,** as far as the checks could run." if counts[DoctorVerdict.NOT_CHECKED] else "**Passed.**"
+            )
+        totals = ", ".join(f"{counts[one]} {one}" for one in DoctorVerdict if counts[one])
         return f"{verdict} In all: {totals}."
 
     def as_page(self) -> str:
@@ -192,9 +194,9 @@ class DeviceReport:
         return f"```text\n{re.sub('`{3,}', '``', block)}\n```"
 
 
-def _title(group: Group, step: Step) -> str:
+def _title(group: DeviceCheckGroup, step: DeviceCheckStep) -> str:
     return f"{group.engine}: {step.check.title}"
 
 
-def _is_out_of_time(outcome: Outcome) -> bool:
+def _is_out_of_time(outcome: DoctorOutcome) -> bool:
     return _OUT_OF_TIME.summary in outcome.summary

@@ -12,7 +12,7 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
-from dspark.app.doctor.checks import CannotCheckError, MismatchError, Outcome, Verdict
+from dspark.app.doctor.checks import CannotCheckError, DoctorOutcome, DoctorVerdict, MismatchError
 from dspark.app.doctor.drafted_rounds import GREEDY, SPARSE, DraftedRounds
 from dspark.bench.report import format_figures
 from dspark.drafters.blocks import loading as blocks
@@ -22,7 +22,7 @@ from dspark.drafters.blocks.shapes import draft_ids, drafter_shapes
 from dspark.drafters.kind import DraftPolicy, LoadSettings
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
-from dspark.models.engines.engine import ALL_LAYERS, LLAMA, Options
+from dspark.models.engines.engine import ALL_LAYERS, LLAMA, ModelEngineOptions
 from dspark.models.shapes import EMBED
 from dspark.random_models import random_gguf, tiny_gguf
 from dspark.targets.outline import open_outline
@@ -59,7 +59,7 @@ _WORKSPACE_BYTES = 2 << 30
 _QWEN_FILE_BYTES = 1 << 30
 
 
-def time_dspark_drafter(device: str) -> Outcome:
+def time_dspark_drafter(device: str) -> DoctorOutcome:
     """Time the rounds of a DSpark drafter on torch, in bf16."""
     import torch
 
@@ -85,12 +85,12 @@ def time_dspark_drafter(device: str) -> Outcome:
     drafting = DraftedRounds(drafter, CheckpointSpec(Path(), config), loading)
     table = _time_rounds(drafting, config.block_size, config.vocab_size)
     sizes = f"a DSpark drafter with {weight_bytes / 1e9:.2f} GB of weights"
-    return Outcome(Verdict.PASSED, f"{sizes} drafts whole chains; {describe_graphs(drafting)}", table=table)
+    return DoctorOutcome(DoctorVerdict.PASSED, f"{sizes} drafts whole chains; {describe_graphs(drafting)}", table=table)
 
 
-def time_llama_mtp_head(gpu: int) -> Outcome:
+def time_llama_mtp_head(gpu: int) -> DoctorOutcome:
     """Time the rounds of an MTP head with the sizes of Qwen3.5-4B's on a GPU of llama.cpp."""
-    options = Options(LLAMA, n_gpu_layers=ALL_LAYERS, tensor_split="0," * gpu + "1")
+    options = ModelEngineOptions(LLAMA, n_gpu_layers=ALL_LAYERS, tensor_split="0," * gpu + "1")
     loading = LoadSettings("cpu", "auto", REQUESTS, _SLOT_TOKENS, stop_below=0.0, engine=LLAMA, engine_options=options)
     with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         if shutil.disk_usage(folder).free < 2 * _QWEN_FILE_BYTES:  # the worker makes a copy of the head
@@ -102,7 +102,7 @@ def time_llama_mtp_head(gpu: int) -> Outcome:
         drafting = DraftedRounds(on_llama_cpp.load(Path(head), outline, loading), spec, loading)
         table = _time_rounds(drafting, _MTP_DEPTH, spec.vocab_size)
     sizes = f"an MTP head of width {outline.config.hidden_size} with {spec.vocab_size:,} tokens"
-    return Outcome(Verdict.PASSED, f"{sizes} drafts whole chains", table=table)
+    return DoctorOutcome(DoctorVerdict.PASSED, f"{sizes} drafts whole chains", table=table)
 
 
 def write_qwen_with_head(folder: Path, sizes: Mapping[str, int] | None = None, vocab_size: int | None = None) -> Path:

@@ -24,16 +24,16 @@ TROUBLE = (
 
 
 @dataclass(frozen=True)
-class Metrics:
+class MetricsReading:
     """One reading of `/metrics`. `series` maps each full series name, without dspark's prefix, to its value."""
 
     series: dict[str, float]
 
     @staticmethod
-    def parse(page: str) -> Metrics:
+    def parse(page: str) -> MetricsReading:
         """Parse Prometheus' text format. Raises ValueError for any other text."""
         lines = (line.rpartition(" ") for line in page.splitlines() if not line.startswith("#"))
-        return Metrics({name.removeprefix(_PREFIX): float(value) for name, _, value in lines if name})
+        return MetricsReading({name.removeprefix(_PREFIX): float(value) for name, _, value in lines if name})
 
     def total(self, name: str, /, **labels: str) -> float:
         """Sum over the labels that are not given; 0 when there is no such series."""
@@ -60,9 +60,9 @@ class EndpointView:
         self.url = url
         self._base_url = http_client.to_base_url(url)
 
-    def metrics(self) -> Metrics:
+    def metrics(self) -> MetricsReading:
         """Read `/metrics`. Raises OSError if the endpoint does not answer."""
-        return Metrics.parse(self._get("/metrics"))
+        return MetricsReading.parse(self._get("/metrics"))
 
     def model(self) -> str:
         """Name of the served model. Raises OSError."""

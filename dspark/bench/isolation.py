@@ -15,8 +15,8 @@ from pydantic import TypeAdapter, validate_call
 from dspark import system
 from dspark.errors import UserError
 from dspark.process.calls.child import serve
-from dspark.process.calls.messages import Reply
-from dspark.process.calls.parent import ChildEndedError, ChildError, ChildTimeoutError, Connection
+from dspark.process.calls.messages import CallReply
+from dspark.process.calls.parent import ChildConnection, ChildEndedError, ChildError, ChildTimeoutError
 
 _TITLE = "the measuring process"
 
@@ -33,7 +33,7 @@ def call_isolated[Result](call: partial[Result], timeout_s: float = math.inf) ->
     """
     name = f"{call.func.__module__}:{call.func.__name__}"
     try:
-        with closing(Connection(_TITLE, __name__, expected_errors=[UserError], on_log=log_from_child)) as child:
+        with closing(ChildConnection(_TITLE, __name__, expected_errors=[UserError], on_log=log_from_child)) as child:
             reply = child.call("call", name, _to_plain(call.args), _to_plain(call.keywords), timeout_s=timeout_s)
     except ChildTimeoutError:
         raise
@@ -56,8 +56,8 @@ def _to_plain(value: object) -> object:
     return TypeAdapter(Any).dump_python(value)
 
 
-def _call(_: bytes, name: str, arguments: list[object], keywords: dict[str, object]) -> Reply:
-    return Reply(_to_plain(validate_call(resolve_name(name))(*arguments, **keywords)))
+def _call(_: bytes, name: str, arguments: list[object], keywords: dict[str, object]) -> CallReply:
+    return CallReply(_to_plain(validate_call(resolve_name(name))(*arguments, **keywords)))
 
 
 if __name__ == "__main__":

@@ -14,12 +14,12 @@ from functools import partial
 from statistics import median
 
 from dspark import __version__, native, system
-from dspark.app.doctor.checks import Verdict
-from dspark.app.options.settings import Http, ModelOptions
+from dspark.app.doctor.checks import DoctorVerdict
+from dspark.app.options.settings import HttpOptions, ModelOptions
 from dspark.app.serving import cores, default_pair, model_setup, process_setup
 from dspark.bench import model_runs
 from dspark.bench.isolation import CrashError, call_isolated, log_from_child
-from dspark.bench.model_checks import Finding, Findings, check_model, judge_drafts, report_error
+from dspark.bench.model_checks import Findings, ModelFinding, check_model, judge_drafts, report_error
 from dspark.bench.report import Log, format_figures, repeat_for
 from dspark.bench.serial_time import pass_logs
 from dspark.bench.served_drafts import ask_both_ways, serve, tabulate_gains
@@ -40,7 +40,7 @@ DRAFTS_QUESTION = "Do drafts leave the text unchanged?"
 
 
 @dataclass(slots=True)
-class Report:
+class MachineReport:
     """The measurements as Markdown by their headings, and the findings of the checks."""
 
     sections: dict[str, str]
@@ -48,7 +48,7 @@ class Report:
 
     @property
     def has_failed(self) -> bool:
-        return any(finding.verdict is Verdict.FAILED for finding in self.findings.values())
+        return any(finding.verdict is DoctorVerdict.FAILED for finding in self.findings.values())
 
     def as_page(self) -> str:
         """Return the page in Markdown. The checks come last, where a terminal still shows them."""
@@ -56,13 +56,13 @@ class Report:
         if self.findings:
             lines = [f"- {question} **{one.verdict}**: {one.reason}." for question, one in self.findings.items()]
             counts = Counter(finding.verdict for finding in self.findings.values())
-            totals = ", ".join(f"{counts[verdict]} {verdict}" for verdict in Verdict if counts[verdict])
+            totals = ", ".join(f"{counts[verdict]} {verdict}" for verdict in DoctorVerdict if counts[verdict])
             sections["Checks"] = "\n".join([*lines, "", f"In all: {totals}."])
         body = "".join(f"\n## {heading}\n\n{text}\n" for heading, text in sections.items())
         return f"# dspark {__version__} on one machine\n{body}"
 
 
-def run(target: str | None, seconds: float, log: Log) -> Report:
+def run(target: str | None, seconds: float, log: Log) -> MachineReport:
     """Measure the machine, and check `target` if there is one. Raises UserError.
 
     The gain of drafts is measured with `target`, or else with the default model.
@@ -71,7 +71,7 @@ def run(target: str | None, seconds: float, log: Log) -> Report:
     if target is not None:
         log("opening the model")
         model = call_isolated(partial(model_runs.prepare, target))
-    report = Report({"The machine": as_markdown(describe_machine())})
+    report = MachineReport({"The machine": as_markdown(describe_machine())})
     try:
         default_sizes, speeds = call_isolated(partial(_time_default_model, 0.3 * seconds))
         report.sections[f"Speed by threads, with {default_sizes}"] = as_markdown(speeds)
@@ -83,7 +83,7 @@ def run(target: str | None, seconds: float, log: Log) -> Report:
         report.sections[f"The gain of drafts, with {model.sizes if model else default_sizes}"] = gains
     except UserError as error:
         report.findings["Does the server answer?"] = report_error(error, "`dspark serve`", log)
-        drafts = Finding(Verdict.NOT_CHECKED, "this needs the server")
+        drafts = ModelFinding(DoctorVerdict.NOT_CHECKED, "this needs the server")
     if model:
         findings, speeds = check_model(model, 0.01 * seconds, log)
         report.sections[f"Speed by engine on the CPU, with {model.sizes}"] = as_markdown(speeds)
@@ -116,7 +116,7 @@ def thread_counts(chosen: int, physical: int, cpus: int) -> list[int]:
 
 def _time_default_model(seconds: float) -> tuple[str, Rows]:
     """Return the default model's sizes, and its speed by threads."""
-    options, _ = default_pair.choose(ModelOptions(default_pair.TARGET), Http(), "{}", lambda name: False)
+    options, _ = default_pair.choose(ModelOptions(default_pair.TARGET), HttpOptions(), "{}", lambda name: False)
     process_setup.prepare(options)
     engine = model_setup.open_engine(options)
     return model_runs.describe_sizes(engine), _by_threads(engine, seconds, log_from_child)
@@ -152,7 +152,7 @@ def _by_threads(engine: ModelEngine, seconds: float, log: Log) -> Rows:
     return rows
 
 
-def _measure_drafts(model: model_runs.PreparedModel | None, seconds: float, log: Log) -> tuple[str, Finding]:
+def _measure_drafts(model: model_runs.PreparedModel | None, seconds: float, log: Log) -> tuple[str, ModelFinding]:
     """Serve the model. Return the section on the gain of drafts, and whether they have left the text unchanged."""
     is_chat = model is None or model.has_chat_template
     arguments = ["--target", model.target] if model else []

@@ -15,11 +15,11 @@ from functools import partial
 
 import numpy as np
 
-from dspark.app.doctor.checks import Verdict
+from dspark.app.doctor.checks import DoctorVerdict
 from dspark.bench.isolation import CrashError, call_isolated
-from dspark.bench.model_runs import PLAIN, Backend, Measurement, PreparedModel, RopeChange, measure
+from dspark.bench.model_runs import PLAIN, BackendMeasurement, MeasuredBackend, PreparedModel, RopeChange, measure
 from dspark.bench.report import Log, format_figures
-from dspark.bench.streamed_completions import Answer
+from dspark.bench.streamed_completions import TimedCompletion
 from dspark.errors import UserError
 from dspark.models.engines.engine import LLAMA
 from dspark.native import step_library
@@ -43,14 +43,14 @@ _RUN_TIMEOUT_S = 1800
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
-    verdict: Verdict
+class ModelFinding:
+    verdict: DoctorVerdict
     reason: str
 
 
-Findings = dict[str, Finding]
+Findings = dict[str, ModelFinding]
 """Findings by the question that each answers."""
-Outcome = Measurement | Finding
+Outcome = BackendMeasurement | ModelFinding
 """A run's measurement, or the reason why there is none."""
 
 
@@ -59,9 +59,9 @@ def check_model(model: PreparedModel, timing_s: float, log: Log) -> tuple[Findin
     outcomes = _run_backends(model, timing_s, log)
     backend = _find_reference(outcomes)
     reference = outcomes[backend] if backend else None
-    sanity = Finding(Verdict.NOT_CHECKED, "no engine has run the model")
-    rope = Finding(Verdict.NOT_CHECKED, "this needs the packed engine")
-    if backend and isinstance(reference, Measurement):
+    sanity = ModelFinding(DoctorVerdict.NOT_CHECKED, "no engine has run the model")
+    rope = ModelFinding(DoctorVerdict.NOT_CHECKED, "this needs the packed engine")
+    if backend and isinstance(reference, BackendMeasurement):
         sanity = judge_perplexity(reference.perplexity, model.vocab_size)
         if backend.engine == "packed":
             changed = {change: _run(model, backend, log, rope_change=change) for change in ROPE_CHANGES}
@@ -69,17 +69,17 @@ def check_model(model: PreparedModel, timing_s: float, log: Log) -> tuple[Findin
     findings = {"Is the perplexity sane?": sanity, "Does the RoPE fit the weights?": rope}
     for other, outcome in outcomes.items():
         question = f"Does {other} agree with {backend}?" if backend else f"Does {other} run?"
-        if isinstance(outcome, Finding):
+        if isinstance(outcome, ModelFinding):
             findings[question] = outcome
-        elif other != backend and isinstance(reference, Measurement):
+        elif other != backend and isinstance(reference, BackendMeasurement):
             findings[question] = judge_agreement(reference, outcome)
     return findings, _tabulate_speeds(outcomes)
 
 
-def _run_backends(model: PreparedModel, timing_s: float, log: Log) -> dict[Backend, Outcome]:
-    outcomes: dict[Backend, Outcome] = {}
+def _run_backends(model: PreparedModel, timing_s: float, log: Log) -> dict[MeasuredBackend, Outcome]:
+    outcomes: dict[MeasuredBackend, Outcome] = {}
     for instructions in reversed(step_library.usable_instructions()):
-        backend = Backend("packed", instructions)
+        backend = MeasuredBackend("packed", instructions)
         is_shortened = instructions == PLAIN and _find_reference(outcomes) is not None
         text_ids = model.text_ids[:_PLAIN_SCORED_TOKENS] if is_shortened else model.text_ids
         outcomes[backend] = _run(replace(model, text_ids=text_ids), backend, log, timing_s)
@@ -87,39 +87,45 @@ def _run_backends(model: PreparedModel, timing_s: float, log: Log) -> dict[Backe
     working = _find_reference(outcomes) or next(iter(outcomes))
     for engine in model.obstacles:
         if engine != "packed":
-            backend = Backend(engine, working.instructions)
+            backend = MeasuredBackend(engine, working.instructions)
             outcomes[backend] = _run(model, backend, log, timing_s)
     return outcomes
 
 
-def _find_reference(outcomes: Mapping[Backend, Outcome]) -> Backend | None:
-    return next((backend for backend, outcome in outcomes.items() if isinstance(outcome, Measurement)), None)
+def _find_reference(outcomes: Mapping[MeasuredBackend, Outcome]) -> MeasuredBackend | None:
+    return next((backend for backend, outcome in outcomes.items() if isinstance(outcome, BackendMeasurement)), None)
 
 
 def _run(
-    model: PreparedModel, backend: Backend, log: Log, timing_s: float = 0.0, rope_change: RopeChange | None = None
+    model: PreparedModel,
+    backend: MeasuredBackend,
+    log: Log,
+    timing_s: float = 0.0,
+    rope_change: RopeChange | None = None,
 ) -> Outcome:
     if obstacle := model.obstacles[backend.engine]:
-        return Finding(Verdict.NOT_CHECKED, obstacle)
+        return ModelFinding(DoctorVerdict.NOT_CHECKED, obstacle)
     purpose = f"to try RoPE with {rope_change.label}" if rope_change else "and timing it"
     log(f"scoring {len(model.text_ids)} tokens on {backend}, {purpose}")
     try:
         measured = call_isolated(partial(measure, model, backend, timing_s, rope_change), _RUN_TIMEOUT_S)
     except ChildTimeoutError:
-        return Finding(Verdict.NOT_CHECKED, f"it hangs or is too slow: stopped after {_RUN_TIMEOUT_S // 60} minutes")
+        return ModelFinding(
+            DoctorVerdict.NOT_CHECKED, f"it hangs or is too slow: stopped after {_RUN_TIMEOUT_S // 60} minutes"
+        )
     except UserError as error:
         return report_error(error, str(backend), log)
     log(f"  perplexity {measured.perplexity:,.1f}")
     if math.isnan(measured.perplexity):
-        return Finding(Verdict.FAILED, f"{backend} computes logits that are NaN or infinite")
+        return ModelFinding(DoctorVerdict.FAILED, f"{backend} computes logits that are NaN or infinite")
     return measured
 
 
-def report_error(error: UserError, subject: str, log: Log) -> Finding:
+def report_error(error: UserError, subject: str, log: Log) -> ModelFinding:
     """Log an error of `subject`, and return it as a finding that holds nothing private."""
     log(f"{subject}: {error}")
     cause = str(error) if isinstance(error, CrashError) else "it ended with an error, which the terminal shows"
-    return Finding(Verdict.FAILED, f"{subject}: {cause}")
+    return ModelFinding(DoctorVerdict.FAILED, f"{subject}: {cause}")
 
 
 def _is_guessing(perplexity: float, vocab_size: int) -> bool:
@@ -127,19 +133,19 @@ def _is_guessing(perplexity: float, vocab_size: int) -> bool:
     return perplexity > vocab_size / 2
 
 
-def judge_perplexity(perplexity: float, vocab_size: int) -> Finding:
+def judge_perplexity(perplexity: float, vocab_size: int) -> ModelFinding:
     """Judge the reference's perplexity. Random weights do not fail, because people use them to measure speed."""
     measured = f"it is {perplexity:,.1f} on English prose"
     if _is_guessing(perplexity, vocab_size):
         reason = f"{measured}, which is mere guessing: unless its weights are random, THE MODEL IS BROKEN here"
-        return Finding(Verdict.INCONCLUSIVE, reason)
+        return ModelFinding(DoctorVerdict.INCONCLUSIVE, reason)
     if perplexity > MAX_PERPLEXITY:
         causes = "the file is damaged or too coarsely quantised, dspark misreads it, or the model knows little English"
-        return Finding(Verdict.FAILED, f"{measured}, above the limit of {MAX_PERPLEXITY:.0f}: {causes}")
-    return Finding(Verdict.PASSED, f"{measured}, and the limit is {MAX_PERPLEXITY:.0f}")
+        return ModelFinding(DoctorVerdict.FAILED, f"{measured}, above the limit of {MAX_PERPLEXITY:.0f}: {causes}")
+    return ModelFinding(DoctorVerdict.PASSED, f"{measured}, and the limit is {MAX_PERPLEXITY:.0f}")
 
 
-def judge_rope(reference: Measurement, changed: Mapping[RopeChange, Outcome], vocab_size: int) -> Finding:
+def judge_rope(reference: BackendMeasurement, changed: Mapping[RopeChange, Outcome], vocab_size: int) -> ModelFinding:
     """Judge a model's RoPE by whether another one predicts the text better.
 
     A wrong base can leave the perplexity within the range of healthy models. And if the file itself states it, all
@@ -149,25 +155,27 @@ def judge_rope(reference: Measurement, changed: Mapping[RopeChange, Outcome], vo
     an overconfident model gains from whatever flattens its distributions. So such a gain fails the check only if the
     other changes do harm, and if the right tokens also rank higher.
     """
-    measured = {change: one for change, one in changed.items() if isinstance(one, Measurement)}
+    measured = {change: one for change, one in changed.items() if isinstance(one, BackendMeasurement)}
     if len(measured) < len(changed):
-        return Finding(Verdict.NOT_CHECKED, "a run with a changed RoPE gave no result")
+        return ModelFinding(DoctorVerdict.NOT_CHECKED, "a run with a changed RoPE gave no result")
     best_change = min(measured, key=lambda change: measured[change].perplexity)
     best = measured.pop(best_change)
     if _is_guessing(min(reference.perplexity, best.perplexity), vocab_size):
-        return Finding(Verdict.INCONCLUSIVE, "the model only guesses with every RoPE that was tried")
+        return ModelFinding(DoctorVerdict.INCONCLUSIVE, "the model only guesses with every RoPE that was tried")
     effect = f"{best_change.label} takes the perplexity from {reference.perplexity:,.1f} to {best.perplexity:,.1f}"
     ratio = best.perplexity / reference.perplexity
     if ratio > _HELPFUL_RATIO:
-        return Finding(Verdict.PASSED, f"no change to it clearly helps: at best, {effect}")
+        return ModelFinding(DoctorVerdict.PASSED, f"no change to it clearly helps: at best, {effect}")
     others_harm = all(other.perplexity > _HARMFUL_RATIO * reference.perplexity for other in measured.values())
     ranks_higher = reference.mean_log_rank - best.mean_log_rank > _MIN_LOG_RANK_GAIN
     if ratio < _DECISIVE_RATIO or (others_harm and ranks_higher):
-        return Finding(Verdict.FAILED, f"{effect}: probably the file has a wrong RoPE, or dspark misreads it")
-    return Finding(Verdict.INCONCLUSIVE, f"{effect}, but in a way that also occurs with healthy models")
+        return ModelFinding(
+            DoctorVerdict.FAILED, f"{effect}: probably the file has a wrong RoPE, or dspark misreads it"
+        )
+    return ModelFinding(DoctorVerdict.INCONCLUSIVE, f"{effect}, but in a way that also occurs with healthy models")
 
 
-def judge_agreement(reference: Measurement, other: Measurement) -> Finding:
+def judge_agreement(reference: BackendMeasurement, other: BackendMeasurement) -> ModelFinding:
     """Compare two backends by their mean KL divergence, which shows errors that cancel out in a perplexity."""
     token_count = len(other.distributions)
     smallest_probability = np.finfo(np.float64).tiny
@@ -178,31 +186,33 @@ def judge_agreement(reference: Measurement, other: Measurement) -> Finding:
     if token_count == len(reference.distributions):
         figures += f"; perplexity {other.perplexity:,.1f} against {reference.perplexity:,.1f}"
     if divergence <= MAX_DIVERGENCE_NATS:
-        return Finding(Verdict.PASSED, f"they predict nearly the same ({figures})")
-    return Finding(Verdict.FAILED, f"they differ by more than rounding should cause ({figures})")
+        return ModelFinding(DoctorVerdict.PASSED, f"they predict nearly the same ({figures})")
+    return ModelFinding(DoctorVerdict.FAILED, f"they differ by more than rounding should cause ({figures})")
 
 
-def judge_drafts(alone: Sequence[Answer], drafted: Sequence[Answer], engine: str, dtype: str) -> Finding:
+def judge_drafts(
+    alone: Sequence[TimedCompletion], drafted: Sequence[TimedCompletion], engine: str, dtype: str
+) -> ModelFinding:
     """Compare a server's greedy answers to the same prompts, without and with drafts."""
     changed_count = sum(1 for one, other in zip(alone, drafted, strict=True) if one.text != other.text)
     if changed_count:
         changed = f"{changed_count} of {len(alone)} greedy answers changed"
         if engine == LLAMA or dtype == "bf16":
             cause = "this engine's logits depend on the batch, so two nearly tied tokens can swap places"
-            return Finding(Verdict.INCONCLUSIVE, f"{changed}, but {cause}")
-        return Finding(Verdict.FAILED, f"{changed}, which must never happen on this engine")
+            return ModelFinding(DoctorVerdict.INCONCLUSIVE, f"{changed}, but {cause}")
+        return ModelFinding(DoctorVerdict.FAILED, f"{changed}, which must never happen on this engine")
     verified = sum(answer.speculation.get("verified", 0) for answer in drafted)
     accepted = sum(answer.speculation.get("accepted", 0) for answer in drafted)
     if not verified:
-        return Finding(Verdict.NOT_CHECKED, "the server verified no drafts in these answers")
+        return ModelFinding(DoctorVerdict.NOT_CHECKED, "the server verified no drafts in these answers")
     unchanged = f"{len(alone)} of {len(alone)} greedy answers stayed the same"
-    return Finding(Verdict.PASSED, f"{unchanged}, with {accepted} of {verified} draft tokens accepted")
+    return ModelFinding(DoctorVerdict.PASSED, f"{unchanged}, with {accepted} of {verified} draft tokens accepted")
 
 
-def _tabulate_speeds(outcomes: Mapping[Backend, Outcome]) -> Rows:
+def _tabulate_speeds(outcomes: Mapping[MeasuredBackend, Outcome]) -> Rows:
     rows: list[Sequence[object]] = [["engine", "prefill, tokens/s", "decode, tokens/s"]]
     for backend, outcome in outcomes.items():
-        if isinstance(outcome, Measurement) and (speed := outcome.speed):
+        if isinstance(outcome, BackendMeasurement) and (speed := outcome.speed):
             rows.append([backend, *format_figures(speed.prefill_tokens_per_s, speed.decode_tokens_per_s)])
         else:
             rows.append([backend, "not measured", "not measured"])

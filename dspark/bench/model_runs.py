@@ -72,7 +72,7 @@ class RopeChange:
 
 
 @dataclass(frozen=True, slots=True)
-class Backend:
+class MeasuredBackend:
     """An engine with an instruction set for dspark's kernels, which torch also uses for its products."""
 
     engine: str
@@ -83,20 +83,20 @@ class Backend:
 
 
 @dataclass(frozen=True, slots=True)
-class Speed:
+class BackendSpeed:
     prefill_tokens_per_s: float
     decode_tokens_per_s: float
 
 
 @dataclass(frozen=True, slots=True)
-class Measurement:
+class BackendMeasurement:
     """A backend's predictions of the text. `distributions` is [scored tokens, `TOKEN_BUCKETS`]."""
 
     perplexity: float
     mean_log_rank: float
     """The mean logarithm of the right token's rank. Unlike the perplexity, it does not depend on confidence."""
     distributions: list[list[float]]
-    speed: Speed | None = None
+    speed: BackendSpeed | None = None
 
 
 def describe_sizes(engine: ModelEngine) -> str:
@@ -161,8 +161,8 @@ def _find_obstacle(source: TargetSource, engine_name: str) -> str | None:
 
 
 def measure(
-    model: PreparedModel, backend: Backend, timing_s: float = 0.0, rope_change: RopeChange | None = None
-) -> Measurement:
+    model: PreparedModel, backend: MeasuredBackend, timing_s: float = 0.0, rope_change: RopeChange | None = None
+) -> BackendMeasurement:
     """Load the model, score the text, and then time passes unless `timing_s` is 0. Raises UserError."""
     _configure_process(backend.instructions)
     source = open_target(model.target)
@@ -179,7 +179,7 @@ def measure(
         ranks.append(1 + np.count_nonzero(log_p > log_p[token]))
         distributions.append(np.bincount(buckets, weights=np.exp(log_p)).tolist())
     speed = _time_passes(loaded, model.text_ids, timing_s) if timing_s else None
-    return Measurement(float(np.exp(np.mean(losses))), float(np.log(ranks).mean()), distributions, speed)
+    return BackendMeasurement(float(np.exp(np.mean(losses))), float(np.log(ranks).mean()), distributions, speed)
 
 
 def _configure_process(instructions: str) -> None:
@@ -194,7 +194,7 @@ def _choose_engine(source: TargetSource, name: str) -> ModelEngine:
     return register.choose(source, process_setup.engine_options(options))
 
 
-def _time_passes(model: Target, ids: Sequence[int], seconds: float) -> Speed:
+def _time_passes(model: Target, ids: Sequence[int], seconds: float) -> BackendSpeed:
     """Time a prefill and the decode steps after it. Each repetition starts at 0, since not every model rolls back."""
     ids = ids[: _TIMED_PREFILL_TOKENS + _TIMED_DECODE_TOKENS]
     prefill_tokens = max(1, len(ids) - _TIMED_DECODE_TOKENS)
@@ -206,7 +206,7 @@ def _time_passes(model: Target, ids: Sequence[int], seconds: float) -> Speed:
     for _ in repeat_for(seconds):
         prefill_ms.append(milliseconds(partial(model.forward, cache, [prefill], logit_rows=[prefill_tokens - 1])))
         decode_ms += [milliseconds(partial(model.forward, cache, [step])) for step in steps]
-    return Speed(1000 * prefill_tokens / median(prefill_ms), 1000 / median(decode_ms))
+    return BackendSpeed(1000 * prefill_tokens / median(prefill_ms), 1000 / median(decode_ms))
 
 
 class _SourceWithOtherRope:

@@ -13,7 +13,7 @@ from statistics import median
 import torch
 import torch.distributed
 
-from dspark.app.doctor.checks import CannotCheckError, MismatchError, Outcome, Verdict
+from dspark.app.doctor.checks import CannotCheckError, DoctorOutcome, DoctorVerdict, MismatchError
 from dspark.bench.report import format_figures
 from dspark.parallel.torch_backend import TorchBackend
 from dspark.process import child_processes
@@ -29,7 +29,7 @@ _EXIT_TIMEOUT_S = 20.0
 _NUMBER_BYTES = 8
 
 
-def check_nccl(device: str) -> Outcome:
+def check_nccl(device: str) -> DoctorOutcome:
     """Exchange tensors between `device` and the next GPU."""
     gpu_count = torch.cuda.device_count()
     if gpu_count < 2:
@@ -40,7 +40,7 @@ def check_nccl(device: str) -> Outcome:
     return exchange("nccl", f"cuda:{index}", f"cuda:{(index + 1) % gpu_count}")
 
 
-def exchange(backend: str, device: str, other_device: str) -> Outcome:
+def exchange(backend: str, device: str, other_device: str) -> DoctorOutcome:
     """Start rank 1 on `other_device`, and check and time all-reduces with it. Raises MismatchError."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         arguments = (backend, other_device, str(listener.getsockname()[1]), str(os.getpid()))
@@ -53,7 +53,7 @@ def exchange(backend: str, device: str, other_device: str) -> Outcome:
                 raise MismatchError(f"rank 1 has failed on {other_device}: see its output")
         finally:
             other_rank.kill()
-    return Outcome(Verdict.PASSED, f"{device} and {other_device} both get the right sums", table=rows)
+    return DoctorOutcome(DoctorVerdict.PASSED, f"{device} and {other_device} both get the right sums", table=rows)
 
 
 def _accept(listener: socket.socket, other_rank: Child) -> socket.socket:

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from dspark.bench import answer_prompts
-from dspark.bench.peer_servers import Capacity, DsparkServer
+from dspark.bench.peer_servers import ComparedCapacity, DsparkServer
 from dspark.bench.runner import BenchRunner
 from dspark.bench.streamed_completions import call
 from dspark.offline.llm import LLM, Conversation
@@ -26,7 +26,7 @@ Answers = list[tuple[str, int]]
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class OfflineThroughput:
     """The throughput of each repetition, and how many of the compared texts were equal."""
 
     tokens_per_s: dict[str, list[float]]
@@ -46,10 +46,10 @@ class Result:
 
 def run(
     target: str, *, prompts: int, max_tokens: int, slots: int, repetitions: int, log: Callable[[str], None]
-) -> Result:
+) -> OfflineThroughput:
     """Start both engines, and measure them. Raises UserError."""
     batch = [[{"role": "user", "content": question}] for question in answer_prompts.prompts("chat", prompts)]
-    capacity = Capacity(slots, _PROMPT_CONTEXT_TOKENS + max_tokens)
+    capacity = ComparedCapacity(slots, _PROMPT_CONTEXT_TOKENS + max_tokens)
     server = DsparkServer("the HTTP server", target, "{}", capacity)
     with BenchRunner(log) as runner:
         runner.start(server)
@@ -74,7 +74,7 @@ def run(
                 elapsed_s = time.perf_counter() - start_s
                 tokens_per_s[name].append(sum(tokens for _, tokens in answers[name]) / elapsed_s)
             matches += [ours == theirs for ours, theirs in zip(answers["LLM"], answers["HTTP"], strict=True)]
-    return Result(tokens_per_s, matches.count(True), len(matches))
+    return OfflineThroughput(tokens_per_s, matches.count(True), len(matches))
 
 
 def _ask_llm(llm: LLM, conversations: Sequence[Conversation], max_tokens: int) -> Answers:

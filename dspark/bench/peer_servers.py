@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from dspark.bench.endpoint_view import EndpointView
 from dspark.bench.processes import RestartableProcess, cpu_seconds, peak_rss_kib, process_tree, rss_kib
-from dspark.bench.streamed_completions import Answer, Body, RequestFailed, ask, ask_together, call
+from dspark.bench.streamed_completions import Body, RequestFailed, TimedCompletion, ask, ask_together, call
 from dspark.errors import UserError
 from dspark.pairing.store import FOLDER_VARIABLE as PAIRINGS
 from dspark.training.held_out import chat
 
 if TYPE_CHECKING:
-    from dspark.startup.pair import Pair
+    from dspark.startup.pair import ModelPair
 
 START_TIMEOUT_S = 900.0
 IDLE_WINDOW_S = 0.1
@@ -33,7 +33,7 @@ NO_DRAFTS = '{"method": "dspark", "num_speculative_tokens": 0}'
 
 
 @dataclass(frozen=True, slots=True)
-class Capacity:
+class ComparedCapacity:
     """The size that all compared servers get: the concurrent requests, and the context of each in tokens."""
 
     slots: int
@@ -45,21 +45,21 @@ class Capacity:
         return [*named, "--slots", str(self.slots), "--max-context", str(self.context)]
 
 
-class Server:
+class RunningBenchServer:
     """A dspark server that runs already, and the parent of those that a benchmark starts."""
 
     def __init__(self, name: str, url: str = "") -> None:
         self.name = name
         self.url = url
 
-    def ask(self, bodies: Sequence[Body], streams: int = 1) -> tuple[float, list[Answer], list[str]]:
+    def ask(self, bodies: Sequence[Body], streams: int = 1) -> tuple[float, list[TimedCompletion], list[str]]:
         """Seconds until the last request has ended, answers and failures. Raises UserError if none is answered."""
         seconds, answers, failures = ask_together(self._answer, [self._adapted(body) for body in bodies], streams)
         if not answers:
             raise self.failed(failures[0])
         return seconds, answers, failures
 
-    def _answer(self, body: Body) -> Answer:
+    def _answer(self, body: Body) -> TimedCompletion:
         return ask(self.url, body)
 
     def _adapted(self, body: Body) -> Body:
@@ -91,7 +91,7 @@ class Server:
         return {}
 
 
-class Far(Protocol):
+class RemoteLayerHolder(Protocol):
     """What holds some of a server's layers: `far_side.FarSide`."""
 
     def started(self, near: RestartableProcess) -> AbstractContextManager[None]: ...
@@ -100,13 +100,13 @@ class Far(Protocol):
     def stop(self) -> None: ...
 
 
-class ChildServer(Server):
+class ChildServer(RunningBenchServer):
     """One server process with its descendants."""
 
     def __init__(self, name: str, child: RestartableProcess) -> None:
         super().__init__(name)
         self.child = child
-        self.far: Far | None = None
+        self.far: RemoteLayerHolder | None = None
 
     def start(self) -> None:
         """Start, and wait until it answers. Raises UserError."""
@@ -160,7 +160,7 @@ class DsparkServer(ChildServer):
         name: str,
         target: str,
         speculative: str,
-        capacity: Capacity,
+        capacity: ComparedCapacity,
         arguments: Sequence[str] = (),
         program: Path | None = None,
     ) -> None:
@@ -200,7 +200,7 @@ def dspark_child(name: str, words: Sequence[str], ready_prefix: str, program: Pa
     return RestartableProcess(name, [*command, *words], ready_prefix, Path(os.devnull), environment=environment)
 
 
-def download_models(target: str, speculative: str) -> Pair:
+def download_models(target: str, speculative: str) -> ModelPair:
     """Download target and drafter, which servers in network namespaces could not reach. Raises UserError."""
     from dspark.app.options.settings import ModelOptions
     from dspark.app.serving import model_setup

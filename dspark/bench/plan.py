@@ -19,10 +19,10 @@ from typing import Any, NamedTuple
 from dspark.bench.relay import DelayedLink
 from dspark.reports import tables
 from dspark.startup import capacity
-from dspark.startup.capacity import Setup
+from dspark.startup.capacity import CapacityInputs
 from dspark.startup.speculative import ResolvedDrafter
 from dspark.training.held_out import PROMPT_SETS
-from dspark_spark.build import Spark
+from dspark_spark.build import LoadedVerifier
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
 
 ROUNDS = 16
@@ -31,7 +31,7 @@ PREDICTED = ((1, 20.0), (2, 0.0), (3, 5.0), (6, 0.0))
 """Requests, and milliseconds added to a round trip."""
 
 
-class Rounds(NamedTuple):
+class MeanRoundTimes(NamedTuple):
     """Means of a round while all requests decode: its length, its wait for drafts, and a request's tokens."""
 
     ms: float
@@ -39,7 +39,9 @@ class Rounds(NamedTuple):
     tokens: float
 
 
-def measured(build: Callable[[str], Spark], worker: str, drafter: ResolvedDrafter, repetitions: int) -> dict[str, Any]:
+def measured(
+    build: Callable[[str], LoadedVerifier], worker: str, drafter: ResolvedDrafter, repetitions: int
+) -> dict[str, Any]:
     """Fit the capacity model to a real engine, and compare its predictions with further loads.
 
     `build` takes a worker's address, and returns a Spark that has not started.
@@ -48,7 +50,7 @@ def measured(build: Callable[[str], Spark], worker: str, drafter: ResolvedDrafte
     cases = [(1, 0.0, 0), (1, 0.0, depth), (SEVERAL, 0.0, depth), *((n, ms, depth) for n, ms in PREDICTED)]
     if depth > 1 and drafter.in_passes:
         cases.append((1, 0.0, 1))
-    runs: list[list[Rounds]] = [[] for _ in cases]
+    runs: list[list[MeanRoundTimes]] = [[] for _ in cases]
     with DelayedLink(worker) as link:
         spark = build(link.endpoint)
         spark.engine.groups.fixed = 1
@@ -63,7 +65,7 @@ def measured(build: Callable[[str], Spark], worker: str, drafter: ResolvedDrafte
                     run.append(_decode(spark, requests, speculate=deepest > 0))
         finally:
             spark.engine.stop()
-    alone, one, several, *others = (Rounds(*map(median, zip(*run, strict=True))) for run in runs)
+    alone, one, several, *others = (MeanRoundTimes(*map(median, zip(*run, strict=True))) for run in runs)
     first_ms = min(one.wait_ms, others.pop().wait_ms) if len(others) > len(PREDICTED) else one.wait_ms
     inputs: dict[str, Any] = {
         "step_ms": alone.ms,
@@ -76,13 +78,15 @@ def measured(build: Callable[[str], Spark], worker: str, drafter: ResolvedDrafte
         "tap_bytes": 2 * drafter.config.tap_width,
     }
     results = [
-        compared(Setup(**inputs, sessions=requests, rtt_ms=ms), 1000 * requests * seen.tokens / seen.ms, seen.tokens)
+        compared(
+            CapacityInputs(**inputs, sessions=requests, rtt_ms=ms), 1000 * requests * seen.tokens / seen.ms, seen.tokens
+        )
         for (requests, ms), seen in zip(PREDICTED, others, strict=True)
     ]
     return {"inputs": {name: round(value, 3) for name, value in inputs.items()}, "cases": results}
 
 
-def _decode(spark: Spark, requests: int, speculate: bool) -> Rounds:
+def _decode(spark: LoadedVerifier, requests: int, speculate: bool) -> MeanRoundTimes:
     steps: queue.SimpleQueue[tuple[float, float, int, Delta]] = queue.SimpleQueue()
     ends: queue.SimpleQueue[None] = queue.SimpleQueue()
     made = 0
@@ -112,10 +116,10 @@ def _decode(spark: Spark, requests: int, speculate: bool) -> Rounds:
     first, *rest = seen[2:]  # the first round carries the prompt's taps
     ms = 1000 * (rest[-1][0] - first[0])
     wait_ms = 1000 * sum(step[1] for step in rest)
-    return Rounds(ms / len(rest), wait_ms / len(rest), (rest[-1][2] - first[2]) / len(rest) / requests)
+    return MeanRoundTimes(ms / len(rest), wait_ms / len(rest), (rest[-1][2] - first[2]) / len(rest) / requests)
 
 
-def compared(setup: Setup, tok_s: float, tokens_per_step: float) -> dict[str, float]:
+def compared(setup: CapacityInputs, tok_s: float, tokens_per_step: float) -> dict[str, float]:
     planned = capacity.tok_s(replace(setup, acceptance=capacity.acceptance_for(tokens_per_step, setup.depth)))
     case = {name: getattr(setup, name) for name in ("sessions", "groups", "workers", "rtt_ms")}
     return case | {"tok_s": round(tok_s, 1), "planned_tok_s": round(planned, 1), "ratio": round(planned / tok_s, 3)}

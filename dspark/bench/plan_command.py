@@ -8,7 +8,7 @@ from typer import Option
 
 from dspark.app import laboratory
 from dspark.app.options.common import DEFAULT_SPECULATIVE, Device, Dtype, Json, Speculative, Target, Threads
-from dspark.app.options.settings import Drafting
+from dspark.app.options.settings import DraftingOptions
 from dspark.app.serving import standalone, worker_setup
 
 
@@ -35,7 +35,7 @@ def bench_plan(
     if simulated:
         result = laboratory.load("simulated_fleets", "`dspark bench plan --simulated`")()
     else:
-        whole_chains = Drafting(stop_below=0.0)  # the model is of a fixed depth
+        whole_chains = DraftingOptions(stop_below=0.0)  # the model is of a fixed depth
         pair = standalone.open_pair(machine, speculative, lambda line: None)
         with worker_setup.local_workers(
             machine, pair, 1, whole_chains, restart=False, log=lambda line: None

@@ -21,7 +21,7 @@ from dspark.process.children import child
 from dspark.system import termination_signals
 
 
-class StartError(UserError):
+class BenchChildStartError(UserError):
     """A child ended, or said nothing, before it was ready; the text holds its last lines."""
 
 
@@ -84,9 +84,9 @@ class RestartableProcess:
         until = time.monotonic() + timeout_s
         while not ready():
             if self._child is not None and self._child.has_ended:
-                raise StartError(self.with_last_lines("ended at start"))
+                raise BenchChildStartError(self.with_last_lines("ended at start"))
             if time.monotonic() > until:
-                raise StartError(self.with_last_lines(f"was not ready after {timeout_s:.0f} s"))
+                raise BenchChildStartError(self.with_last_lines(f"was not ready after {timeout_s:.0f} s"))
 
     def with_last_lines(self, what: str) -> str:
         """The child's name, what befell it, and the last lines that it printed."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Any
 
-from dspark.bench.streamed_completions import Answer
+from dspark.bench.streamed_completions import TimedCompletion
 
 NOTABLE_CORES = 0.1
 """Cores that an idle server, or other programs, may take before the table says so."""
@@ -29,14 +29,14 @@ class Repetition:
     first_s: float
     decode_rate: float = 0.0
     seconds: float = 0.0
-    answers: Sequence[Answer] = ()
+    answers: Sequence[TimedCompletion] = ()
     counts: Mapping[str, float] = field(default_factory=dict)
     failures: Sequence[str] = ()
 
     @staticmethod
     def of(
         seconds: float,
-        answers: Sequence[Answer],
+        answers: Sequence[TimedCompletion],
         failures: Sequence[str] = (),
         counts: Mapping[str, float] | None = None,
         *,
@@ -68,7 +68,7 @@ class Repetition:
 
 
 @dataclass
-class Cores:
+class CpuTimeUsage:
     """Processor seconds, and the seconds in which they were used."""
 
     cpu_s: float = 0.0
@@ -85,7 +85,7 @@ class Cores:
 
 
 @dataclass
-class Record:
+class BenchRecord:
     """Everything that a benchmark has measured.
 
     `repetitions` is keyed by case and arm. `idle` is the CPU use of each server while another one worked, and `others`
@@ -95,8 +95,8 @@ class Record:
     """
 
     repetitions: dict[str, dict[str, list[Repetition]]] = field(default_factory=dict)
-    idle: dict[str, Cores] = field(default_factory=dict)
-    others: Cores = field(default_factory=Cores)
+    idle: dict[str, CpuTimeUsage] = field(default_factory=dict)
+    others: CpuTimeUsage = field(default_factory=CpuTimeUsage)
     memory: dict[str, list[float]] = field(default_factory=dict)
     peaks: dict[str, float] = field(default_factory=dict)
     compared: Counter[str] = field(default_factory=Counter)
@@ -178,7 +178,7 @@ def shown(value: float | None, digits: int = 2) -> str:
 
 
 def remarks(result: Mapping[str, Any]) -> list[str]:
-    """The lines for people about `Record.shared_keys`."""
+    """The lines for people about `BenchRecord.shared_keys`."""
     differences = result["text_differences"]
     others = result["other_programs_cores"]
     found = [f"greedy texts: {result['greedy_texts_compared']} compared, {len(differences)} differ"]

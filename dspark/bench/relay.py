@@ -42,7 +42,7 @@ class _Lane:
     """The time at which a link of limited rate has transmitted all chunks."""
 
 
-class Relay:
+class BenchLinkRelay:
     """Listens on a free loopback port and opens a connection to `target` for every one that it accepts."""
 
     def __init__(self, target: tuple[str, int], delay_ms: float = 0.0, rate_mbit: float = 0.0) -> None:
@@ -158,7 +158,7 @@ class RelayThread:
     """A relay to a loopback port, in a thread of its own. `relay.target` may be set anew at any time."""
 
     def __init__(self, target_port: int) -> None:
-        self.relay = Relay(("127.0.0.1", target_port))
+        self.relay = BenchLinkRelay(("127.0.0.1", target_port))
         self.port = self.relay.port
         self.cut_connections = dict.fromkeys(CUTS, 0)
         self._caller, self._commands = socket.socketpair()
@@ -166,7 +166,7 @@ class RelayThread:
         self._thread.start()
 
     def cut(self, how: str) -> int:
-        """`Relay.cut`, done by the relay's thread. Raises KeyError for a `how` that is not in `CUTS`."""
+        """`BenchLinkRelay.cut`, done by the relay's thread. Raises KeyError for a `how` that is not in `CUTS`."""
         before = self.cut_connections[how]
         self._caller.sendall(bytes([CUTS.index(how)]))
         self._caller.recv(1)
@@ -228,7 +228,7 @@ class DelayedLink:
 def main(address: str, rate_mbit: str = "0") -> None:
     """Relay to `host:port` until standard input closes."""
     host, _, port = address.rpartition(":")
-    relay = Relay((host, int(port)), rate_mbit=float(rate_mbit))
+    relay = BenchLinkRelay((host, int(port)), rate_mbit=float(rate_mbit))
     print(f"{READY_PREFIX}127.0.0.1:{relay.port}", flush=True)
     commands = sys.stdin.fileno()
     pending = b""

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 
 from dspark.app.serving.local_worker import READY_PREFIX, ReservedPort
-from dspark.bench.peer_servers import Capacity, ChildServer, DsparkServer, counters_at, dspark_child
+from dspark.bench.peer_servers import ChildServer, ComparedCapacity, DsparkServer, counters_at, dspark_child
 from dspark.bench.processes import bound_to
 from dspark.bench.relay import DelayedLink
 from dspark.errors import UserError
@@ -16,14 +16,14 @@ WORKER_SHARE = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Split:
+class RoleCpus:
     """The CPUs of each role."""
 
     target: tuple[int, ...]
     worker: tuple[int, ...]
 
 
-def split_cores(cores: Sequence[tuple[int, ...]] | None = None, share: int = WORKER_SHARE) -> Split:
+def split_cores(cores: Sequence[tuple[int, ...]] | None = None, share: int = WORKER_SHARE) -> RoleCpus:
     """Share out this process's cores; siblings stay together, unless there is one core alone. Raises UserError."""
     cores = [core.cpus for core in topology.fastest(topology.cores())] if cores is None else cores
     if len(cores) == 1:
@@ -31,14 +31,20 @@ def split_cores(cores: Sequence[tuple[int, ...]] | None = None, share: int = WOR
     if len(cores) < 2:
         raise UserError("--link-ms needs a core for each role, and this process may run on one alone")
     cut = len(cores) - max(1, len(cores) // share)
-    return Split(*(tuple(cpu for core in part for cpu in core) for part in (cores[:cut], cores[cut:])))
+    return RoleCpus(*(tuple(cpu for core in part for cpu in core) for part in (cores[:cut], cores[cut:])))
 
 
 class ServerOnShare(DsparkServer):
     """A server that has only the target's cores, for its local drafter too."""
 
     def __init__(
-        self, name: str, target: str, speculative: str, capacity: Capacity, arguments: Sequence[str], cores: Split
+        self,
+        name: str,
+        target: str,
+        speculative: str,
+        capacity: ComparedCapacity,
+        arguments: Sequence[str],
+        cores: RoleCpus,
     ) -> None:
         super().__init__(name, target, speculative, capacity, [*arguments, "--threads", str(len(cores.target))])
         self._cores = cores
@@ -58,10 +64,10 @@ class RemotePair(ServerOnShare):
         name: str,
         target: str,
         speculative: str,
-        capacity: Capacity,
+        capacity: ComparedCapacity,
         arguments: Sequence[str],
         worker_arguments: Sequence[str],
-        cores: Split,
+        cores: RoleCpus,
     ) -> None:
         super().__init__(name, target, speculative, capacity, arguments, cores)
         self._stack = ExitStack()

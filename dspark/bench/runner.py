@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
 
-from dspark.bench.cases import Case, Prompts, Request
-from dspark.bench.peer_servers import ChildServer, Server
-from dspark.bench.record import Cores, Record, Repetition
-from dspark.bench.streamed_completions import Answer
+from dspark.bench.cases import BenchCase, BenchPrompts, BenchRequest
+from dspark.bench.peer_servers import ChildServer, RunningBenchServer
+from dspark.bench.record import BenchRecord, CpuTimeUsage, Repetition
+from dspark.bench.streamed_completions import TimedCompletion
 from dspark.errors import UserError
 from dspark.process.signals import exit_on_signals
 
@@ -30,7 +30,7 @@ def _overall_rate(repetition: Repetition) -> float:
 
 
 @dataclass(frozen=True, slots=True)
-class Arm:
+class BenchArm:
     """One side of a comparison.
 
     `fields` are added to its requests. With `predicts`, it sends the prompts' predictions, and is left out where they
@@ -39,7 +39,7 @@ class Arm:
     """
 
     name: str
-    server: Server
+    server: RunningBenchServer
     fields: Mapping[str, object] = field(default_factory=dict)
     predicts: bool = False
     prepare: Callable[[], None] = lambda: None
@@ -55,17 +55,17 @@ class BenchRunner(ExitStack):
 
     def __init__(self, log: Callable[[str], None], *, counts_failures: bool = False) -> None:
         super().__init__()
-        self.record = Record()
+        self.record = BenchRecord()
         self._log = log
         self._counts_failures = counts_failures
         self._servers: list[ChildServer] = []
-        self._warm: set[tuple[Server, int, bool]] = set()
+        self._warm: set[tuple[RunningBenchServer, int, bool]] = set()
 
     def __enter__(self) -> Self:
         self.enter_context(exit_on_signals())
         return self
 
-    def start(self, *servers: Server) -> None:
+    def start(self, *servers: RunningBenchServer) -> None:
         """Start those of `servers` that are not running yet. Raises UserError."""
         for server in servers:
             if isinstance(server, ChildServer) and server not in self._servers:
@@ -85,7 +85,12 @@ class BenchRunner(ExitStack):
         server.stop()
 
     def measure(
-        self, case: Case, arms: Sequence[Arm], prompts: Prompts, repetitions: int, logged_rate: RateOf = _overall_rate
+        self,
+        case: BenchCase,
+        arms: Sequence[BenchArm],
+        prompts: BenchPrompts,
+        repetitions: int,
+        logged_rate: RateOf = _overall_rate,
     ) -> dict[str, list[Repetition]]:
         """Return each arm's repetitions. Raises UserError if a server fails, or if answers cannot be compared."""
         found = self.record.repetitions[case.name] = {}
@@ -94,7 +99,7 @@ class BenchRunner(ExitStack):
         return found
 
     def measure_one_at_a_time(
-        self, plan: Mapping[Case, Sequence[Arm]], prompts: Prompts, repetitions: int, starts: int
+        self, plan: Mapping[BenchCase, Sequence[BenchArm]], prompts: BenchPrompts, repetitions: int, starts: int
     ) -> None:
         """Measure every case of `plan` with only one server running at a time.
 
@@ -118,7 +123,12 @@ class BenchRunner(ExitStack):
             self._compare(case, repetitions)
 
     def _measure_interleaved(
-        self, case: Case, arms: Sequence[Arm], prompts: Prompts, repetitions: range, logged_rate: RateOf = _overall_rate
+        self,
+        case: BenchCase,
+        arms: Sequence[BenchArm],
+        prompts: BenchPrompts,
+        repetitions: range,
+        logged_rate: RateOf = _overall_rate,
     ) -> None:
         arms = _taking_part(case, arms, prompts)
         self._warm_up(case, arms, prompts)
@@ -130,24 +140,24 @@ class BenchRunner(ExitStack):
             rates = ", ".join(f"{name} {logged_rate(of_arm[-1]):.1f}" for name, of_arm in found.items())
             self._log(f"{case.name}, repetition {repetition + 1}/{repetitions.stop}, tokens/s: {rates}")
 
-    def _compare(self, case: Case, repetitions: int) -> None:
+    def _compare(self, case: BenchCase, repetitions: int) -> None:
         for repetition in range(0 if case.is_sampled else repetitions):
             self.record.compare_texts(case.name, repetition)
 
-    def _warm_up(self, case: Case, arms: Sequence[Arm], prompts: Prompts) -> None:
+    def _warm_up(self, case: BenchCase, arms: Sequence[BenchArm], prompts: BenchPrompts) -> None:
         """Let each server answer once, with drafts, under every kind of load that its planner tells apart."""
         for server in dict.fromkeys(arm.server for arm in arms):
             kind = (server, case.streams, case.is_sampled)
             if kind not in self._warm:
                 self._warm.add(kind)
-                self._ask(Arm("warm-up", server), prompts.warm_up(case), case.streams)
+                self._ask(BenchArm("warm-up", server), prompts.warm_up(case), case.streams)
                 server.wait_until_idle()
             if compiling := prompts.schema_warm_up(case):
-                self._ask(Arm("schemas", server), compiling, 1)
+                self._ask(BenchArm("schemas", server), compiling, 1)
             if earlier := prompts.earlier_turn(case):
-                self._ask(Arm("history", server), earlier, 1)
+                self._ask(BenchArm("history", server), earlier, 1)
 
-    def _measure_once(self, case: Case, arm: Arm, requests: Sequence[Request]) -> Repetition:
+    def _measure_once(self, case: BenchCase, arm: BenchArm, requests: Sequence[BenchRequest]) -> Repetition:
         arm.prepare()
         before = arm.server.counters()
         with self.cores_watched(arm.server):
@@ -155,7 +165,9 @@ class BenchRunner(ExitStack):
         counts = {name: value - before.get(name, 0.0) for name, value in arm.server.counters().items()}
         return Repetition.of(*asked, counts, prefill=bool(case.prefill))
 
-    def _ask(self, arm: Arm, requests: Sequence[Request], streams: int) -> tuple[float, list[Answer], list[str]]:
+    def _ask(
+        self, arm: BenchArm, requests: Sequence[BenchRequest], streams: int
+    ) -> tuple[float, list[TimedCompletion], list[str]]:
         bodies = [{**one.body(arm.predicts), **arm.fields} for one in requests]
         seconds, answers, failures = arm.server.ask(bodies, streams)
         if not failures:
@@ -165,7 +177,7 @@ class BenchRunner(ExitStack):
         return seconds, answers, failures
 
     @contextmanager
-    def cores_watched(self, working: Server) -> Iterator[None]:
+    def cores_watched(self, working: RunningBenchServer) -> Iterator[None]:
         """Account the processor time that is used by anything but the server that works."""
         began = time.perf_counter()
         machine = _machine_cpu_seconds()
@@ -177,10 +189,10 @@ class BenchRunner(ExitStack):
         self.record.others.add(machine - sum(used), seconds)
         for server, cpu_s in zip(self._servers, used, strict=True):
             if server is not working:
-                self.record.idle.setdefault(server.name, Cores()).add(cpu_s, seconds)
+                self.record.idle.setdefault(server.name, CpuTimeUsage()).add(cpu_s, seconds)
 
 
-def order_arms(arms: Sequence[Arm], repetition: int) -> list[Arm]:
+def order_arms(arms: Sequence[BenchArm], repetition: int) -> list[BenchArm]:
     """Return the arms in the order of one repetition, which is the same in every run.
 
     The orders are the rows of shuffled Latin squares. So each arm takes each place equally often, but does not always
@@ -193,11 +205,11 @@ def order_arms(arms: Sequence[Arm], repetition: int) -> list[Arm]:
     return [shuffled[(row + column) % len(arms)] for column in columns]
 
 
-def _taking_part(case: Case, arms: Sequence[Arm], prompts: Prompts) -> list[Arm]:
+def _taking_part(case: BenchCase, arms: Sequence[BenchArm], prompts: BenchPrompts) -> list[BenchArm]:
     return [arm for arm in arms if not arm.predicts or prompts.have_predictions(case)]
 
 
-def _check_comparable(arm: Arm, requests: Sequence[Request], answers: Sequence[Answer]) -> None:
+def _check_comparable(arm: BenchArm, requests: Sequence[BenchRequest], answers: Sequence[TimedCompletion]) -> None:
     """Check that the answers have the requested lengths and no unwanted prefix cache hit. Raises UserError."""
     for request, answer in zip(requests, answers, strict=True):
         too_short = request.ignore_eos and answer.completion_tokens != request.max_tokens

@@ -20,7 +20,7 @@ from tempfile import TemporaryDirectory
 import numpy as np
 
 from dspark.bench import pass_log
-from dspark.bench.streamed_completions import Answer
+from dspark.bench.streamed_completions import TimedCompletion
 
 
 class PassLogs:
@@ -34,7 +34,7 @@ class PassLogs:
         folders = [str(self._folder), environment.get("PYTHONPATH")]
         return {**environment, "PYTHONPATH": os.pathsep.join(filter(None, folders))}
 
-    def serial_ms_per_step(self, answers: Sequence[Answer]) -> list[float | None]:
+    def serial_ms_per_step(self, answers: Sequence[TimedCompletion]) -> list[float | None]:
         """Return each answer's serial time per step after its first token, or None if it had no logged pass there.
 
         The server must have had no other request meanwhile.
@@ -57,7 +57,7 @@ def pass_logs() -> Iterator[PassLogs]:
         yield PassLogs(Path(folder))
 
 
-def _serial_ms_per_step(passes: np.ndarray, answer: Answer) -> float | None:
+def _serial_ms_per_step(passes: np.ndarray, answer: TimedCompletion) -> float | None:
     """`passes` is [count, 2], with starts and ends in the order of the starts."""
     start_s = answer.began_s + answer.first_s
     end_s = answer.began_s + answer.total_s

@@ -9,24 +9,24 @@ from statistics import median
 from dspark.app.instances import children
 from dspark.bench.report import Log, format_figures, repeat_for
 from dspark.bench.serial_time import PassLogs
-from dspark.bench.streamed_completions import Answer, ask
+from dspark.bench.streamed_completions import TimedCompletion, ask
 from dspark.errors import UserError
 from dspark.process import child_processes
 from dspark.process.api_keys import KEY_VARIABLE
 from dspark.process.children.child import Child
-from dspark.process.children.link import Event, Message
+from dspark.process.children.link import ChildEvent, Message
 from dspark.reports.tables import Rows
 from dspark.training.held_out import PROMPT_SETS, chat
 
 ANSWER_TOKENS = 96
-Arms = dict[bool, list[Answer]]
+Arms = dict[bool, list[TimedCompletion]]
 """The answers to the same prompts, by whether they had drafts."""
 
 
 def ask_both_ways(url: str, temperature: int, is_chat: bool, seconds: float, log: Log) -> Arms:
     """Have each prompt answered with and without drafts, in alternating order."""
 
-    def answer(question: str, **fields: object) -> Answer:
+    def answer(question: str, **fields: object) -> TimedCompletion:
         body = chat(question) if is_chat else {"prompt": f"Question: {question}\nAnswer:"}
         return ask(url, {**body, "temperature": temperature, **fields})
 
@@ -78,7 +78,7 @@ def serve(
             log(line)
 
     def show_notice(message: Message) -> None:
-        if is_verbose and message["event"] == Event.NOTICE:
+        if is_verbose and message["event"] == ChildEvent.NOTICE:
             log(message["text"])
 
     server = Child(

@@ -7,13 +7,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from dspark.app.doctor.checks import CannotCheckError, MismatchError, Outcome, Verdict
+from dspark.app.doctor.checks import CannotCheckError, DoctorOutcome, DoctorVerdict, MismatchError
 from dspark.bench import greedy_answers, served_drafts
 from dspark.bench.drafter_round import write_qwen_with_head
 from dspark.bench.streamed_completions import call
 from dspark.errors import UserError
 from dspark.models.engines import register
-from dspark.models.engines.engine import AUTO, LLAMA, Options
+from dspark.models.engines.engine import AUTO, LLAMA, ModelEngineOptions
 from dspark.targets.source import open_target
 
 _TINY_QWEN = {
@@ -35,7 +35,9 @@ def download(target: str, engine: str = AUTO) -> str:
     This is a step of its own, so that neither a slow link nor the wrong kind of model looks like a fault of the GPU.
     """
     source = open_target(target)
-    options = Options(engine, dtype="fp32") if engine == "torch" else Options(engine)  # torch has no packed dtype
+    options = (
+        ModelEngineOptions(engine, dtype="fp32") if engine == "torch" else ModelEngineOptions(engine)
+    )  # torch has no packed dtype
     try:
         register.choose(source, options)
         register.read_tokenizer(source)
@@ -44,7 +46,7 @@ def download(target: str, engine: str = AUTO) -> str:
     return "the model is here"
 
 
-def check_server(target: str, options: Sequence[str], is_smollm2: bool, timing_s: float) -> Outcome:
+def check_server(target: str, options: Sequence[str], is_smollm2: bool, timing_s: float) -> DoctorOutcome:
     """Serve a model, compare its greedy text with and without drafts, and time both for about `timing_s`."""
     started_s = time.monotonic()
     with _serve_on_gpu(["--target", target, *options]) as (url, placement):
@@ -56,7 +58,7 @@ def check_server(target: str, options: Sequence[str], is_smollm2: bool, timing_s
             for temperature in (0, 1)
         }
     table = [[str(cell) for cell in row] for row in served_drafts.tabulate_gains(arms)]
-    return Outcome(Verdict.PASSED, f"it starts in {start_s:.0f} s, {placement}; {text}", table=table)
+    return DoctorOutcome(DoctorVerdict.PASSED, f"it starts in {start_s:.0f} s, {placement}; {text}", table=table)
 
 
 def check_llama_mtp_head(options: Sequence[str]) -> str:

@@ -27,15 +27,15 @@ from functools import partial
 from typing import Any
 
 from dspark.app.serving import standalone
-from dspark.bench.cases import QUESTION_TOKENS, TARGET_ONLY, WARM_UP_TOKENS, Case, Prompts
-from dspark.bench.peer_servers import Capacity, DsparkServer
+from dspark.bench.cases import QUESTION_TOKENS, TARGET_ONLY, WARM_UP_TOKENS, BenchCase, BenchPrompts
+from dspark.bench.peer_servers import ComparedCapacity, DsparkServer
 from dspark.bench.remote_pair import RemotePair, ServerOnShare, split_cores
-from dspark.bench.runner import Arm, BenchRunner
+from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.bench.speculation_report import ALONE, SPECULATIVE, WHOLE_TEXT, result_of
 from dspark.errors import UserError
 from dspark.training.held_out import PROMPT_SETS
 
-CASES = (Case("t0", 1), Case("t1", 1, temperature=1.0))
+CASES = (BenchCase("t0", 1), BenchCase("t1", 1, temperature=1.0))
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class BenchOptions:
     prompts: int
     max_tokens: int
     prompt_set: str = "self"
-    cases: Sequence[Case] = CASES
+    cases: Sequence[BenchCase] = CASES
     repetitions: int = 3
     max_context: int = 1024
     arguments: Sequence[str] = ()
@@ -62,12 +62,12 @@ class BenchOptions:
     whole_text: bool = False
 
     @property
-    def capacity(self) -> Capacity:
+    def capacity(self) -> ComparedCapacity:
         chat_lengths = (case.history + QUESTION_TOKENS + self.max_tokens for case in self.cases if case.history)
         prefill_lengths = (case.prefill + WARM_UP_TOKENS for case in self.cases)
         agent_lengths = (case.source_tokens + case.answer_tokens for case in self.cases)
         context = max(self.max_context, *prefill_lengths, *chat_lengths, *agent_lengths)
-        return Capacity(max(case.streams for case in self.cases), context)
+        return ComparedCapacity(max(case.streams for case in self.cases), context)
 
     @property
     def verifier_arguments(self) -> list[str]:
@@ -81,10 +81,10 @@ class BenchOptions:
         sizes = {"prompt_set": self.prompt_set, "prompts": self.prompts, "max_tokens": self.max_tokens}
         return {"speculative_config": self.speculative, **sizes}
 
-    def prompts_for(self, server: DsparkServer) -> Prompts:
+    def prompts_for(self, server: DsparkServer) -> BenchPrompts:
         """Return the run's prompts. A prefill case gets several tokens, or no drafter would have to read its prompt."""
         texts = PROMPT_SETS[self.prompt_set]
-        return Prompts(
+        return BenchPrompts(
             server.tokenize,
             texts,
             self.max_tokens,
@@ -99,11 +99,15 @@ def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
     """Run the benchmark, and return the result, whose keys `speculation_report` lists."""
     arguments = [*options.verifier_arguments, *options.local_arguments]
     local = DsparkServer("dspark serve", options.target, options.speculative, options.capacity, arguments)
-    arms = [Arm(ALONE, local, TARGET_ONLY), Arm(SPECULATIVE, local), Arm("with prediction", local, predicts=True)]
+    arms = [
+        BenchArm(ALONE, local, TARGET_ONLY),
+        BenchArm(SPECULATIVE, local),
+        BenchArm("with prediction", local, predicts=True),
+    ]
     if options.whole_text:
         config = json.dumps({**json.loads(options.speculative), "draft_reach": 0})
         whole = DsparkServer("dspark serve, draft_reach 0", options.target, config, options.capacity, arguments)
-        arms.append(Arm(WHOLE_TEXT, whole, versus=SPECULATIVE))
+        arms.append(BenchArm(WHOLE_TEXT, whole, versus=SPECULATIVE))
     if options.delays_ms:
         arms += _remote_arms(options)
     with BenchRunner(log) as runner:
@@ -117,7 +121,7 @@ def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
     return {**facts, **options.facts, **result_of(runner.record, versus)}
 
 
-def _remote_arms(options: BenchOptions) -> list[Arm]:
+def _remote_arms(options: BenchOptions) -> list[BenchArm]:
     cores = split_cores()
     drafter = standalone.resolve_drafter(options.target, options.speculative)
     if drafter is None:
@@ -139,11 +143,11 @@ def _remote_arms(options: BenchOptions) -> list[Arm]:
     local = f"local {share}"
     served = options.target, options.speculative, options.capacity, options.verifier_arguments
     arms = [
-        Arm(alone, sequential, TARGET_ONLY),
-        Arm(local, ServerOnShare(f"dspark serve {share}", *served, cores), versus=alone),
+        BenchArm(alone, sequential, TARGET_ONLY),
+        BenchArm(local, ServerOnShare(f"dspark serve {share}", *served, cores), versus=alone),
     ]
     for ms in options.delays_ms:
         name = f"remote, {ms:g} ms"
-        arms.append(Arm(name, sequential, prepare=partial(sequential.delay, ms), versus=local))
-        arms.append(Arm(f"ahead, {ms:g} ms", ahead, prepare=partial(ahead.delay, ms), versus=name))
+        arms.append(BenchArm(name, sequential, prepare=partial(sequential.delay, ms), versus=local))
+        arms.append(BenchArm(f"ahead, {ms:g} ms", ahead, prepare=partial(ahead.delay, ms), versus=name))
     return arms

@@ -37,8 +37,8 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dspark.bench.endpoint_view import Metrics
-from dspark.bench.record import Record, Repetition, median, pooled, pooled_ratio, ratios, remarks, shown
+from dspark.bench.endpoint_view import MetricsReading
+from dspark.bench.record import BenchRecord, Repetition, median, pooled, pooled_ratio, ratios, remarks, shown
 from dspark.bench.report import three_quartiles
 
 ALONE = "alone"
@@ -51,7 +51,7 @@ _STAGE = re.compile(r'round_stage_seconds_sum\{.*stage="(\w+)"')
 _LINE = "{:24}{:>8}{:>9}{:>14}{:>10}{:>9}{:>17}{:>9}{:>7}  {}".format
 
 
-def result_of(record: Record, versus: Mapping[str, str]) -> dict[str, Any]:
+def result_of(record: BenchRecord, versus: Mapping[str, str]) -> dict[str, Any]:
     """Return the measured part of the result object. `versus` gives some arms a second baseline besides `ALONE`."""
     arms = {
         case: {name: _figures(name, of_case, versus.get(name)) for name in of_case}
@@ -111,7 +111,7 @@ def _drafts(repetitions: Sequence[Repetition]) -> dict[str, Any]:
     counts: Counter[str] = Counter()
     for repetition in repetitions:
         counts.update(repetition.counts)
-    increases = Metrics(dict(counts))
+    increases = MetricsReading(dict(counts))
     accepted_at: list[float] = []
     while count := increases.total("spec_decode_num_accepted_tokens_per_pos_total", position=str(len(accepted_at))):
         accepted_at.append(round(count / max(1, totals["rounds"]), 3))
@@ -128,7 +128,7 @@ def _drafts(repetitions: Sequence[Repetition]) -> dict[str, Any]:
     }
 
 
-def _stages_ms(increases: Metrics) -> dict[str, float]:
+def _stages_ms(increases: MetricsReading) -> dict[str, float]:
     """Mean milliseconds of each stage per pass of the target; `total` is their sum."""
     passes = max(1, increases.total("round_stage_seconds_count", stage="verify"))
     found = ((_STAGE.match(series), seconds) for series, seconds in increases.series.items())

@@ -28,7 +28,7 @@ class RequestFailed(UserError):
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class TimedCompletion:
     """A timed answer, with its TTFT in `first_s` and its tokens as the server counts them.
 
     `gaps_s` are the times between the arrivals of tokens. `predicted_tokens` were accepted from the request's
@@ -56,10 +56,10 @@ def call(url: str, path: str, body: Body | None = None, timeout_s: float = 10.0)
 
 
 def ask_together(
-    ask_one: Callable[[Body], Answer], bodies: Sequence[Body], streams: int
-) -> tuple[float, list[Answer], list[str]]:
+    ask_one: Callable[[Body], TimedCompletion], bodies: Sequence[Body], streams: int
+) -> tuple[float, list[TimedCompletion], list[str]]:
     """Send the requests over `streams` concurrent streams. Return the total seconds, the answers and the failures."""
-    found: list[Answer | str] = ["a request ended without an answer"] * len(bodies)
+    found: list[TimedCompletion | str] = ["a request ended without an answer"] * len(bodies)
     waiting = iter(range(len(bodies)))
 
     def work() -> None:
@@ -77,10 +77,14 @@ def ask_together(
     for thread in threads:
         thread.join()
     seconds = time.perf_counter() - began
-    return seconds, [one for one in found if isinstance(one, Answer)], [one for one in found if isinstance(one, str)]
+    return (
+        seconds,
+        [one for one in found if isinstance(one, TimedCompletion)],
+        [one for one in found if isinstance(one, str)],
+    )
 
 
-def ask(url: str, body: Body) -> Answer:
+def ask(url: str, body: Body) -> TimedCompletion:
     """One completion, or one chat where `body` has messages, streamed. Raises RequestFailed."""
     pieces: list[tuple[float, bytes]] = []
     began = time.perf_counter()
@@ -112,7 +116,7 @@ def _response(url: str, path: str, body: Body | None, timeout_s: float) -> Itera
         raise RequestFailed(f"{path}: {type(error).__name__}: {error}") from None
 
 
-def _read(began: float, pieces: Sequence[tuple[float, bytes]]) -> Answer:
+def _read(began: float, pieces: Sequence[tuple[float, bytes]]) -> TimedCompletion:
     """The times and counts of a stream whose pieces came at these times."""
     text = b"".join(piece for _, piece in pieces)
     rest = b""
@@ -128,7 +132,7 @@ def _read(began: float, pieces: Sequence[tuple[float, bytes]]) -> Answer:
     if failure is not None or usage is None or not arrivals:
         raise RequestFailed(f"the stream ended without its tokens and usage: {failure or text[-500:]!r}")
     choices = [choice for event in events for choice in event.get("choices") or ()]
-    return Answer(
+    return TimedCompletion(
         first_s=arrivals[0] - began,
         total_s=pieces[-1][0] - began,
         prompt_tokens=usage["prompt_tokens"],

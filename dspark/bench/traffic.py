@@ -26,17 +26,17 @@ from typing import Any
 
 from dspark.app.options.common import DEFAULT_SPECULATIVE, DEFAULT_TARGET
 from dspark.bench.cases import TARGET_ONLY, WARM_UP_TOKENS
-from dspark.bench.endpoint_view import Metrics
-from dspark.bench.peer_servers import NO_DRAFTS, Capacity, DsparkServer, download_models
+from dspark.bench.endpoint_view import MetricsReading
+from dspark.bench.peer_servers import NO_DRAFTS, ComparedCapacity, DsparkServer, download_models
 from dspark.bench.record import pooled, pooled_ratio
-from dspark.bench.runner import Arm, BenchRunner, order_arms
+from dspark.bench.runner import BenchArm, BenchRunner, order_arms
 from dspark.bench.streamed_completions import call
 from dspark.bench.traffic_report import TARGET_ALONE, TODAY
 from dspark.errors import UserError
 from dspark.hub import hub
 from dspark.process import http_client
 from dspark.training.api_requests import RESPONSES, ApiRequest
-from dspark.training.request_file import Findings, distinct_first_requests, read_request_file
+from dspark.training.request_file import RequestFileFindings, distinct_first_requests, read_request_file
 
 OPTION = "--requests"
 EARLIER_PER_MEASURED = 6
@@ -154,7 +154,7 @@ class _Comparison:
         earlier: Sequence[ApiRequest],
         log: Callable[[str], None],
     ) -> None:
-        self.refusals = Findings()
+        self.refusals = RequestFileFindings()
         self._options = options
         self._runner = runner
         self._measured = measured
@@ -169,12 +169,12 @@ class _Comparison:
         arguments = ["--enable-prefix-caching", *options.arguments]
         if choice.remembers:
             arguments.append("--remember-answers")
-        capacity = Capacity(SLOTS, options.max_context)
+        capacity = ComparedCapacity(SLOTS, options.max_context)
         name = f"dspark serve ({choice.name})"
         server = DsparkServer(name, options.served_name, choice.speculative, capacity, arguments)
         # Each arm has a new scope, or it would remember another's answer to the same request.
-        drafting = Arm("drafts", server, {"cache_salt": uuid.uuid4().hex})
-        alone = Arm(TARGET_ALONE, server, {"cache_salt": uuid.uuid4().hex, **TARGET_ONLY})
+        drafting = BenchArm("drafts", server, {"cache_salt": uuid.uuid4().hex})
+        alone = BenchArm(TARGET_ALONE, server, {"cache_salt": uuid.uuid4().hex, **TARGET_ONLY})
         self._runner.start(server)
         self._inspect(server)
         remembered_count = self._answer_earlier(drafting) if choice.remembers else 0
@@ -220,7 +220,7 @@ class _Comparison:
             "cut": len([one for one, _ in pairs if one.is_cut]),
         }
 
-    def _answer_earlier(self, arm: Arm) -> int:
+    def _answer_earlier(self, arm: BenchArm) -> int:
         """Let the server answer the requests that it is to remember, and return how many it has taken."""
         taken_count = 0
         pool = ThreadPoolExecutor(SLOTS)
@@ -235,13 +235,13 @@ class _Comparison:
             pool.shutdown(wait=False, cancel_futures=True)  # after Ctrl-C, the server's end ends those under way
         return taken_count
 
-    def _time(self, arm: Arm, request: ApiRequest) -> _Timing | None:
+    def _time(self, arm: BenchArm, request: ApiRequest) -> _Timing | None:
         """Return the server's own account of one answer, or None if it refuses the request."""
         before = arm.server.counters()
         with self._runner.cores_watched(arm.server):
             if not self._send(arm, request, self._options.max_tokens):
                 return None
-        growth = Metrics({name: value - before.get(name, 0.0) for name, value in arm.server.counters().items()})
+        growth = MetricsReading({name: value - before.get(name, 0.0) for name, value in arm.server.counters().items()})
         return _Timing(
             ttft_s=growth.total("time_to_first_token_seconds_sum"),
             tokens=growth.total("generation_tokens_total") - 1,
@@ -250,7 +250,7 @@ class _Comparison:
             is_cut=growth.total("request_success_total", finished_reason="length") > 0,
         )
 
-    def _send(self, arm: Arm, request: ApiRequest, max_tokens: int) -> bool:
+    def _send(self, arm: BenchArm, request: ApiRequest, max_tokens: int) -> bool:
         """Send a request and wait for its answer. Return False if the server refuses it. Raises UserError."""
         if request in self._refused:
             return False

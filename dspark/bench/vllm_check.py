@@ -14,7 +14,7 @@ from http.client import HTTPException
 import psutil
 from prometheus_client.parser import text_string_to_metric_families
 
-from dspark.app.doctor.checks import CannotCheckError, MismatchError, Outcome, Verdict
+from dspark.app.doctor.checks import CannotCheckError, DoctorOutcome, DoctorVerdict, MismatchError
 from dspark.app.serving.local_worker import LocalWorker, free_port
 from dspark.bench import greedy_answers
 from dspark.bench.report import format_figures
@@ -29,7 +29,7 @@ _STOP_TIMEOUT_S = 20.0
 _DRAFT_DEADLINE_MS = 10_000
 
 
-def check_vllm(device: str, target: str, vllm_options: Sequence[str] = ()) -> Outcome:
+def check_vllm(device: str, target: str, vllm_options: Sequence[str] = ()) -> DoctorOutcome:
     """Compare and time the greedy answers of the three set-ups. The check's time limit bounds every wait."""
     environment = os.environ | {"VLLM_NO_USAGE_STATS": "1"}
     if ":" in device:
@@ -69,7 +69,9 @@ def check_vllm(device: str, target: str, vllm_options: Sequence[str] = ()) -> Ou
             orphaned = greedy_answers.compare(reference, answers, "with the worker killed")
     finally:
         worker.stop()
-    return Outcome(Verdict.PASSED, f"{drafted}; {accepted:.0f} draft tokens were accepted; {orphaned}", table=rows)
+    return DoctorOutcome(
+        DoctorVerdict.PASSED, f"{drafted}; {accepted:.0f} draft tokens were accepted; {orphaned}", table=rows
+    )
 
 
 @contextmanager

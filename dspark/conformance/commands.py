@@ -9,7 +9,7 @@ import typer
 
 from dspark.app.options import help_pages
 from dspark.app.options.common import Json, Target
-from dspark.app.options.settings import Link
+from dspark.app.options.settings import LinkOptions
 from dspark.app.serving import cores, link_keys
 from dspark.conformance import wire_commands
 from dspark.conformance.wrong_usage import ConformanceGroup
@@ -99,7 +99,7 @@ def conformance_run(
 
     if sum((own, own_worker, own_verifier, drafter is not None, listen is not None)) != 1:
         raise typer.BadParameter("give one of --self, --worker, --verifier, --drafter, --listen")
-    link = Link(
+    link = LinkOptions(
         secret_file=secret_file,
         private_network=private_network,
         curve_secret_key=curve_secret_key,
@@ -108,7 +108,9 @@ def conformance_run(
         tls_certificate=tls_certificate,
         tls_key=tls_key,
     )
-    usable_link = Link() if listen is None else Link(secret_file=secret_file, private_network=private_network)
+    usable_link = (
+        LinkOptions() if listen is None else LinkOptions(secret_file=secret_file, private_network=private_network)
+    )
     if drafter is None and link != usable_link:
         raise typer.BadParameter("--curve-* and --tls-* need --drafter, and a secret needs --drafter or --listen")
     options = runs.RunOptions(

@@ -17,7 +17,7 @@ def tell(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-class Progress:
+class ConformanceProgress:
     """Call it with each of ``total`` results. A thread keeps reporting while a case waits."""
 
     def __init__(self, total: int) -> None:

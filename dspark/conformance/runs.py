@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from dspark.conformance.progress import Progress, tell
+from dspark.conformance.progress import ConformanceProgress, tell
 from dspark.errors import UserError
 from dspark_proto import ErrorCode, LocalProtocolError
 from dspark_proto.conformance import (
@@ -84,7 +84,9 @@ def run_own(own: Callable[[], Sequence[Peer]], options: RunOptions, say: Say) ->
     transports = _transports(options)
     peers = [*(replace(peer, transports=("inproc",)) for peer in reference_peers()), *own()]
     usable = [transport for transport in transports if not unavailable(transport)]
-    with Progress(sum(len(peer.cases(cases, transport)) for peer in peers for transport in usable)) as progress:
+    with ConformanceProgress(
+        sum(len(peer.cases(cases, transport)) for peer in peers for transport in usable)
+    ) as progress:
         report = run_self(cases, transports, progress, peers, "own peers")
     return finish(report, known, options, say)
 
@@ -92,7 +94,7 @@ def run_own(own: Callable[[], Sequence[Peer]], options: RunOptions, say: Say) ->
 def run_peers(own: Callable[[], Sequence[Peer]], role: Role, options: RunOptions, say: Say) -> ExitCode:
     """`run --worker` and `run --verifier`: our peers of one role in process, without a secret and with one."""
     known, cases = _checked(options, role)
-    with Progress(len(cases)) as progress:
+    with ConformanceProgress(len(cases)) as progress:
         results = [peer.run(cases, "inproc", progress) for peer in own()]
     return finish(merged(f"own {role}", results, {}), known, options, say)
 
@@ -115,7 +117,7 @@ def run_testee(testee: Testee, name: str, options: RunOptions, say: Say) -> Exit
         if isinstance(testee, RemoteDrafter) and (intruder := find_admitted_intruder(testee)):
             say(f"{name}: {intruder}")
             return ExitCode.MUST_FAILED
-        with Progress(len(cases)) as progress:
+        with ConformanceProgress(len(cases)) as progress:
             results = run(testee, cases, progress)
     except TransportError as error:
         raise UserError(f"--drafter {error}") from None

@@ -1,6 +1,6 @@
 """The product's verifier as a testee: the engine's draft link, driven as the engine drives it, without a model.
 
-`Requests` keeps a few requests running: it leases, steps, collects, validates rows with the engine's own
+`MockEngineRequests` keeps a few requests running: it leases, steps, collects, validates rows with the engine's own
 check, commits, and goes on target-only where a proposal is missing. The link blocks in its transport while a round is
 under way. Time is the harness's, so `LinkMachine` lets it run until it would block and then hands back control.
 
@@ -43,7 +43,7 @@ the worker has a place for.
 
 
 class ProposalLike(Protocol):
-    """What `Requests` needs of `dspark_spark.drafting.proposals.Proposal`."""
+    """What `MockEngineRequests` needs of `dspark_spark.drafting.proposals.Proposal`."""
 
     @property
     def tokens(self) -> list[int]: ...
@@ -90,7 +90,7 @@ class _Request:
         lease.known = end
 
 
-class Requests:
+class MockEngineRequests:
     """A mock of the engine that keeps a few requests running over the real draft link."""
 
     def __init__(self, parts: VerifierParts, offer: HelloParameters, client: ClientTransport, **clock: Any) -> None:
@@ -201,7 +201,7 @@ class LinkMachine:
     def __init__(self, parts: VerifierParts, facts: Facts) -> None:
         self._parts = parts
         self._offer = parameters(facts)
-        self._requests: Requests | None = None
+        self._requests: MockEngineRequests | None = None
         self._now_ns = 0
         self._arrived: deque[memoryview] = deque()
         self._sent: list[bytes] = []
@@ -245,7 +245,7 @@ class LinkMachine:
     def _run(self) -> None:
         try:
             self._resume.acquire()
-            self._requests = Requests(self._parts, self._offer, self, now_ns=lambda: self._now_ns)
+            self._requests = MockEngineRequests(self._parts, self._offer, self, now_ns=lambda: self._now_ns)
             while True:
                 if not self._requests.step():
                     self._pause()

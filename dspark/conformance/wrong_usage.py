@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import typer
 
-from dspark.app.options.help_pages import Group
+from dspark.app.options.help_pages import PlainHelpGroup
 from dspark.errors import UserError
 
 USAGE: Final = 5
@@ -31,7 +31,7 @@ def _exits_with_five() -> Iterator[None]:
         raise typer.Exit(USAGE) from None
 
 
-class ConformanceGroup(Group):
+class ConformanceGroup(PlainHelpGroup):
     """The group `dspark conformance`."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:

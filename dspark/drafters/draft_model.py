@@ -15,22 +15,22 @@ from dspark.drafters.blocks.drafter_layouts import LAYOUTS
 from dspark.drafters.draft_window import limit_to_window
 from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
 from dspark.drafters.small_model.branches import MAX_TREE_TOKENS
-from dspark.drafters.small_model.contexts import LINE_STATES, Model, ModelContexts
+from dspark.drafters.small_model.contexts import LINE_STATES, DraftingModel, ModelContexts
 from dspark.drafters.small_model.drafter import GPU_SLICE, ModelDrafter
 from dspark.drafters.small_model.ngram_guesses import NgramGuesser
 from dspark.drafters.small_model.shortlist import Shortlists, SlotShortlists
 from dspark.drafters.translation.drafter import TranslatingDrafter
 from dspark.drafters.translation.frames import turns_of
-from dspark.drafters.translation.view import Translator
-from dspark.drafters.translation.vocabulary import Vocabulary
+from dspark.drafters.translation.view import WordTranslator
+from dspark.drafters.translation.vocabulary import TranslationVocabulary
 from dspark.hub import hub
 from dspark.hub.model_files import OnlyGgufError, described
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.engines import register
-from dspark.models.engines.engine import ModelEngine, Options
+from dspark.models.engines.engine import ModelEngine, ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
-from dspark.models.engines.shares import Share
+from dspark.models.engines.shares import RankShare
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_files import DRAFTER_PREFIX, TOWER_PREFIX, is_gguf
 from dspark.models.segments import Target
@@ -94,7 +94,7 @@ class ModelSpec:
     def source(self) -> TargetSource:
         return self.located.source
 
-    def footprint(self, options: Options) -> Footprint:
+    def footprint(self, options: ModelEngineOptions) -> Footprint:
         footprint = self.engine(options).footprint()
         states = footprint.states_per_slot + LINE_STATES
         has_kv_pool = footprint.has_kv_pool and options.ranks == 1
@@ -135,7 +135,7 @@ class ModelSpec:
             tap_width=0,
         )
 
-    def engine(self, options: Options) -> ModelEngine:
+    def engine(self, options: ModelEngineOptions) -> ModelEngine:
         """Return the engine that a worker with these options would choose. Raises ModelConfigError."""
         with self.located.files.named():
             return _choose_engine(self.source, options)
@@ -172,7 +172,7 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> ModelSpec:
     with _as_drafter(where):
         located = locate(where)
         with located.files.named():
-            description = register.choose(located.source, Options()).description
+            description = register.choose(located.source, ModelEngineOptions()).description
             if not located.files.is_whole:
                 token_table.of_draft_model(located.source)
     return ModelSpec(
@@ -292,7 +292,7 @@ def _translator(
     draft_table: TokenTable,
     target: TargetOutline,
     turns: tuple[str, ...] | None,
-) -> Translator | None:
+) -> WordTranslator | None:
     """Return a translator between the two vocabularies, or None if they are the same."""
     if (target_table := _differing_table(location, draft_table, target)) is None:
         return None
@@ -300,9 +300,9 @@ def _translator(
     assert not isinstance(target_tokenizer, bytes)
     with _as_drafter(location):
         draft_tokenizer = register.read_tokenizer(engine.source)
-    return Translator(
-        Vocabulary(target_tokenizer, target.config.vocab_size),
-        Vocabulary(draft_tokenizer, engine.description.vocab_size),
+    return WordTranslator(
+        TranslationVocabulary(target_tokenizer, target.config.vocab_size),
+        TranslationVocabulary(draft_tokenizer, engine.description.vocab_size),
         turns,
     )
 
@@ -328,7 +328,7 @@ def _differing_table(location: Path, draft_table: TokenTable, target: TargetOutl
     )
 
 
-def _choose_engine(source: TargetSource, options: Options) -> ModelEngine:
+def _choose_engine(source: TargetSource, options: ModelEngineOptions) -> ModelEngine:
     """Choose the draft model's engine. `--quantization` and `--kv-cache-dtype` apply to the target only."""
     with _as_drafter(source.path):
         return register.choose(source, replace(options, quantization="none", kv_cache_dtype="auto", role="draft model"))
@@ -345,10 +345,10 @@ def _count_positions(engine: ModelEngine, loading: LoadSettings) -> int:
     return min(_slot_capacity(engine, loading) + tree_tokens, engine.description.max_context)
 
 
-def _load_model(engine: ModelEngine, loading: LoadSettings) -> Model:
+def _load_model(engine: ModelEngine, loading: LoadSettings) -> DraftingModel:
     """Load this rank's shard of the model."""
     return engine.load(
-        _count_positions(engine, loading), Share.of(engine.source.config, loading.group) if loading.group else None
+        _count_positions(engine, loading), RankShare.of(engine.source.config, loading.group) if loading.group else None
     )
 
 

@@ -24,7 +24,7 @@ Every text that it was trained on had a beginning, and it drafts worse without o
 """
 
 
-class Window(NamedTuple):
+class SlidingDraftWindow(NamedTuple):
     """A window of at most `size` positions that slides by `step`. The first `opening` positions always stay in it."""
 
     size: int
@@ -32,15 +32,15 @@ class Window(NamedTuple):
     opening: int = 0
 
     @staticmethod
-    def halving(size: int) -> Window:
+    def halving(size: int) -> SlidingDraftWindow:
         """Return a window that slides by about half its size, in whole blocks of taps if possible."""
-        return Window(size, size // 2 // _TAP_BLOCK_TOKENS * _TAP_BLOCK_TOKENS or max(1, size // 2))
+        return SlidingDraftWindow(size, size // 2 // _TAP_BLOCK_TOKENS * _TAP_BLOCK_TOKENS or max(1, size // 2))
 
     @staticmethod
-    def with_opening(size: int) -> Window:
+    def with_opening(size: int) -> SlidingDraftWindow:
         """Return a block drafter's window, which slides by about half its size and keeps the text's opening."""
         opening = min(_OPENING_TOKENS, size // 8 // _TAP_BLOCK_TOKENS * _TAP_BLOCK_TOKENS)
-        return Window.halving(size)._replace(opening=opening)
+        return SlidingDraftWindow.halving(size)._replace(opening=opening)
 
     @property
     def kept(self) -> int:
@@ -80,18 +80,18 @@ def max_cached_taps(spec: DrafterSpec, context: int, recurrent: bool) -> int:
     return min(context, 4 * spec.draft_window) if spec.draft_window and not recurrent else context
 
 
-def window_of(spec: DrafterSpec, length: int) -> Window:
+def window_of(spec: DrafterSpec, length: int) -> SlidingDraftWindow:
     """Return the window of a worker's slot with a capacity of `length` positions.
 
     A worker keeps the taps that it needs to recompute the window after a slide. If the spec sets no window size, few
     requests ever fill their slot, so the step is large and few taps are kept.
     """
-    window = Window.halving(length)
+    window = SlidingDraftWindow.halving(length)
     if not spec.tap_width or (spec.draft_window and (spec.tail or drafts_in_passes(spec))):
         return window
     if spec.draft_window:
-        return Window.with_opening(length)
-    return Window(length, max(window.step, length - (spec.tail or _MIN_KEPT_TAPS)))
+        return SlidingDraftWindow.with_opening(length)
+    return SlidingDraftWindow(length, max(window.step, length - (spec.tail or _MIN_KEPT_TAPS)))
 
 
 def limit_to_window(spec: DrafterSpec, whole: Footprint) -> Footprint:
@@ -99,5 +99,5 @@ def limit_to_window(spec: DrafterSpec, whole: Footprint) -> Footprint:
     if spec.draft_window is None:
         return whole
     max_context = min(whole.max_context, spec.draft_window)
-    tap_bytes = 2 * spec.tap_width * Window.halving(max_context).kept
+    tap_bytes = 2 * spec.tap_width * SlidingDraftWindow.halving(max_context).kept
     return replace(whole, max_context=max_context, slot_bytes=whole.slot_bytes + tap_bytes)

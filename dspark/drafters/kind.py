@@ -1,8 +1,8 @@
 """The interfaces that every kind of drafter implements.
 
-A `Kind` recognizes and loads one type of drafter, such as draft models or MTP heads. It gives the verifier a
+A `DrafterKind` recognizes and loads one type of drafter, such as draft models or MTP heads. It gives the verifier a
 `DrafterSpec`, which describes the drafter without loading it, and gives the worker a `Drafter`, which computes. In a
-round, the worker grows a `Chain` of drafts for each request, and asks for a `DraftOutput` on each next token.
+round, the worker grows a `DraftChain` of drafts for each request, and asks for a `DraftOutput` on each next token.
 
 A drafter returns logits and an estimate of acceptance, and nothing more. It never sees a random number. Draft
 distributions, sampling, the wire and the audit are the same for all kinds, so no kind can make the output inexact.
@@ -17,8 +17,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.models.config import DecoderConfig, TargetSizes
-from dspark.models.description import Description
-from dspark.models.engines.engine import AUTO, Options
+from dspark.models.description import ModelDescription
+from dspark.models.engines.engine import AUTO, ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.shares import Shareable
 from dspark.models.segments import EMBEDDING_TAP, FINAL_NORM, Logits, Taps, Target
@@ -85,7 +85,7 @@ class DrafterSpec(Protocol):
     @property
     def max_context(self) -> int: ...
 
-    def footprint(self, options: Options) -> Footprint:
+    def footprint(self, options: ModelEngineOptions) -> Footprint:
         """Return the memory that one worker needs, given the draft context window. Raises ModelConfigError."""
 
     def download(self) -> None:
@@ -141,7 +141,7 @@ def final_tap_width(target: DecoderConfig | TargetSizes) -> int | None:
     """
     if isinstance(target, DecoderConfig):
         return target.residual_width
-    if isinstance(target, Description):
+    if isinstance(target, ModelDescription):
         return target.head_width or target.hidden_size
     return None
 
@@ -182,7 +182,7 @@ class DraftPolicy:
 
 
 @dataclass(slots=True)
-class Chain:
+class DraftChain:
     """The drafts of one request in the current round."""
 
     slot: int
@@ -258,10 +258,10 @@ class DrafterSlots(Protocol):
 class HostDrafter(DrafterSlots, Protocol):
     """A drafter that gives its logits to the host, position by position."""
 
-    def begin(self, chains: Sequence[Chain]) -> None:
+    def begin(self, chains: Sequence[DraftChain]) -> None:
         """Start a round for these requests. Each chain holds only its anchor."""
 
-    def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput | None]:
+    def next_logits(self, chains: Sequence[DraftChain]) -> Iterator[DraftOutput | None]:
         """Yield each chain's output, or None to end that chain. Each is valid until the next is taken."""
 
 
@@ -271,7 +271,7 @@ class TreeDrafter(HostDrafter, Protocol):
     branches_per_pass: int
     """The number of chains that take little longer together than one does alone. It is 0 if it computes no trees."""
 
-    def branch_logits(self, chains: Sequence[Chain]) -> Iterator[tuple[int, DraftOutput | None]]:
+    def branch_logits(self, chains: Sequence[DraftChain]) -> Iterator[tuple[int, DraftOutput | None]]:
         """Run at most one pass for these chains of one slot, and yield the index and output of each that is finished.
 
         The others are asked for again. With `even_passes`, a chain is always finished if only its last token is new.
@@ -287,11 +287,11 @@ def tree_drafter_of(drafter: HostDrafter) -> TreeDrafter | None:
 class CompiledDrafter(HostDrafter, Protocol):
     """A `HostDrafter` that never ends a chain early, and gives the same outputs in C too."""
 
-    def native_draft_source(self, chain: Chain) -> int:
+    def native_draft_source(self, chain: DraftChain) -> int:
         """Return the address of a `DraftSource` of native/rows.h for a started chain, valid until the next call."""
 
 
-class Shape(NamedTuple):
+class GpuRoundShape(NamedTuple):
     """The static sizes of a round on a GPU.
 
     `batch` is the number of requests, including padding. `span` bounds the length of their contexts, and `width` bounds
@@ -320,24 +320,24 @@ class DeviceDrafter(DrafterSlots, Protocol):
     def eager_because(self) -> str | None:
         """The reason why its steps cannot be captured as CUDA graphs, or None if they can."""
 
-    def ready(self, chains: Sequence[Chain]) -> list[bool]:
+    def ready(self, chains: Sequence[DraftChain]) -> list[bool]:
         """Start a round for these requests, and return which of them can get drafts."""
 
-    def stage(self, chains: Sequence[Chain], batch: int) -> int:
+    def stage(self, chains: Sequence[DraftChain], batch: int) -> int:
         """Write its part of `batch` records, for these chains and padding. Returns the span."""
 
-    def stage_dummy_inputs(self, shape: Shape, random: np.random.Generator) -> None:
+    def stage_dummy_inputs(self, shape: GpuRoundShape, random: np.random.Generator) -> None:
         """Stage dummy requests for warm-up and graph capture. This is called before any slot is open."""
 
     def upload(self, batch: int) -> None: ...
 
-    def first(self, shape: Shape) -> None:
+    def first(self, shape: GpuRoundShape) -> None:
         """Compute the outputs after the anchors."""
 
-    def next(self, shape: Shape) -> None:
+    def next(self, shape: GpuRoundShape) -> None:
         """Compute the outputs after the tokens that were just drawn."""
 
-    def record_drafts(self, chain: Chain, drafts: Sequence[int]) -> int:
+    def record_drafts(self, chain: DraftChain, drafts: Sequence[int]) -> int:
         """Record the tokens that the GPU drew, and return how many of them are valid.
 
         `drafts` is padded to the length of the batch's longest chain.
@@ -379,7 +379,7 @@ class LoadSettings:
     work_ahead: bool = False
     """Whether the operator explicitly asked for drafting between rounds."""
     engine: str = AUTO
-    engine_options: Options = field(default_factory=Options)
+    engine_options: ModelEngineOptions = field(default_factory=ModelEngineOptions)
     """The engine options that have no field above."""
     shortlist: int | None = None
     """The number of leading token ids in every shortlist: 0 for all, None for the default."""
@@ -390,7 +390,7 @@ class LoadSettings:
     """The value of `RequiredTensors.turns` on a paired machine, which runs no chat template even if this is empty."""
 
     @property
-    def options(self) -> Options:
+    def options(self) -> ModelEngineOptions:
         """The options for a draft model's engine."""
         ranks = self.group.size if self.group else 1
         rest = self.engine_options
@@ -399,7 +399,7 @@ class LoadSettings:
         )
 
 
-class Kind(Protocol):
+class DrafterKind(Protocol):
     """A module that implements one kind of drafter, and is listed in `register.KINDS`.
 
     `METHOD` is its name in `--speculative-config`, or None if it is tried for every method. All its functions raise

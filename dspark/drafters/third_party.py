@@ -11,7 +11,7 @@ from typing import NoReturn
 
 from dspark.drafters.kind import LoadSettings, final_tap_width
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.files.weight_files import is_gguf
 from dspark.targets.outline import TargetOutline
@@ -65,7 +65,7 @@ class ThirdPartySpec:
                 f"or {FINAL_NORM} for the tap after the final norm"
             )
 
-    def footprint(self, options: Options) -> Footprint:
+    def footprint(self, options: ModelEngineOptions) -> Footprint:
         return Footprint(max_context=self.max_context)
 
     def download(self) -> None:

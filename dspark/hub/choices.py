@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dspark.hub import gguf_names, hub_cache, notes, versions
-from dspark.hub.hub_api import Listing
+from dspark.hub.hub_api import CommitListing
 from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import INDEX, SINGLE
 
@@ -29,13 +29,13 @@ def has_safetensors(names: Collection[str]) -> bool:
     return "config.json" in names and (SINGLE in names or INDEX in names) and has_weights
 
 
-def record(listed: Listing, tag: str, model: str) -> None:
+def record(listed: CommitListing, tag: str, model: str) -> None:
     """Record the model that was chosen from a listing, and the files among which it was chosen. Raises OSError."""
     record_listing(listed)
     notes.write(listed.repository, "choice", _key(tag), [model])
 
 
-def record_listing(listed: Listing) -> None:
+def record_listing(listed: CommitListing) -> None:
     """Record the names of a commit's files, so that later choices need no network. Raises OSError."""
     notes.write(listed.repository, "listing", listed.commit, list(listed.files))
 
@@ -77,7 +77,7 @@ def guess_gguf(repository: str, tag: str) -> Path | None:
     return max(files, key=lambda file: file.lstat().st_mtime, default=None)
 
 
-def find_outdated_choice(repository: str, tag: str, listed: Listing | None = None) -> str | None:
+def find_outdated_choice(repository: str, tag: str, listed: CommitListing | None = None) -> str | None:
     """Return a cached GGUF that an earlier release chose, if the publisher has since renamed or deleted it."""
     name = notes.read_earlier_choice(repository, tag)
     published = listed.files if listed else notes.read_all(repository, "listing")

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from dspark.hub import hub_cache
 from dspark.hub.file_streams import say
-from dspark.hub.hub_api import HubError, HubFile, Listing, folder_of
-from dspark.hub.resumable import MAX_OUTAGE_S, PARTIAL_SUFFIX, Downloader, Job
-from dspark.process.calls.parent import ChildError, Connection
+from dspark.hub.hub_api import CommitListing, HubError, HubFile, folder_of
+from dspark.hub.resumable import MAX_OUTAGE_S, PARTIAL_SUFFIX, Downloader, DownloadJob
+from dspark.process.calls.parent import ChildConnection, ChildError
 
 IN_THREAD_MAX_BYTES = 32 << 20
 """The size up to which files are fetched one by one in the caller's thread, which is faster than starting a process."""
@@ -26,7 +26,7 @@ Progress = Callable[[str, int], None]
 """Gets the name of a file, and its bytes that have come."""
 
 
-def fetch(listed: Listing, names: Sequence[str]) -> Path:
+def fetch(listed: CommitListing, names: Sequence[str]) -> Path:
     """Download those of the files that the snapshot lacks, and return the snapshot.
 
     `hub_api.diagnosis` explains the errors that this raises.
@@ -38,7 +38,7 @@ def fetch(listed: Listing, names: Sequence[str]) -> Path:
     if files := listed.named([name for name in names if not (snapshot / name).is_file()]):
         _delete_partial_files(folder)
         _check_disk_space(folder, _missing_bytes(folder, files))
-        job = Job(constants.ENDPOINT, str(folder), listed.repository, listed.commit, files)
+        job = DownloadJob(constants.ENDPOINT, str(folder), listed.repository, listed.commit, files)
         is_small = all(file.size for file in files) and sum(file.size for file in files) <= IN_THREAD_MAX_BYTES
         download = _download_in_thread if is_small else _download_in_child
         with hub_cache.mark_downloading(listed.repository), _bar(files) as show:
@@ -47,7 +47,7 @@ def fetch(listed: Listing, names: Sequence[str]) -> Path:
     return snapshot
 
 
-def delete_outdated_partial_files(newest: Listing) -> None:
+def delete_outdated_partial_files(newest: CommitListing) -> None:
     """Delete dspark's partial downloads of content that the repository's newest commit no longer has."""
     if not _names_blobs_by_digest(newest):
         return
@@ -61,7 +61,7 @@ def delete_outdated_partial_files(newest: Listing) -> None:
                     partial.unlink()
 
 
-def _names_blobs_by_digest(listed: Listing) -> bool:
+def _names_blobs_by_digest(listed: CommitListing) -> bool:
     """Return whether the listing tells the names of its weights' blobs. A mirror may omit them, or send other ETags."""
     for file in listed.files.values():
         link = listed.snapshot / file.name
@@ -154,16 +154,16 @@ def _bar(files: Sequence[HubFile]) -> Iterator[Progress]:
         raise
 
 
-def _download_in_thread(job: Job, show: Progress) -> None:
+def _download_in_thread(job: DownloadJob, show: Progress) -> None:
     downloader = Downloader(job, show, allows_xet=False)  # Ctrl-C could not stop Xet's threads
     for file in job.files:
         downloader.download(file)
 
 
-def _download_in_child(job: Job, show: Progress) -> None:
+def _download_in_child(job: DownloadJob, show: Progress) -> None:
     """Download in a child process. Its other output, such as the wait for a rate limit, is shown above the bar."""
     try:
-        with closing(Connection("the download's process", "dspark.hub.download_process", on_log=say)) as child:
+        with closing(ChildConnection("the download's process", "dspark.hub.download_process", on_log=say)) as child:
 
             def show_progress() -> None:
                 for name, downloaded_bytes in child.call("read_progress", timeout_s=MAX_OUTAGE_S).value.items():

@@ -8,9 +8,9 @@ from typing import Any
 
 from dspark.hub import hub_api
 from dspark.hub.hub_api import HubFile
-from dspark.hub.resumable import Downloader, Job
+from dspark.hub.resumable import Downloader, DownloadJob
 from dspark.process.calls.child import serve
-from dspark.process.calls.messages import Reply
+from dspark.process.calls.messages import CallReply
 
 PARALLEL_FILES = 4
 """The number of files that download at once. Xet opens many connections for each."""
@@ -19,12 +19,12 @@ _downloaded_bytes: dict[str, int] = {}
 """The bytes that are on disk, by file name."""
 
 
-def _download(_: bytes, job_fields: list[Any]) -> Reply:
+def _download(_: bytes, job_fields: list[Any]) -> CallReply:
     """Download all files of a job. Return None, or the arguments of a `HubError`.
 
     After a failure, the files that are under way are finished, so that the next start has them.
     """
-    job = Job(*job_fields)
+    job = DownloadJob(*job_fields)
     job = job._replace(files=[HubFile(*file) for file in job.files])
     downloader = Downloader(job, _downloaded_bytes.__setitem__, allows_xet=True)
     with ThreadPoolExecutor(PARALLEL_FILES) as pool:
@@ -32,12 +32,12 @@ def _download(_: bytes, job_fields: list[Any]) -> Reply:
         if error := next(filter(None, (one.exception() for one in as_completed(downloads))), None):
             pool.shutdown(wait=False, cancel_futures=True)
             failure = hub_api.diagnosis(error)
-            return Reply([failure.cause, str(failure)])
-    return Reply()
+            return CallReply([failure.cause, str(failure)])
+    return CallReply()
 
 
-def _read_progress(_: bytes) -> Reply:
-    return Reply(_downloaded_bytes.copy())
+def _read_progress(_: bytes) -> CallReply:
+    return CallReply(_downloaded_bytes.copy())
 
 
 if __name__ == "__main__":

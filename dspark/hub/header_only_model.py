@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 
 from dspark import system
 from dspark.hub import hub_api
-from dspark.hub.hub_api import Listing, NoRangesError
+from dspark.hub.hub_api import CommitListing, NoRangesError
 from dspark.models.config import ModelConfigError
 from dspark.models.files import safetensors_file
 from dspark.models.files.gguf_config import ROPE_TENSORS
@@ -33,7 +33,7 @@ class _DiskError(Exception):
 
 @contextmanager
 def header_only_model(
-    listed: Listing, weights: Sequence[str], whole: Sequence[Path] = (), kept_in: Path | None = None
+    listed: CommitListing, weights: Sequence[str], whole: Sequence[Path] = (), kept_in: Path | None = None
 ) -> Iterator[Path | None]:
     """Yield a temporary directory with sparse copies of `weights`, or None if the hub or the disk does not allow it.
 
@@ -91,7 +91,7 @@ def _place(folder: Path, name: str) -> Path:
 class _SparseFile:
     """One file. `start` has its first bytes."""
 
-    def __init__(self, listed: Listing, name: str, folder: Path, first: int) -> None:
+    def __init__(self, listed: CommitListing, name: str, folder: Path, first: int) -> None:
         self._listed = listed
         self._name = name
         with _on_disk():

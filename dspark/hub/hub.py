@@ -32,9 +32,9 @@ from dspark.hub import (
     wrong_names,
 )
 from dspark.hub.header_only_model import header_only_model
-from dspark.hub.hub_api import HubError, Listing
+from dspark.hub.hub_api import CommitListing, HubError
 from dspark.hub.hub_cache import absence
-from dspark.hub.stores import Store
+from dspark.hub.stores import ModelStore
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.files import embedding_checkpoints, sentence_modules
 from dspark.models.files.weight_files import (
@@ -105,14 +105,14 @@ _DRAFTER = _Role("the drafter", (("config.json",),))
 
 
 @dataclass
-class Located:
+class LocatedModel:
     """A model that has been found, but perhaps not yet downloaded.
 
     `path` is its file or directory, which is complete once `download` has fetched the `weights` of `listed`.
     """
 
     path: Path
-    listed: Listing | None = None
+    listed: CommitListing | None = None
     weights: Sequence[str] = ()
     tag: str = ""
     role: _Role = _TARGET
@@ -153,7 +153,7 @@ class Located:
             yield
         except ModelConfigError as error:
             for folder in self._header_only_folders if self.listed else ():
-                error.args = (str(error).replace(str(folder), cast(Listing, self.listed).repository),)
+                error.args = (str(error).replace(str(folder), cast(CommitListing, self.listed).repository),)
             raise
 
     def smaller_ggufs(self, max_bytes: float) -> str:
@@ -178,7 +178,7 @@ class Located:
             self._temporary.close()
         return self.path
 
-    def activate(self, listed: Listing) -> None:
+    def activate(self, listed: CommitListing) -> None:
         """Let the model's name stand for the files that were downloaded from `listed`. Raises ModelConfigError."""
         repository = listed.repository
         is_checkpoint = self.model == versions.CHECKPOINT
@@ -196,10 +196,10 @@ class Located:
         download.delete_outdated_partial_files(listed)
 
 
-def locate_drafter(where: str | Path, check: Check | None = None) -> Located:
+def locate_drafter(where: str | Path, check: Check | None = None) -> LocatedModel:
     """The directory of a drafter. `run/checkpoint` of a training that has not ended is no name on the hub."""
     path = Path(where).expanduser()
-    return Located(path) if path.parent.is_dir() else locate(str(where), _DRAFTER, check)
+    return LocatedModel(path) if path.parent.is_dir() else locate(str(where), _DRAFTER, check)
 
 
 def on_disk(where: str) -> Path | None:
@@ -214,7 +214,7 @@ def on_disk(where: str) -> Path | None:
         return None
     file = resolved.find_path()
     program = resolved.store
-    unused = "template" if program is Store.OLLAMA else "settings"
+    unused = "template" if program is ModelStore.OLLAMA else "settings"
     say_once(f"{where} is {program}'s {file}, without {program}'s own {unused}")
     return file
 
@@ -225,7 +225,7 @@ def canonical_name(where: str) -> str:
     Raises ModelConfigError.
     """
     resolved = model_names.resolve(where)
-    return resolved.name if resolved.store is Store.HUB else where
+    return resolved.name if resolved.store is ModelStore.HUB else where
 
 
 @cache
@@ -233,14 +233,14 @@ def say_once(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
-def locate(where: str, role: _Role = _TARGET, check: Check | None = None) -> Located:
+def locate(where: str, role: _Role = _TARGET, check: Check | None = None) -> LocatedModel:
     """Find a model on disk, or else on the hub, where all files but the weights are fetched.
 
     Raise ModelConfigError if that fails.
     """
     resolved = model_names.resolve(where)
-    if resolved.store is not Store.HUB:
-        return Located(on_disk(where) or Path(os.path.expanduser(where)))
+    if resolved.store is not ModelStore.HUB:
+        return LocatedModel(on_disk(where) or Path(os.path.expanduser(where)))
     repository, _, tag = resolved.name.partition(":")
     found = _cached(repository, tag, role)
     if found is None:
@@ -253,7 +253,7 @@ def locate(where: str, role: _Role = _TARGET, check: Check | None = None) -> Loc
             _fetch_if_missing(repository, found, *sentence_modules.FILES)
         elif "rerank" in repository.lower():
             _fetch_if_missing(repository, found, readout.LOGIT_SCORE_FILE, readout.SETTINGS_FILE)
-    return Located(found)
+    return LocatedModel(found)
 
 
 def _may_be_embedding_model(repository: str, snapshot: Path) -> bool:
@@ -275,7 +275,7 @@ def _model_at(repository: str, path: Path) -> str:
     return versions.CHECKPOINT if path == snapshot else path.relative_to(snapshot).as_posix()
 
 
-def stage_update(name: str) -> Located:
+def stage_update(name: str) -> LocatedModel:
     """Locate the newest version of ORG/NAME[:TAG], without changing what the name means. Raises ModelConfigError."""
     repository, _, tag = name.partition(":")
     with explained(repository, tag):
@@ -328,7 +328,7 @@ def _cached(repository: str, tag: str, role: _Role) -> Path | None:
     return None
 
 
-def _on_hub(repository: str, tag: str, role: _Role, check: Check | None) -> Located:
+def _on_hub(repository: str, tag: str, role: _Role, check: Check | None) -> LocatedModel:
     name = f"{repository}:{tag}" if tag else repository
     guess = choices.guess_gguf(repository, tag) if tag or role is _TARGET else None
     try:
@@ -339,7 +339,7 @@ def _on_hub(repository: str, tag: str, role: _Role, check: Check | None) -> Loca
         file = _model_at(repository, guess)
         reason = hub_api.diagnosis(error)
         say_once(f"taking {file} from the cache, since the hub cannot be asked which file {name} means ({reason})")
-        return Located(guess)
+        return LocatedModel(guess)
     model = choices.find_outdated_choice(repository, tag, listed) or _choose_model(listed, tag, role)
     if guess and (file := _model_at(repository, guess)) != model:
         say_once(f"{name} does not stand for the cached {file}, which is {repository}:{gguf_names.file_tag(file)}")
@@ -350,11 +350,11 @@ def _on_hub(repository: str, tag: str, role: _Role, check: Check | None) -> Loca
         _pin_cached(repository, snapshot / model)
         with suppress(OSError):  # a cache may be read-only
             choices.record(listed, tag, model)
-        return Located(snapshot / model)
+        return LocatedModel(snapshot / model)
     return _in_listing(listed, tag, role, check)
 
 
-def _list_unless_silent(repository: str) -> Listing:
+def _list_unless_silent(repository: str) -> CommitListing:
     """List a repository without retries, or raise the client's error.
 
     A timeout is remembered for a day. Otherwise a firewall that drops packets would delay every start.
@@ -372,24 +372,24 @@ def _list_unless_silent(repository: str) -> Listing:
         raise
 
 
-def _choose_model(listed: Listing, tag: str, role: _Role) -> str:
+def _choose_model(listed: CommitListing, tag: str, role: _Role) -> str:
     is_checkpoint = not tag and choices.has_safetensors(listed.files)
     return versions.CHECKPOINT if is_checkpoint else _chosen_gguf(listed, tag, role)
 
 
-def _in_listing(listed: Listing, tag: str, role: _Role, check: Check | None) -> Located:
+def _in_listing(listed: CommitListing, tag: str, role: _Role, check: Check | None) -> LocatedModel:
     """Choose the weight files of one commit, and download the files that describe them."""
     model = _choose_model(listed, tag, role)
     if model != versions.CHECKPOINT:
-        return Located(listed.snapshot / model, listed, gguf_files(model), tag, role)
+        return LocatedModel(listed.snapshot / model, listed, gguf_files(model), tag, role)
     redundant = "tekken.json" if "tokenizer.json" in listed.files else None
     folder = download.fetch(listed, [name for name in DESCRIPTIONS if name in listed.files and name != redundant])
     if check:
         check(read_json(folder / "config.json"))
-    return Located(folder, listed, for_text(folder, _weights_in(listed)), tag, role)
+    return LocatedModel(folder, listed, for_text(folder, _weights_in(listed)), tag, role)
 
 
-def _chosen_gguf(listed: Listing, tag: str, role: _Role) -> str:
+def _chosen_gguf(listed: CommitListing, tag: str, role: _Role) -> str:
     start = "the repository has"
     if not tag and role is not _TARGET:
         raise role.refusal(listed.repository, f"{start} no config.json with safetensors weights")
@@ -408,11 +408,11 @@ def _chosen_gguf(listed: Listing, tag: str, role: _Role) -> str:
     raise role.refusal(listed.repository, f"{start} {lacking}")
 
 
-def _size(listed: Listing, names: Sequence[str]) -> int:
+def _size(listed: CommitListing, names: Sequence[str]) -> int:
     return sum(listed.files[name].size for name in names if name in listed.files)
 
 
-def fetch_weights(listed: Listing, what: str, names: Sequence[str]) -> None:
+def fetch_weights(listed: CommitListing, what: str, names: Sequence[str]) -> None:
     """Download those of the files that are missing, and announce that first."""
     if all((listed.snapshot / name).is_file() for name in names):
         return
@@ -422,7 +422,7 @@ def fetch_weights(listed: Listing, what: str, names: Sequence[str]) -> None:
     download.fetch(listed, names)
 
 
-def _weights_in(listed: Listing) -> list[str]:
+def _weights_in(listed: CommitListing) -> list[str]:
     """The shards of the snapshot's index, unless the repository lacks some: an index often outlives its shards."""
     names = shards(listed.snapshot) if INDEX in listed.files else []
     is_stale = SINGLE in listed.files and not listed.files.keys() >= set(names)

@@ -49,7 +49,7 @@ class HubFile(NamedTuple):
     digest: str
 
 
-class Listing(NamedTuple):
+class CommitListing(NamedTuple):
     """The files of one commit of a repository, by their names."""
 
     repository: str
@@ -111,7 +111,7 @@ def get(
         yield reply
 
 
-def listing(repository: str, revision: str | None = None, *, patient: bool = True) -> Listing:
+def listing(repository: str, revision: str | None = None, *, patient: bool = True) -> CommitListing:
     """Return a repository's commit and files.
 
     With `patient`, a busy hub is retried. The client's `model_info` does not do that, and fails on some mirrors.
@@ -126,7 +126,7 @@ def listing(repository: str, revision: str | None = None, *, patient: bool = Tru
     files = {one["rfilename"]: _file(one) for one in info["siblings"] if one.get("rfilename")}
     # Names and commit become parts of paths.
     safe = {name: file for name, file in files.items() if ".." not in Path(name).parts and not Path(name).anchor}
-    return Listing(repository, Path(info["sha"]).name, safe)
+    return CommitListing(repository, Path(info["sha"]).name, safe)
 
 
 def _file(entry: dict[str, Any]) -> HubFile:

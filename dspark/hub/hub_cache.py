@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from pathlib import Path
 
 from dspark import system
-from dspark.hub.hub_api import Listing, folder_of
+from dspark.hub.hub_api import CommitListing, folder_of
 from dspark.models.files.weight_files import gguf_files, visible_files
 from dspark.process import shared_files
 
@@ -96,7 +96,7 @@ def cached_snapshot(repository: str, revision: str | None = None) -> Path | None
     return folder if commit and folder.is_dir() else None  # other tools write `refs` in place
 
 
-def refer_to(listed: Listing, revision: str | None = None) -> None:
+def refer_to(listed: CommitListing, revision: str | None = None) -> None:
     """Let the revision stand for the listing's commit. Raises OSError."""
     if cached_snapshot(listed.repository, revision) != listed.snapshot:
         shared_files.put_bytes(folder_of(listed.repository) / "refs" / (revision or "main"), listed.commit.encode())

@@ -210,7 +210,7 @@ def identity_record(files: ModelFiles, whole: bool, *, has_drafter: bool) -> byt
     return (json.dumps(identities, indent=2) + "\n").encode()
 
 
-def _top_level_files(listed: hub_api.Listing, patterns: Sequence[str]) -> list[str]:
+def _top_level_files(listed: hub_api.CommitListing, patterns: Sequence[str]) -> list[str]:
     names = (name for name in listed.files if "/" not in name and not name.startswith("."))
     return sorted(name for name in names if any(map(Path(name).match, patterns)))
 

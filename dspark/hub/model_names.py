@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dspark.hub import addresses, choices, hub_cache, lm_studio, local_paths, ollama, short_names, stores, versions
-from dspark.hub.stores import Store as Store
+from dspark.hub.stores import ModelStore as ModelStore
 from dspark.models.config import ModelConfigError
 
 HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+(/[\w.-]+)*)?")
@@ -42,7 +42,7 @@ class ResolvedName:
     """
 
     name: str
-    store: Store
+    store: ModelStore
 
     def find_path(self) -> Path | None:
         """Return the model's file or folder, or None if it is not on this machine. It may be incomplete or damaged.
@@ -50,24 +50,24 @@ class ResolvedName:
         Raise ModelConfigError if Ollama or LM Studio has the model in a form that dspark cannot read.
         """
         match self.store:
-            case Store.EMBEDDED:
+            case ModelStore.EMBEDDED:
                 from dspark.models.files.gguf_source import embedded_gguf  # it imports numpy
 
                 return embedded_gguf()
-            case Store.PATH:
+            case ModelStore.PATH:
                 return local_paths.find(self.name)
-            case Store.OLLAMA:
+            case ModelStore.OLLAMA:
                 return ollama.find(self.name)
-            case Store.LM_STUDIO:
+            case ModelStore.LM_STUDIO:
                 return lm_studio.find(self.name)
-            case Store.HUB:
+            case ModelStore.HUB:
                 return find_cached(self.name)
-            case Store.NONE:
+            case ModelStore.NONE:
                 return None
 
     def read_modelfile(self) -> ollama.Modelfile:
         """Return the settings that the name brings, which only a model of Ollama has. Raises ModelConfigError."""
-        return ollama.read_modelfile(self.name) if self.store is Store.OLLAMA else ollama.Modelfile()
+        return ollama.read_modelfile(self.name) if self.store is ModelStore.OLLAMA else ollama.Modelfile()
 
 
 def resolve(name: str) -> ResolvedName:
@@ -75,8 +75,8 @@ def resolve(name: str) -> ResolvedName:
 
     Raise ModelConfigError for an ambiguous name, and for an address or an overlong name that can name no model.
     """
-    if name != Store.EMBEDDED and stores.names_path(name):
-        return ResolvedName(os.path.abspath(os.path.expanduser(name)), Store.PATH)
+    if name != ModelStore.EMBEDDED and stores.names_path(name):
+        return ResolvedName(os.path.abspath(os.path.expanduser(name)), ModelStore.PATH)
     return _resolve_in_stores(name)
 
 
@@ -85,7 +85,7 @@ def resolve_stored(name: str) -> ResolvedName:
 
     In such a name a path is absolute, so the files of the working directory cannot take it over.
     """
-    return ResolvedName(name, Store.PATH) if os.path.isabs(name) else _resolve_in_stores(name)
+    return ResolvedName(name, ModelStore.PATH) if os.path.isabs(name) else _resolve_in_stores(name)
 
 
 def resolve_requested(name: str) -> ResolvedName:
@@ -95,12 +95,12 @@ def resolve_requested(name: str) -> ResolvedName:
     repository without a tag, a request means the repository's only downloaded model.
     """
     if len(name) > _MAX_REQUESTED_NAME_CHARACTERS or not name.isprintable():
-        return ResolvedName(name, Store.NONE)
+        return ResolvedName(name, ModelStore.NONE)
     resolved = _resolve_in_stores(name)
-    if resolved.store is Store.HUB and ":" not in resolved.name and not choices.guess_gguf(resolved.name, ""):
+    if resolved.store is ModelStore.HUB and ":" not in resolved.name and not choices.guess_gguf(resolved.name, ""):
         downloaded = choices.list_downloaded(resolved.name)
         if len(downloaded) == 1:
-            return ResolvedName(downloaded[0], Store.HUB)
+            return ResolvedName(downloaded[0], ModelStore.HUB)
         if len(downloaded) > 1 and resolved.name not in downloaded:
             raise _ambiguous(name, downloaded)
     return resolved
@@ -112,7 +112,7 @@ def is_same_model(first: ResolvedName, second: ResolvedName) -> bool:
     Two models of Ollama with the same weights differ if their Modelfiles do.
     """
     if first == second:
-        return first.store is not Store.NONE
+        return first.store is not ModelStore.NONE
     with suppress(ModelConfigError, OSError):
         first_path = first.find_path()
         second_path = second.find_path()
@@ -149,8 +149,8 @@ def find_outside_hub(name: str) -> ResolvedName | None:
 
 
 def _resolve_in_stores(name: str) -> ResolvedName:
-    if name == Store.EMBEDDED:
-        return ResolvedName(name, Store.EMBEDDED)
+    if name == ModelStore.EMBEDDED:
+        return ResolvedName(name, ModelStore.EMBEDDED)
     if of_other_program := find_outside_hub(name):
         return of_other_program
     meanings = short_names.list_meanings(name)
@@ -158,11 +158,11 @@ def _resolve_in_stores(name: str) -> ResolvedName:
         raise _ambiguous(name, meanings)
     full_name = meanings[0] if meanings else addresses.to_name(name) or name
     if not HUB_NAME.fullmatch(full_name):
-        return ResolvedName(full_name, Store.NONE)
+        return ResolvedName(full_name, ModelStore.NONE)
     repository, colon, tag = full_name.partition(":")
     if len(repository.encode()) > _MAX_REPOSITORY_BYTES:
         raise ModelConfigError(f"{name} is longer than any name on the hub, and no file has it: check the name")
-    return ResolvedName(hub_cache.match_case(repository) + colon + tag, Store.HUB)
+    return ResolvedName(hub_cache.match_case(repository) + colon + tag, ModelStore.HUB)
 
 
 def _ambiguous(name: str, meanings: list[str]) -> AmbiguousNameError:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from dspark.hub import choices, gguf_names, hub, hub_api, hub_cache, versions
 from dspark.hub.header_only_model import header_only_model
-from dspark.hub.hub_api import Listing
+from dspark.hub.hub_api import CommitListing
 from dspark.models.files import safetensors_file
 from dspark.models.files.gguf_container import places_in_header
 from dspark.models.files.weight_files import gguf_files, is_gguf
@@ -106,7 +106,7 @@ def _folder(repository: str, commit: str, part: str) -> Path:
     return hub_api.assets_folder("parts") / hub_api.folder_of(repository).name / part / "snapshots" / commit
 
 
-def _make(folder: Path, listed: Listing, weights: Sequence[str], whole: Sequence[Path] = ()) -> bool:
+def _make(folder: Path, listed: CommitListing, weights: Sequence[str], whole: Sequence[Path] = ()) -> bool:
     """Create a partial model in `folder`, and return whether it exists now.
 
     The folder gets its name only when it has all headers and ends, because workers that start together each make one.

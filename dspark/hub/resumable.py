@@ -48,7 +48,7 @@ _MAX_PAUSE_S = 10
 _PROGRESS_STEP_BYTES = 1 << 20
 
 
-class Job(NamedTuple):
+class DownloadJob(NamedTuple):
     """The files to download from one commit. `folder` is the repository's folder in the cache."""
 
     endpoint: str
@@ -62,7 +62,7 @@ class Job(NamedTuple):
 class Downloader:
     """The downloader of a job's files, which several threads may share."""
 
-    job: Job
+    job: DownloadJob
     on_progress: Callable[[str, int], None]
     """The function that gets a file's name and the number of its bytes that are on disk."""
     allows_xet: bool

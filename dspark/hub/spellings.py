@@ -9,19 +9,19 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from dspark.hub import addresses, family_names, gguf_names, hub_cache, lm_studio, model_names, ollama
-from dspark.hub.model_names import ResolvedName, Store
+from dspark.hub.model_names import ModelStore, ResolvedName
 from dspark.models.config import ModelConfigError
 
 
 def list_spellings(served_name: str) -> frozenset[str]:
     """Return the names, case-folded, that stand for the model that a server lists as `served_name`. None is a path."""
     candidates = set(_list_short_names(served_name))
-    resolved = ResolvedName(served_name, Store.NONE)
+    resolved = ResolvedName(served_name, ModelStore.NONE)
     with suppress(ModelConfigError, OSError):  # --served-model-name may be any text
         resolved = model_names.resolve_requested(served_name)
         candidates.update([resolved.name, *_list_short_names(resolved.name), *_list_names_in_store(resolved)])
     names = [name for name in candidates if model_names.is_name_of(name, served_name)]
-    if resolved.store is Store.HUB:
+    if resolved.store is ModelStore.HUB:
         names += [address for name in names if "/" in name for address in addresses.list_addresses(name)]
     return frozenset(name.casefold() for name in (served_name, *names))
 
@@ -37,12 +37,12 @@ def _list_short_names(full_name: str) -> Iterator[str]:
 def _list_names_in_store(resolved: ResolvedName) -> list[str]:
     """Return the other names that a model may have in its store. Some of them may stand for another model."""
     match resolved.store:
-        case Store.HUB:
+        case ModelStore.HUB:
             repository = resolved.name.partition(":")[0]
             return [repository, *(f"{repository}:{tag}" for tag in _list_tags(repository, resolved))]
-        case Store.OLLAMA:
+        case ModelStore.OLLAMA:
             return ollama.list_spellings(resolved.name)
-        case Store.LM_STUDIO:
+        case ModelStore.LM_STUDIO:
             return lm_studio.list_spellings(resolved.name)
         case _:
             return []

@@ -12,7 +12,7 @@ It is in the environment because the workers of a model server resolve the name 
 """
 
 
-class Store(StrEnum):
+class ModelStore(StrEnum):
     """Where the model of a name is kept."""
 
     EMBEDDED = "embedded"
@@ -30,13 +30,13 @@ def names_path(name: str) -> bool:
     return os.path.lexists(os.path.expanduser(name))
 
 
-def find_in_other_programs(name: str) -> tuple[str, Store] | None:
+def find_in_other_programs(name: str) -> tuple[str, ModelStore] | None:
     """Return the name under which `dspark ls` shows this model of Ollama or LM Studio, and the program, or None.
 
     A model counts even if dspark cannot read it, so that its name never passes to another model.
     """
     if listed_name := ollama.find_listed_name(name):
-        return listed_name, Store.OLLAMA
+        return listed_name, ModelStore.OLLAMA
     if listed_name := lm_studio.find_listed_name(name):
-        return listed_name, Store.LM_STUDIO
+        return listed_name, ModelStore.LM_STUDIO
     return None

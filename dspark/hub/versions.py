@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dspark.hub import cache_digests, hub_cache, notes
-from dspark.hub.hub_api import Listing
+from dspark.hub.hub_api import CommitListing
 from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import for_text, listed_weights
 
@@ -77,13 +77,13 @@ def adopt(repository: str, model: str, snapshot: Path) -> None:
         pin(repository, model, snapshot)
 
 
-def keep(listed: Listing, model: str) -> None:
+def keep(listed: CommitListing, model: str) -> None:
     """Keep a model at its version while the listing's snapshot gets new files. Raises OSError."""
     if snapshot := find(listed.repository, model):
         pin(listed.repository, model, snapshot, ignoring=[listed.commit])
 
 
-def move_reference(listed: Listing, revision: str | None) -> None:
+def move_reference(listed: CommitListing, revision: str | None) -> None:
     """Let a revision stand for the commit from which a checkpoint's files have been fetched. Raises OSError."""
     if revision in (None, "main"):
         move_main(listed, may_hide_files=True)
@@ -91,7 +91,7 @@ def move_reference(listed: Listing, revision: str | None) -> None:
         hub_cache.refer_to(listed, revision)
 
 
-def move_main(listed: Listing, *, may_hide_files: bool) -> None:
+def move_main(listed: CommitListing, *, may_hide_files: bool) -> None:
     """Point `refs/main`, by which other programs find files offline, at the listing's commit. Raises OSError.
 
     That hides the cached files which this commit has changed. If there are any, it takes `may_hide_files`.
@@ -116,7 +116,7 @@ def move_main(listed: Listing, *, may_hide_files: bool) -> None:
     hub_cache.refer_to(listed)
 
 
-def is_unchanged(snapshot: Path, listed: Listing, name: str) -> bool:
+def is_unchanged(snapshot: Path, listed: CommitListing, name: str) -> bool:
     """Return whether a snapshot has a file with the same content as the listing's."""
     file = snapshot / name
     if name not in listed.files or not file.is_file():

@@ -12,23 +12,23 @@ from dspark import system
 from dspark.images.decoding import decode_image, decode_with_tone_mapping
 from dspark.images.tone_mapping import ToneMapping
 from dspark.process.calls.child import Handler, serve
-from dspark.process.calls.messages import Reply
+from dspark.process.calls.messages import CallReply
 
 MAX_MEMORY_BYTES = 3 << 29
 """Enough for the largest permitted WebP file, whose decoder keeps several copies of the image."""
 
 
-def _measure(file: bytes) -> Reply:
+def _measure(file: bytes) -> CallReply:
     """Decode the whole file, so that any damage shows. Return its size, and its tone mapping if not the default."""
     pixels, tone_mapping = decode_with_tone_mapping(file)
     height, width, _ = pixels.shape
-    return Reply([width, height, "" if tone_mapping == ToneMapping() else str(astuple(tone_mapping))])
+    return CallReply([width, height, "" if tone_mapping == ToneMapping() else str(astuple(tone_mapping))])
 
 
-def _decode(file: bytes) -> Reply:
+def _decode(file: bytes) -> CallReply:
     pixels = decode_image(file)
     height, width, _ = pixels.shape
-    return Reply([width, height], pixels.tobytes())
+    return CallReply([width, height], pixels.tobytes())
 
 
 def _make_handlers() -> dict[str, Handler]:

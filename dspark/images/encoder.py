@@ -30,7 +30,7 @@ from pathlib import Path
 import numpy as np
 
 from dspark.errors import WeightsChangedError
-from dspark.images.interface import Embeddings, EncoderError, ImageError, ImageFile, Tile
+from dspark.images.interface import Embeddings, EncoderError, ImageError, ImageFile, ImageTile
 from dspark.images.settings import TowerSettings
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.library import user_build
@@ -38,11 +38,11 @@ from dspark.models.files import kept_files
 from dspark.models.files.weight_digests import file_digest
 from dspark.process.calls.parent import (
     BystanderError,
+    ChildConnection,
     ChildEndedError,
     ChildError,
     ChildProcess,
     ChildTimeoutError,
-    Connection,
 )
 
 logger = logging.getLogger(__name__)
@@ -56,7 +56,7 @@ CALL_TIMEOUT_S = 60.0
 TIMEOUT_S_PER_TOKEN = 0.5
 """The time that a tile may take in addition. It is generous, because a large tower on a few cores takes minutes."""
 
-Pieces = tuple[int | Tile, ...]
+Pieces = tuple[int | ImageTile, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,7 +209,7 @@ class MtmdEncoder:
             )
         return _Layout(pieces, tone_mapping)
 
-    def _connect_tower(self) -> Connection:
+    def _connect_tower(self) -> ChildConnection:
         connection = self.tower.connect()
         connection.call("load", timeout_s=LOAD_TIMEOUT_S)
         return connection
@@ -264,8 +264,8 @@ def _repeat_for_bystander[Result](work: Callable[[], Result]) -> Result:
 
 
 def _read_pieces(listed: Sequence[int | list[int]]) -> Pieces:
-    return tuple(piece if isinstance(piece, int) else Tile(*piece) for piece in listed)
+    return tuple(piece if isinstance(piece, int) else ImageTile(*piece) for piece in listed)
 
 
-def _list_tiles(pieces: Pieces) -> list[Tile]:
-    return [piece for piece in pieces if isinstance(piece, Tile)]
+def _list_tiles(pieces: Pieces) -> list[ImageTile]:
+    return [piece for piece in pieces if isinstance(piece, ImageTile)]

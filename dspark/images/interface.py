@@ -28,7 +28,7 @@ class EncoderError(RuntimeError):
 
 
 @dataclass(frozen=True, slots=True)
-class Tile:
+class ImageTile:
     """A run of consecutive image tokens, which cover a grid row by row.
 
     The grid matters only to a target with M-RoPE. For other targets it may be a single row.
@@ -51,7 +51,7 @@ class PreparedImage(Protocol):
         ...
 
     @property
-    def pieces(self) -> Sequence[int | Tile]:
+    def pieces(self) -> Sequence[int | ImageTile]:
         """What stands for the image in a prompt: its tiles, and the ids of the text tokens around and between them."""
         ...
 

@@ -12,7 +12,7 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from dspark.hub import choices, gguf_names, hub, hub_api, hub_cache, ollama
-from dspark.hub.hub_api import Listing
+from dspark.hub.hub_api import CommitListing
 from dspark.models.config import ModelConfigError
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.weight_files import visible_files
@@ -32,7 +32,7 @@ class Mmproj:
 
     path: Path
     size_bytes: int
-    listed: Listing | None = None
+    listed: CommitListing | None = None
 
     def download(self) -> None:
         """Download the file if it is missing. Raises ModelConfigError."""
@@ -64,7 +64,7 @@ def find(target: LocatedTarget) -> Mmproj | None:
     return _first_usable([projector] if projector else _list_beside(path, source.file.container))
 
 
-def find_in_repository(model: hub.Located) -> Mmproj | None:
+def find_in_repository(model: hub.LocatedModel) -> Mmproj | None:
     """Return the mmproj of a GGUF of the hub: one in the cache, or else one in the listing that `model` still has."""
     snapshot = find_snapshot(model.path)
     if snapshot is None:
@@ -83,7 +83,7 @@ def _first_usable(files: Iterable[Path]) -> Mmproj | None:
     return next((Mmproj(file, file.stat().st_size) for file in files if _read_facts(file)), None)
 
 
-def _find_in_listing(listed: Listing, model: Path) -> Mmproj | None:
+def _find_in_listing(listed: CommitListing, model: Path) -> Mmproj | None:
     """Return the mmproj that a repository has for its GGUF `model`, which is a path in the listing's snapshot."""
     names = _rank_in_repository(list(listed.files), model.relative_to(listed.snapshot).as_posix())
     return Mmproj(listed.snapshot / names[0], listed.files[names[0]].size, listed) if names else None

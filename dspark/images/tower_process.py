@@ -14,7 +14,7 @@ from dspark.images.settings import TowerSettings
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.llama_cpp.library.mtmd import CROSSED_LIMITS, TokenizedImage, VisionTower
 from dspark.process.calls.child import Handler, serve
-from dspark.process.calls.messages import Reply
+from dspark.process.calls.messages import CallReply
 
 _TRIAL_SIZE = (1024, 768)
 """The size of an image that is laid out after loading. It is large enough to be cut into several tiles."""
@@ -28,7 +28,7 @@ class _Service:
         self._tower: VisionTower | None = None
         self._image: TokenizedImage | None = None
 
-    def load(self, _: bytes) -> Reply:
+    def load(self, _: bytes) -> CallReply:
         """Load the weights unless that is done. After a failure, the next call tries again."""
         if self._tower is None:
             try:
@@ -39,17 +39,17 @@ class _Service:
                     reason = reason.replace(path, Path(path).name)
                 raise EncoderError(f"the image encoder does not load ({reason})") from None
             faulthandler.disable()  # the last line of a crash should be the library's reason
-        return Reply()
+        return CallReply()
 
-    def lay_out(self, _: bytes, width: int, height: int) -> Reply:
-        return Reply(self._tokenize(width, height, None).pieces)
+    def lay_out(self, _: bytes, width: int, height: int) -> CallReply:
+        return CallReply(self._tokenize(width, height, None).pieces)
 
-    def open(self, pixels: bytes, width: int, height: int) -> Reply:
+    def open(self, pixels: bytes, width: int, height: int) -> CallReply:
         self._image = None
         self._image = self._tokenize(width, height, pixels)
-        return Reply(self._image.pieces)
+        return CallReply(self._image.pieces)
 
-    def encode(self, _: bytes, tile_index: int) -> Reply:
+    def encode(self, _: bytes, tile_index: int) -> CallReply:
         assert self._tower is not None
         assert self._image is not None
         try:
@@ -58,7 +58,7 @@ class _Service:
             raise EncoderError(f"the image encoder has failed ({error}); try a smaller image") from None
         if tile_index == len(self._image.tile_chunks) - 1:
             self._image = None
-        return Reply(payload=embeddings.tobytes())
+        return CallReply(payload=embeddings.tobytes())
 
     def _tokenize(self, width: int, height: int, pixels: bytes | None) -> TokenizedImage:
         assert self._tower is not None

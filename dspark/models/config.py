@@ -87,7 +87,7 @@ class TargetSizes:
 
 
 @dataclass(frozen=True, slots=True)
-class Experts:
+class MoeConfig:
     """The configuration of the MoE layers.
 
     Every layer has `count` small MLPs of `width`. A token goes through the `active` ones that the router scores
@@ -184,7 +184,7 @@ class HyperConnections:
 
 
 @dataclass(frozen=True, slots=True)
-class Ngrams:
+class NgramConfig:
     """Embeddings of hashed n-grams, which are added to all residual streams before `layer`.
 
     A token ends one n-gram of each length from 2 to `size`. Each of those selects `heads_per_size` rows of a table, and
@@ -243,7 +243,7 @@ class Ngrams:
 
 
 @dataclass(frozen=True, slots=True)
-class Indexer:
+class IndexerConfig:
     """Block-sparse attention: in each attention layer, an indexer selects the positions that a token attends to.
 
     It projects the layer's input to `heads` queries and one raw key. A complete block of `block_tokens` positions has
@@ -337,7 +337,7 @@ class DecoderConfig:
     """The epsilon of those norms, where it is not `rms_eps`."""
     gelu: bool = False
     """The gate's activation is GELU in its tanh form, not SiLU."""
-    experts: Experts | None = None
+    experts: MoeConfig | None = None
     residual_scale: float = 1.0
     """A factor for what attention and MLP add to the residual stream."""
     logit_scale: float = 1.0
@@ -373,8 +373,8 @@ class DecoderConfig:
     image_embedding_scale: float = 1.0
     """A factor for the embeddings of an image, which `embedding_scale` does not apply to."""
     hyper_connections: HyperConnections | None = None
-    ngrams: Ngrams | None = None
-    indexer: Indexer | None = None
+    ngrams: NgramConfig | None = None
+    indexer: IndexerConfig | None = None
     ring_spare_tokens: int = dataclasses.field(default=RING_SPARE_TOKENS, repr=False)
     """The positions that a ring buffer holds beyond its window, and so the longest image span of one pass.
 

@@ -34,7 +34,7 @@ def layer_of_tap(tap: int) -> int:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Description(TargetSizes):
+class ModelDescription(TargetSizes):
     """What a model needs and what it can do. Each default is the value that promises the least."""
 
     max_context: int
@@ -138,7 +138,7 @@ class Description(TargetSizes):
     @classmethod
     def of_decoder(
         cls, config: DecoderConfig, number_bytes: int, *, compiled: bool, positions: int | None = None
-    ) -> Description:
+    ) -> ModelDescription:
         """Describe a decoder on one of dspark's engines: the packed one if `compiled`, otherwise torch.
 
         `number_bytes` is the size of one element of the KV cache. `positions` is the maximum length of a slot.

@@ -8,14 +8,14 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark.models.config import Ngrams
+from dspark.models.config import NgramConfig
 from dspark.models.segments import Segment
 
 
 class NgramContext:
     """The recent tokens of all slots. A segment may start wherever `RollbackTracker` allows it."""
 
-    def __init__(self, ngrams: Ngrams, slots: int) -> None:
+    def __init__(self, ngrams: NgramConfig, slots: int) -> None:
         self._ngrams = ngrams
         self.rings: NDArray[np.int32] = np.zeros((slots, ngrams.ring_tokens), np.int32)
         """The token of each position p, at `[slot, p % ring_tokens]`. So a rollback has nothing to undo."""

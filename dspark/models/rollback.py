@@ -21,7 +21,7 @@ from dspark.models.config import MAX_REPLAY_TOKENS
 from dspark.models.segments import Segment
 
 
-class Advance(NamedTuple):
+class StateAdvance(NamedTuple):
     """The positions of a state before and after a pass. At position 0 it counts as zeros, whatever its memory holds."""
 
     before: int
@@ -61,7 +61,7 @@ class RollbackTracker:
             )
         return state_position if start else 0
 
-    def plan(self, segments: Sequence[Segment]) -> list[Advance]:
+    def plan(self, segments: Sequence[Segment]) -> list[StateAdvance]:
         """Return how a pass over these segments would move each state, without recording it.
 
         Raises ValueError if a segment starts outside its slot's range, or if two segments share a slot.
@@ -74,14 +74,14 @@ class RollbackTracker:
             end = segment.start + len(segment.tokens)
             promised_floor = min(segment.start + 1 if segment.rollback_floor is None else segment.rollback_floor, end)
             rollback_floor = self.ring_floor(end) if self._window else max(promised_floor, end - self._rollback)
-            advances.append(Advance(state_position, max(state_position, rollback_floor)))
+            advances.append(StateAdvance(state_position, max(state_position, rollback_floor)))
         return advances
 
     def ring_floor(self, end: int) -> int:
         """Return the first position whose window a ring buffer still holds after it has been written up to `end`."""
         return end - self._rollback if end > self._window + self._rollback else 0
 
-    def commit(self, segments: Sequence[Segment], advances: Sequence[Advance]) -> None:
+    def commit(self, segments: Sequence[Segment], advances: Sequence[StateAdvance]) -> None:
         """Record that the pass for which `plan` returned `advances` has succeeded."""
         for segment, advance in zip(segments, advances, strict=True):
             self.reset(segment.slot, advance.after, segment.start + len(segment.tokens))

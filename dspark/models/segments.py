@@ -3,7 +3,7 @@
 A KV cache has a slot for each request. A forward pass takes a segment of new tokens for each of several slots. There is
 no call for a rollback: a segment that starts before the end of its slot replaces the later positions.
 
-Every model is a `Target`. Its `Description` says which of the further protocols it implements.
+Every model is a `Target`. Its `ModelDescription` says which of the further protocols it implements.
 """
 
 from abc import ABC, abstractmethod
@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from dspark.models.description import EMBEDDING_TAP as EMBEDDING_TAP
 from dspark.models.description import FINAL_NORM as FINAL_NORM
-from dspark.models.description import Description
+from dspark.models.description import ModelDescription
 
 type Logits = NDArray[np.float32]
 type Taps = NDArray[np.uint16]
@@ -73,16 +73,17 @@ class Segment:
     """The rollback floor: a promise that no later segment of this sequence starts before this position.
 
     The default is `start + 1`, since the first token is usually an anchor, which is never rejected. A target with a
-    recurrent state keeps what it needs to roll back to the floor, but for at most `Description.rollback` positions.
+    recurrent state keeps what it needs to roll back to the floor, but for at most `ModelDescription.rollback`
+    positions.
     """
     images: Sequence[ImageSpan] = ()
     """All image spans of the sequence in ascending order, also those before and after this segment.
 
     The target ignores the values of `tokens` within a span, which may lie outside the vocabulary. Only a target with
-    `Description.takes_images` gets any.
+    `ModelDescription.takes_images` gets any.
     """
     tree: TokenTree | None = None
-    """The tree that ends with these tokens. It needs `Description.computes_trees`, and a pass of its own."""
+    """The tree that ends with these tokens. It needs `ModelDescription.computes_trees`, and a pass of its own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,14 +145,14 @@ class DeviceLogits(ABC):
 class Target(Protocol):
     """A loaded target or draft model. A KV cache works only with the model that created it."""
 
-    description: Description
+    description: ModelDescription
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> Any:
         """Create a KV cache with `slots` slots of up to `length` positions each.
 
         `pool` is the maximum number of positions in all slots together, by default `slots * length`. With
-        `Description.has_kv_pool`, the cache takes no more memory than that, and a call that would exceed it may raise
-        MemoryError.
+        `ModelDescription.has_kv_pool`, the cache takes no more memory than that, and a call that would exceed it may
+        raise MemoryError.
         """
 
     def copy_kv(self, cache: Any, source: int, slot: int, count: int, start: int = 0) -> None:

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from dspark.native.loader import FOLDER, Library, LibraryError
+from dspark.native.loader import FOLDER, LibraryError, NativeLibrarySpec
 
 # The ABI version, which must equal INTERFACE in rows.c.
 INTERFACE = 12
@@ -45,11 +45,11 @@ _ARGUMENTS = {
 }
 # The interpreter lock is kept during a call. Calls are shorter than the interval at which threads switch, and one that
 # let go of the lock in the middle of a round could wait a whole interval to get it back.
-ROWS = Library("rows", INTERFACE, {name: (types, _SIZE) for name, types in _ARGUMENTS.items()}, ctypes.PyDLL)
+ROWS = NativeLibrarySpec("rows", INTERFACE, {name: (types, _SIZE) for name, types in _ARGUMENTS.items()}, ctypes.PyDLL)
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class LibraryChoice:
     """The library in use, or None for numpy; ``reason`` says where it is, or why there is none."""
 
     library: ctypes.CDLL | None
@@ -59,25 +59,25 @@ class Choice:
         return f"{'numpy' if self.library is None else 'native'} ({self.reason})"
 
 
-def choose(folder: Path = FOLDER, environment: Mapping[str, str] = os.environ) -> Choice:
+def choose(folder: Path = FOLDER, environment: Mapping[str, str] = os.environ) -> LibraryChoice:
     """Choose the C library if `folder` has a usable one and the environment allows it, and otherwise numpy."""
     try:
         path = ROWS.find(folder, environment)
-        return Choice(ROWS.open(path), str(path))
+        return LibraryChoice(ROWS.open(path), str(path))
     except LibraryError as error:
-        return Choice(None, str(error))
+        return LibraryChoice(None, str(error))
 
 
 _choice = choose()
 
 
-def choice() -> Choice:
+def choice() -> LibraryChoice:
     """Return the current choice between C and numpy."""
     return _choice
 
 
 @contextmanager
-def using(chosen: Choice) -> Iterator[None]:
+def using(chosen: LibraryChoice) -> Iterator[None]:
     """Override the choice for the whole process during a `with` block. This is for tests and benchmarks."""
     global _choice
     before = _choice

@@ -24,7 +24,7 @@ class LibraryError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Library:
+class NativeLibrarySpec:
     """What this code expects of the shared object `_NAME`, whose `dspark_NAME_interface()` must return `interface`.
 
     As the `opener`, `ctypes.CDLL` releases the GIL during a call, and `ctypes.PyDLL` keeps it.

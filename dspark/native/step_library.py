@@ -14,7 +14,7 @@ from functools import cache
 
 from dspark.errors import UserError
 from dspark.native import kernels
-from dspark.native.loader import VARIABLE, Library, Signatures
+from dspark.native.loader import VARIABLE, NativeLibrarySpec, Signatures
 from dspark.process import topology
 
 INTERFACE = 30
@@ -503,7 +503,7 @@ _SIGNATURES: Signatures = {
     "dspark_step_benchmark_read": ((_POINTER, _LONG, _INT), None),
     "dspark_step_markov": ((_INT, ctypes.POINTER(Matrix), _LONG, _POINTER, ctypes.POINTER(MatmulArgs), _INT), _SIZE),
 }
-STEP = Library("step", INTERFACE, _SIGNATURES)
+STEP = NativeLibrarySpec("step", INTERFACE, _SIGNATURES)
 
 
 @cache

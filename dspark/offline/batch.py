@@ -17,7 +17,7 @@ from typing import Any
 
 from tqdm import tqdm
 
-from dspark.offline.engine_client import EngineClient, Reply, Request, encode
+from dspark.offline.engine_client import EngineClient, InProcessReply, InProcessRequest, encode
 from dspark.offline.outputs import ANSWER_FORMAT, RequestOutput, read_answer
 from dspark.offline.params import SamplingParams
 
@@ -36,7 +36,7 @@ _ProgressBar.set_lock(threading.RLock())
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class OfflineRow:
     """A prompt or a conversation as the caller gave it, with its parameters and their fields in a request."""
 
     prompt: Any
@@ -50,12 +50,12 @@ class Row:
 
 
 @dataclass
-class Batch:
+class OfflineBatch:
     """The rows of a call, and their results. `read_prompt` converts a row's prompt to the fields of a request."""
 
     engine: EngineClient
     path: str
-    rows: Sequence[Row]
+    rows: Sequence[OfflineRow]
     read_prompt: Callable[[Any], Mapping[str, Any]]
     raise_errors: bool
     chat_template: str | None = None
@@ -85,7 +85,7 @@ class Batch:
         return self._results
 
     def _send_rows(self, bar: _ProgressBar, *, validate_only: bool) -> None:
-        def on_reply(index: int, reply: Reply) -> None:
+        def on_reply(index: int, reply: InProcessReply) -> None:
             if reply.status != HTTPStatus.OK:
                 self._results[index].error = reply.error_message
                 if self.raise_errors:
@@ -97,7 +97,7 @@ class Batch:
 
         self.engine.exchange(self._make_requests(bar, validate_only=validate_only), on_reply)
 
-    def _make_requests(self, bar: _ProgressBar, *, validate_only: bool) -> Iterator[tuple[int, Request]]:
+    def _make_requests(self, bar: _ProgressBar, *, validate_only: bool) -> Iterator[tuple[int, InProcessRequest]]:
         for index, row in enumerate(self.rows):
             try:
                 body = encode({**self.read_prompt(row.prompt), **row.sampling_fields, **ANSWER_FORMAT})
@@ -110,9 +110,9 @@ class Batch:
                 continue
             asked_choices = row.sampling_fields.get("n")
             choices = max(asked_choices, 1) if isinstance(asked_choices, int) else 1
-            yield index, Request(self.path, body, choices, validate_only, self.chat_template)
+            yield index, InProcessRequest(self.path, body, choices, validate_only, self.chat_template)
 
-    def _store_answer(self, index: int, reply: Reply) -> None:
+    def _store_answer(self, index: int, reply: InProcessReply) -> None:
         row = self.rows[index]
         top_count = row.sampling_fields.get("top_logprobs", row.sampling_fields.get("logprobs", 0))
         result = read_answer(reply.body, row.prompt_text, top_count)
@@ -130,8 +130,10 @@ class Batch:
         if not entries:
             return
         token_ids = {token_id for token_id, _ in entries}
-        requests = ((token_id, Request("/detokenize", encode({"tokens": [token_id]}))) for token_id in token_ids)
-        replies: dict[int, Reply] = {}
+        requests = (
+            (token_id, InProcessRequest("/detokenize", encode({"tokens": [token_id]}))) for token_id in token_ids
+        )
+        replies: dict[int, InProcessReply] = {}
         self.engine.exchange(requests, replies.__setitem__)
         for token_id, logprob in entries:
             logprob.decoded_token = replies[token_id].body.get("prompt")

@@ -36,7 +36,7 @@ _USER_ERROR_STATUS = 2
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class InProcessRequest:
     """An HTTP request for the engine. It is a GET if its body is empty."""
 
     path: str
@@ -56,7 +56,7 @@ class InFlight:
 
 
 @dataclass(frozen=True, slots=True)
-class Reply:
+class InProcessReply:
     """An HTTP status and body, with the request's fields that had no effect."""
 
     status: int
@@ -103,7 +103,9 @@ class EngineClient:
             self.close()
             raise self._explain_exit()
 
-    def exchange(self, requests: Iterable[tuple[int, Request]], on_reply: Callable[[int, Reply], None]) -> None:
+    def exchange(
+        self, requests: Iterable[tuple[int, InProcessRequest]], on_reply: Callable[[int, InProcessReply], None]
+    ) -> None:
         """Send the requests as the engine has room, and call `on_reply` with each one's key and reply.
 
         An exception cancels the running requests. The replies that have arrived by then are still delivered, and one
@@ -116,7 +118,7 @@ class EngineClient:
 
         def deliver(message: Mapping[str, Any]) -> None:
             if message.get("id") in in_flight:
-                reply = Reply(message["status"], json.loads(message["body"]), message["ignored"])
+                reply = InProcessReply(message["status"], json.loads(message["body"]), message["ignored"])
                 on_reply(in_flight[message["id"]].key, reply)
                 del in_flight[message["id"]]
 
@@ -145,8 +147,8 @@ class EngineClient:
 
     def get(self, path: str) -> dict[str, Any]:
         """Return the answer to a GET request."""
-        replies: list[Reply] = []
-        self.exchange([(0, Request(path))], lambda _, reply: replies.append(reply))
+        replies: list[InProcessReply] = []
+        self.exchange([(0, InProcessRequest(path))], lambda _, reply: replies.append(reply))
         (reply,) = replies
         if reply.status != HTTPStatus.OK:
             raise reply.to_exception(path)
@@ -198,7 +200,7 @@ class EngineClient:
             print(f"{line}\n", end="", file=sys.stderr, flush=True)
 
 
-def has_room(in_flight: Mapping[int, InFlight], request: Request) -> bool:
+def has_room(in_flight: Mapping[int, InFlight], request: InProcessRequest) -> bool:
     """Return whether the request may be submitted beside those in flight."""
     choices = request.choices + sum(one.choices for one in in_flight.values())
     body_bytes = len(request.body) + sum(one.body_bytes for one in in_flight.values())

@@ -5,7 +5,7 @@
 Requests go through the HTTP endpoint's own ASGI application, so validation, defaults and results cannot differ from
 those over HTTP. Each message is a line of JSON, in which `body` is the text of an HTTP body:
 
-- Standard input brings the fields of `engine_client.Request` with an `id`, and `{"cancel": [ids]}`.
+- Standard input brings the fields of `engine_client.InProcessRequest` with an `id`, and `{"cancel": [ids]}`.
 - Standard output takes `{"id", "status", "body", "ignored"}`. A parent without a link gets `{"ready": true}` too.
 
 The process ends on SIGTERM, and with the process that the option `parent_pid` names. The end of its input would not
@@ -74,7 +74,7 @@ class PipeTransport:
             loop = asyncio.get_running_loop()
             self._request_ended = asyncio.Condition()  # each belongs to one event loop
             self._wake = lambda: loop.call_soon_threadsafe(self._dispatch, app)
-            if not link.send(link.Event.READY):
+            if not link.send(link.ChildEvent.READY):
                 self._send({"ready": True})
             self._dispatch(app)
             with event_loop_watch.exiting_if_hung():

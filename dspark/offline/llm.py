@@ -9,7 +9,7 @@ from numbers import Integral
 from typing import Any, Self
 
 from dspark.models.files.lora_advice import MERGE_FIRST
-from dspark.offline.batch import Batch, Row
+from dspark.offline.batch import OfflineBatch, OfflineRow
 from dspark.offline.engine_client import EngineClient
 from dspark.offline.images import inline_images
 from dspark.offline.keywords import to_engine_options
@@ -78,7 +78,7 @@ class LLM:
         _refuse_adapter(lora_request)
         items = [prompts] if isinstance(prompts, str | bytes | Mapping) else list(prompts)
         rows = self._make_rows([items] if items and _is_token_ids(items) else items, sampling_params, is_chat=False)
-        return Batch(self._engine, "/v1/completions", rows, _read_prompt, raise_errors).run(use_tqdm=use_tqdm)
+        return OfflineBatch(self._engine, "/v1/completions", rows, _read_prompt, raise_errors).run(use_tqdm=use_tqdm)
 
     def chat(
         self,
@@ -124,7 +124,7 @@ class LLM:
 
         rows = self._make_rows(conversations, sampling_params, is_chat=True)
         template = chat_template or self._chat_template
-        batch = Batch(self._engine, "/v1/chat/completions", rows, read_conversation, raise_errors, template)
+        batch = OfflineBatch(self._engine, "/v1/chat/completions", rows, read_conversation, raise_errors, template)
         return batch.run(use_tqdm=use_tqdm)
 
     def get_default_sampling_params(self) -> SamplingParams:
@@ -145,7 +145,7 @@ class LLM:
     def __exit__(self, *exception: object) -> None:
         self.close()
 
-    def _make_rows(self, prompts: Sequence[object], params: Params, *, is_chat: bool) -> list[Row]:
+    def _make_rows(self, prompts: Sequence[object], params: Params, *, is_chat: bool) -> list[OfflineRow]:
         rows = []
         fields_by_id: dict[int, dict[str, Any]] = {}  # making a pydantic model's schema is too slow for every prompt
         for prompt, row_params in zip(prompts, _params_for_each(params, len(prompts)), strict=True):
@@ -154,7 +154,7 @@ class LLM:
             fields = fields_by_id[id(row_params)]
             if self._seeds is not None and fields.get("seed") in (None, -1):
                 fields = {**fields, "seed": self._seeds.getrandbits(_SEED_BITS)}
-            rows.append(Row(prompt, row_params, fields))
+            rows.append(OfflineRow(prompt, row_params, fields))
         return rows
 
 

@@ -8,7 +8,7 @@ import re
 import secrets
 
 from dspark.errors import UserError
-from dspark_proto.join.pairing import Code
+from dspark_proto.join.pairing import PairingCode
 
 WORDS = """
 acorn almond amber anchor apple apron arrow attic autumn bacon badge bamboo banana banjo barrel basket beaver bench
@@ -43,12 +43,12 @@ _HOST_AND_CODE = re.compile(
 _INCOMPLETE_CODE = re.compile(rf"[0-9]{{1,2}}{_SEPARATOR}[A-Za-z]+")
 
 
-def new_code() -> Code:
+def new_code() -> PairingCode:
     number = 1 + secrets.randbelow(99)
-    return Code(number, (secrets.choice(WORDS), secrets.choice(WORDS)))
+    return PairingCode(number, (secrets.choice(WORDS), secrets.choice(WORDS)))
 
 
-def parse_host_and_code(text: str) -> tuple[str | None, Code | None]:
+def parse_host_and_code(text: str) -> tuple[str | None, PairingCode | None]:
     """Parse `[HOST] [CODE]`, and return None for a part that is absent.
 
     A malformed code or an unknown word raises UserError here, so that a typo does not use up one of the tries.
@@ -66,4 +66,4 @@ def parse_host_and_code(text: str) -> tuple[str | None, Code | None]:
             similar = difflib.get_close_matches(word, WORDS, n=1)
             suggestion = f" Did you mean {similar[0]!r}?" if similar else ""
             raise UserError(f"no code has the word {word!r}: compare it with the other machine's screen.{suggestion}")
-    return match["host"], Code(int(match["number"]), words)
+    return match["host"], PairingCode(int(match["number"]), words)

@@ -13,7 +13,7 @@ import zmq
 
 from dspark.pairing import networks
 from dspark.pairing.addresses import HostAddress
-from dspark.pairing.link import Link
+from dspark.pairing.link import PairedLink
 from dspark.pairing.sockets import CallbackSocket, create_link_socket
 from dspark_proto.join.fields import JoinError
 from dspark_proto.transports.dialer import has_name
@@ -23,7 +23,7 @@ _MONITORED_EVENTS = (
 )
 
 
-class Connection:
+class PairingConnection:
     """An attempt to reach the owner of `host_key` at `address`. `keys` are this machine's public and secret key."""
 
     def __init__(
@@ -34,9 +34,9 @@ class Connection:
         """This machine's address in the connection, which keeps it on that interface when a better one comes up."""
         self.is_refused = False
         """Whether the peer has rejected this machine's key."""
-        self.link: Link | None = None
+        self.link: PairedLink | None = None
         """The receiver of incoming frames, which the owner sets after the handshake."""
-        self.handshake: asyncio.Future[Connection | None] = asyncio.get_running_loop().create_future()
+        self.handshake: asyncio.Future[PairingConnection | None] = asyncio.get_running_loop().create_future()
         """A future for this connection if the handshake succeeds, and for None if the attempt fails."""
 
         public_key, secret_key = keys

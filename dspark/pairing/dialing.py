@@ -18,12 +18,12 @@ import zmq
 from dspark.errors import UserError
 from dspark.pairing import discovery, networks
 from dspark.pairing.addresses import HostAddress, parse_address
-from dspark.pairing.connection import Connection
+from dspark.pairing.connection import PairingConnection
 from dspark.pairing.discovery import Candidates
 from dspark.pairing.invitation import PairingClient
-from dspark.pairing.networks import Medium, RouteRank
+from dspark.pairing.networks import RouteMedium, RouteRank
 from dspark.pairing.store import Pairing
-from dspark_proto.join.pairing import Code, Party
+from dspark_proto.join.pairing import PairingCode, Party
 
 SEARCH_TIMEOUT_S = 10.0
 """How long the guest searches for the host that has a code."""
@@ -36,14 +36,14 @@ BETTER_ROUTE_WAIT_S = 1.5
 """How long a connection waits for one over a better route, which mDNS may have to find first."""
 
 
-async def redeem_code(code: Code, identity: Party, given: HostAddress | None) -> Destination:
+async def redeem_code(code: PairingCode, identity: Party, given: HostAddress | None) -> DialedHost:
     """Return the host that knows `code`, or raise UserError. `given` is its address, if the user gave one."""
     client = PairingClient(code, identity)
     if given is None:
         if destination := await _search_for_code(client, code):
             return destination
     elif host := await client.try_address(given):
-        return Destination(host, given, given)
+        return DialedHost(host, given, given)
     not_found = (
         f"no machine nearby has a code that begins with {code.number}. A code is good once, and for ten minutes. "
         f"If this one is fresh, the network blocks mDNS: run `dspark join HOST {code}`"
@@ -51,7 +51,7 @@ async def redeem_code(code: Code, identity: Party, given: HostAddress | None) ->
     raise UserError(client.failure or not_found + networks.local_network_hint())
 
 
-async def _search_for_code(client: PairingClient, code: Code) -> Destination | None:
+async def _search_for_code(client: PairingClient, code: PairingCode) -> DialedHost | None:
     deadline_s = time.monotonic() + SEARCH_TIMEOUT_S
     running: dict[HostAddress, asyncio.Task[Party | None]] = {}
     attempt_counts: Counter[HostAddress] = Counter()
@@ -66,7 +66,7 @@ async def _search_for_code(client: PairingClient, code: Code) -> Destination | N
                 await asyncio.sleep(ATTEMPT_INTERVAL_S)
                 for address in [address for address, attempt in running.items() if attempt.done()]:
                     if host := running.pop(address).result():
-                        return Destination(host, None, address)
+                        return DialedHost(host, None, address)
                 if client.has_connected and not running and all(address in attempt_counts for address in discovered):
                     deadline_s = min(deadline_s, time.monotonic() + SEARCH_AFTER_REFUSAL_S)
     finally:
@@ -76,7 +76,7 @@ async def _search_for_code(client: PairingClient, code: Code) -> Destination | N
 
 
 @dataclass(slots=True)
-class Destination:
+class DialedHost:
     """A host, with the address that the user has `given` and the one that worked `last`."""
 
     host: Party
@@ -88,7 +88,7 @@ class Destination:
     """Whether the latest attempt met a peer that rejected this machine's key."""
 
     @classmethod
-    def of(cls, pairing: Pairing, given: HostAddress | None = None) -> Destination:
+    def of(cls, pairing: Pairing, given: HostAddress | None = None) -> DialedHost:
         typed = parse_address(pairing.typed) if pairing.typed else None
         last = parse_address(pairing.reached) if pairing.reached else None
         return cls(Party(pairing.public_key, pairing.name), given or typed, last, pairing)
@@ -111,31 +111,31 @@ class Destination:
     def rank(self, address: HostAddress, source_ip: str | None, discovered: Candidates) -> RouteRank:
         """Rank the route from this machine's `source_ip` to the host's `address`."""
         if address == self.given:
-            return RouteRank(Medium.GIVEN)
+            return RouteRank(RouteMedium.GIVEN)
         own_end = networks.rank_route(address.host, networks.list_interfaces(), source_ip)
         return own_end._replace(ends_on_wifi=discovered.get(address, False))
 
-    def may_have_better_route(self, current: Connection) -> bool:
+    def may_have_better_route(self, current: PairingConnection) -> bool:
         """Return whether `current` is not to the given address, or does not use this machine's best interface."""
         if self.given is not None:
             return current.address != self.given
         rank = self.rank(current.address, current.source_ip, {})
         return not current.address.is_local and any(interface.rank < rank for interface in networks.list_interfaces())
 
-    def may_end_on_wifi(self, current: Connection, discovered: Candidates) -> bool:
+    def may_end_on_wifi(self, current: PairingConnection, discovered: Candidates) -> bool:
         """Return whether a new cable of the host could improve on `current`. Only an announcement rules that out."""
         return self.given is None and not current.address.is_local and discovered.get(current.address, True)
 
 
-class Dialer:
+class PairingDialer:
     """Makes the connections of the machine that has these public and secret `keys`. `close` ends all of them."""
 
     def __init__(self, keys: tuple[bytes, bytes]) -> None:
         self._keys = keys
         self._context = zmq.Context()
-        self._connections: list[Connection] = []
+        self._connections: list[PairingConnection] = []
 
-    async def dial(self, destination: Destination, discovered: Candidates) -> Connection | None:
+    async def dial(self, destination: DialedHost, discovered: Candidates) -> PairingConnection | None:
         """Return a connection over the best route that works, or None. mDNS may add to `discovered` meanwhile."""
         best = await self._dial_first(destination, destination.list_candidates(discovered), HANDSHAKE_TIMEOUT_S)
         deadline_s = time.monotonic() + BETTER_ROUTE_WAIT_S
@@ -150,8 +150,8 @@ class Dialer:
         return best
 
     async def dial_better(
-        self, destination: Destination, discovered: Candidates, current: Connection
-    ) -> Connection | None:
+        self, destination: DialedHost, discovered: Candidates, current: PairingConnection
+    ) -> PairingConnection | None:
         """Return a connection over a better route than that of `current`, or None. It may be to the same address."""
         current_rank = destination.rank(current.address, current.source_ip, discovered)
         better = [
@@ -162,8 +162,8 @@ class Dialer:
         return await self._dial_first(destination, better, BETTER_ROUTE_WAIT_S)
 
     async def dial_detour(
-        self, destination: Destination, discovered: Candidates, current: Connection
-    ) -> Connection | None:
+        self, destination: DialedHost, discovered: Candidates, current: PairingConnection
+    ) -> PairingConnection | None:
         """Return a connection over another route than that of the silent `current`, unless its own route works again.
 
         After an outage, `current` stays silent until TCP's next retransmission, and is still worth waiting for.
@@ -179,15 +179,15 @@ class Dialer:
         return detour
 
     async def _dial_first(
-        self, destination: Destination, addresses: Sequence[HostAddress], timeout_s: float
-    ) -> Connection | None:
+        self, destination: DialedHost, addresses: Sequence[HostAddress], timeout_s: float
+    ) -> PairingConnection | None:
         """Dial all `addresses` at once, and return the first connection whose peer proves to have the host's key."""
         self._connections = [connection for connection in self._connections if not connection.dealer.socket.closed]
-        attempts: list[Connection] = []
+        attempts: list[PairingConnection] = []
         winner = None
         try:
             for address in addresses:
-                attempts.append(Connection(self._context, self._keys, destination.host.key, address))
+                attempts.append(PairingConnection(self._context, self._keys, destination.host.key, address))
             with suppress(TimeoutError):
                 for handshake in asyncio.as_completed([one.handshake for one in attempts], timeout=timeout_s):
                     winner = await handshake

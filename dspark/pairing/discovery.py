@@ -22,7 +22,7 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 
 from dspark.pairing import networks
 from dspark.pairing.addresses import ALL_INTERFACES, MAX_LINK_PORT, HostAddress
-from dspark.pairing.networks import Medium, RouteRank
+from dspark.pairing.networks import RouteMedium, RouteRank
 from dspark.process import logs
 
 logger = logging.getLogger(__name__)
@@ -47,12 +47,14 @@ def local_addresses(host: str = ALL_INTERFACES) -> list[str]:
     return sorted({str(address.ip) for interface in _select_interfaces(host) for address in interface.addresses})
 
 
-def _select_interfaces(host: str) -> list[networks.Interface]:
+def _select_interfaces(host: str) -> list[networks.NetworkInterface]:
     """Return the interfaces on which a socket that is bound to `host` listens, with only those addresses."""
     selected = []
     for rank, addresses in networks.list_interfaces():
         if bound := [address for address in addresses if host in (ALL_INTERFACES, "::", str(address.ip))]:
-            selected.append(networks.Interface(RouteRank(rank.medium), bound))  # a new speed needs no new announcement
+            selected.append(
+                networks.NetworkInterface(RouteRank(rank.medium), bound)
+            )  # a new speed needs no new announcement
     return selected
 
 
@@ -110,9 +112,9 @@ async def _announce_until_change(
     interfaces = _select_interfaces(address.host)
     properties = dict(get_properties())
 
-    async def announce_on(interface: networks.Interface) -> None:
+    async def announce_on(interface: networks.NetworkInterface) -> None:
         addresses = interface.addresses
-        medium = {_WIFI_PROPERTY: "1"} if interface.rank.medium is Medium.WIRELESS else {}
+        medium = {_WIFI_PROPERTY: "1"} if interface.rank.medium is RouteMedium.WIRELESS else {}
         ips = [str(one.ip) for one in addresses]
         async with _open_mdns(ips) as mdns:
             if mdns is None:

@@ -21,15 +21,15 @@ from typing import Any
 from dspark.errors import UserError
 from dspark.pairing import networks, permissions
 from dspark.pairing.addresses import HostAddress
-from dspark.pairing.connection import Connection
-from dspark.pairing.dialing import Destination, Dialer, redeem_code
+from dspark.pairing.connection import PairingConnection
+from dspark.pairing.dialing import DialedHost, PairingDialer, redeem_code
 from dspark.pairing.discovery import Candidates
-from dspark.pairing.link import Link, Service
+from dspark.pairing.link import PairedLink, Service
 from dspark.pairing.sockets import LoopThread
-from dspark.pairing.store import Pairing, Store, machine_name
-from dspark_proto.join.fields import JoinError, Part
+from dspark.pairing.store import Pairing, PairingStore, machine_name
+from dspark_proto.join.fields import JoinError, JoinRecord
 from dspark_proto.join.messages import MEMORY, Bye, Hello, Status, Unused
-from dspark_proto.join.pairing import Code, Party
+from dspark_proto.join.pairing import PairingCode, Party
 from dspark_proto.join.session import SILENCE_S, ByeError, RefusedTask
 from dspark_proto.join.task import Task
 
@@ -86,7 +86,7 @@ class Moving:
     name: str
 
 
-HostChoice = Code | Pairing | list[Pairing]
+HostChoice = PairingCode | Pairing | list[Pairing]
 """The host to join: the one that has a code, a paired one, or whichever of several answers first."""
 Event = Connected | Disconnected | Moving | Task | RefusedTask | Unused | UserError
 """What a guest reports to its owner. A UserError means that the guest has given up."""
@@ -96,13 +96,13 @@ class _RevokedError(UserError):
     """The user of this machine has revoked the pairing."""
 
 
-class Guest:
+class PairingGuest:
     """The thread-safe interface to a guest, whose link runs in a background thread.
 
     The host may open streams to the `services`. `on_event` is called in the link's thread, so it must return quickly.
     """
 
-    def __init__(self, store: Store, services: Mapping[str, Service], on_event: Callable[[Event], None]) -> None:
+    def __init__(self, store: PairingStore, services: Mapping[str, Service], on_event: Callable[[Event], None]) -> None:
         self._client = _LinkClient(store, services, on_event)
         self._loop = LoopThread()
 
@@ -134,10 +134,10 @@ class Guest:
 
 
 class _LinkClient:
-    """The implementation of `Guest`. All of its methods run in the link's thread."""
+    """The implementation of `PairingGuest`. All of its methods run in the link's thread."""
 
-    def __init__(self, store: Store, services: Mapping[str, Service], on_event: Callable[[Event], None]) -> None:
-        self.link: Link | None = None
+    def __init__(self, store: PairingStore, services: Mapping[str, Service], on_event: Callable[[Event], None]) -> None:
+        self.link: PairedLink | None = None
         self.is_computing = False
         self._store = store
         self._services = services
@@ -164,14 +164,14 @@ class _LinkClient:
             self.link.attach(local, service, digest, offset)
 
     async def _run(self, host: HostChoice, given_address: HostAddress | None) -> None:
-        self._dialer = Dialer(self._store.keys)
+        self._dialer = PairingDialer(self._store.keys)
         try:
-            if isinstance(host, Code):
+            if isinstance(host, PairingCode):
                 destinations = [await redeem_code(host, self._identity, given_address)]
                 self._first_link_deadline_s = time.monotonic() + FIRST_LINK_TIMEOUT_S
             else:
                 pairings = host if isinstance(host, list) else [host]
-                destinations = [Destination.of(pairing, given_address) for pairing in pairings]
+                destinations = [DialedHost.of(pairing, given_address) for pairing in pairings]
             await self._keep_connected(*await self._connect_to_any(destinations))
         except UserError as error:
             self._on_event(error)
@@ -181,7 +181,7 @@ class _LinkClient:
         finally:
             self._dialer.close()
 
-    async def _connect_to_any(self, destinations: Sequence[Destination]) -> tuple[Destination, Connection]:
+    async def _connect_to_any(self, destinations: Sequence[DialedHost]) -> tuple[DialedHost, PairingConnection]:
         """Wait for the first host that answers. Raises UserError once none is left to wait for."""
         attempts = {asyncio.create_task(self._connect(destination)): destination for destination in destinations}
         try:
@@ -196,7 +196,7 @@ class _LinkClient:
                 attempt.cancel()
             await asyncio.gather(*attempts, return_exceptions=True)
 
-    async def _connect(self, destination: Destination) -> Connection:
+    async def _connect(self, destination: DialedHost) -> PairingConnection:
         """Dial until the host answers. Raises UserError when a retry cannot help."""
         async with destination.search() as discovered:
             while True:
@@ -212,7 +212,7 @@ class _LinkClient:
                     self._report_no_answer(destination, discovered)
                 await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _report_no_answer(self, destination: Destination, discovered: Candidates) -> None:
+    def _report_no_answer(self, destination: DialedHost, discovered: Candidates) -> None:
         other_servers = sorted(set(discovered) - set(destination.list_candidates(discovered)))
         if destination.is_refused:  # a refusal is not encrypted, so anyone could have sent it, and the pairing stays
             reason = f"it does not know this machine any more: {_PAIR_AGAIN_HINT}"
@@ -224,13 +224,13 @@ class _LinkClient:
             reason = f"it does not answer: start `dspark serve` there{networks.local_network_hint()}"
         self._report_disconnected(destination, reason)
 
-    async def _keep_connected(self, destination: Destination, connection: Connection) -> None:
+    async def _keep_connected(self, destination: DialedHost, connection: PairingConnection) -> None:
         """Run the link until it ends, connect again, and repeat. Raises UserError when a retry cannot help."""
         while True:
             destination.last = connection.address
             with closing(connection):
                 outcome = await self._run_link(destination, connection)
-            if isinstance(outcome, Connection):
+            if isinstance(outcome, PairingConnection):
                 connection = outcome
                 continue
             self._on_link_ended(destination, outcome)
@@ -239,10 +239,10 @@ class _LinkClient:
             await asyncio.sleep(POLL_INTERVAL_S)
             connection = await self._connect(destination)
 
-    async def _run_link(self, destination: Destination, connection: Connection) -> JoinError | Connection:
+    async def _run_link(self, destination: DialedHost, connection: PairingConnection) -> JoinError | PairingConnection:
         """Run a link over `connection`. Return the reason why it ended, or a better connection that replaces it."""
 
-        def on_message(message: Part) -> None:
+        def on_message(message: JoinRecord) -> None:
             if isinstance(message, Task | RefusedTask | Unused):
                 self._on_event(message)
             elif isinstance(message, Hello):
@@ -251,7 +251,7 @@ class _LinkClient:
                 link.session.tell(self._status)
                 self._on_hello(destination, connection.address, message)
 
-        link = Link(
+        link = PairedLink(
             connection.dealer.send, self._services, on_message, is_host=False, is_computing=lambda: self.is_computing
         )
         connection.link = link
@@ -279,7 +279,9 @@ class _LinkClient:
             better_route.cancel()
             await asyncio.gather(better_route, return_exceptions=True)
 
-    async def _wait_for_better_route(self, destination: Destination, current: Connection, link: Link) -> Connection:
+    async def _wait_for_better_route(
+        self, destination: DialedHost, current: PairingConnection, link: PairedLink
+    ) -> PairingConnection:
         """Return a connection over a better route. A lender does not move, because that would unload the model.
 
         A link that computes outlasts a long silence. Any route that works is better then, as after a change of address.
@@ -306,8 +308,8 @@ class _LinkClient:
                         await asyncio.sleep(BETTER_ROUTE_INTERVAL_S)
 
     async def _dial_next_route(
-        self, destination: Destination, discovered: Candidates, current: Connection, link: Link
-    ) -> Connection | None:
+        self, destination: DialedHost, discovered: Candidates, current: PairingConnection, link: PairedLink
+    ) -> PairingConnection | None:
         """Return the connection to move to, if any. A guest that computes first lets the host take over its caches."""
         if _is_cut_off(link):
             return await self._dialer.dial_detour(destination, discovered, current)
@@ -321,7 +323,7 @@ class _LinkClient:
             await asyncio.sleep(POLL_INTERVAL_S)
         return await self._dialer.dial_better(destination, discovered, current)
 
-    def _on_hello(self, destination: Destination, address: HostAddress, hello: Hello) -> None:
+    def _on_hello(self, destination: DialedHost, address: HostAddress, hello: Hello) -> None:
         """Store the pairing and the host's addresses. The HELLO shows that the host has stored its side."""
         is_new = destination.pairing is None
         if is_new:
@@ -337,7 +339,7 @@ class _LinkClient:
         denied = tuple(service for service in self._services if not permissions.is_permitted(service, allowed))
         self._on_event(Connected(destination.name, address, is_new, hello.release, denied))
 
-    def _save_note(self, destination: Destination, **changes: object) -> None:
+    def _save_note(self, destination: DialedHost, **changes: object) -> None:
         stored = destination.pairing
         if stored is None:
             return
@@ -348,7 +350,7 @@ class _LinkClient:
             except UserError as error:
                 logger.warning("cannot save the address of %s for the next start: %s", stored.name, error)
 
-    def _is_suspended(self, destination: Destination) -> bool:
+    def _is_suspended(self, destination: DialedHost) -> bool:
         """Return whether the pairings' folder is missing. Raises _RevokedError if only this pairing is."""
         pairing = destination.pairing
         if pairing is None or self._store.has(pairing):
@@ -360,7 +362,7 @@ class _LinkClient:
     def _explain_suspension(self) -> str:
         return f"this machine's pairings are missing from {self._store.folder}"
 
-    def _on_link_ended(self, destination: Destination, error: JoinError) -> None:
+    def _on_link_ended(self, destination: DialedHost, error: JoinError) -> None:
         """Report why the link has ended, or raise UserError if the guest must not reconnect."""
         bye_reason = error.reason if isinstance(error, ByeError) else None
         match bye_reason:
@@ -385,30 +387,30 @@ class _LinkClient:
                 reason = str(error)
         self._report_disconnected(destination, reason)
 
-    def _report_disconnected(self, destination: Destination, reason: str) -> None:
+    def _report_disconnected(self, destination: DialedHost, reason: str) -> None:
         if reason != self._disconnect_reasons.get(destination.host.key):
             self._disconnect_reasons[destination.host.key] = reason
             self._on_event(Disconnected(destination.name, reason))
 
 
-def _is_cut_off(link: Link) -> bool:
+def _is_cut_off(link: PairedLink) -> bool:
     return link.silence_s > SILENCE_S
 
 
-def tell_revoked(store: Store, host: Pairing) -> bool:
+def tell_revoked(store: PairingStore, host: Pairing) -> bool:
     """Ask `host` to forget this machine. Return whether it was reached, and is of a release that does so."""
 
     async def tell() -> bool:
-        destination = Destination.of(host)
-        with closing(Dialer(store.keys)) as dialer, suppress(TimeoutError):
+        destination = DialedHost.of(host)
+        with closing(PairingDialer(store.keys)) as dialer, suppress(TimeoutError):
             async with asyncio.timeout(REVOKE_TIMEOUT_S), destination.search() as discovered:
                 while not (connection := await dialer.dial(destination, discovered)):
                     await asyncio.sleep(POLL_INTERVAL_S)
 
-                def say_bye(hello: Part) -> None:
+                def say_bye(hello: JoinRecord) -> None:
                     link.end(ByeError("revoked"), Bye(reason="revoked"))
 
-                link = Link(connection.dealer.send, {}, say_bye, is_host=False)
+                link = PairedLink(connection.dealer.send, {}, say_bye, is_host=False)
                 connection.link = link
                 await link.ended
                 return link.session.peer is not None and link.session.peer.release is not None

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Mapping
 
-from dspark.pairing.link import Link
+from dspark.pairing.link import PairedLink
 from dspark_proto.join.fields import shown
 from dspark_proto.join.messages import Unused
 from dspark_proto.join.task import Task
@@ -12,7 +12,7 @@ from dspark_proto.join.task import Task
 class GuestTasks:
     """The common task and the exceptions to it, by public key. `Host` calls the methods in the links' thread."""
 
-    def __init__(self, links: Mapping[bytes, Link]) -> None:
+    def __init__(self, links: Mapping[bytes, PairedLink]) -> None:
         self.common: Task | None = None
         self.size_limits: dict[bytes, tuple[float, str]] = {}
         """The most bytes that a guest's task may have, with the reason."""

@@ -25,15 +25,15 @@ from dspark.errors import UserError
 from dspark.pairing import discovery, invitation_requests, listening, permissions
 from dspark.pairing.addresses import HostAddress
 from dspark.pairing.guest_tasks import GuestTasks
-from dspark.pairing.incoming import Gate, IncomingConnection
-from dspark.pairing.link import Link, Service
+from dspark.pairing.incoming import IncomingConnection, IncomingGate
+from dspark.pairing.link import PairedLink, Service
 from dspark.pairing.ports import InvitationPort, LinkPort, PortError
 from dspark.pairing.sockets import LoopThread
-from dspark.pairing.store import Pairing, Store, machine_name
+from dspark.pairing.store import Pairing, PairingStore, machine_name
 from dspark.process import logs
-from dspark_proto.join.fields import JoinError, Part
+from dspark_proto.join.fields import JoinError, JoinRecord
 from dspark_proto.join.messages import Bye, Hello, Status, decode
-from dspark_proto.join.pairing import Code, Party
+from dspark_proto.join.pairing import PairingCode, Party
 from dspark_proto.join.session import NUMBER_BYTES, ByeError, farewell
 from dspark_proto.join.task import Task
 
@@ -66,7 +66,7 @@ class GuestState:
     """The services that it offers on its current link without that permission."""
 
 
-class Host:
+class PairingHost:
     """The thread-safe interface to a host, whose links run in a background thread.
 
     Guests may open streams to the `services`. `on_change` is called whenever `guests` changes. It runs in the links'
@@ -78,7 +78,7 @@ class Host:
 
     def __init__(
         self,
-        store: Store,
+        store: PairingStore,
         address: HostAddress,
         services: Mapping[str, Service],
         on_change: Callable[[], None] = lambda: None,
@@ -102,7 +102,7 @@ class Host:
         return self._server.snapshot
 
     @property
-    def code(self) -> Code | None:
+    def code(self) -> PairingCode | None:
         """The invitation's code, or None if no invitation is open."""
         return self._server.code
 
@@ -172,10 +172,10 @@ class Host:
 
 
 class _LinkServer:
-    """The implementation of `Host`. Its methods run in the links' thread, and its dicts are keyed by public key."""
+    """The implementation of `PairingHost`. Its methods run in the links' thread, and its dicts are by public key."""
 
     def __init__(
-        self, store: Store, address: HostAddress, services: Mapping[str, Service], on_change: Callable[[], None]
+        self, store: PairingStore, address: HostAddress, services: Mapping[str, Service], on_change: Callable[[], None]
     ) -> None:
         self.snapshot: tuple[GuestState, ...] = ()
         """An immutable copy of the guests' states, which other threads read without a lock."""
@@ -188,19 +188,19 @@ class _LinkServer:
         self._suspended: set[bytes] = set()
         """The keys of those `_pairings` that the store neither lists nor has revoked."""
         self._states: dict[bytes, GuestState] = {}
-        self._links: dict[bytes, Link] = {}
+        self._links: dict[bytes, PairedLink] = {}
         self.tasks = GuestTasks(self._links)
         self.computing_keys: set[bytes] = set()
         self._invitation: InvitationPort | None = None
         self._cleanup = AsyncExitStack()
 
     @property
-    def code(self) -> Code | None:
+    def code(self) -> PairingCode | None:
         invitation = self._invitation  # read it once, because other threads call this too
         return invitation.code if invitation else None
 
     async def start(self, invite: bool, waits_for_port: bool) -> None:
-        gate = Gate(self._secret_key, self._is_known, self._accept_link)
+        gate = IncomingGate(self._secret_key, self._is_known, self._accept_link)
         self._cleanup.push_async_callback(gate.close)
         announce = partial(discovery.announce, self._address, self._public_key, self._mdns_properties)
         self._port = self._cleanup.enter_context(closing(LinkPort(self._address, gate.accept, announce)))
@@ -245,7 +245,7 @@ class _LinkServer:
         code = self.code
         return {"invitation": str(code.number)} if code else {}
 
-    def invite(self) -> Code:
+    def invite(self) -> PairingCode:
         """Open an invitation in place of any other, and return its code. Raises PortError."""
         self._end_invitation()
         self._port.open()
@@ -344,7 +344,7 @@ class _LinkServer:
 
         self._end_link(key, Bye(reason="replaced"))
         on_message = partial(self._on_message, key, connection.ip)
-        link = Link(
+        link = PairedLink(
             connection.send,
             self._services,
             on_message,
@@ -370,7 +370,7 @@ class _LinkServer:
             logger.info("%s may %s, and can then change answers. %s", pairing.name, verb, remedy)
         self._sync_pairings(self._store.pairings("guest"))
 
-    def _on_message(self, key: bytes, ip: str, message: Part) -> None:
+    def _on_message(self, key: bytes, ip: str, message: JoinRecord) -> None:
         name = self._states[key].name
         if isinstance(message, Hello) and _REFUSED_RELEASES.match(message.release or ""):
             self._end_link(key, Bye(reason="version"))
@@ -393,7 +393,7 @@ class _LinkServer:
         if link := self._links.pop(key, None):
             link.end(ByeError(bye.reason), bye)
 
-    def _on_link_ended(self, key: bytes, link: Link, error: JoinError) -> None:
+    def _on_link_ended(self, key: bytes, link: PairedLink, error: JoinError) -> None:
         if self._links.get(key) is not link:
             return  # `_end_link` has ended it, so `error` is not the guest's word
         del self._links[key]

@@ -16,7 +16,7 @@ import zmq
 
 from dspark import system
 from dspark.pairing import listening
-from dspark.pairing.link import MAX_BACKLOG_BYTES, Link
+from dspark.pairing.link import MAX_BACKLOG_BYTES, PairedLink
 from dspark.pairing.sockets import MAX_QUEUED_MESSAGES, CallbackSocket, create_link_socket
 from dspark.process import logs
 from dspark_proto.join.fields import JoinError
@@ -46,7 +46,7 @@ def _wire_bytes(frame_bytes: int) -> int:
     return boxed_bytes + (2 if boxed_bytes <= 255 else 9)
 
 
-class Gate:
+class IncomingGate:
     """Authenticates incoming connections, and calls `on_hello` for each one whose key `is_known`."""
 
     def __init__(self, secret_key: bytes, is_known: Callable[[bytes], bool], on_hello: OnHello) -> None:
@@ -97,11 +97,11 @@ class Gate:
 class IncomingConnection:
     """One connection from the address `ip`. Cancelling its `task` closes it."""
 
-    def __init__(self, gate: Gate, connected: socket.socket, ip: str) -> None:
+    def __init__(self, gate: IncomingGate, connected: socket.socket, ip: str) -> None:
         self.ip = ip
         self._gate = gate
         self._loop = asyncio.get_running_loop()
-        self._link: Link | None = None
+        self._link: PairedLink | None = None
         self._is_closing = False
         self._sent_bytes = 0
         self.task = asyncio.create_task(self._run(connected))
@@ -112,7 +112,7 @@ class IncomingConnection:
     def _unsent_bytes(self) -> int:
         return self._sent_bytes - self._to_peer.read_bytes
 
-    def carry(self, link: Link) -> None:
+    def carry(self, link: PairedLink) -> None:
         """Pass all further frames to `link`, and close when that ends."""
         self._link = link
         self._deadline.cancel()

@@ -17,7 +17,7 @@ from dspark.pairing.addresses import HostAddress
 from dspark_proto.join import pairing
 from dspark_proto.join.fields import JoinError
 from dspark_proto.join.messages import Refuse
-from dspark_proto.join.pairing import Code, Invitation, Party, RefusedError
+from dspark_proto.join.pairing import Invitation, PairingCode, Party, RefusedError
 
 EXCHANGE_TIMEOUT_S = 10.0
 CONNECT_TIMEOUT_S = 3.0
@@ -44,7 +44,7 @@ def listen(invitation: Invitation, address: HostAddress, on_guess: Callable[[str
     pending = listening.PendingConnections()
 
     async def serve_client(connected: socket.socket, ip: str) -> None:
-        exchange = pairing.Host(invitation)
+        exchange = pairing.HostPairingAttempt(invitation)
         with suppress(*_EXCHANGE_ERRORS):
             reader, writer = await asyncio.open_connection(sock=connected)
             with closing(writer):
@@ -70,7 +70,7 @@ class PairingClient:
     Any address may belong to an impostor, who gains one guess per exchange. So all addresses share one limit of tries.
     """
 
-    def __init__(self, code: Code, identity: Party) -> None:
+    def __init__(self, code: PairingCode, identity: Party) -> None:
         self.failure: str | None = None
         """The explanation for the user, in case no address succeeds."""
         self._code = code
@@ -110,7 +110,7 @@ class PairingClient:
         return None
 
     async def _run_exchange(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Party | None:
-        exchange = pairing.Guest(self._code, self._identity)
+        exchange = pairing.GuestPairingAttempt(self._code, self._identity)
         _write_frame(writer, exchange.knock)
         offer = await _read_frame(reader)
         host_key = pairing.offerer(offer).key

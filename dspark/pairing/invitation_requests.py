@@ -11,8 +11,8 @@ from pydantic import BaseModel
 
 from dspark.errors import UserError
 from dspark.pairing.addresses import HostAddress
-from dspark.pairing.store import Store
-from dspark_proto.join.pairing import Code
+from dspark.pairing.store import PairingStore
+from dspark_proto.join.pairing import PairingCode
 
 ANSWER_TIMEOUT_S = 5.0
 _MAX_AGE_S = 60.0
@@ -23,11 +23,11 @@ _ANSWER_FILE = "invitation-{}.answer"
 
 class _Answer(BaseModel):
     address: HostAddress
-    code: Code | None = None
+    code: PairingCode | None = None
     error: str = ""
 
 
-def request(store: Store, port: int) -> tuple[HostAddress, Code]:
+def request(store: PairingStore, port: int) -> tuple[HostAddress, PairingCode]:
     """Return the address of the server that has the link port `port`, and a new code from it. Raises UserError."""
     store.take_message(_ANSWER_FILE.format(port), _MAX_AGE_S)
     store.leave_message(_REQUEST_FILE.format(port), b"")
@@ -48,7 +48,7 @@ def request(store: Store, port: int) -> tuple[HostAddress, Code]:
     )
 
 
-def answer_if_asked(store: Store, address: HostAddress, invite: Callable[[], Code]) -> None:
+def answer_if_asked(store: PairingStore, address: HostAddress, invite: Callable[[], PairingCode]) -> None:
     """Answer a request to the server at `address` with the result of `invite`. Raises UserError."""
     if store.take_message(_REQUEST_FILE.format(address.port), _MAX_AGE_S) is None:
         return

@@ -1,7 +1,7 @@
 """Tunnels local sockets through the one connection between a host and a guest.
 
-Each stream joins a socket on this machine to a socket on the other. `Session` implements the protocol without I/O, and
-this module moves the bytes. Every stream has its own credit-based flow control, so a slow reader stalls no other.
+Each stream joins a socket on this machine to a socket on the other. `JoinSession` implements the protocol without I/O,
+and this module moves the bytes. Every stream has its own credit-based flow control, so a slow reader stalls no other.
 
 The bytes are copied through this process and ZeroMQ's thread. In return, one encrypted port serves everything, and a
 worker need not know about the link.
@@ -21,9 +21,9 @@ from typing import cast
 from dspark import __version__
 from dspark.pairing.pacing import TransferPacer
 from dspark_proto.buffers import Buffer
-from dspark_proto.join.fields import JoinError, Part
+from dspark_proto.join.fields import JoinError, JoinRecord
 from dspark_proto.join.messages import DATA_BYTES_MAX, PIECE, Bye, Close, Credit, Data, Open
-from dspark_proto.join.session import PING_S, STREAMS_MAX, ByeError, Session
+from dspark_proto.join.session import PING_S, STREAMS_MAX, ByeError, JoinSession
 
 logger = logging.getLogger(__name__)
 
@@ -35,19 +35,19 @@ MAX_BACKLOG_BYTES = 32 << 20
 _TICK_INTERVAL_S = PING_S / 4
 
 
-class Link:
+class PairedLink:
     """One end of a link, for the lifetime of one connection.
 
     The owner passes each incoming frame to `receive`. `send` transmits an outgoing frame, and returns False if it
     cannot. `on_message` is called with the peer's HELLO, TASK, STATUS and UNUSED messages. A host gives the
-    permissions that the guest has as `allowed`. `is_computing` returns that argument of `Session.tick`.
+    permissions that the guest has as `allowed`. `is_computing` returns that argument of `JoinSession.tick`.
     """
 
     def __init__(
         self,
         send: Callable[[bytes], bool],
         services: Mapping[str, Service],
-        on_message: Callable[[Part], None],
+        on_message: Callable[[JoinRecord], None],
         *,
         is_host: bool,
         allowed: tuple[str, ...] | None = None,
@@ -64,7 +64,7 @@ class Link:
         """The pipes by stream id. That of a closed stream stays until its socket has taken the last byte."""
         self._is_broken = False
         self._received_at_s = time.monotonic()
-        self.session = Session(
+        self.session = JoinSession(
             self._send, list(services), time.monotonic(), is_host=is_host, release=__version__, allowed=allowed
         )
         self._timer = self._loop.call_later(_TICK_INTERVAL_S, self._tick)
@@ -133,7 +133,7 @@ class Link:
         except JoinError as error:
             self.end(error, Bye(reason="fault"))
 
-    def _dispatch(self, message: Part | Data | None) -> None:
+    def _dispatch(self, message: JoinRecord | Data | None) -> None:
         match message:
             case Data():
                 pipe = self._pipes[message.stream]
@@ -154,7 +154,7 @@ class Link:
                     self._pipes[message.stream] = _Pipe(
                         self.session, message.stream, message.service, local, self._pipes
                     )
-            case Part():
+            case JoinRecord():
                 self._on_message(message)
             case None:  # the session has handled the frame, which may have been a PONG
                 self._update_pacing()
@@ -182,7 +182,7 @@ class _Pipe(asyncio.BufferedProtocol):
     """
 
     def __init__(
-        self, session: Session, stream: int, service: str, local: socket.socket, pipes: dict[int, _Pipe]
+        self, session: JoinSession, stream: int, service: str, local: socket.socket, pipes: dict[int, _Pipe]
     ) -> None:
         self.service = service
         self._session = session

@@ -27,7 +27,7 @@ _NETWORKSETUP_TIMEOUT_S = 2.0
 _ANY_PORT = 9
 
 
-class Medium(IntEnum):
+class RouteMedium(IntEnum):
     """The kind of a route, from best to worst."""
 
     GIVEN = 0
@@ -41,13 +41,13 @@ class Medium(IntEnum):
 class RouteRank(NamedTuple):
     """The quality of a route. A smaller rank is better."""
 
-    medium: Medium
+    medium: RouteMedium
     negative_mbit: int = 0
     ends_on_wifi: bool = False
     """Whether the other machine has the address on its Wi-Fi. Its cable may be in the same subnet."""
 
 
-class Interface(NamedTuple):
+class NetworkInterface(NamedTuple):
     rank: RouteRank
     addresses: list[ipaddress.IPv4Interface]
 
@@ -55,12 +55,12 @@ class Interface(NamedTuple):
 def rank_interface(name: str, speed_mbit: int) -> RouteRank:
     """Guess an interface's medium. A speed of 0 is unknown, as on a Mac for Wi-Fi, Thunderbolt and 2.5 GBase-T."""
     if _VIRTUAL_NAME.match(name):
-        return RouteRank(Medium.OTHER)
+        return RouteRank(RouteMedium.OTHER)
     if _WIRELESS_NAME.match(name) or name in _list_mac_wifi_names():
-        return RouteRank(Medium.WIRELESS)
+        return RouteRank(RouteMedium.WIRELESS)
     if speed_mbit <= 0 and _THUNDERBOLT_NAME.fullmatch(name):
         speed_mbit = _THUNDERBOLT_MBIT
-    return RouteRank(Medium.CABLE, -max(speed_mbit, 0))
+    return RouteRank(RouteMedium.CABLE, -max(speed_mbit, 0))
 
 
 @functools.cache
@@ -86,7 +86,7 @@ def local_network_hint() -> str:
     return ". On this Mac, also allow your terminal or editor in System Settings > Privacy & Security > Local Network"
 
 
-def list_interfaces() -> list[Interface]:
+def list_interfaces() -> list[NetworkInterface]:
     """Return the interfaces that are up, and have an IPv4 address other than loopback."""
     stats = psutil.net_if_stats()
     interfaces = []
@@ -97,7 +97,7 @@ def list_interfaces() -> list[Interface]:
             if entry.family == socket.AF_INET and not entry.address.startswith("127.")
         ]
         if addresses and name in stats and stats[name].isup:
-            interfaces.append(Interface(rank_interface(name, stats[name].speed), addresses))
+            interfaces.append(NetworkInterface(rank_interface(name, stats[name].speed), addresses))
     return interfaces
 
 
@@ -109,7 +109,7 @@ def find_source_ip(host: str) -> str | None:
     return None
 
 
-def rank_route(host: str, interfaces: Sequence[Interface], source_ip: str | None = None) -> RouteRank:
+def rank_route(host: str, interfaces: Sequence[NetworkInterface], source_ip: str | None = None) -> RouteRank:
     """Return the rank of an interface whose subnet has the address `host`.
 
     Of several, such as Wi-Fi and a cable to the same router, it is the one that has `source_ip`, or else the best.
@@ -117,7 +117,7 @@ def rank_route(host: str, interfaces: Sequence[Interface], source_ip: str | None
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:
-        return RouteRank(Medium.OTHER)
+        return RouteRank(RouteMedium.OTHER)
     direct = {
         str(address.ip): interface.rank
         for interface in interfaces
@@ -126,4 +126,4 @@ def rank_route(host: str, interfaces: Sequence[Interface], source_ip: str | None
     }
     if source_ip in direct:
         return direct[source_ip]
-    return min(direct.values(), default=RouteRank(Medium.OTHER))
+    return min(direct.values(), default=RouteRank(RouteMedium.OTHER))

@@ -13,7 +13,7 @@ piece of at most 16 MiB, and the next one measures anew.
 import math
 
 from dspark_proto.join.messages import DRAFTS, WINDOW_BYTES
-from dspark_proto.join.session import Session
+from dspark_proto.join.session import JoinSession
 
 MIN_BURST_BYTES = 16 << 10
 MAX_QUEUEING_DELAY_S = 0.02
@@ -23,7 +23,7 @@ MAX_QUEUEING_DELAY_S = 0.02
 class TransferPacer:
     """Limits what one stream may send while its link also carries drafts."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: JoinSession) -> None:
         self._session = session
         self._burst_bytes = MIN_BURST_BYTES
         self._sent_bytes = 0

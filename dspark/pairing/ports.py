@@ -13,7 +13,7 @@ from typing import Any
 from dspark.errors import UserError
 from dspark.pairing import codes, invitation, listening
 from dspark.pairing.addresses import HostAddress
-from dspark_proto.join.pairing import Code, Invitation, Party
+from dspark_proto.join.pairing import Invitation, PairingCode, Party
 
 logger = logging.getLogger(__name__)
 
@@ -100,7 +100,7 @@ class InvitationPort:
             raise PortError(address, error) from None
 
     @property
-    def code(self) -> Code | None:
+    def code(self) -> PairingCode | None:
         """The code, for as long as it is valid."""
         return self._invitation.code if self._invitation.is_open(time.time()) else None
 

@@ -14,7 +14,7 @@ from zmq.utils import z85
 
 from dspark import __version__
 from dspark.errors import UserError
-from dspark.pairing.store import Pairing, Role, Store
+from dspark.pairing.store import Pairing, PairingStore, Role
 from dspark_proto.join.messages import MEMORY
 from dspark_proto.transports import TransportError
 from dspark_proto.transports.security import read_secret
@@ -26,7 +26,7 @@ def lender_name(number: int) -> str:
     return f"lender-{number}"
 
 
-class SecretStore(Store):
+class SecretStore(PairingStore):
     """A read-only store for the machine `name`, which is paired with each of `peer_names`.
 
     Raises UserError if the secret cannot be read from `file`.

@@ -85,7 +85,7 @@ class Pairing(BaseModel):
         return f"last seen {self.seen.astimezone():%Y-%m-%d %H:%M}" if self.seen else "not seen by this version"
 
     def is_namesake(self, other: Pairing) -> bool:
-        """Return whether `other` may be the same machine with another key, to whose name `Store.add` gave a number."""
+        """Return whether `other` may be the same machine with a new key, whose name `PairingStore.add` numbered."""
         stems = [{pairing.name, re.sub(r"-([2-9]|[1-9][0-9]+)$", "", pairing.name)} for pairing in (self, other)]
         return self.role == other.role and self.key != other.key and bool(stems[0] & stems[1])
 
@@ -139,7 +139,7 @@ def _read_permissions(pairing: Pairing, file: Path) -> tuple[str, ...]:
         return ()
 
 
-class Store:
+class PairingStore:
     """The key and the pairings in one folder.
 
     Listing the pairings does not create the folder. The methods raise UserError if the folder cannot be used.

@@ -38,7 +38,7 @@ def printable_line(text: str) -> str:
     return streams.escape_line(" ".join(text[:MAX_LINE_CHARACTERS].split()))
 
 
-class Connection:
+class RankConnection:
     """A connection to the rank `peer`. Sending and receiving raise OSError if they fail.
 
     It uses its socket's own timeout until `make_duplex` is called. Only one thread at a time may use it, as TLS needs.

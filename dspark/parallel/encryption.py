@@ -12,7 +12,7 @@ import msgspec
 from msgspec.msgpack import Decoder
 
 from dspark.errors import UserError
-from dspark.parallel.connection import Connection
+from dspark.parallel.connection import RankConnection
 from dspark_proto.transports.mismatch import is_other_secret
 from dspark_proto.transports.secret_keys import tls_context
 
@@ -40,18 +40,18 @@ class RankEncryption:
         if self._protection == "encrypted":
             self._context = tls_context(secret, "tls ranks", is_server=self._is_leader)
 
-    def protect(self, connected: socket.socket) -> Connection:
+    def protect(self, connected: socket.socket) -> RankConnection:
         """Return the connection over a new socket that has a timeout. Close the socket if that fails.
 
         Raises UserError if the other end has another setting or secret, and OSError if the connection fails.
         """
         try:
-            connection = Connection(connected)
+            connection = RankConnection(connected)
             connection.send(_Statement(self._protection))
             self._compare(connection.receive(Decoder(_Statement)).protection)
             if self._context is None:
                 return connection
-            return Connection(self._context.wrap_socket(connected, server_side=self._is_leader))
+            return RankConnection(self._context.wrap_socket(connected, server_side=self._is_leader))
         except (OSError, UserError) as error:
             connected.close()
             if isinstance(error, OSError) and is_other_secret(error):

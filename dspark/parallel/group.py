@@ -24,11 +24,11 @@ from numpy.typing import NDArray
 
 from dspark.errors import GroupBrokenError, UserError
 from dspark.parallel import half_precision, shared_memory
-from dspark.parallel.connection import Connection, OutOfStepError
+from dspark.parallel.connection import OutOfStepError, RankConnection
 from dspark.parallel.heartbeats import STOPPED, Heartbeats
 from dspark.parallel.native_callbacks import NativeCallback, address_of
 from dspark.parallel.rendezvous import Membership
-from dspark.parallel.system import System
+from dspark.parallel.system import RankSystem
 from dspark.process import packages
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ _IDLE_S = 1.0
 
 
 @dataclass(slots=True)
-class Traffic:
+class CollectiveTraffic:
     """The running totals of the collectives between two ranks over TCP."""
 
     exchanges: int = 0
@@ -66,7 +66,7 @@ class RankGroup:
         membership: Membership,
         load_deadline_s: float,
         step_deadline_s: float,
-        system: System | None = None,
+        system: RankSystem | None = None,
         *,
         compact: bool = False,
         weights: Sequence[int] | None = None,
@@ -76,14 +76,14 @@ class RankGroup:
         self.size = len(membership.hosts)
         self.epoch = membership.epoch
         self.hosts = membership.hosts
-        self.system = system or System()
+        self.system = system or RankSystem()
         self.load_silence_s = min(load_silence_s, load_deadline_s)
         """The time for which a rank may send no heartbeat while the group loads."""
         self.heartbeats = Heartbeats(membership, self.load_silence_s, self.system)
         self.backend = "tcp"
         self.compact = compact
         self.weights = weights
-        self.traffic = Traffic()
+        self.traffic = CollectiveTraffic()
         self.step = 0
         self.leaving = False
         self.on_start: Callable[[], None] = lambda: None
@@ -232,7 +232,7 @@ class RankGroup:
         if self.heartbeats.reason is not None:
             raise GroupBrokenError(self.heartbeats.reason)
 
-    # Collectives: `sampling.collectives.Group` and `models.shares.Ranks`.
+    # Collectives: `sampling.collectives.SamplingRankGroup` and `shares.NetworkRanks`.
 
     def all_gather[Array: NDArray[Any]](self, values: Array) -> Array:
         parts = np.empty((self.size, *values.shape), values.dtype)
@@ -339,7 +339,9 @@ class RankGroup:
 
     # Failure.
 
-    def _transfer[Result](self, connection: Connection, transfer: Callable[[Any, int], Result], what: object) -> Result:
+    def _transfer[Result](
+        self, connection: RankConnection, transfer: Callable[[Any, int], Result], what: object
+    ) -> Result:
         try:
             return transfer(what, self.step)
         except OSError as error:

@@ -9,9 +9,9 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
-from dspark.parallel.connection import MAX_LINE_CHARACTERS, WOULD_BLOCK, Connection, printable_line
+from dspark.parallel.connection import MAX_LINE_CHARACTERS, WOULD_BLOCK, RankConnection, printable_line
 from dspark.parallel.rendezvous import Membership
-from dspark.parallel.system import System
+from dspark.parallel.system import RankSystem
 
 STOPPED = "rank 0 was stopped"
 """The one reason that is no failure."""
@@ -28,7 +28,7 @@ _DRAINING_BEAT = b"\r"
 class Heartbeats:
     """Watches the other ranks, and ends the group if one is silent for longer than `silence_s`."""
 
-    def __init__(self, membership: Membership, silence_s: float, system: System) -> None:
+    def __init__(self, membership: Membership, silence_s: float, system: RankSystem) -> None:
         self.silence_s = silence_s
         self.idle_silence_s = 0.0
         """A longer silence that the group outlasts. Whoever waits for a rank must then have a deadline of its own."""
@@ -143,7 +143,7 @@ class Heartbeats:
         for rank, heard_s in heard.items():
             heard[rank] = min(heard_s + pause_s, now_s)
 
-    def _read(self, connection: Connection, line: bytearray) -> None:
+    def _read(self, connection: RankConnection, line: bytearray) -> None:
         try:
             with self._socket_lock:
                 data = connection.socket.recv(1 << 16)

@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 from msgspec.msgpack import Decoder
 
 from dspark.errors import GroupBrokenError
-from dspark.parallel.connection import Connection
+from dspark.parallel.connection import RankConnection
 from dspark.parallel.group import RankGroup
 
 _MAX_SLEEP_S = 1.0
@@ -27,7 +27,7 @@ class MessageLink[Message]:
     def __init__(
         self,
         group: RankGroup,
-        connection: Connection,
+        connection: RankConnection,
         decoder: Decoder[Message],
         on_message: Callable[[Message], None],
         max_message_bytes: int,

@@ -10,7 +10,7 @@ import socket
 from collections.abc import Sequence
 from functools import partial
 
-from dspark.parallel.connection import Connection
+from dspark.parallel.connection import RankConnection
 from dspark.parallel.group import RankGroup
 from dspark.parallel.heartbeats import Heartbeats
 from dspark.parallel.rendezvous import Membership
@@ -85,6 +85,6 @@ def _list_members(
     rank: int, sockets: Sequence[tuple[socket.socket, socket.socket]], hosts: Sequence[str], epoch: str
 ) -> Membership:
     peers = [0] if rank else range(1, len(hosts))
-    work = [Connection(connected, peer) for (connected, _), peer in zip(sockets, peers, strict=True)]
-    heartbeats = [Connection(connected, peer) for (_, connected), peer in zip(sockets, peers, strict=True)]
+    work = [RankConnection(connected, peer) for (connected, _), peer in zip(sockets, peers, strict=True)]
+    heartbeats = [RankConnection(connected, peer) for (_, connected), peer in zip(sockets, peers, strict=True)]
     return Membership(rank, epoch, list(hosts), work, heartbeats)

@@ -22,7 +22,7 @@ import msgspec
 from msgspec.msgpack import Decoder
 
 from dspark.errors import GroupBrokenError, UserError
-from dspark.parallel.connection import WOULD_BLOCK, Connection, printable_line
+from dspark.parallel.connection import WOULD_BLOCK, RankConnection, printable_line
 from dspark.parallel.encryption import OTHER_SECRET, RankEncryption
 
 logger = logging.getLogger(__name__)
@@ -57,8 +57,8 @@ class Membership:
     rank: int
     epoch: str
     hosts: list[str]
-    work: list[Connection]
-    heartbeats: list[Connection]
+    work: list[RankConnection]
+    heartbeats: list[RankConnection]
 
 
 class _Challenge(msgspec.Struct):
@@ -82,7 +82,7 @@ class _Answer(msgspec.Struct):
     is_temporary: bool = False
 
 
-_Arrived = dict[tuple[int, bool], tuple[Connection, _Hello]]
+_Arrived = dict[tuple[int, bool], tuple[RankConnection, _Hello]]
 
 
 def listen(address: str, port: int) -> socket.socket:
@@ -126,7 +126,7 @@ def gather(listener: socket.socket, me: RankInfo, check: Callable[[], None] = la
     encryption = RankEncryption(me.rank, me.secret, encrypts=me.encrypts)
     epoch = secrets.token_hex(8)
     until = time.monotonic() + me.deadline_s
-    greeted: queue.SimpleQueue[tuple[Connection, _Hello]] = queue.SimpleQueue()
+    greeted: queue.SimpleQueue[tuple[RankConnection, _Hello]] = queue.SimpleQueue()
     arrived: _Arrived = {}
     others = range(1, me.size)
     listener.settimeout(_POLL_S)
@@ -165,7 +165,7 @@ def _greet(
     encryption: RankEncryption,
     epoch: str,
     me: RankInfo,
-    greeted: queue.SimpleQueue[tuple[Connection, _Hello]],
+    greeted: queue.SimpleQueue[tuple[RankConnection, _Hello]],
 ) -> None:
     nonce = secrets.token_bytes(16)
     try:
@@ -190,7 +190,7 @@ def _greet(
         _refuse(connection, UserError(OTHER_SECRET))
 
 
-def _admit(connection: Connection, hello: _Hello, arrived: _Arrived, me: RankInfo) -> None:
+def _admit(connection: RankConnection, hello: _Hello, arrived: _Arrived, me: RankInfo) -> None:
     for gone in [key for key, (earlier, _) in arrived.items() if _has_left(earlier)]:
         arrived.pop(gone)[0].socket.close()
     key = hello.rank, hello.for_heartbeats
@@ -209,7 +209,7 @@ def _admit(connection: Connection, hello: _Hello, arrived: _Arrived, me: RankInf
             )
 
 
-def _has_left(connection: Connection) -> bool:
+def _has_left(connection: RankConnection) -> bool:
     """Return whether a rank no longer waits for its answer. One that waits sends nothing."""
     connection.socket.setblocking(False)
     try:
@@ -221,7 +221,7 @@ def _has_left(connection: Connection) -> bool:
         connection.socket.settimeout(_GREETING_S)
 
 
-def _refuse(connection: Connection, error: Exception) -> None:
+def _refuse(connection: RankConnection, error: Exception) -> None:
     with connection.socket, suppress(OSError):
         connection.send(_Answer(refusal=str(error), is_temporary=isinstance(error, GroupBrokenError)))
 

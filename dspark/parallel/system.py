@@ -33,7 +33,7 @@ class Condition(Protocol):
     def notify_all(self) -> None: ...
 
 
-class System:
+class RankSystem:
     """The real operating system. The simulator substitutes its own, so that the same code runs in virtual time."""
 
     def now_s(self) -> float:

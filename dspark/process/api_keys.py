@@ -12,7 +12,7 @@ from pathlib import Path
 from dspark import system
 from dspark.errors import UserError
 from dspark_proto.transports import settings_files
-from dspark_proto.transports.text_file import Entry, TextFileError, entries
+from dspark_proto.transports.text_file import SettingsLine, TextFileError, entries
 
 logger = logging.getLogger(__name__)
 
@@ -43,7 +43,7 @@ def read_api_keys(path: Path) -> tuple[str, ...]:
     return tuple(keys)
 
 
-def _read_lines(path: Path) -> list[Entry]:
+def _read_lines(path: Path) -> list[SettingsLine]:
     try:
         if not (settings_files.is_transient(path) or path.is_file()):
             raise UserError(f"{_OPTION} {path}: no such file: write one key a line into it")
@@ -57,7 +57,7 @@ def _read_lines(path: Path) -> list[Entry]:
     return lines
 
 
-def _select_keys(lines: list[Entry]) -> tuple[list[str], list[UserError]]:
+def _select_keys(lines: list[SettingsLine]) -> tuple[list[str], list[UserError]]:
     """Return the lines that are keys or hashes, and an error for each other line."""
     has_long_key = any(len(line.text) >= _LONG_KEY_CHARACTERS and not _LABEL.fullmatch(line.text) for line in lines)
     keys = []

@@ -15,7 +15,7 @@ PERIOD_S = 1.0
 _DEFAULT_COLUMNS = 80
 
 
-class Line:
+class StatusLine:
     """The status line. It is redrawn with only a carriage return, which every terminal supports."""
 
     def __init__(self, terminal: TextIO) -> None:
@@ -59,7 +59,7 @@ class Line:
 class _Above:
     """A replacement for stdout or stderr that writes above the status line."""
 
-    def __init__(self, stream: TextIO, line: Line) -> None:
+    def __init__(self, stream: TextIO, line: StatusLine) -> None:
         self._stream = stream
         self._line = line
 
@@ -70,7 +70,7 @@ class _Above:
         return getattr(self._stream, name)
 
 
-def _writer_above(stream: TextIO, line: Line) -> streams.EscapingWriter:
+def _writer_above(stream: TextIO, line: StatusLine) -> streams.EscapingWriter:
     """Put the status line behind the writer, so that a progress bar, which gets around that, is drawn above it too."""
     return streams.EscapingWriter(cast(TextIO, _Above(streams.unescaped(stream), line)))
 
@@ -99,7 +99,7 @@ def show(text: Callable[[], str]) -> Iterator[None]:
     if not sys.stdout.isatty() or logs.is_json():
         yield
         return
-    line = Line(streams.unescaped(sys.stdout))
+    line = StatusLine(streams.unescaped(sys.stdout))
     with ExitStack() as stack:
         stack.enter_context(redirect_stdout(_writer_above(sys.stdout, line)))
         if sys.stderr.isatty():
@@ -112,7 +112,7 @@ def show(text: Callable[[], str]) -> Iterator[None]:
 @contextmanager
 def show_on_stderr(text: Callable[[], str]) -> Iterator[None]:
     """Keep `text()` on standard error, which must be a terminal, during a block that prints nothing itself."""
-    line = Line(streams.unescaped(sys.stderr))
+    line = StatusLine(streams.unescaped(sys.stderr))
     try:
         with repeated(lambda: line.draw(text())):
             yield

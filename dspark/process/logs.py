@@ -54,7 +54,7 @@ class LineFormat(logging.Formatter):
         return json.dumps({**head, "message": message, **_fields(record), **trace}, default=str)
 
 
-class Repeats:
+class RepeatedLineFilter:
     """Holds back lines that repeat within a window."""
 
     def __init__(self) -> None:
@@ -88,13 +88,13 @@ class Repeats:
         return summaries
 
 
-class Writer(logging.Handler):
+class QueuedLogWriter(logging.Handler):
     """Queues records for its thread. When the queue is full it drops them, and says later how many."""
 
     def __init__(self) -> None:
         super().__init__()
         self._queue: queue.SimpleQueue[logging.LogRecord | threading.Event] = queue.SimpleQueue()
-        self._repeats = Repeats()
+        self._repeats = RepeatedLineFilter()
         self._dropped = self._dropped_said = 0
         threading.Thread(target=self._run, name="dspark-log", daemon=True).start()
 
@@ -144,7 +144,7 @@ def configure(level: str, log_format: str, role: str, access_log: bool = False) 
     """Set up this process's log. `level` holds for dspark; libraries log from warnings on."""
     root = logging.getLogger()
     number = logging.getLevelNamesMapping()[level.upper()]
-    writer = _writer() or Writer()
+    writer = _writer() or QueuedLogWriter()
     writer.setFormatter(LineFormat(log_format == "json", role))
     root.addHandler(writer)
     root.setLevel(max(number, logging.WARNING))
@@ -204,8 +204,8 @@ def _record(level: int, message: str) -> logging.LogRecord:
     return logging.LogRecord("dspark", level, "", 0, message, (), None)
 
 
-def _writer() -> Writer | None:
-    return next((handler for handler in logging.getLogger().handlers if isinstance(handler, Writer)), None)
+def _writer() -> QueuedLogWriter | None:
+    return next((handler for handler in logging.getLogger().handlers if isinstance(handler, QueuedLogWriter)), None)
 
 
 def _json_format() -> LineFormat | None:
@@ -224,7 +224,7 @@ def print_last_line(reason: str) -> None:
     """Tell the parent and the user why the process ends. A full pipe cannot keep a failed server alive for long."""
 
     def write() -> None:
-        link.send(link.Event.FAILURE, reason=reason)
+        link.send(link.ChildEvent.FAILURE, reason=reason)
         with suppress(OSError, ValueError):
             streams.write_now(sys.stderr, printable(f"dspark: {reason}", logging.ERROR) + "\n")
 

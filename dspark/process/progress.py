@@ -76,7 +76,7 @@ def make_child_environment() -> dict[str, str]:
     return os.environ | {DEADLINE_VARIABLE: f"{read_deadline_s():g}"}
 
 
-class Stall:
+class StallTimer:
     """The time since the last progress, computed from samples. It reads no clock itself."""
 
     def __init__(self, now_s: float) -> None:
@@ -121,7 +121,7 @@ class Watchdog:
         self._subject = subject
         self._on_hang = on_hang
         self._read_peer_wait_s = read_peer_wait_s
-        self._stall = Stall(time.monotonic())
+        self._stall = StallTimer(time.monotonic())
 
     @property
     def max_counted_s(self) -> float:
@@ -151,7 +151,7 @@ class Watchdog:
             self.expected_s = 0.0
 
     def _watch(self, thread: system.ThreadProbe, deadline_s: float, is_over: threading.Event) -> None:
-        stall = self._stall = Stall(time.monotonic())
+        stall = self._stall = StallTimer(time.monotonic())
         while not is_over.wait(TICK_S):
             limit_s = max(
                 deadline_s, EXPECTED_TIME_FACTOR * self.expected_s, PEER_WAIT_FACTOR * self._read_peer_wait_s()

@@ -21,7 +21,7 @@ Cores of one kind differ by a tenth in their clocks, and efficiency cores by a q
 """
 
 
-class Core(NamedTuple):
+class PhysicalCore(NamedTuple):
     """A physical core.
 
     `cpus` are its logical CPUs that this process may run on. `speed` has any unit that is the same for all cores.
@@ -46,14 +46,14 @@ def max_threads() -> int:
     return min(count, cpu_quota() or count)
 
 
-def cores() -> list[Core]:
+def cores() -> list[PhysicalCore]:
     """Return the physical cores that this process may use."""
     allowed = system.allowed_cpus()
     if records := system.core_records():
         return parse_windows_cores(records, allowed)
     if physical := system.sysctl("hw.physicalcpu"):  # a Mac does not say which is which
         fast = _count_fast_mac_cores() or physical
-        return [Core((number,), speed=1 if number < fast else 0) for number in range(physical)]
+        return [PhysicalCore((number,), speed=1 if number < fast else 0) for number in range(physical)]
     return read_linux_cores(Path("/sys/devices"), allowed)
 
 
@@ -70,12 +70,12 @@ def _count_fast_mac_cores() -> int:
     return count
 
 
-def fastest(candidates: Collection[Core]) -> list[Core]:
+def fastest(candidates: Collection[PhysicalCore]) -> list[PhysicalCore]:
     best = max(core.speed for core in candidates)
     return [core for core in candidates if core.speed >= MIN_RELATIVE_SPEED * best]
 
 
-def read_linux_cores(devices: Path, allowed: Collection[int]) -> list[Core]:
+def read_linux_cores(devices: Path, allowed: Collection[int]) -> list[PhysicalCore]:
     """Read the cores from sysfs. Without information there, each CPU counts as a core, and all are equally fast."""
     folders = {cpu: devices / f"system/cpu/cpu{cpu}" for cpu in sorted(allowed)}
     # The clock of Intel's efficiency cores can be near that of the others.
@@ -85,10 +85,10 @@ def read_linux_cores(devices: Path, allowed: Collection[int]) -> list[Core]:
         stated = [max(_read_numbers(folder / name), default=0) for folder in folders.values()]
         if len(set(speeds)) == 1 and all(stated):
             speeds = list(stated)
-    found: dict[int, Core] = {}
+    found: dict[int, PhysicalCore] = {}
     for (cpu, folder), speed in zip(folders.items(), speeds, strict=True):
         first = min(_read_numbers(folder / "topology/thread_siblings_list"), default=cpu)
-        found[first] = Core((*found.get(first, Core(())).cpus, cpu), speed)
+        found[first] = PhysicalCore((*found.get(first, PhysicalCore(())).cpus, cpu), speed)
     return list(found.values())
 
 
@@ -100,7 +100,7 @@ def _read_numbers(file: Path) -> list[int]:
     return []
 
 
-def parse_windows_cores(records: bytes, allowed: Collection[int]) -> list[Core]:
+def parse_windows_cores(records: bytes, allowed: Collection[int]) -> list[PhysicalCore]:
     """Parse the result of `system.core_records`.
 
     The affinity `allowed` covers only one group of 64 CPUs, so it is applied only if it excludes some of them.
@@ -111,7 +111,7 @@ def parse_windows_cores(records: bytes, allowed: Collection[int]) -> list[Core]:
         # Size, EfficiencyClass (higher is faster), and the Mask and Group of the first GROUP_AFFINITY.
         size, efficiency_class, mask, group = struct.unpack_from("<4xIxB22xQH", records, offset)
         cpus = tuple(64 * group + bit for bit in range(64) if mask >> bit & 1)
-        found.append(Core(cpus, speed=2**efficiency_class))
+        found.append(PhysicalCore(cpus, speed=2**efficiency_class))
         offset += size
     if len(allowed) >= sum(cpu < 64 for core in found for cpu in core.cpus):
         return found

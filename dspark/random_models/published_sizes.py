@@ -17,7 +17,7 @@ _NGRAM_HEADS = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Model:
+class PublishedModelSizes:
     """The sizes of one published model.
 
     `metadata` holds the GGUF keys that begin with the architecture's name, without that prefix. `tied` says that the
@@ -335,7 +335,9 @@ _MUSE_GLIMMER_30B = {
 }
 
 
-def _gemma4(layers: int, hidden: int, width: int, heads: int, kv_heads: tuple[int, int], **experts: int) -> Model:
+def _gemma4(
+    layers: int, hidden: int, width: int, heads: int, kv_heads: tuple[int, int], **experts: int
+) -> PublishedModelSizes:
     """Describe a Gemma 4. `kv_heads` is for the full-attention layers, which are every sixth, and for the others."""
     slides = [number % 6 < 5 for number in range(layers)]
     sizes = {
@@ -359,21 +361,21 @@ def _gemma4(layers: int, hidden: int, width: int, heads: int, kv_heads: tuple[in
         "rope.dimension_count_swa": 256,
         "final_logit_softcapping": 30.0,
     }
-    return Model("gemma4", 262_144, True, sizes | experts, _gemma4_layer)
+    return PublishedModelSizes("gemma4", 262_144, True, sizes | experts, _gemma4_layer)
 
 
 MODELS = {
-    "qwen3-30b-a3b": Model("qwen3moe", 151_936, False, _QWEN3_30B_A3B, _qwen3_moe_layer),
-    "qwen3.5-4b": Model("qwen35", 248_320, True, _QWEN3_5_4B, _qwen3_5_layer, thinks=True),
-    "qwen3.5-9b": Model("qwen35", 248_320, False, _QWEN3_5_9B, _qwen3_5_layer, thinks=True),
-    "qwen3.8-27b": Model("qwen35", 248_320, False, _QWEN3_8_27B, _qwen3_5_layer, thinks=True),
-    "qwen3.6-35b-a3b": Model("qwen35moe", 248_320, False, _QWEN3_6_35B_A3B, _qwen3_5_layer, thinks=True),
-    "qwen4-35b-a3b": Model("qwen4exp", 248_320, False, _QWEN4_35B_A3B, _qwen4_layer, thinks=True),
+    "qwen3-30b-a3b": PublishedModelSizes("qwen3moe", 151_936, False, _QWEN3_30B_A3B, _qwen3_moe_layer),
+    "qwen3.5-4b": PublishedModelSizes("qwen35", 248_320, True, _QWEN3_5_4B, _qwen3_5_layer, thinks=True),
+    "qwen3.5-9b": PublishedModelSizes("qwen35", 248_320, False, _QWEN3_5_9B, _qwen3_5_layer, thinks=True),
+    "qwen3.8-27b": PublishedModelSizes("qwen35", 248_320, False, _QWEN3_8_27B, _qwen3_5_layer, thinks=True),
+    "qwen3.6-35b-a3b": PublishedModelSizes("qwen35moe", 248_320, False, _QWEN3_6_35B_A3B, _qwen3_5_layer, thinks=True),
+    "qwen4-35b-a3b": PublishedModelSizes("qwen4exp", 248_320, False, _QWEN4_35B_A3B, _qwen4_layer, thinks=True),
     "gemma-4-12b": _gemma4(48, 3840, 15_360, 16, (1, 8)),
     "gemma-4-26b-a4b": _gemma4(
         30, 2816, 2112, 16, (2, 8), expert_count=128, expert_used_count=8, expert_feed_forward_length=704
     ),
     "gemma-4-31b": _gemma4(60, 5376, 21_504, 32, (4, 16)),
-    "gpt-oss-20b": Model("gpt-oss", 201_088, False, _GPT_OSS_20B, _gpt_oss_layer),
-    "muse-glimmer-30b": Model("muse-glimmer", 202_048, False, _MUSE_GLIMMER_30B, _muse_glimmer_layer),
+    "gpt-oss-20b": PublishedModelSizes("gpt-oss", 201_088, False, _GPT_OSS_20B, _gpt_oss_layer),
+    "muse-glimmer-30b": PublishedModelSizes("muse-glimmer", 202_048, False, _MUSE_GLIMMER_30B, _muse_glimmer_layer),
 }

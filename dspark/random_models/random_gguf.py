@@ -36,7 +36,7 @@ from dspark.process import shared_files
 from dspark.process.signals import exit_on_signals
 from dspark.random_models import tiny_hybrid
 from dspark.random_models.gguf_writer import announce, new_gguf, stored_bytes
-from dspark.random_models.published_sizes import MODELS, NGRAM_TABLE, Metadata, Model, ngram_heads
+from dspark.random_models.published_sizes import MODELS, NGRAM_TABLE, Metadata, PublishedModelSizes, ngram_heads
 from dspark.random_models.random_blocks import RandomBlocks
 
 MIXES = {"Q4_K_M": gguf.LlamaFileType.MOSTLY_Q4_K_M, "Q8_0": gguf.LlamaFileType.MOSTLY_Q8_0}
@@ -52,7 +52,7 @@ _RARE = 0.25
 _REPORT_EVERY = 1e9
 
 
-def named(name: str, layers: int | None, ngram_rows: int | None = None) -> Model:
+def named(name: str, layers: int | None, ngram_rows: int | None = None) -> PublishedModelSizes:
     """Return one of `MODELS`, or its first layers. Raises UserError.
 
     `ngram_rows` shrinks the n-gram table to about that many rows for each of its heads.
@@ -74,7 +74,7 @@ def named(name: str, layers: int | None, ngram_rows: int | None = None) -> Model
     return replace(model, metadata={**model.metadata, **by_layer, **table, "block_count": blocks})
 
 
-def _smaller_table(name: str, model: Model, ngram_rows: int) -> Metadata:
+def _smaller_table(name: str, model: PublishedModelSizes, ngram_rows: int) -> Metadata:
     if "ple.layers" not in model.metadata:
         raise UserError(f"--ngram-rows: {name} has no n-gram table: leave the option out")
     if ngram_rows > (published_rows := model.metadata["ple.head_vocab_sizes"][0]):
@@ -86,7 +86,7 @@ def _is_by_layer(key: str, value: object) -> bool:
     return key.startswith("attention.") and isinstance(value, list)
 
 
-def formats(model: Model, mix: str) -> dict[str, Format]:
+def formats(model: PublishedModelSizes, mix: str) -> dict[str, Format]:
     """What `llama-quantize` chooses for each tensor. Raises UserError."""
     if mix not in MIXES:
         raise UserError(f"--mix {mix}: use {' or '.join(MIXES)}")
@@ -117,7 +117,7 @@ def _finer(names: list[str]) -> list[str]:
 
 def write(
     file: Path,
-    model: Model,
+    model: PublishedModelSizes,
     mix: str,
     log: Callable[[str], None],
     *,
@@ -161,7 +161,12 @@ def write(
 
 
 def random_tensor(
-    blocks: RandomBlocks, name: str, kind: Format, shape: tuple[int, ...], model: Model, tokenizer: GgufTokenizer
+    blocks: RandomBlocks,
+    name: str,
+    kind: Format,
+    shape: tuple[int, ...],
+    model: PublishedModelSizes,
+    tokenizer: GgufTokenizer,
 ) -> Iterator[NDArray[np.generic]]:
     """A matrix keeps the size of what it multiplies, but all layers together add only as much as the embedding."""
     if len(shape) == 1:
@@ -178,7 +183,7 @@ def random_tensor(
     return blocks.matrix(kind, sizes, shape[-1])
 
 
-def _vector(name: str, size: int, model: Model) -> NDArray[np.float64]:
+def _vector(name: str, size: int, model: PublishedModelSizes) -> NDArray[np.float64]:
     if name.endswith("ssm_a"):  # states that forget within a token, and others that last for a thousand
         return -np.geomspace(1e-3, 1, size)
     if model.tied and name.endswith(_BEFORE_THE_HEAD):  # without the signs, each token would predict itself
@@ -186,7 +191,7 @@ def _vector(name: str, size: int, model: Model) -> NDArray[np.float64]:
     return np.ones(size)
 
 
-def padded_tokenizer(model: Model, base: GgufTokenizer) -> GgufTokenizer:
+def padded_tokenizer(model: PublishedModelSizes, base: GgufTokenizer) -> GgufTokenizer:
     """Return the tokenizer `base`, padded with made-up words to the size of the model's vocabulary."""
     if model.thinks:
         markers = list(tiny_hybrid.MARKERS)
@@ -198,7 +203,7 @@ def padded_tokenizer(model: Model, base: GgufTokenizer) -> GgufTokenizer:
     )
 
 
-def _write_header(path: Path, model: Model, mix: str, tokenizer: GgufTokenizer) -> None:
+def _write_header(path: Path, model: PublishedModelSizes, mix: str, tokenizer: GgufTokenizer) -> None:
     kinds = formats(model, mix)
     with new_gguf(path, model.architecture, model.metadata, tokenizer) as writer:
         writer.add_name("random weights")

@@ -110,13 +110,13 @@ def write(directory: Path, fields: Mapping[str, Any], log: Callable[[str], None]
         raise
 
 
-def size_in_file(name: str, entry: tensors.Entry) -> int:
+def size_in_file(name: str, entry: tensors.ExpectedV4Tensor) -> int:
     """Return a tensor's size in bytes, including its scales."""
     parts = tensors.in_file(name, entry).values()
     return sum(math.prod(shape) * {"F32": 4, "BF16": 2}.get(dtype, 1) for dtype, shape in parts)
 
 
-def _random_tensors(name: str, entry: tensors.Entry, random: np.random.Generator) -> dict[str, RawTensor]:
+def _random_tensors(name: str, entry: tensors.ExpectedV4Tensor, random: np.random.Generator) -> dict[str, RawTensor]:
     """A matrix keeps the size of what it multiplies, and a norm's weights are near 1."""
     (dtype, shape), *scales = tensors.in_file(name, entry).values()
     size = 1 / math.sqrt(entry.shape[1]) if len(entry.shape) == 2 else 0.01

@@ -5,23 +5,23 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from dspark.models.config import DecoderConfig, DeltaNet, Experts
+from dspark.models.config import DecoderConfig, DeltaNet, MoeConfig
 from dspark.models.shapes import target_shapes
 
 _PLAIN = DecoderConfig(96, 64, 2, 2, 1, 16, 32, 1e-5, 64, False)
 LIKE_GPT_OSS = replace(
     _PLAIN,
-    experts=Experts(6, 2, 32, biases=True, limit=1.0),
+    experts=MoeConfig(6, 2, 32, biases=True, limit=1.0),
     intermediate_size=0,
     windows=(7, 0),
     qkv_bias=True,
     output_bias=True,
     sinks=True,
 )
-LIKE_QWEN = replace(_PLAIN, experts=Experts(6, 2, 32, softmax_of_all=True, shared_gate=True))
+LIKE_QWEN = replace(_PLAIN, experts=MoeConfig(6, 2, 32, softmax_of_all=True, shared_gate=True))
 LIKE_GEMMA_4 = replace(
     _PLAIN,
-    experts=Experts(4, 2, 32, own_norms=True),
+    experts=MoeConfig(4, 2, 32, own_norms=True),
     gelu=True,
     layers=3,
     windows=(7, 0, 7),

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from dspark.native import kernels
-from dspark.sampling.dyadic import MASS, Float32s, Int32s, PaddedRows, Row, draw
+from dspark.sampling.dyadic import MASS, Float32s, Int32s, PaddedRows, ProposalRow, draw
 from dspark.sampling.philox import Domain, Keys, upper24
 
 # 2**64 over the golden ratio: multiples spread evenly, so no fixed rhythm of wrong draws avoids the audited ones.
@@ -81,7 +81,7 @@ class AuditPlan:
         return rows if self._threshold == _CIRCLE else sum([self.wants_next() for _ in range(rows)])
 
 
-def audit_draw(row: Row, token: int, position: int, keys: Keys) -> DrawAudit:
+def audit_draw(row: ProposalRow, token: int, position: int, keys: Keys) -> DrawAudit:
     """Repeat one draw.
 
     Args:
@@ -96,7 +96,7 @@ def audit_draw(row: Row, token: int, position: int, keys: Keys) -> DrawAudit:
 
 
 def audit_rows(
-    rows: Sequence[Row], tokens: Sequence[int], anchor_position: int, keys: Keys, plan: AuditPlan
+    rows: Sequence[ProposalRow], tokens: Sequence[int], anchor_position: int, keys: Keys, plan: AuditPlan
 ) -> AuditReport:
     """Audit one proposal's rows, as far as the plan wants them, up to the first failure.
 

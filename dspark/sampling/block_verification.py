@@ -42,22 +42,22 @@ from itertools import accumulate
 import numpy as np
 
 from dspark.native import kernels
-from dspark.sampling.dyadic import Int64s, Row, RowError, RowFault
+from dspark.sampling.dyadic import Int64s, ProposalRow, RowError, RowFault
 from dspark.sampling.philox import Domain
-from dspark.sampling.tickets import STANDARD, Grid, ResidualIdentityError, TicketError, first_above, pick
-from dspark.sampling.verify import Draws, Kind, Verdict
+from dspark.sampling.tickets import STANDARD, ResidualIdentityError, TicketError, TicketGrid, first_above, pick
+from dspark.sampling.verify import Draws, LastTokenKind, RoundVerdict
 
 __all__ = ["verify_block"]
 
 
 @dataclass(frozen=True)
-class Branch:
+class VerificationBranch:
     """What may follow a prefix of drafts: the prefix's weight, and the target and proposal rows after it."""
 
     weight: int
     tickets: Int64s
-    row: Row
-    grid: Grid
+    row: ProposalRow
+    grid: TicketGrid
 
     def extended(self, token: int) -> int:
         """The weight of the prefix with a drafted token after it. Raises RowError ``zero_at_token``."""
@@ -133,12 +133,12 @@ class Branch:
 
 def verify_block(
     tickets_at: Callable[[int], Int64s],
-    rows: Sequence[Row],
+    rows: Sequence[ProposalRow],
     tokens: Sequence[int],
     anchor_position: int,
     keys: Draws,
-    grid: Grid = STANDARD,
-) -> Verdict:
+    grid: TicketGrid = STANDARD,
+) -> RoundVerdict:
     """Verify a proposal as a whole; arguments and result as ``verify.verify_ratio`` has them.
 
     Raises:
@@ -151,25 +151,25 @@ def verify_block(
     branches = []
     weight = grid.total
     for index, (row, token) in enumerate(zip(rows, tokens, strict=True)):
-        branches.append(Branch(weight, tickets_at(index), row, grid))
+        branches.append(VerificationBranch(weight, tickets_at(index), row, grid))
         weight = branches[-1].extended(token)
         if weight == 0:
             break  # nothing longer can be kept, so the rows after it need not be made
     else:
         if _whole(weight, anchor_position + depth, keys, grid, depth):
             coin = keys.draw64(Domain.BONUS, anchor_position + 1 + depth)
-            return Verdict(depth, pick(tickets_at(depth), coin, grid), Kind.BONUS)
+            return RoundVerdict(depth, pick(tickets_at(depth), coin, grid), LastTokenKind.BONUS)
     kept = _longest(branches, anchor_position, keys)
     coin = keys.draw64(Domain.CORRECTION, anchor_position + 1 + kept)
-    return Verdict(kept, branches[kept].correction(coin), Kind.CORRECTION)
+    return RoundVerdict(kept, branches[kept].correction(coin), LastTokenKind.CORRECTION)
 
 
-def _whole(weight: int, last_position: int, keys: Draws, grid: Grid, depth: int) -> bool:
+def _whole(weight: int, last_position: int, keys: Draws, grid: TicketGrid, depth: int) -> bool:
     """Whether the whole proposal is kept, which has probability w / N; no drafts are always kept."""
     return depth == 0 or keys.draw64(Domain.ACCEPTANCE, last_position) * grid.total < weight * grid.coin
 
 
-def _longest(branches: Sequence[Branch], anchor_position: int, keys: Draws) -> int:
+def _longest(branches: Sequence[VerificationBranch], anchor_position: int, keys: Draws) -> int:
     """The longest prefix that its number keeps, short of the whole; prefix i has the number of draft i's position."""
     for kept in range(len(branches) - 1, 0, -1):
         if branches[kept].keeps(keys.draw64(Domain.ACCEPTANCE, anchor_position + kept)):

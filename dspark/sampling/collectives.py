@@ -29,7 +29,7 @@ _LEAF = 128
 _UNROLL = 8
 
 
-class Group(Protocol):
+class SamplingRankGroup(Protocol):
     """The ranks that take part, seen from one of them. Arrays are int64 or float64 and may hold infinities and NaN."""
 
     @property
@@ -47,7 +47,7 @@ class Group(Protocol):
         """The array of rank ``source``; the others pass one of the same shape and dtype, which is not looked at."""
 
 
-def gather_each[Numbers: (Int64s, Float64s)](group: Group, arrays: Sequence[Numbers]) -> list[Numbers]:
+def gather_each[Numbers: (Int64s, Float64s)](group: SamplingRankGroup, arrays: Sequence[Numbers]) -> list[Numbers]:
     """All-gather several vectors in one collective. Return [size, length] for each."""
     if not arrays:
         return []
@@ -55,7 +55,7 @@ def gather_each[Numbers: (Int64s, Float64s)](group: Group, arrays: Sequence[Numb
     return [gathered[:, start:stop] for start, stop in pairwise(accumulate(map(len, arrays), initial=0))]
 
 
-def split_sums(group: Group, parts: Sequence[Float64s], all_bounds: Sequence[Sequence[int]]) -> list[float]:
+def split_sums(group: SamplingRankGroup, parts: Sequence[Float64s], all_bounds: Sequence[Sequence[int]]) -> list[float]:
     """Sum several finite vectors that are split over the ranks, with the bits of numpy's sum of each whole vector.
 
     The tree of the pairwise sum depends on the length alone. A rank adds the subtrees that lie in its part; leaves

@@ -1,7 +1,7 @@
 """Dense proposal rows: one FP32 value for every token of the vocabulary.
 
 Purpose: rows whose support is the whole draft vocabulary, and their place on the wire: float32 [depth, width] with
-q(v) = count / 2**24 at column v. A dense row is a ``Row`` like any other, with many entries, so that drawing,
+q(v) = count / 2**24 at column v. A dense row is a ``ProposalRow`` like any other, with many entries, so that drawing,
 acceptance and residual know nothing of this module.
 
 Invariants:
@@ -24,10 +24,10 @@ from numpy.typing import NDArray
 from dspark.native import kernels
 from dspark.sampling.apportionment import allocate, softmax64
 from dspark.sampling.dyadic import check_array, check_draft, greedy_row, wire_counts
-from dspark.sampling.row import MASS, Float32s, Int32s, Int64s, Row, RowError, RowFault, refuse_where
+from dspark.sampling.row import MASS, Float32s, Int32s, Int64s, ProposalRow, RowError, RowFault, refuse_where
 
 
-def dense_row(logits: Float32s, ids: Int32s | None, temperature: float, vocab: int) -> Row:
+def dense_row(logits: Float32s, ids: Int32s | None, temperature: float, vocab: int) -> ProposalRow:
     """The row of all draft tokens at the draft temperature; tokens that get no ticket are left out.
 
     Args:
@@ -50,7 +50,7 @@ def dense_row(logits: Float32s, ids: Int32s | None, temperature: float, vocab: i
     weights = softmax64(logits if survivors is None else logits[survivors], temperature)
     places, counts = _nonzero(allocate(weights))
     chosen = places if survivors is None else survivors[places]
-    return Row(chosen if ids is None else ids[chosen], counts)
+    return ProposalRow(chosen if ids is None else ids[chosen], counts)
 
 
 def _nonzero(counts: Int64s) -> tuple[Int32s, Int64s]:
@@ -62,7 +62,7 @@ def _nonzero(counts: Int64s) -> tuple[Int32s, Int64s]:
     return places.astype(np.int32), counts[places]
 
 
-def pack_dense_rows(rows: Sequence[Row], vocab: int, q_out: Float32s) -> None:
+def pack_dense_rows(rows: Sequence[ProposalRow], vocab: int, q_out: Float32s) -> None:
     """Write rows into a preallocated wire array float32 [depth, width]; what no row names is written as zero.
 
     Args:
@@ -83,7 +83,7 @@ def pack_dense_rows(rows: Sequence[Row], vocab: int, q_out: Float32s) -> None:
             row_q[row.ids] = row.counts * (1.0 / MASS)
 
 
-def validate_dense_reply(tokens: Int32s, q: Float32s, vocab: int, depth: int) -> list[Row]:
+def validate_dense_reply(tokens: Int32s, q: Float32s, vocab: int, depth: int) -> list[ProposalRow]:
     """Check a whole dense reply and return its rows; nothing of a reply is usable before this returns.
 
     The rows are copies: the staging memory behind the arguments may be leased again at once.
@@ -101,16 +101,16 @@ def validate_dense_reply(tokens: Int32s, q: Float32s, vocab: int, depth: int) ->
         raise RowError(RowFault.SHAPE, f"q is {q.dtype}{list(q.shape)}, wanted [{depth}, {vocab} or more]")
     check_array("tokens", tokens, np.int32, (depth,))
     check_array("q", q, np.float32, (depth, q.shape[1]))
-    rows: list[Row] = []
+    rows: list[ProposalRow] = []
     for row_q, token in zip(q, tokens.tolist(), strict=True):
         read = kernels.dense_row(row_q, vocab, token)
         if read is None:
             return _read_rows(tokens, q, vocab)
-        rows.append(Row(*read))
+        rows.append(ProposalRow(*read))
     return rows
 
 
-def _read_rows(tokens: Int32s, q: Float32s, vocab: int) -> list[Row]:
+def _read_rows(tokens: Int32s, q: Float32s, vocab: int) -> list[ProposalRow]:
     counts = wire_counts(q)
     columns = np.arange(q.shape[1])
     refuse_where((counts != 0) & (columns >= vocab), RowFault.PADDING, "padding")
@@ -122,6 +122,6 @@ def _read_rows(tokens: Int32s, q: Float32s, vocab: int) -> list[Row]:
     return [_row(row_counts) for row_counts in counts]
 
 
-def _row(counts: Int64s) -> Row:
+def _row(counts: Int64s) -> ProposalRow:
     ids = np.flatnonzero(counts)
-    return Row(ids.astype(np.int32), counts[ids])
+    return ProposalRow(ids.astype(np.int32), counts[ids])

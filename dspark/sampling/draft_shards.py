@@ -6,12 +6,14 @@ logits is the row of the whole vocabulary, count for count, and only the leader 
 
 import numpy as np
 
-from dspark.sampling.collectives import Group
+from dspark.sampling.collectives import SamplingRankGroup
 from dspark.sampling.dyadic import Float32s, top_indices
-from dspark.sampling.target_shards import Shards
+from dspark.sampling.target_shards import VocabularyShards
 
 
-def merge_best(group: Group, shards: Shards, logits: Float32s, count: int, also: int, out: Float32s) -> None:
+def merge_best(
+    group: SamplingRankGroup, shards: VocabularyShards, logits: Float32s, count: int, also: int, out: Float32s
+) -> None:
     """Fill ``out`` [vocab] with the ``count`` best logits of every shard, and ``-inf`` elsewhere. One collective.
 
     Args:

@@ -44,7 +44,7 @@ from dspark.sampling.row import (
     Int32s,
     Int64s,
     Mask,
-    Row,
+    ProposalRow,
     RowError,
     RowFault,
     refuse_where,
@@ -60,7 +60,7 @@ __all__ = [
     "Int64s",
     "Mask",
     "PaddedRows",
-    "Row",
+    "ProposalRow",
     "RowError",
     "RowFault",
     "allocate",
@@ -87,7 +87,7 @@ _ONE_COUNT = np.array(1 / MASS, np.float32)
 _ONE = pack("<I", _ONE_BITS)
 
 
-def sparse_row(logits: Float32s, ids: Int32s | None, temperature: float, support: int) -> Row:
+def sparse_row(logits: Float32s, ids: Int32s | None, temperature: float, support: int) -> ProposalRow:
     """The row of the ``support`` most likely draft tokens at the draft temperature.
 
     Args:
@@ -100,7 +100,7 @@ def sparse_row(logits: Float32s, ids: Int32s | None, temperature: float, support
         RowError: ``not_finite``, ``zero_mass``, ``temperature`` or ``support``.
     """
     if made := kernels.sparse_row(logits, temperature, support, ids):
-        return Row(*made)
+        return ProposalRow(*made)
     check_draft(logits, temperature)
     _check_support(support)
     if temperature == 0:
@@ -112,12 +112,12 @@ def sparse_row(logits: Float32s, ids: Int32s | None, temperature: float, support
     if not kept.all():
         chosen = chosen[kept]
         counts = counts[kept]
-    return Row(chosen.astype(np.int32) if ids is None else ids[chosen], counts)
+    return ProposalRow(chosen.astype(np.int32) if ids is None else ids[chosen], counts)
 
 
 def sparse_rows(
     logits: Float32s, ids: Int32s | None, temperatures: Float64s | Sequence[float], support: int
-) -> list[Row]:
+) -> list[ProposalRow]:
     """``sparse_row`` of every row of logits float32[rows, V_draft], count for count, in a few passes over all.
 
     Args:
@@ -146,15 +146,15 @@ def sparse_rows(
 
 def _rows_at(
     logits: Float32s, ids: Int32s | None, temperatures: Float64s, chosen: NDArray[np.intp], places: Int64s
-) -> list[Row]:
+) -> list[ProposalRow]:
     """Rows of logits[chosen], each over its own places int64[chosen, support]."""
     weights = softmax64_rows(logits[chosen[:, np.newaxis], places], temperatures)
     counts = allocate_rows(weights)
     tokens = places.astype(np.int32) if ids is None else ids[places]
     if counts.all():
-        return [Row(row_tokens, row_counts) for row_tokens, row_counts in zip(tokens, counts, strict=True)]
+        return [ProposalRow(row_tokens, row_counts) for row_tokens, row_counts in zip(tokens, counts, strict=True)]
     kept = counts > 0
-    return [Row(tokens[index][kept[index]], counts[index][kept[index]]) for index in range(len(chosen))]
+    return [ProposalRow(tokens[index][kept[index]], counts[index][kept[index]]) for index in range(len(chosen))]
 
 
 def check_draft(logits: Float32s, temperature: float) -> None:
@@ -177,13 +177,13 @@ def _check_support(support: int) -> None:
         raise RowError(RowFault.SUPPORT, f"support {support}; a row needs at least one entry")
 
 
-def greedy_row(token: int) -> Row:
+def greedy_row(token: int) -> ProposalRow:
     """The row of a deterministic drafter: one entry that holds the whole mass."""
-    return Row(np.array([token], dtype=np.int32), np.array([MASS], dtype=np.int64))
+    return ProposalRow(np.array([token], dtype=np.int32), np.array([MASS], dtype=np.int64))
 
 
 @dataclass(frozen=True, slots=True)
-class CertainRows(Sequence[Row]):
+class CertainRows(Sequence[ProposalRow]):
     """The ``greedy_row`` of each token, made when it is read: only the ratio mode reads rows."""
 
     tokens: Sequence[int]
@@ -192,10 +192,10 @@ class CertainRows(Sequence[Row]):
         return len(self.tokens)
 
     @overload
-    def __getitem__(self, index: int) -> Row: ...
+    def __getitem__(self, index: int) -> ProposalRow: ...
     @overload
     def __getitem__(self, index: slice) -> CertainRows: ...
-    def __getitem__(self, index: int | slice) -> Row | CertainRows:
+    def __getitem__(self, index: int | slice) -> ProposalRow | CertainRows:
         return CertainRows(self.tokens[index]) if isinstance(index, slice) else greedy_row(self.tokens[index])
 
     def on_wire(self) -> tuple[list[int], bytes, bytes]:
@@ -205,10 +205,10 @@ class CertainRows(Sequence[Row]):
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class PaddedRows(Sequence[Row]):
+class PaddedRows(Sequence[ProposalRow]):
     """The rows of a reply. ids, counts: [depth, support], padded with zeros.
 
-    A ``Row`` is made when it is read: the audit takes them all at once, and half of them are never verified.
+    A ``ProposalRow`` is made when it is read: the audit takes them all at once, and half of them are never verified.
     """
 
     ids: Int32s
@@ -219,17 +219,17 @@ class PaddedRows(Sequence[Row]):
         return len(self.entries)
 
     @overload
-    def __getitem__(self, index: int) -> Row: ...
+    def __getitem__(self, index: int) -> ProposalRow: ...
     @overload
     def __getitem__(self, index: slice) -> PaddedRows: ...
-    def __getitem__(self, index: int | slice) -> Row | PaddedRows:
+    def __getitem__(self, index: int | slice) -> ProposalRow | PaddedRows:
         if isinstance(index, slice):
             return PaddedRows(self.ids[index], self.counts[index], self.entries[index])
         entries = self.entries[index]
-        return Row(self.ids[index, :entries], self.counts[index, :entries])
+        return ProposalRow(self.ids[index, :entries], self.counts[index, :entries])
 
 
-def draw(row: Row, u24: int) -> int:
+def draw(row: ProposalRow, u24: int) -> int:
     """The token of a 24-bit uniform integer: first cumulative count strictly above it, ids ascending."""
     if not 0 <= u24 < MASS:
         raise ValueError(f"u24={u24} is outside [0, 2**24)")
@@ -241,7 +241,7 @@ def draw(row: Row, u24: int) -> int:
     return row.ids.item(place)
 
 
-def pack_rows(rows: Sequence[Row], support: int, ids_out: Int32s, q_out: Float32s, entries_out: Int32s) -> None:
+def pack_rows(rows: Sequence[ProposalRow], support: int, ids_out: Int32s, q_out: Float32s, entries_out: Int32s) -> None:
     """Write rows into preallocated wire arrays; padding is written as zero, so a lease cannot leak old rows.
 
     Args:

@@ -45,7 +45,7 @@ class GrammarSpec:
     schemas: tuple[Schema, ...] = ()
 
 
-class Grammar(Protocol):
+class GrammarState(Protocol):
     """Where a request stands in its grammar."""
 
     def allowed(self) -> Mask:
@@ -56,7 +56,7 @@ class Grammar(Protocol):
         """
         ...
 
-    def after(self, token: int) -> Grammar:
+    def after(self, token: int) -> GrammarState:
         """The state one token later. Raises GrammarError for a token that is not allowed here."""
         ...
 
@@ -71,7 +71,7 @@ class Grammar(Protocol):
         ...
 
 
-class CompiledGrammar(Grammar, Protocol):
+class CompiledGrammar(GrammarState, Protocol):
     """The state before the first token."""
 
     @property
@@ -88,7 +88,7 @@ class SubstitutedToken:
     """
 
     token: int
-    state: Grammar
+    state: GrammarState
 
     @property
     def costly(self) -> bool:
@@ -100,7 +100,7 @@ class SubstitutedToken:
     def allowed(self) -> Mask:
         return self.state.allowed()
 
-    def after(self, token: int) -> Grammar:
+    def after(self, token: int) -> GrammarState:
         return self.state.after(token)
 
 

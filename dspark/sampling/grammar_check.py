@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from llguidance import LLTokenizer, TokenizerWrapper
 
 from dspark.sampling.grammar import GrammarSpec
-from dspark.sampling.grammar_trial import Vocabulary, new_matcher, translated
+from dspark.sampling.grammar_trial import GuidanceVocabulary, new_matcher, translated
 
 FIRST_SPECIAL_ID = 256
 """The vocabulary has one token for each byte, and then the special tokens."""
@@ -17,7 +17,7 @@ FIRST_SPECIAL_ID = 256
 def accepts(spec: GrammarSpec, special_count: int, texts: Iterable[Sequence[int]]) -> bool:
     """Return whether the Lark grammar `spec` compiles, and has each of `texts` as a complete text."""
     pieces = [bytes([byte]) for byte in range(FIRST_SPECIAL_ID)] + [b""] * (special_count + 1)
-    tokenizer = LLTokenizer(TokenizerWrapper(Vocabulary(pieces, eos=len(pieces) - 1)))
+    tokenizer = LLTokenizer(TokenizerWrapper(GuidanceVocabulary(pieces, eos=len(pieces) - 1)))
     try:
         definition, _ = translated("lark", spec.source, spec.schemas)
     except ValueError:

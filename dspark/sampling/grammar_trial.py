@@ -18,8 +18,8 @@ from llguidance import GrammarFormat, LLMatcher, LLParserLimits, LLTokenizer, To
 from dspark import system
 from dspark.process import progress
 from dspark.process.calls.child import Handler, serve
-from dspark.process.calls.messages import Reply
-from dspark.process.calls.parent import ChildEndedError, ChildProcess, Connection
+from dspark.process.calls.messages import CallReply
+from dspark.process.calls.parent import ChildConnection, ChildEndedError, ChildProcess
 from dspark.sampling.schemas.gaps import SchemaGaps
 from dspark.sampling.schemas.rules import schema_rules
 from dspark.sampling.schemas.source import Schema
@@ -47,7 +47,7 @@ _WIDE_LIMITS = LLParserLimits(
 """The limits for rules from schemas. The defaults fail in mid-text if an object's next key may be any of thousands."""
 
 
-class Vocabulary:
+class GuidanceVocabulary:
     """Tokens as llguidance reads them. Those whose piece is empty match no text of a grammar."""
 
     bos_token_id = None
@@ -95,10 +95,10 @@ def translated(kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> t
 class GrammarTrial:
     """Owns the child, and starts another when it has died. Not thread-safe."""
 
-    def __init__(self, vocabulary: Vocabulary) -> None:
+    def __init__(self, vocabulary: GuidanceVocabulary) -> None:
         self._vocabulary = vocabulary
         self._child = ChildProcess("the process that compiles grammars", __name__, expected_errors=[ValueError])
-        self._connection: Connection | None = None
+        self._connection: ChildConnection | None = None
         """The connection to the child that has the vocabulary."""
 
     def translated(
@@ -168,13 +168,13 @@ def _walk(build_matcher: Callable[[], LLMatcher]) -> None:
 class _Compiler:
     """The functions of the child."""
 
-    def set_vocabulary(self, _: bytes, hex_pieces: list[str], eos: int) -> Reply:
-        self._tokenizer = LLTokenizer(TokenizerWrapper(Vocabulary(list(map(bytes.fromhex, hex_pieces)), eos)))
-        return Reply()
+    def set_vocabulary(self, _: bytes, hex_pieces: list[str], eos: int) -> CallReply:
+        self._tokenizer = LLTokenizer(TokenizerWrapper(GuidanceVocabulary(list(map(bytes.fromhex, hex_pieces)), eos)))
+        return CallReply()
 
     def translate(
         self, _: bytes, kind: GrammarFormat, source: str, schemas: list[Any], cpu_s: float, memory_bytes: int
-    ) -> Reply:
+    ) -> CallReply:
         system.limit_memory_growth(memory_bytes)
         system.limit_cpu_time(cpu_s)
         try:
@@ -188,7 +188,7 @@ class _Compiler:
             raise ValueError("it is nested too deeply: flatten it") from None
         finally:
             system.limit_cpu_time(0)
-        return Reply([definition, astuple(gaps)])
+        return CallReply([definition, astuple(gaps)])
 
 
 if __name__ == "__main__":

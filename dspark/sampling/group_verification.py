@@ -48,7 +48,7 @@ from dspark.sampling.logit_edits import BlockStates, EditState
 from dspark.sampling.processors import LogitsError, SamplingPolicy, scale_logits, target_row
 from dspark.sampling.target_shards import (
     MAX_CANDIDATES,
-    Candidates,
+    CandidateLogits,
     EditLogits,
     FindCandidates,
     Query,
@@ -60,7 +60,7 @@ from dspark.sampling.target_shards import (
     weigh_logits,
 )
 from dspark.sampling.tickets import ResidualIdentityError, target_tickets
-from dspark.sampling.verify import Verdict
+from dspark.sampling.verify import RoundVerdict
 
 FIRST_CANDIDATES = 128
 """The number of logits that each rank sends first, if no top_k says how many are needed."""
@@ -96,7 +96,7 @@ class ShardedRound:
     drafts: Sequence[int]
     supports: Sequence[NDArray[np.integer]]
     """The ids of each draft distribution, if the rule reads those."""
-    rule: Callable[[TicketsAt], Verdict]
+    rule: Callable[[TicketsAt], RoundVerdict]
     """The acceptance rule, with its drafts and random numbers. It may be called twice."""
 
 
@@ -111,7 +111,7 @@ class _Position:
     """The tokens whose own tickets the rule reads."""
 
 
-def verify_rounds(logits: ShardedLogits, rounds: Sequence[ShardedRound]) -> list[Verdict | None]:
+def verify_rounds(logits: ShardedLogits, rounds: Sequence[ShardedRound]) -> list[RoundVerdict | None]:
     """Return the verdict of each round, or None where its rule reaches a row that defines no distribution."""
     positions = [position for round_ in rounds for position in _list_positions(round_)]
     rows = _TargetRows(logits)
@@ -217,7 +217,7 @@ class _TargetRows:
             tickets = answers[query.row]
             self._known[query.row].append((query.start + np.arange(tickets.size), tickets))
 
-    def run_rule(self, round_: ShardedRound) -> Verdict | None:
+    def run_rule(self, round_: ShardedRound) -> RoundVerdict | None:
         """Run a round's rule on what is known, and fetch the other rows that it reaches."""
 
         def tickets_at(index: int) -> Int64s:
@@ -258,7 +258,7 @@ def _query_candidates(row: int, policy: SamplingPolicy, count: int) -> FindCandi
     return FindCandidates(row, _max_survivors(policy) or count, mass_temperature)
 
 
-def _weigh_candidates(candidates: Candidates, policy: SamplingPolicy) -> Int64s | None:
+def _weigh_candidates(candidates: CandidateLogits, policy: SamplingPolicy) -> Int64s | None:
     """Return the candidates' tickets, or None unless they are certainly those of the whole row."""
     if not candidates.ids.size:
         return None

@@ -1,7 +1,8 @@
-"""JSON schemas, regular expressions, choices and context-free grammars as a `Grammar`, through llguidance.
+"""JSON schemas, regular expressions, choices and context-free grammars as a `GrammarState`, through llguidance.
 
-llguidance has a mutable matcher, and a `Grammar` is a value. So all states of one text share a `_Cursor`, which rolls
-the matcher back and forth to the state that is asked. The first state has none, so any number of texts can start there.
+llguidance has a mutable matcher, and a `GrammarState` is a value. So all states of one text share a `_Cursor`, which
+rolls the matcher back and forth to the state that is asked. The first state has none, so any number of texts can start
+there.
 
 Requests share only a `GrammarDefinition`. Each request gets its own matcher from it, because all copies of a matcher
 share one lexer, with its lock, its limits and its first error.
@@ -21,8 +22,8 @@ import numpy as np
 from llguidance import GrammarFormat, LLMatcher, LLTokenizer, TokenizerWrapper
 
 from dspark.sampling.dyadic import Mask
-from dspark.sampling.grammar import CompiledGrammar, Grammar, GrammarError, GrammarSpec
-from dspark.sampling.grammar_trial import GrammarTrial, Vocabulary, limit_factor, new_matcher
+from dspark.sampling.grammar import CompiledGrammar, GrammarError, GrammarSpec, GrammarState
+from dspark.sampling.grammar_trial import GrammarTrial, GuidanceVocabulary, limit_factor, new_matcher
 from dspark.sampling.mask_time import MaskTime
 from dspark.sampling.schemas.gaps import SchemaGaps
 from dspark.sampling.schemas.source import Schema
@@ -38,7 +39,7 @@ _ROLLS_BACK = tuple(map(int, metadata.version("llguidance").split(".")[:2])) >= 
 """Whether rollback is safe. In 1.7, which vLLM requires, it can give a wrong mask, so the text is consumed again."""
 
 
-class TextTokenizer(Protocol):
+class GrammarTokenizer(Protocol):
     """The part of a tokenizer that grammars need."""
 
     eos_ids: tuple[int, ...]
@@ -51,7 +52,7 @@ class TextTokenizer(Protocol):
 class GrammarCompiler:
     """Compiles grammars for one target, whose rows have `vocab` logits. Any thread may use it."""
 
-    def __init__(self, tokenizer: TextTokenizer, vocab: int) -> None:
+    def __init__(self, tokenizer: GrammarTokenizer, vocab: int) -> None:
         if not tokenizer.eos_ids:
             raise GrammarError("this model has no token that ends a text: set eos_token_id in its config.json")
         self._end_mask = np.zeros(vocab, np.bool_)
@@ -142,10 +143,10 @@ def _short(message: str) -> str:
     return line if len(line) <= _LONGEST_MESSAGE else f"{line[:half]} ... {line[-half:]}"
 
 
-class _TargetVocabulary(Vocabulary):
+class _TargetVocabulary(GuidanceVocabulary):
     """Forced text is cut into tokens as the target knows it."""
 
-    def __init__(self, tokenizer: TextTokenizer, vocab: int) -> None:
+    def __init__(self, tokenizer: GrammarTokenizer, vocab: int) -> None:
         ends = tokenizer.eos_ids
         super().__init__([b"" if i in ends else tokenizer.decode_bytes((i,)) for i in range(vocab)], ends[0])
         self._tokenizer = tokenizer
@@ -237,7 +238,7 @@ class _InitialState:
     def allowed(self) -> Mask:
         return self.definition.first_mask
 
-    def after(self, token: int) -> Grammar:
+    def after(self, token: int) -> GrammarState:
         return _State(_Cursor(self), _NO_TOKENS, self.allowed()).after(token)
 
 
@@ -354,7 +355,7 @@ class _State:
     def _compute(self) -> Mask:
         return self._cursor.mask_at(self._path)
 
-    def after(self, token: int) -> Grammar:
+    def after(self, token: int) -> GrammarState:
         if token not in self._following:
             path = self._path
             end_mask = self._cursor.first.definition.end_mask

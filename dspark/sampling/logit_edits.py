@@ -27,7 +27,7 @@ import numpy as np
 
 from dspark.sampling.dry import DryPenalty, DryState
 from dspark.sampling.dyadic import Float32s, Float64s, Int64s, Mask
-from dspark.sampling.grammar import Grammar, GrammarError
+from dspark.sampling.grammar import GrammarError, GrammarState
 
 _INFINITY_BITS = 0x7F800000
 
@@ -78,7 +78,7 @@ class LogitEdits:
     ending_ids: tuple[int, ...] = ()
     bad_words: tuple[tuple[int, ...], ...] = ()
     allowed_token_ids: tuple[int, ...] | None = None
-    grammar: Grammar | None = None
+    grammar: GrammarState | None = None
     repetition_window: int | None = None
     dry: DryPenalty | None = None
     token_ban: TokenBan | None = None
@@ -168,7 +168,7 @@ class EditState:
     generated: int
     counts: TokenCounts
     recent: tuple[int, ...]
-    grammar: Grammar | None
+    grammar: GrammarState | None
     window: Int64s | None
     dry: DryState | None
     token_ban: TokenBan | None

@@ -64,7 +64,7 @@ class RowError(ValueError):
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Row:
+class ProposalRow:
     """One proposal distribution: ``ids`` int32[n] ascending, ``counts`` int64[n] >= 1 with sum ``MASS``.
 
     Made by the makers and validators of ``dspark.sampling.dyadic`` and ``dspark.sampling.dense`` only; the arrays are

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from dspark import system
 from dspark.process import progress
 from dspark.process.calls.child import serve
-from dspark.process.calls.messages import Reply
+from dspark.process.calls.messages import CallReply
 from dspark.process.calls.parent import ChildEndedError, ChildProcess
 from dspark.sampling.schemas.gaps import SchemaCheck
 from dspark.sampling.schemas.references import dotted
@@ -90,10 +90,10 @@ def find_violation(document: str, text: str, is_cut: bool = False) -> str | None
     return None
 
 
-def _validate(_: bytes, document: str, text: str, is_cut: bool, cpu_s: float) -> Reply:
+def _validate(_: bytes, document: str, text: str, is_cut: bool, cpu_s: float) -> CallReply:
     system.limit_cpu_time(cpu_s)
     try:
-        return Reply(find_violation(document, text, is_cut))
+        return CallReply(find_violation(document, text, is_cut))
     finally:
         system.limit_cpu_time(0)
 

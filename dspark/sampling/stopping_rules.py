@@ -30,7 +30,7 @@ Number = float | Fraction
 """Serving uses floats; proofs pass fractions through the same code."""
 
 
-class Load(NamedTuple):
+class StepLoad(NamedTuple):
     """The step that is being filled, before any draft.
 
     `requests` counts the decoding requests, each of which gets one token whatever happens. `rows` counts the tokens of
@@ -49,7 +49,7 @@ class PastRound:
     accepted: int
 
 
-class Visible(NamedTuple):
+class StoppingRuleInput(NamedTuple):
     """All that a stopping rule may look at when it decides on one draft.
 
     `request` and `position` identify the draft, and positions count from 1. `confidences` are c_1 .. c_position of this
@@ -63,7 +63,7 @@ class Visible(NamedTuple):
     confidences: tuple[Number, ...]
     survival: Number
     history: tuple[PastRound, ...]
-    load: Load
+    load: StepLoad
     admitted: int
     expected: Number
 
@@ -71,7 +71,7 @@ class Visible(NamedTuple):
 class StoppingRule(Protocol):
     """A rule for the ``ratio`` mode. It must be a function of its argument and of what was fixed before the round."""
 
-    def admits(self, visible: Visible) -> bool:
+    def admits(self, visible: StoppingRuleInput) -> bool:
         """Whether this draft is verified; False ends the round of its request."""
         ...
 
@@ -138,7 +138,7 @@ class FixedBudget:
 
     budget: int
 
-    def admits(self, visible: Visible) -> bool:
+    def admits(self, visible: StoppingRuleInput) -> bool:
         return visible.admitted < self.budget
 
 
@@ -152,14 +152,14 @@ class EarlyStop:
 
     curve: StepCurve
 
-    def admits(self, visible: Visible) -> bool:
+    def admits(self, visible: StoppingRuleInput) -> bool:
         tokens = visible.load.requests + visible.expected
         rows = visible.load.rows + visible.admitted
         now = tokens * self.curve.steps_per_second(rows)
         then = (tokens + visible.survival) * self.curve.steps_per_second(rows + 1)
         return then > now
 
-    def depth(self, confidences: Iterable[Number], load: Load) -> int:
+    def depth(self, confidences: Iterable[Number], load: StepLoad) -> int:
         """``admit`` for a single request, whose candidates need no sorting. The target waits for this."""
         speed = self.curve.steps_per_second
         depth = 0
@@ -182,7 +182,7 @@ class EarlyStop:
 def admit(
     rule: StoppingRule,
     confidences: Sequence[Sequence[Number]],
-    load: Load,
+    load: StepLoad,
     histories: Sequence[tuple[PastRound, ...]] = (),
 ) -> list[int]:
     """Depth of every request under a stopping rule: candidates by survival, each with what is visible to it.
@@ -207,7 +207,7 @@ def admit(
         survival = -negative
         seen = tuple(confidences[request][:position])
         past = histories[request] if histories else ()
-        if not rule.admits(Visible(request, position, seen, survival, past, load, admitted, expected)):
+        if not rule.admits(StoppingRuleInput(request, position, seen, survival, past, load, admitted, expected)):
             continue
         depths[request] = position
         admitted += 1
@@ -239,7 +239,7 @@ def expected_tokens(survivals: Iterable[Number]) -> Number:
 
 def best_budget(
     survivals: Iterable[Sequence[Number]],
-    load: Load,
+    load: StepLoad,
     curve: StepCurve,
     draft_seconds: Number = 0,
     each_position: Number = 0,

@@ -23,7 +23,7 @@ from typing import Annotated, Any, NamedTuple
 import numpy as np
 from msgspec import Meta, Struct
 
-from dspark.sampling.collectives import Group, gather_each, split_sums
+from dspark.sampling.collectives import SamplingRankGroup, gather_each, split_sums
 from dspark.sampling.dyadic import Float32s, Float64s, Int64s, Mask, top_indices
 from dspark.sampling.exponential import exponentiate
 from dspark.sampling.processors import scale_logits
@@ -42,7 +42,7 @@ class ShardError(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Shards:
+class VocabularyShards:
     """Which ids each rank holds: rank r has [bounds[r], bounds[r + 1]), which may be empty.
 
     Raises:
@@ -57,7 +57,7 @@ class Shards:
             raise ValueError(f"bounds {self.bounds} must ascend from 0, one more than there are ranks")
 
     @classmethod
-    def even(cls, vocab: int, ranks: int) -> Shards:
+    def even(cls, vocab: int, ranks: int) -> VocabularyShards:
         """Return shards whose sizes differ by one at most."""
         return cls(tuple(vocab * rank // ranks for rank in range(ranks + 1)))
 
@@ -99,7 +99,7 @@ class EditLogits(_Query):
 
 
 class FindCandidates(_Query):
-    """A query for the ``Candidates`` that consist of the ``count`` largest logits of each rank."""
+    """A query for the ``CandidateLogits`` that consist of the ``count`` largest logits of each rank."""
 
     count: Annotated[int, Meta(ge=1, le=MAX_CANDIDATES)]
     mass_temperature: Annotated[float, Meta(gt=0)] | None
@@ -107,7 +107,7 @@ class FindCandidates(_Query):
 
 
 class SumSpans(_Query):
-    """A query for the ``Spans`` of a row without truncation, in which each of ``single_ids`` is a span of its own.
+    """A query for the ``VocabularySpans`` of a row without truncation. Each of ``single_ids`` is a separate span.
 
     The answer is None if the row has no finite logit.
     """
@@ -125,7 +125,7 @@ class ReadSpan(_Query):
 Query = ReadLogits | EditLogits | FindCandidates | SumSpans | ReadSpan
 
 
-class Candidates(NamedTuple):
+class CandidateLogits(NamedTuple):
     """The largest finite logits of a row, in the order of their ids."""
 
     ids: Int64s
@@ -136,7 +136,7 @@ class Candidates(NamedTuple):
     """The whole row's sum of exp((logit - maximum) / temperature), added in any order. It is 0 unless it was wanted."""
 
 
-class Spans(NamedTuple):
+class VocabularySpans(NamedTuple):
     """A partition of the vocabulary into runs of ids that lie on one rank each, and the sum of each run's tickets."""
 
     starts: Int64s
@@ -192,7 +192,11 @@ class LogitShard:
     """
 
     def __init__(
-        self, group: Group, shards: Sequence[Shards], read_row: Callable[[int], Float32s], total: int = TOTAL
+        self,
+        group: SamplingRankGroup,
+        shards: Sequence[VocabularyShards],
+        read_row: Callable[[int], Float32s],
+        total: int = TOTAL,
     ) -> None:
         self._group = group
         self._shards = shards
@@ -200,7 +204,7 @@ class LogitShard:
         self._total = total
         self._edited: dict[int, Float32s] = {}
         self._tickets: dict[int, Int64s] = {}
-        self._spans: dict[int, Spans] = {}
+        self._spans: dict[int, VocabularySpans] = {}
 
     def answer(self, queries: Sequence[Query]) -> list[Any]:
         """Answer queries of one kind about different rows, together with the other ranks. Raises ShardError."""
@@ -261,7 +265,7 @@ class LogitShard:
             self._edited[query.row] = logits
         return [None] * len(queries)
 
-    def _find_candidates(self, queries: Sequence[FindCandidates]) -> list[Candidates]:
+    def _find_candidates(self, queries: Sequence[FindCandidates]) -> list[CandidateLogits]:
         gathered = gather_each(self._group, [self._list_candidates(query) for query in queries])
         return [self._merge_candidates(query, lists) for query, lists in zip(queries, gathered, strict=True)]
 
@@ -278,7 +282,7 @@ class LogitShard:
             mass[0] = weigh_logits(logits, entries["logit"].max(), query.mass_temperature).sum()
         return np.concatenate((entries.view(np.int64), mass.view(np.int64)))
 
-    def _merge_candidates(self, query: FindCandidates, lists: Int64s) -> Candidates:
+    def _merge_candidates(self, query: FindCandidates, lists: Int64s) -> CandidateLogits:
         shards = self._shards[query.row]
         entries = lists[:, :-1].view(_CANDIDATE)
         masses = lists[:, -1].view(np.float64)
@@ -293,9 +297,9 @@ class LogitShard:
         if query.mass_temperature is not None and ids.size:
             peaks = logits.max(axis=1)
             mass = float((masses * weigh_logits(peaks, peaks.max(), query.mass_temperature)).sum())
-        return Candidates(ids, logits[is_listed], ceiling=float(logits.min(axis=1).max()), mass=mass)
+        return CandidateLogits(ids, logits[is_listed], ceiling=float(logits.min(axis=1).max()), mass=mass)
 
-    def _sum_spans(self, queries: Sequence[SumSpans]) -> list[Spans | None]:
+    def _sum_spans(self, queries: Sequence[SumSpans]) -> list[VocabularySpans | None]:
         """Compute the rows' tickets in three collectives: maxima, normalisers, and the sums of the spans."""
         finite_logits = [_drop_banned(self._logits(query.row)) for query in queries]
         summaries = np.array([(logits.max(initial=-np.inf), logits.size) for logits in finite_logits], np.float64)
@@ -349,7 +353,7 @@ class LogitShard:
         message[:-1][is_local] = np.add.reduceat(self._tickets[row], indices)
         return message
 
-    def _merge_spans(self, row: int, starts: Int64s, gathered: Int64s) -> Spans:
+    def _merge_spans(self, row: int, starts: Int64s, gathered: Int64s) -> VocabularySpans:
         """Join the ranks' sums, and give the signed leftover to the first of the largest weights."""
         vocab = self._shards[row].vocab
         sums = self._take_from_owners(row, starts, gathered)
@@ -362,7 +366,7 @@ class LogitShard:
         local = self._local_ids(row)
         if heaviest in local:
             self._tickets[row][heaviest - local.start] += leftover
-        return Spans(starts, sums)
+        return VocabularySpans(starts, sums)
 
     def _read_spans(self, queries: Sequence[ReadSpan]) -> list[Int64s]:
         # Every span travels at full length, so that the time of this exchange does not depend on what was drawn.

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from dspark.native import kernels
-from dspark.sampling.dyadic import MASS, Float64s, Int64s, Row, softmax64
+from dspark.sampling.dyadic import MASS, Float64s, Int64s, ProposalRow, softmax64
 
 TOTAL = 1 << 60
 
@@ -40,7 +40,7 @@ class ResidualIdentityError(RuntimeError):
 
 
 @dataclass(frozen=True, slots=True)
-class Grid:
+class TicketGrid:
     """The integers that a decision is made in: mass of q, total of p, and number of coin values.
 
     Serving uses ``STANDARD`` and nothing else. Small grids make exact enumeration of this code possible.
@@ -60,7 +60,7 @@ class Grid:
         return self.total // self.mass
 
 
-STANDARD = Grid(mass=MASS, total=TOTAL, coin=1 << 64)
+STANDARD = TicketGrid(mass=MASS, total=TOTAL, coin=1 << 64)
 
 
 def target_tickets(logits: Float64s, total: int = TOTAL) -> Int64s:
@@ -115,7 +115,7 @@ def one_hot_tickets(vocab: int, token: int) -> Int64s:
     return tickets
 
 
-def accepts(u64: int, count: int, ticket: int, grid: Grid = STANDARD) -> bool:
+def accepts(u64: int, count: int, ticket: int, grid: TicketGrid = STANDARD) -> bool:
     """Whether a drafted token with ``count`` of q and ``ticket`` of p survives the coin; min(1, p/q) exactly.
 
     ``int`` first: the products need about 124 bits and numpy scalars would wrap in silence.
@@ -123,7 +123,7 @@ def accepts(u64: int, count: int, ticket: int, grid: Grid = STANDARD) -> bool:
     return int(u64) * int(count) * grid.scale < int(ticket) * grid.coin
 
 
-def residual(tickets: Int64s, row: Row, grid: Grid = STANDARD) -> Int64s:
+def residual(tickets: Int64s, row: ProposalRow, grid: TicketGrid = STANDARD) -> Int64s:
     """max(a_v - K c_v, 0) for every token of the vocabulary, int64[V].
 
     Raises:
@@ -139,7 +139,7 @@ def residual(tickets: Int64s, row: Row, grid: Grid = STANDARD) -> Int64s:
     return masses
 
 
-def pick(masses: Int64s, u64: int, grid: Grid = STANDARD) -> int:
+def pick(masses: Int64s, u64: int, grid: TicketGrid = STANDARD) -> int:
     """The token id that one bounded integer chooses: W = U * total >> 64 against the CDF, ids ascending.
 
     A strictly-greater search never reaches a token of mass zero; a probability is off by less than 2**-64.

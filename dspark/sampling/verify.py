@@ -24,15 +24,15 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Protocol
 
-from dspark.sampling.dyadic import Int64s, Row, RowError, RowFault
+from dspark.sampling.dyadic import Int64s, ProposalRow, RowError, RowFault
 from dspark.sampling.philox import Domain, Keys
-from dspark.sampling.tickets import STANDARD, Grid, accepts, pick, residual
+from dspark.sampling.tickets import STANDARD, TicketGrid, accepts, pick, residual
 
 __all__ = [
     "Draws",
     "Keys",
-    "Kind",
-    "Verdict",
+    "LastTokenKind",
+    "RoundVerdict",
     "sample_target_only",
     "verify_greedy",
     "verify_match",
@@ -46,7 +46,7 @@ class Draws(Protocol):
     def draw64(self, domain: Domain, position: int) -> int: ...
 
 
-class Kind(StrEnum):
+class LastTokenKind(StrEnum):
     """How the last token of a round came about."""
 
     CORRECTION = "correction"
@@ -54,22 +54,22 @@ class Kind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class RoundVerdict:
     """Outcome of a round: commit ``tokens[:accepted]``, then ``token``."""
 
     accepted: int
     token: int
-    kind: Kind
+    kind: LastTokenKind
 
 
 def verify_ratio(
     tickets_at: Callable[[int], Int64s],
-    rows: Sequence[Row],
+    rows: Sequence[ProposalRow],
     tokens: Sequence[int],
     anchor_position: int,
     keys: Draws,
-    grid: Grid = STANDARD,
-) -> Verdict:
+    grid: TicketGrid = STANDARD,
+) -> RoundVerdict:
     """The ``ratio`` mode: accept with min(1, p/q), else draw from the residual max(p - q, 0).
 
     Args:
@@ -90,20 +90,20 @@ def verify_ratio(
         tickets = tickets_at(index)
         if not _survives(tickets, row, token, keys.draw64(Domain.ACCEPTANCE, position), grid):
             coin = keys.draw64(Domain.CORRECTION, position)
-            return Verdict(index, pick(residual(tickets, row, grid), coin, grid), Kind.CORRECTION)
+            return RoundVerdict(index, pick(residual(tickets, row, grid), coin, grid), LastTokenKind.CORRECTION)
     depth = len(rows)
     coin = keys.draw64(Domain.BONUS, anchor_position + 1 + depth)
-    return Verdict(depth, pick(tickets_at(depth), coin, grid), Kind.BONUS)
+    return RoundVerdict(depth, pick(tickets_at(depth), coin, grid), LastTokenKind.BONUS)
 
 
-def _survives(tickets: Int64s, row: Row, token: int, u64: int, grid: Grid) -> bool:
+def _survives(tickets: Int64s, row: ProposalRow, token: int, u64: int, grid: TicketGrid) -> bool:
     count = row.count(token)
     if count == 0:
         raise RowError(RowFault.ZERO_AT_TOKEN, f"token {token} has no count in its row")
     return accepts(u64, count, int(tickets[token]), grid)
 
 
-def verify_greedy(target_argmax: Sequence[int], tokens: Sequence[int]) -> Verdict:
+def verify_greedy(target_argmax: Sequence[int], tokens: Sequence[int]) -> RoundVerdict:
     """The ``greedy`` mode: accept while the draft equals the target's maximum; no random number is used.
 
     Args:
@@ -114,8 +114,8 @@ def verify_greedy(target_argmax: Sequence[int], tokens: Sequence[int]) -> Verdic
         raise ValueError(f"{len(tokens)} drafts need {len(tokens) + 1} target rows, got {len(target_argmax)}")
     for index, token in enumerate(tokens):
         if token != target_argmax[index]:
-            return Verdict(index, int(target_argmax[index]), Kind.CORRECTION)
-    return Verdict(len(tokens), int(target_argmax[-1]), Kind.BONUS)
+            return RoundVerdict(index, int(target_argmax[index]), LastTokenKind.CORRECTION)
+    return RoundVerdict(len(tokens), int(target_argmax[-1]), LastTokenKind.BONUS)
 
 
 def verify_match(
@@ -123,8 +123,8 @@ def verify_match(
     tokens: Sequence[int],
     anchor_position: int,
     noise: Draws,
-    grid: Grid = STANDARD,
-) -> Verdict:
+    grid: TicketGrid = STANDARD,
+) -> RoundVerdict:
     """The ``match`` mode: sample the target at every position, accept while the draft is that very sample.
 
     Every committed token is ``F(p(. | committed prefix), U_position)`` with one fixed F (``sample_target_only``). So
@@ -148,13 +148,13 @@ def verify_match(
     for index, token in enumerate(tokens):
         sampled = sample_target_only(tickets_at(index), anchor_position + 1 + index, noise, grid)
         if sampled != token:
-            return Verdict(index, sampled, Kind.CORRECTION)
+            return RoundVerdict(index, sampled, LastTokenKind.CORRECTION)
     depth = len(tokens)
     sampled = sample_target_only(tickets_at(depth), anchor_position + 1 + depth, noise, grid)
-    return Verdict(depth, sampled, Kind.BONUS)
+    return RoundVerdict(depth, sampled, LastTokenKind.BONUS)
 
 
-def sample_target_only(tickets: Int64s, position: int, keys: Draws, grid: Grid = STANDARD) -> int:
+def sample_target_only(tickets: Int64s, position: int, keys: Draws, grid: TicketGrid = STANDARD) -> int:
     """The token at ``position`` when nothing was drafted or the whole proposal was discarded.
 
     ``keys`` are those of the round, or the position noise of a request in the ``match`` mode.

@@ -7,7 +7,7 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from dspark.bench.endpoint_view import Metrics
+from dspark.bench.endpoint_view import MetricsReading
 
 PROPOSALS_MIN = 100
 SIGMAS = 4.0
@@ -15,33 +15,33 @@ FADE_SHARE = 0.05
 """Acceptance has fallen if the last third is below the first by this share, and by `SIGMAS` standard errors."""
 
 
-class Drafts(NamedTuple):
+class DraftTotals(NamedTuple):
     """The total of proposals at one time, and of those whose first draft was accepted."""
 
     proposals: float
     accepted: float
 
     @staticmethod
-    def of(metrics: Metrics) -> Drafts:
-        return Drafts(
+    def of(metrics: MetricsReading) -> DraftTotals:
+        return DraftTotals(
             metrics.total("spec_decode_num_verified_drafts_total"),
             metrics.total("spec_decode_num_accepted_tokens_per_pos_total", position="0"),
         )
 
 
-def acceptance(start: Drafts, end: Drafts) -> float | None:
+def acceptance(start: DraftTotals, end: DraftTotals) -> float | None:
     """Return the acceptance rate of first drafts between two readings, or None if there was no proposal."""
     proposals = end.proposals - start.proposals
     return (end.accepted - start.accepted) / proposals if proposals > 0 else None
 
 
-def thirds(totals: Sequence[Drafts]) -> tuple[tuple[Drafts, Drafts], tuple[Drafts, Drafts]]:
+def thirds(totals: Sequence[DraftTotals]) -> tuple[tuple[DraftTotals, DraftTotals], tuple[DraftTotals, DraftTotals]]:
     """The ends of the first third and of the last."""
     third = len(totals) // 3
     return (totals[0], totals[third]), (totals[-1 - third], totals[-1])
 
 
-def fading(totals: Sequence[Drafts], remedy: str) -> list[str]:
+def fading(totals: Sequence[DraftTotals], remedy: str) -> list[str]:
     """Return a problem if acceptance has fallen. `remedy` is the advice for a run with too few proposals."""
     spans = thirds(totals)
     counts = [end.proposals - start.proposals for start, end in spans]

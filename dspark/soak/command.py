@@ -35,15 +35,17 @@ def soak(
 
     The exit code is 0 if memory and acceptance stay flat and no request fails.
     """
-    from dspark.app.instances.children import Access
+    from dspark.app.instances.children import ServerAccess
     from dspark.app.launcher import local_keys
     from dspark.process.api_keys import key_to_send
     from dspark.soak import load
     from dspark.soak import report as soak_report
 
-    access = Access(url, key_to_send(api_key_file)) if api_key_file else local_keys.find_access(url)
+    access = ServerAccess(url, key_to_send(api_key_file)) if api_key_file else local_keys.find_access(url)
     directory = report or Path("runs") / time.strftime("soak-%Y%m%d-%H%M%S")
-    plan = load.Plan(access.url, worker_url or [], 3600 * hours, concurrency, max_tokens, access.api_key, directory)
+    plan = load.SoakOptions(
+        access.url, worker_url or [], 3600 * hours, concurrency, max_tokens, access.api_key, directory
+    )
     result = load.run(plan, lambda text: typer.echo(text, err=True))
     typer.echo(json.dumps(result, indent=1) if as_json else soak_report.as_text(result))
     raise typer.Exit(0 if result["ok"] else 1)

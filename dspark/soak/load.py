@@ -16,12 +16,12 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
-from dspark.bench.endpoint_view import Metrics
+from dspark.bench.endpoint_view import MetricsReading
 from dspark.errors import UserError
 from dspark.process import anonymous_memory, http_client
 from dspark.process.output_folders import refuse_to_overwrite
-from dspark.soak.acceptance import Drafts
-from dspark.soak.report import Sample, evaluate
+from dspark.soak.acceptance import DraftTotals
+from dspark.soak.report import SoakSample, evaluate
 
 PROMPTS = (
     "Explain why the sky is blue.",
@@ -42,7 +42,7 @@ _FAILURES = (OSError, HTTPException, ValueError, LookupError)
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class SoakOptions:
     """The options of the command."""
 
     url: str
@@ -66,7 +66,7 @@ def _fetch(url: str, path: str, key: str | None, body: object = None) -> str:
         raise OSError(f"{route_url}: {error}") from None
 
 
-def _read_memory_kib(metrics: Metrics) -> int:
+def _read_memory_kib(metrics: MetricsReading) -> int:
     """Return a process's anonymous memory, or the resident size of a release that exports nothing better."""
     return int(metrics.total(anonymous_memory.METRIC) or metrics.total(_RESIDENT_METRIC)) // 1024
 
@@ -74,7 +74,7 @@ def _read_memory_kib(metrics: Metrics) -> int:
 class Soak:
     """The clients and the sampler. Raises one of `_FAILURES` when the endpoint does not answer."""
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: SoakOptions) -> None:
         self._plan = plan
         self._model = json.loads(_fetch(plan.url, "/v1/models", plan.api_key))["data"][0]["id"]
         self._started = time.monotonic()
@@ -105,17 +105,17 @@ class Soak:
         with self._lock:
             self._requests += 1
 
-    def sample(self) -> Sample:
+    def sample(self) -> SoakSample:
         """Read every process's metrics."""
         plan = self._plan
-        server_metrics = Metrics.parse(_fetch(plan.url, "/metrics", plan.api_key))
+        server_metrics = MetricsReading.parse(_fetch(plan.url, "/metrics", plan.api_key))
         read = {plan.url: server_metrics} | {
-            url: Metrics.parse(_fetch(url, "/metrics", None)) for url in plan.worker_urls
+            url: MetricsReading.parse(_fetch(url, "/metrics", None)) for url in plan.worker_urls
         }
-        return Sample(
+        return SoakSample(
             at_s=round(time.monotonic() - self._started, 1),
             requests=self._requests,
-            **Drafts.of(server_metrics)._asdict(),
+            **DraftTotals.of(server_metrics)._asdict(),
             rss_kib={url: int(one.total(_RESIDENT_METRIC)) // 1024 for url, one in read.items()},
             memory_kib={url: _read_memory_kib(one) for url, one in read.items()},
             started={url: one.total("process_start_time_seconds") for url, one in read.items()},
@@ -126,7 +126,7 @@ class Soak:
             ],
         )
 
-    def samples(self) -> Iterator[Sample]:
+    def samples(self) -> Iterator[SoakSample]:
         """Run the load, and sample until the time is over."""
         over = threading.Event()
         for client in range(self._plan.concurrency):
@@ -155,7 +155,7 @@ class Soak:
             self._failures[str(error)] += 1
 
 
-def run(plan: Plan, say: Callable[[str], None]) -> dict[str, Any]:
+def run(plan: SoakOptions, say: Callable[[str], None]) -> dict[str, Any]:
     """The result, which is also in the report directory. Raises UserError when the soak cannot begin."""
     if not (plan.report / "samples.ndjson").exists():
         refuse_to_overwrite("--report", plan.report, ["result.json"])

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
 
-from dspark.soak.acceptance import Drafts, acceptance, fading
+from dspark.soak.acceptance import DraftTotals, acceptance, fading
 from dspark.soak.memory import MemoryTable
 
 POINTS = 24
@@ -14,7 +14,7 @@ _BARS = "▁▂▃▄▅▆▇█"
 
 
 @dataclass(frozen=True, slots=True)
-class Sample:
+class SoakSample:
     """The totals at one time.
 
     `accepted` counts the proposals whose first draft was accepted. The sizes and `started` are keyed by process.
@@ -31,11 +31,11 @@ class Sample:
     alarms: list[str]
 
     @property
-    def drafts(self) -> Drafts:
-        return Drafts(self.proposals, self.accepted)
+    def drafts(self) -> DraftTotals:
+        return DraftTotals(self.proposals, self.accepted)
 
 
-def evaluate(samples: Sequence[Sample], failures: Mapping[str, int]) -> dict[str, Any]:
+def evaluate(samples: Sequence[SoakSample], failures: Mapping[str, int]) -> dict[str, Any]:
     """The result object; each of its `lines` has at most `POINTS` values, evenly spread over the run."""
     alarms = sorted({name for sample in samples for name in sample.alarms})
     problems = [f"{count} times: {error}" for error, count in failures.items()]
@@ -56,7 +56,7 @@ def evaluate(samples: Sequence[Sample], failures: Mapping[str, int]) -> dict[str
     }
 
 
-def _memory_problems(samples: Sequence[Sample]) -> Iterator[str]:
+def _memory_problems(samples: Sequence[SoakSample]) -> Iterator[str]:
     for url in samples[0].memory_kib:
         table = MemoryTable()
         for sample in samples:

@@ -12,12 +12,12 @@ from dspark.models.engines.engine import PACKED, ModelEngine
 from dspark.models.engines.llama_cpp import offload
 from dspark.models.files.gguf_target import GgufSource
 from dspark.startup.described_target import DescribedTarget
-from dspark.startup.memory_use import Memory
+from dspark.startup.memory_use import MemoryAmount
 
 MMAP_REMEDY = "--mmap-experts serves it more slowly, by reading its experts from disk as they are needed"
 
 
-def admit(target: DescribedTarget, installed: Memory) -> None:
+def admit(target: DescribedTarget, installed: MemoryAmount) -> None:
     """Raise ModelConfigError, with a remedy, if the target's weights exceed the installed memory."""
     engine = target.engine
     footprint = engine.footprint()

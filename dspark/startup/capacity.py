@@ -39,7 +39,7 @@ REPLY_FRAMING_BYTES = 300
 
 
 @dataclass(frozen=True, slots=True)
-class Setup:
+class CapacityInputs:
     """The model's inputs. Each field is the option of that name in `dspark plan`, whose help explains it."""
 
     step_ms: float
@@ -101,7 +101,7 @@ class Setup:
 
 
 @dataclass(frozen=True, slots=True)
-class Round:
+class RoundTimes:
     """The parts of one group's round. `worker_load` is the share of its time that a worker spends drafting."""
 
     verify_ms: float
@@ -125,7 +125,7 @@ def acceptance_for(tokens: float, depth: int) -> float:
     return _bisect(lambda acceptance: acceptance_length(acceptance, depth) < tokens, 0, 1)
 
 
-def steady_round(setup: Setup) -> Round:
+def steady_round(setup: CapacityInputs) -> RoundTimes:
     """Return the round of the steady state.
 
     More frequent rounds load the workers more, which makes each round longer. The steady state is the fixed point, at
@@ -136,7 +136,7 @@ def steady_round(setup: Setup) -> Round:
     return _round_at(setup, period_ms)
 
 
-def _round_at(setup: Setup, period_ms: float) -> Round:
+def _round_at(setup: CapacityInputs, period_ms: float) -> RoundTimes:
     """Return the round that one group sees if every group starts a round every `period_ms`."""
     period_ms = max(period_ms, 1e-9)
 
@@ -164,7 +164,7 @@ def _round_at(setup: Setup, period_ms: float) -> Round:
     requests_on_link = max(sessions_per_group, group_requests + other_requests_in_batch)
     transfer_ms = 8e-6 * requests_on_link * (setup.request_bytes + setup.reply_bytes) / setup.gbit_s
 
-    return Round(
+    return RoundTimes(
         verify_ms=setup.pass_ms(setup.depth),
         link_ms=setup.rtt_ms + transfer_ms,
         queue_ms=_longest_wait_in_batches(asked_workers, busy_probability) * batch_ms,
@@ -183,12 +183,12 @@ def _longest_wait_in_batches(workers: float, busy_probability: float) -> float:
     return 1 - (1 - math.pow(1 - busy_probability, workers + 1)) / ((workers + 1) * busy_probability)
 
 
-def tok_s(setup: Setup) -> float:
+def tok_s(setup: CapacityInputs) -> float:
     """Return the tokens per second of all sessions together."""
     return 1000 * setup.tokens_per_round / steady_round(setup).total_ms
 
 
-def plan(setup: Setup) -> dict[str, float | None]:
+def plan(setup: CapacityInputs) -> dict[str, float | None]:
     """Return the estimates that `dspark plan --json` prints."""
     steady = steady_round(setup)
     speculative_tok_s = tok_s(setup)
@@ -220,21 +220,21 @@ def plan(setup: Setup) -> dict[str, float | None]:
     }
 
 
-def _workers_needed(setup: Setup) -> int:
+def _workers_needed(setup: CapacityInputs) -> int:
     """Return the size of the smallest pool that is nearly as fast as one worker per session."""
     sufficient_tok_s = SUFFICIENT_THROUGHPUT_SHARE * tok_s(replace(setup, workers=setup.sessions))
     pool_sizes = range(1, setup.sessions + 1)
     return next(size for size in pool_sizes if tok_s(replace(setup, workers=size)) >= sufficient_tok_s)
 
 
-def _break_even_rtt_ms(setup: Setup, target_only_tok_s: float) -> float | None:
+def _break_even_rtt_ms(setup: CapacityInputs, target_only_tok_s: float) -> float | None:
     """Return the round trip above which the target alone is faster, or None if it is faster on any link."""
     upper_bound_ms = 1000 * setup.tokens_per_round / target_only_tok_s
     rtt_ms = _bisect(lambda ms: tok_s(replace(setup, rtt_ms=ms)) > target_only_tok_s, 0, upper_bound_ms)
     return rtt_ms if rtt_ms > 1e-6 else None
 
 
-def _break_even_acceptance(setup: Setup, target_only_tok_s: float) -> float | None:
+def _break_even_acceptance(setup: CapacityInputs, target_only_tok_s: float) -> float | None:
     """Return the acceptance below which the target alone is faster, or None if it is faster at any acceptance."""
     acceptance = _bisect(lambda share: tok_s(replace(setup, acceptance=share)) < target_only_tok_s, 0, 1)
     return acceptance if acceptance < 1 else None

@@ -8,10 +8,10 @@ from dataclasses import dataclass, replace
 
 from dspark.hub import catalog
 from dspark.hub.catalog import CatalogModel
-from dspark.models.engines.device import Device
+from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
-from dspark.startup.memory_use import Memory
-from dspark.startup.plan import Plan, make_plan
+from dspark.startup.memory_use import MemoryAmount
+from dspark.startup.plan import MemoryPlan, make_plan
 from dspark.startup.request import MemoryRequest
 
 MIN_CONTEXT_TOKENS = 8192
@@ -32,17 +32,20 @@ class Suggestion:
 
 
 def find_fitting(
-    models: Iterable[CatalogModel], free_ram_bytes: int, gpus: Sequence[Device], request: MemoryRequest = _BEST_PLAN
+    models: Iterable[CatalogModel],
+    free_ram_bytes: int,
+    gpus: Sequence[EngineDevice],
+    request: MemoryRequest = _BEST_PLAN,
 ) -> Iterator[Suggestion]:
     """Yield the models that fit, the largest first."""
     for model in sorted(models, key=lambda model: -model.download_bytes):
         footprint = _estimate_footprint(model, gpus)
-        plan = make_plan(footprint, Memory(free_ram_bytes), request)
+        plan = make_plan(footprint, MemoryAmount(free_ram_bytes), request)
         if plan.fits and plan.context.tokens >= MIN_CONTEXT_TOKENS:
             yield Suggestion(model, plan.context.tokens, _describe_placement(plan))
 
 
-def recommend(free_ram_bytes: int, gpus: Sequence[Device] = ()) -> CatalogModel | None:
+def recommend(free_ram_bytes: int, gpus: Sequence[EngineDevice] = ()) -> CatalogModel | None:
     """Return the largest model that fits, and that is fast enough for a chat where it would run."""
     hardware = ("any", "GPU") if gpus else ("any",)
     candidates = [model for model in catalog.read() if model.recommended_on in hardware]
@@ -54,7 +57,7 @@ def recommend(free_ram_bytes: int, gpus: Sequence[Device] = ()) -> CatalogModel 
     return None
 
 
-def _estimate_footprint(model: CatalogModel, gpus: Sequence[Device]) -> Footprint:
+def _estimate_footprint(model: CatalogModel, gpus: Sequence[EngineDevice]) -> Footprint:
     weight_bytes = model.download_bytes - model.on_disk_bytes
     footprint = Footprint(weight_bytes=weight_bytes, has_kv_pool=True, **model.footprint)
     if not gpus or not model.is_gguf:
@@ -66,7 +69,7 @@ def _estimate_footprint(model: CatalogModel, gpus: Sequence[Device]) -> Footprin
     return replace(footprint, offload=Offload(gpus, parts, expert_bytes=expert_bytes))
 
 
-def _describe_placement(plan: Plan) -> str:
+def _describe_placement(plan: MemoryPlan) -> str:
     layers = plan.gpu_layers
     if layers is None or not layers.offloaded:
         return "CPU"

@@ -35,10 +35,10 @@ from dspark.drafters.on_llama_cpp.kind import GraphSpec
 from dspark.hub import family_names, gguf_names, hub
 from dspark.models import families
 from dspark.models.config import ModelConfigError
-from dspark.models.description import Description
-from dspark.models.engines.engine import LLAMA, ModelEngine, Options
+from dspark.models.description import ModelDescription
+from dspark.models.engines.engine import LLAMA, ModelEngine, ModelEngineOptions
 from dspark.models.segments import FINAL_NORM
-from dspark.startup.siblings import Sibling, sibling_of, small_models
+from dspark.startup.siblings import SiblingDraftModel, sibling_of, small_models
 from dspark.startup.speculative import (
     SHIPPED,
     SUFFIX,
@@ -68,7 +68,7 @@ class DraftModelUnavailableError(NoDrafterError):
 class CompanionTerms:
     """What a companion file has to suit, besides its target."""
 
-    worker_options: Options | None = None
+    worker_options: ModelEngineOptions | None = None
     """The options of the local workers. None means that they are the target's."""
     draft_block_size: int | None = None
     """The block size that the user has given those workers."""
@@ -190,12 +190,12 @@ def has_mtp_head(target_name: str, target: TargetOutline) -> bool:
     return _find_mtp_head(target_name, target, _say_nothing, revision=None, chosen_separately=True) is not None
 
 
-def cached_name(model: Sibling) -> str | None:
+def cached_name(model: SiblingDraftModel) -> str | None:
     """Return the name under which a draft model is already downloaded, or None."""
     return next(filter(hub.is_cached, model.names), None)
 
 
-def _locate_draft_model(model: Sibling, *, retry_hub: bool) -> tuple[str, str]:
+def _locate_draft_model(model: SiblingDraftModel, *, retry_hub: bool) -> tuple[str, str]:
     """Return the name to read a draft model by, and a phrase on its download. Raises DraftModelUnavailableError."""
     if cached := cached_name(model):
         return cached, "already downloaded"
@@ -289,7 +289,7 @@ def _find_mtp_head(
         return None
     if chosen_separately:  # a worker knows nothing of the verifier's engine
         return head
-    if isinstance(target.config, Description) and FINAL_NORM not in target.config.tap_layers:
+    if isinstance(target.config, ModelDescription) and FINAL_NORM not in target.config.tap_layers:
         say("the target's MTP head is not used, because its engine does not give the hidden state that the head reads")
         return None
     return head
@@ -379,7 +379,7 @@ def _place(spec: GraphSpec, target_engine: ModelEngine | None, terms: CompanionT
     return spec
 
 
-def _list_draft_models(target: TargetOutline, option: str, *, only_sibling: bool) -> list[Sibling]:
+def _list_draft_models(target: TargetOutline, option: str, *, only_sibling: bool) -> list[SiblingDraftModel]:
     """Return the draft models to try, the best first. Raise NoDrafterError if there is none."""
     worthwhile = small_models(target)
     candidates = [model for model in worthwhile if not only_sibling or model == sibling_of(target)]
@@ -390,7 +390,7 @@ def _list_draft_models(target: TargetOutline, option: str, *, only_sibling: bool
 
 
 def _read_draft_model(
-    model: Sibling, target: TargetOutline, reporter: _Reporter, retry_hub: bool
+    model: SiblingDraftModel, target: TargetOutline, reporter: _Reporter, retry_hub: bool
 ) -> tuple[str, DrafterSpec]:
     """Read a draft model and check its tokenizer. Return its name and spec, or raise DraftModelUnavailableError."""
     name, download = _locate_draft_model(model, retry_hub=retry_hub)
@@ -403,7 +403,7 @@ def _read_draft_model(
     return name, spec
 
 
-def _find_downloadable_name(model: Sibling, retry_hub: bool) -> str:
+def _find_downloadable_name(model: SiblingDraftModel, retry_hub: bool) -> str:
     """Return the first of a model's names that this user can download, or raise DraftModelUnavailableError.
 
     With `retry_hub`, the hub is asked even if it has recently refused.

@@ -13,7 +13,7 @@ from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.drafters.blocks.stored_drafter import StoredDrafter, is_gemma
 from dspark.drafters.kind import DrafterSpec
 from dspark.drafters.on_llama_cpp import graph
-from dspark.drafters.on_llama_cpp.graph import Form
+from dspark.drafters.on_llama_cpp.graph import LlamaDrafterType
 from dspark.drafters.on_llama_cpp.kind import GraphSpec
 from dspark.models.config import ModelConfigError
 from dspark.models.description import FINAL_NORM, TapStreams
@@ -85,7 +85,7 @@ def _describe_taps(spec: DrafterSpec, target: TargetOutline, engine: ModelEngine
         )
 
 
-def _describe_gguf(drafter: graph.Graph, target: TargetOutline) -> Iterator[str]:
+def _describe_gguf(drafter: graph.LlamaDrafterGraph, target: TargetOutline) -> Iterator[str]:
     if is_gemma(target) and graph.EMBEDDING in drafter.borrowed_tensors:
         scale = drafter.metadata("embedding_scale", None)
         if isinstance(scale, int | float):
@@ -108,7 +108,7 @@ def _describe_embedding(scale: float) -> str:
 
 def _is_dflash(spec: DrafterSpec) -> bool:
     if isinstance(spec, GraphSpec):
-        return spec.graph.form is Form.DFLASH
+        return spec.graph.form is LlamaDrafterType.DFLASH
     return isinstance(spec, CheckpointSpec) and not spec.network.markov_rank
 
 

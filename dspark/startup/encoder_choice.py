@@ -15,15 +15,15 @@ from dspark.images.mmproj import Mmproj
 from dspark.images.settings import TowerSettings
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.device import RPC
-from dspark.models.engines.engine import LLAMA, ModelEngine, Options, refuse_holes
+from dspark.models.engines.engine import LLAMA, ModelEngine, ModelEngineOptions, refuse_holes
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.llama_cpp import llama_install
 from dspark.startup import image_limits
 from dspark.startup.described_target import DescribedTarget
 from dspark.startup.image_limits import TokenLimits
 from dspark.startup.layout import NOTHING_RESERVED
-from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory
-from dspark.startup.plan import ESSENTIAL_CONTEXT_TOKENS, Plan
+from dspark.startup.memory_use import GIB, MARGIN_BYTES, MemoryAmount
+from dspark.startup.plan import ESSENTIAL_CONTEXT_TOKENS, MemoryPlan
 from dspark.targets.source import GgufSource
 
 COMPUTE_BYTES = GIB // 2
@@ -114,8 +114,11 @@ def _refuse(reason: str, say: Callable[[str], None]) -> NoImageEncoder:
 
 
 def place(
-    choice: EncoderChoice, target: Footprint, plan_with: Callable[[Memory], Plan], say: Callable[[str], None]
-) -> tuple[EncoderChoice, Plan]:
+    choice: EncoderChoice,
+    target: Footprint,
+    plan_with: Callable[[MemoryAmount], MemoryPlan],
+    say: Callable[[str], None],
+) -> tuple[EncoderChoice, MemoryPlan]:
     """Put the encoder on a GPU, or else on the host, if the target loses nothing essential by that.
 
     `plan_with` plans the memory with the given amount set aside. A named encoder stays on the host at any cost. With
@@ -133,13 +136,13 @@ def place(
         # Layers are spread over all GPUs before the encoder loads, so each of them has to leave this much free.
         gpu_bytes = len(gpus) * (tower_bytes + MARGIN_BYTES / 2)
         shared_bytes = tower_bytes if any(gpu.shares_memory for gpu in gpus) else 0
-        plan = plan_with(Memory(HOST_BYTES + shared_bytes, gpu_bytes))
+        plan = plan_with(MemoryAmount(HOST_BYTES + shared_bytes, gpu_bytes))
         if wants_gpu or _keeps_essentials(plan, text_plan):
             return replace(choice, on_gpu=True), plan
         say("the image encoder gets no VRAM, since the model needs it: --mmproj-offload makes room, for faster images")
     elif wants_gpu:
         say("warning: --mmproj-offload has no effect, because llama.cpp does not run the model on local GPUs alone")
-    plan = plan_with(Memory(HOST_BYTES + tower_bytes))
+    plan = plan_with(MemoryAmount(HOST_BYTES + tower_bytes))
     if choice.is_named or _keeps_essentials(plan, text_plan):
         return choice, plan
     needed_gib = (HOST_BYTES + tower_bytes) / GIB
@@ -148,7 +151,7 @@ def place(
     return NoImageEncoder(f"{reason}: insist with --mmproj FILE"), text_plan
 
 
-def _keeps_essentials(plan: Plan, text_plan: Plan) -> bool:
+def _keeps_essentials(plan: MemoryPlan, text_plan: MemoryPlan) -> bool:
     """Return whether a plan with the encoder differs from that without only by smaller caches."""
     return (
         plan.fits
@@ -160,7 +163,7 @@ def _keeps_essentials(plan: Plan, text_plan: Plan) -> bool:
     )
 
 
-def download(choice: EncoderChoice, options: Options, say: Callable[[str], None]) -> EncoderChoice:
+def download(choice: EncoderChoice, options: ModelEngineOptions, say: Callable[[str], None]) -> EncoderChoice:
     """Download the encoder's file and search it for holes. If either fails, the server takes no images.
 
     Raises ModelConfigError for a named encoder with a hole.

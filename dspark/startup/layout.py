@@ -15,8 +15,8 @@ from dspark.startup.memory_use import (
     GIB,
     MARGIN_BYTES,
     CacheShape,
-    Memory,
-    Usage,
+    MemoryAmount,
+    MemoryUsage,
     cached_tokens,
     gpu_overhead_bytes,
     gpu_usage,
@@ -58,7 +58,7 @@ class DrafterCost:
 
 
 NO_DRAFTER = DrafterCost()
-NOTHING_RESERVED = Memory(0)
+NOTHING_RESERVED = MemoryAmount(0)
 
 
 class MemoryKind(Enum):
@@ -79,15 +79,15 @@ class KvBudget(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class MemoryLayout:
     """One configuration of the target, its local drafters and their caches. It answers whether it fits a machine."""
 
     target: Footprint
     drafter: DrafterCost
     shape: CacheShape
-    free: Memory
+    free: MemoryAmount
     request: MemoryRequest
-    reserved: Memory = NOTHING_RESERVED
+    reserved: MemoryAmount = NOTHING_RESERVED
     """The memory of an image encoder, which counts as weights."""
     has_int8_kv_cache: bool = False
     reserved_cache_gib: float = 0
@@ -100,19 +100,19 @@ class Layout:
             workers = [worker.with_gpu_layers(0) for worker in workers]
         return [*workers, self.target]
 
-    def with_context(self, tokens: int) -> Layout:
+    def with_context(self, tokens: int) -> MemoryLayout:
         return replace(self, shape=CacheShape(self.shape.slots, tokens, tokens))
 
-    def usage(self, device: MemoryKind) -> Usage:
+    def usage(self, device: MemoryKind) -> MemoryUsage:
         """Return what all models take of the device. Taps count as KV cache on the host."""
         padded = self.shape._replace(slots=self.shape.slots + self.request.padding_slots)
         if device is MemoryKind.GPU:
-            reserved = Usage(weight_bytes=self.reserved.gpu_bytes, kv_bytes=0)
+            reserved = MemoryUsage(weight_bytes=self.reserved.gpu_bytes, kv_bytes=0)
             return sum_usage([reserved, *(gpu_usage(model, padded) for model in self.models)])
-        reserved = Usage(weight_bytes=self.reserved.host_bytes, kv_bytes=0)
+        reserved = MemoryUsage(weight_bytes=self.reserved.host_bytes, kv_bytes=0)
         tap_context_tokens = min(padded.context_tokens, self.drafter.max_tap_tokens or padded.context_tokens)
         tap_tokens = cached_tokens(self.target, padded._replace(context_tokens=tap_context_tokens))
-        taps = Usage(weight_bytes=0, kv_bytes=tap_tokens * self.drafter.tap_bytes_per_token)
+        taps = MemoryUsage(weight_bytes=0, kv_bytes=tap_tokens * self.drafter.tap_bytes_per_token)
         models = [replace(model, on_gpu=False) for model in self.models] if self.free.is_unified else self.models
         return sum_usage([reserved, taps, *(host_usage(model, padded) for model in models)])
 

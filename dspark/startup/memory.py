@@ -5,10 +5,10 @@ from collections.abc import Iterable
 from dspark.models.engines.footprint import Footprint
 from dspark.process.device_health import check_device
 from dspark.process.host_memory import free_bytes
-from dspark.startup.memory_use import Memory
+from dspark.startup.memory_use import MemoryAmount
 
 
-def memory_for(models: Iterable[Footprint], device: str, device_count: int = 1, *, total: bool = False) -> Memory:
+def memory_for(models: Iterable[Footprint], device: str, device_count: int = 1, *, total: bool = False) -> MemoryAmount:
     """Return the memory that is free for these models. Raises UserError for a device that cannot be used.
 
     The ranks spread the models over `device_count` hosts or GPUs, which are taken to be alike. With `total`, memory
@@ -16,11 +16,11 @@ def memory_for(models: Iterable[Footprint], device: str, device_count: int = 1, 
     """
     host_bytes = free_memory("cpu", total=total)
     if not any(model.on_gpu for model in models):  # asking torch would take VRAM from a GPU that only llama.cpp uses
-        return Memory(host_bytes * device_count)
+        return MemoryAmount(host_bytes * device_count)
     gpu_bytes = free_memory(device, total=total) * device_count
     if has_unified_memory(device):  # such a machine has one GPU, so each GPU comes with a host of its own
-        return Memory(host_bytes * device_count, gpu_bytes, is_unified=True)
-    return Memory(host_bytes, gpu_bytes)
+        return MemoryAmount(host_bytes * device_count, gpu_bytes, is_unified=True)
+    return MemoryAmount(host_bytes, gpu_bytes)
 
 
 def free_memory(device: str, *, total: bool = False) -> int:

@@ -16,7 +16,7 @@ It is an estimate: llama.cpp's own programs measure those buffers, and leave as 
 """
 
 
-class Memory(NamedTuple):
+class MemoryAmount(NamedTuple):
     """An amount of memory, summed over all ranks.
 
     As a machine's free memory, `gpu_bytes` covers the GPUs that `--device` names. An `Offload` lists its own GPUs.
@@ -36,7 +36,7 @@ class CacheShape(NamedTuple):
     pool_tokens: int
 
 
-class Usage(NamedTuple):
+class MemoryUsage(NamedTuple):
     """The bytes that one or more models take of one kind of memory. Compute buffers count as `kv_bytes`."""
 
     weight_bytes: float
@@ -52,17 +52,17 @@ def count_usable_bytes(free_bytes: float) -> float:
     return free_bytes - min(MARGIN_BYTES, free_bytes / 4)
 
 
-def sum_usage(usages: Sequence[Usage]) -> Usage:
-    return Usage(sum(usage.weight_bytes for usage in usages), sum(usage.kv_bytes for usage in usages))
+def sum_usage(usages: Sequence[MemoryUsage]) -> MemoryUsage:
+    return MemoryUsage(sum(usage.weight_bytes for usage in usages), sum(usage.kv_bytes for usage in usages))
 
 
-def gpu_usage(model: Footprint, shape: CacheShape) -> Usage:
+def gpu_usage(model: Footprint, shape: CacheShape) -> MemoryUsage:
     """Return what the model takes on all its GPUs together."""
     usage = _usage(model, _gpu_part(model), shape, _gpu_count(model))
-    return Usage(usage.weight_bytes + _moe_cache_bytes(model), usage.kv_bytes)
+    return MemoryUsage(usage.weight_bytes + _moe_cache_bytes(model), usage.kv_bytes)
 
 
-def host_usage(model: Footprint, shape: CacheShape) -> Usage:
+def host_usage(model: Footprint, shape: CacheShape) -> MemoryUsage:
     """Return what the model takes of the host's RAM, which includes its layers on a GPU with unified memory."""
     on_gpus = _gpu_part(model)
     dedicated_share = model.offload.dedicated_fraction if model.offload else 1
@@ -72,7 +72,7 @@ def host_usage(model: Footprint, shape: CacheShape) -> Usage:
     usage = _usage(model, on_host, shape, device_count=1)
     saved_state_bytes = shape.slots * model.states_per_slot * model.saved_state_bytes
     weight_bytes = usage.weight_bytes - pageable_host_bytes(model) + _moe_cache_bytes(model) * (1 - dedicated_share)
-    return Usage(weight_bytes, usage.kv_bytes + saved_state_bytes)
+    return MemoryUsage(weight_bytes, usage.kv_bytes + saved_state_bytes)
 
 
 def pageable_host_bytes(model: Footprint) -> float:
@@ -127,7 +127,7 @@ def _gpu_part(model: Footprint) -> OffloadedPart:
     return OffloadedPart(model.weight_bytes, 1) if model.on_gpu else OffloadedPart()
 
 
-def _usage(model: Footprint, part: OffloadedPart, shape: CacheShape, device_count: int) -> Usage:
+def _usage(model: Footprint, part: OffloadedPart, shape: CacheShape, device_count: int) -> MemoryUsage:
     bytes_per_token = part.kv_fraction * model.position_bytes
     if part.kv_fraction:
         bytes_per_token += device_count * model.score_bytes * model.micro_batch_tokens / DEFAULT_MICRO_BATCH_TOKENS
@@ -139,7 +139,7 @@ def _usage(model: Footprint, part: OffloadedPart, shape: CacheShape, device_coun
     )
     state_bytes = part.kv_fraction * (shape.slots * model.slot_bytes * ring_share + model.spare_bytes)
     buffer_bytes = device_count * _extra_buffer_bytes(model, shape) if part.weight_bytes else 0
-    return Usage(part.weight_bytes, state_bytes + buffer_bytes + cached_tokens(model, shape) * bytes_per_token)
+    return MemoryUsage(part.weight_bytes, state_bytes + buffer_bytes + cached_tokens(model, shape) * bytes_per_token)
 
 
 def _extra_buffer_bytes(model: Footprint, shape: CacheShape) -> float:

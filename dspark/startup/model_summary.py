@@ -18,7 +18,7 @@ from dspark.hub import ollama, wrong_names
 from dspark.models import families
 from dspark.models.config import ModelConfigError, read_json, without_path
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.files import embedding_checkpoints, gguf_container, gguf_purpose, sentence_modules
 from dspark.models.text.tokenizer_files import chat_template, tokenizer_config
 from dspark.targets.source import DirectorySource, GgufSource
@@ -87,7 +87,9 @@ def _summarize_checkpoint(folder: Path, pooling: str | None) -> ModelSummary:
 def _summarize_embedding_checkpoint(folder: Path, pooling: str | None) -> ModelSummary:
     source = DirectorySource(folder.name, folder)
     try:
-        model = register.choose_embedding_model(source, Options(pooling=pooling), DEFAULT_EMBEDDING_CONTEXT_TOKENS)
+        model = register.choose_embedding_model(
+            source, ModelEngineOptions(pooling=pooling), DEFAULT_EMBEDDING_CONTEXT_TOKENS
+        )
     except ModelConfigError as error:
         return ModelSummary(refusal=without_path(str(error), folder))
     return ModelSummary(

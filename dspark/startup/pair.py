@@ -10,7 +10,7 @@ from dspark.drafters.kind import DrafterSpec
 from dspark.drafters.mtp.kind import MtpSpec
 from dspark.drafters.mtp.stored import NoHeadError
 from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
-from dspark.drafters.on_llama_cpp.graph import Form
+from dspark.drafters.on_llama_cpp.graph import LlamaDrafterType
 from dspark.drafters.on_llama_cpp.kind import GraphSpec
 from dspark.drafters.register import kind_of
 from dspark.images.interface import NoImageEncoder
@@ -38,11 +38,15 @@ from dspark.targets.outline import SourceOutline
 from dspark.targets.source import DirectorySource
 from dspark_proto.limits import DEPTH_MAX
 
-_COMPANION_METHODS = {Form.DSPARK: "dspark", Form.DFLASH: "dflash", Form.EAGLE: "eagle3"}
+_COMPANION_METHODS = {
+    LlamaDrafterType.DSPARK: "dspark",
+    LlamaDrafterType.DFLASH: "dflash",
+    LlamaDrafterType.EAGLE: "eagle3",
+}
 
 
 @dataclass(frozen=True, slots=True)
-class Pair:
+class ModelPair:
     """A target and its drafter, before any weights are loaded."""
 
     target: DescribedTarget
@@ -85,7 +89,7 @@ class Pair:
             return None
         return _COMPANION_METHODS.get(spec.graph.form)
 
-    def with_prompt_lookup(self, reason: str, say: Callable[[str], None]) -> Pair:
+    def with_prompt_lookup(self, reason: str, say: Callable[[str], None]) -> ModelPair:
         """Return the pair with prompt lookup in place of its drafter, and tell the user why."""
         say(f"warning: drafts come from prompt lookup instead, because {reason}")
         speculative = self.speculative.model_copy(update={"method": SUFFIX, "model": None})
@@ -121,7 +125,7 @@ def find_pair(
     worker_origin: WorkerOrigin,
     local_workers: int = 0,
     terms: CompanionTerms = ANY_COMPANION,
-) -> Pair:
+) -> ModelPair:
     """Choose and read the target's drafter. Raises ModelConfigError if a required drafter cannot be used.
 
     `local_workers` counts the caller's workers that llama.cpp may compute. A single one can share the target's process.
@@ -134,7 +138,7 @@ def find_pair(
     if requested.enabled and max_depth < (requested.num_speculative_tokens or 1):
         say(f"a round has at most {max_depth} drafts, since the engine {engine.name} cannot roll back more")
     if max_depth == 0:
-        return Pair(target, SpeculativeConfig(num_speculative_tokens=0), None)
+        return ModelPair(target, SpeculativeConfig(num_speculative_tokens=0), None)
 
     # A remote worker chooses without the target's engine, and both sides must arrive at the same drafter.
     may_share_process = engine.name == LLAMA and local_workers == 1 and not has_user_workers
@@ -159,7 +163,7 @@ def find_pair(
         try:
             spec = kind_of(chosen.model).read(chosen.model, engine.description)
         except ModelConfigError as error:  # such as a shipped drafter, for a fine-tune with further tokens
-            return Pair(target, chosen, None).with_prompt_lookup(str(error), say)
+            return ModelPair(target, chosen, None).with_prompt_lookup(str(error), say)
     within_depth = _limit_depth(chosen, companion, say) if companion else chosen
     try:
         drafter = read_drafter(within_depth, name, engine.description, outline=target.outline, spec=spec)
@@ -167,12 +171,12 @@ def find_pair(
         if has_user_workers:
             raise
         say(f"warning: the target runs alone, because {error}")
-        return Pair(target, chosen, None)
+        return ModelPair(target, chosen, None)
     if drafter is None:
-        return Pair(target, chosen, None)
+        return ModelPair(target, chosen, None)
 
     drafter = replace(drafter, depth=min(drafter.depth, max_depth))
-    pair = Pair(
+    pair = ModelPair(
         target,
         chosen,
         drafter,
@@ -193,7 +197,7 @@ def _limit_depth(chosen: SpeculativeConfig, companion: GraphSpec, say: Callable[
     return chosen.model_copy(update={"num_speculative_tokens": companion.max_depth})
 
 
-def _adapt_to_target(pair: Pair, say: Callable[[str], None], *, has_user_workers: bool) -> Pair:
+def _adapt_to_target(pair: ModelPair, say: Callable[[str], None], *, has_user_workers: bool) -> ModelPair:
     """Place the pair's drafter, or replace it if the target does not give what it reads. Raises ModelConfigError."""
     drafter = pair.drafter
     assert drafter is not None

@@ -2,11 +2,11 @@
 
 The planner is pure arithmetic on footprints. It neither measures a machine nor changes an engine, so it can plan for
 any machine. It keeps the sizes that the user has given, and chooses the others so that all caches can be full at once
-while a safety margin stays free. Each candidate is a `Layout`, which knows whether it fits.
+while a safety margin stays free. Each candidate is a `MemoryLayout`, which knows whether it fits.
 
 1. Try every combination of a context up to 32K tokens, one or two slots, a place for the drafter or none, and a
    micro-batch size. Give each as many GPU layers as fit, offloading MoE experts to the host before whole layers. Take
-   the combination with the best `Rank`.
+   the combination with the best `PlanRanking`.
 2. If that one misses a goal, rank the same combinations with an 8-bit KV cache too. A context beyond 32K is never
    worth that.
 3. If nothing fits, take the smallest configuration, and report that it does not fit.
@@ -43,13 +43,13 @@ from dspark.startup.layout import (
     NOTHING_RESERVED,
     PREFERRED_CONTEXT_TOKENS,
     DrafterCost,
-    Layout,
     MemoryKind,
+    MemoryLayout,
 )
 from dspark.startup.memory_use import (
     GIB,
     CacheShape,
-    Memory,
+    MemoryAmount,
     host_usage,
     obtainable_host_bytes,
     sum_usage,
@@ -66,7 +66,7 @@ MAX_PREFIX_CACHE_GIB = 8.0
 """The most RAM that the prefix cache gets by default."""
 
 
-class Rank(NamedTuple):
+class PlanRanking(NamedTuple):
     """The planner's goals, the most important first. Ranks compare as tuples, and greater is better."""
 
     essential_context_tokens: int
@@ -103,7 +103,7 @@ class ContextLimit(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Context:
+class ContextChoice:
     """The chosen context length."""
 
     tokens: int
@@ -135,17 +135,17 @@ class GpuLayers(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class MemoryPlan:
     """The planner's result, in which every size is resolved."""
 
-    context: Context
+    context: ContextChoice
     slots: int
     kv_pool_tokens: int
     """The most tokens that all slots hold together."""
     prefix_cache_gib: float
     needed_prefix_cache_gib: float
     """The smallest prefix cache with which a chat stays cached across a side request, such as one for its title."""
-    peak_usage: Memory
+    peak_usage: MemoryAmount
     """The memory of the weights and of full KV caches, without the prefix cache and memory-mapped experts."""
     fits: bool
     """Whether all of that leaves the safety margins free."""
@@ -183,12 +183,12 @@ class Plan:
 
 def make_plan(
     target: Footprint,
-    free: Memory,
+    free: MemoryAmount,
     request: MemoryRequest,
     drafter: DrafterCost = NO_DRAFTER,
     find_int8_target: Callable[[], Footprint | None] = lambda: None,
-    reserved: Memory = NOTHING_RESERVED,
-) -> Plan:
+    reserved: MemoryAmount = NOTHING_RESERVED,
+) -> MemoryPlan:
     """Plan the memory of one machine. Raises UserError for a request that cannot be met.
 
     `find_int8_target` returns the target's footprint with an 8-bit KV cache, or None if it cannot have one. It opens
@@ -199,7 +199,7 @@ def make_plan(
     lengths = list_context_lengths(longest.tokens) if request.max_context is AUTO else [longest.tokens]
     ranked_lengths = [tokens for tokens in lengths if tokens <= PREFERRED_CONTEXT_TOKENS] or lengths
     smallest_shape = CacheShape(given_or(request.slots, 1), lengths[0], lengths[0])
-    requested = Layout(target, drafter, smallest_shape, free, request, reserved)
+    requested = MemoryLayout(target, drafter, smallest_shape, free, request, reserved)
 
     # Step 1: rank all combinations.
     candidates = _fitting_combinations(requested, ranked_lengths)
@@ -228,13 +228,13 @@ def make_plan(
     tokens = layout.shape.context_tokens
     workers = layout.drafter.workers
     is_drafter_dropped = bool(drafter.workers) and not workers
-    return Plan(
-        context=longest if tokens == longest.tokens else Context(tokens, target.max_context, ContextLimit.MEMORY),
+    return MemoryPlan(
+        context=longest if tokens == longest.tokens else ContextChoice(tokens, target.max_context, ContextLimit.MEMORY),
         slots=layout.shape.slots,
         kv_pool_tokens=layout.shape.pool_tokens,
         prefix_cache_gib=prefix_cache_gib,
         needed_prefix_cache_gib=layout.chat_cache_gib(),
-        peak_usage=Memory(layout.usage(MemoryKind.HOST).total_bytes, layout.usage(MemoryKind.GPU).total_bytes),
+        peak_usage=MemoryAmount(layout.usage(MemoryKind.HOST).total_bytes, layout.usage(MemoryKind.GPU).total_bytes),
         fits=bool(candidates),
         gpu_layers=_describe_layers(target, layout.target),
         draft_gpu_layers=_describe_layers(drafter.workers[0], workers[0]) if workers else None,
@@ -260,13 +260,13 @@ def check_context(requested_tokens: int, model_max_tokens: int) -> None:
         )
 
 
-def _rank(layout: Layout) -> Rank:
+def _rank(layout: MemoryLayout) -> PlanRanking:
     offload = layout.target.offload
     workers = layout.drafter.workers
     draft_offload = workers[0].offload if workers else None
     # Where the user has sized the prefix cache, the planner gives nothing up for its sake.
     cache_gib = layout.reserved_cache_gib if layout.request.prefix_cache_gib is AUTO else math.inf
-    return Rank(
+    return PlanRanking(
         essential_context_tokens=min(layout.shape.context_tokens, ESSENTIAL_CONTEXT_TOKENS),
         saved_states=_largest(range(ESSENTIAL_SAVED_STATES + 1), lambda count: layout.states_gib(count) <= cache_gib),
         gpu_layers=offload.gpu_layers if offload else 0,
@@ -283,21 +283,21 @@ def _rank(layout: Layout) -> Rank:
     )
 
 
-def _meets_main_goals(layout: Layout, requested: Layout, preferred_tokens: int) -> bool:
+def _meets_main_goals(layout: MemoryLayout, requested: MemoryLayout, preferred_tokens: int) -> bool:
     """Return whether the layout reaches every goal that ranks above an unquantised KV cache."""
     ideal_shape = CacheShape(given_or(requested.request.slots, 2), preferred_tokens, preferred_tokens)
     ideal = replace(requested, shape=ideal_shape, reserved_cache_gib=math.inf)
     return _rank(layout) > _rank(replace(ideal, has_int8_kv_cache=True))
 
 
-def _fitting_combinations(requested: Layout, lengths: Sequence[int]) -> list[Layout]:
+def _fitting_combinations(requested: MemoryLayout, lengths: Sequence[int]) -> list[MemoryLayout]:
     """Return the combinations that fit, except those whose short context rules them out (step 1)."""
     request = requested.request
     slot_counts = [1, 2] if request.slots is AUTO else [request.slots]
     drafters = list(_drafter_choices(requested.drafter))
     placements_by_batch = [_placements(target, request) for target in _micro_batch_choices(requested.target)]
 
-    fitting: list[Layout] = []
+    fitting: list[MemoryLayout] = []
     for tokens in reversed(lengths):
         for slots, drafter, placements in product(slot_counts, drafters, placements_by_batch):
             layout = replace(requested, drafter=drafter, shape=CacheShape(slots, tokens, tokens))
@@ -363,12 +363,12 @@ def _placements(model: Footprint, request: MemoryRequest) -> list[Footprint]:
     return [replace(model, offload=one) for one in placed]
 
 
-def _fill_gpus(layout: Layout, placements: Sequence[Footprint]) -> Layout:
+def _fill_gpus(layout: MemoryLayout, placements: Sequence[Footprint]) -> MemoryLayout:
     target = _largest(placements, lambda placed: replace(layout, target=placed).fits_on(MemoryKind.GPU))
     return replace(layout, target=target)
 
 
-def _reserve_prefix_cache(layout: Layout) -> Layout:
+def _reserve_prefix_cache(layout: MemoryLayout) -> MemoryLayout:
     """Set aside as much of the RAM that keeps a chat cached as fits, unless the user has sized the prefix cache."""
     if layout.request.prefix_cache_gib is not AUTO:
         return layout
@@ -379,7 +379,7 @@ def _reserve_prefix_cache(layout: Layout) -> Layout:
     return _largest(reserving, lambda one: one.fits_on(MemoryKind.HOST))
 
 
-def _last_resort(requested: Layout) -> Layout:
+def _last_resort(requested: MemoryLayout) -> MemoryLayout:
     """Return the smallest configuration, for a machine on which nothing fits (step 3).
 
     It may still work, since the system can evict memory-mapped weights, and some KV caches take memory only as they
@@ -393,13 +393,13 @@ def _last_resort(requested: Layout) -> Layout:
     return layouts[-1]
 
 
-def _longest_context(model_max_tokens: int, request: MemoryRequest) -> Context:
+def _longest_context(model_max_tokens: int, request: MemoryRequest) -> ContextChoice:
     """Return the context that the request would get with unlimited memory."""
     if request.max_context is not AUTO:
-        return Context(request.max_context, model_max_tokens)
+        return ContextChoice(request.max_context, model_max_tokens)
     if request.kv_cache_tokens is not AUTO and request.kv_cache_tokens < model_max_tokens:
-        return Context(request.kv_cache_tokens, model_max_tokens, ContextLimit.KV_CACHE_TOKENS)
-    return Context(model_max_tokens, model_max_tokens)
+        return ContextChoice(request.kv_cache_tokens, model_max_tokens, ContextLimit.KV_CACHE_TOKENS)
+    return ContextChoice(model_max_tokens, model_max_tokens)
 
 
 def list_context_lengths(max_tokens: int) -> list[int]:
@@ -411,7 +411,7 @@ def list_context_lengths(max_tokens: int) -> list[int]:
     return [*(tokens for tokens in round_lengths if MIN_CONTEXT_TOKENS <= tokens < max_tokens), max_tokens]
 
 
-def _add_draft_layers(layout: Layout, requested: DrafterCost) -> Layout:
+def _add_draft_layers(layout: MemoryLayout, requested: DrafterCost) -> MemoryLayout:
     """Give the remaining VRAM to a drafter that did not fit there whole (step 4)."""
     if not layout.drafter.workers:
         return layout
@@ -423,15 +423,15 @@ def _add_draft_layers(layout: Layout, requested: DrafterCost) -> Layout:
     return _largest(layouts, lambda one: one.fits_on(MemoryKind.GPU))
 
 
-def _lengthen_context(layout: Layout, lengths: Sequence[int]) -> Layout:
+def _lengthen_context(layout: MemoryLayout, lengths: Sequence[int]) -> MemoryLayout:
     """Grow a context that has reached `PREFERRED_CONTEXT_TOKENS` as far as fits (step 4)."""
     current_tokens = layout.shape.context_tokens
     if current_tokens < PREFERRED_CONTEXT_TOKENS:
         return layout
-    return _largest([layout.with_context(tokens) for tokens in lengths if tokens >= current_tokens], Layout.fits)
+    return _largest([layout.with_context(tokens) for tokens in lengths if tokens >= current_tokens], MemoryLayout.fits)
 
 
-def _add_slots(layout: Layout) -> Layout:
+def _add_slots(layout: MemoryLayout) -> MemoryLayout:
     """Add as many slots as fit, unless the user has given their number (step 4)."""
     if layout.request.slots is not AUTO:
         return layout
@@ -439,7 +439,7 @@ def _add_slots(layout: Layout) -> Layout:
     return replace(layout, shape=_largest(shapes, lambda larger: layout.can_grow_to(larger, SLOT_GROWTH_TOLERANCE)))
 
 
-def _enlarge_pool(layout: Layout) -> Layout:
+def _enlarge_pool(layout: MemoryLayout) -> MemoryLayout:
     """Grow the KV pool from one context towards a full context for every slot (step 4)."""
     shape = layout.shape
     requested_tokens = layout.request.kv_cache_tokens
@@ -454,7 +454,7 @@ def _enlarge_pool(layout: Layout) -> Layout:
     return replace(layout, shape=_largest(shapes, lambda larger: layout.can_grow_to(larger, tolerance)))
 
 
-def _default_prefix_cache_gib(layout: Layout) -> float:
+def _default_prefix_cache_gib(layout: MemoryLayout) -> float:
     """Return the default size of the prefix cache's RAM tier (step 5).
 
     It gets a quarter of the remaining RAM, or none if the user has bounded the KV cache. A recurrent model has few
@@ -491,7 +491,7 @@ def _largest[Option](options: Sequence[Option], fits: Callable[[Option], bool]) 
     return options[max(fitting_count - 1, 0)]
 
 
-def _check_request(target: Footprint, free: Memory, request: MemoryRequest) -> None:
+def _check_request(target: Footprint, free: MemoryAmount, request: MemoryRequest) -> None:
     """Raise UserError for a context that the target lacks, or a prefix cache that exceeds the free RAM."""
     if request.max_context is not AUTO:
         check_context(request.max_context, target.max_context)
@@ -506,7 +506,7 @@ def _check_request(target: Footprint, free: Memory, request: MemoryRequest) -> N
         )
 
 
-def _check_zero_filled_caches(layout: Layout) -> None:
+def _check_zero_filled_caches(layout: MemoryLayout) -> None:
     """Raise ModelConfigError for a KV cache that would get the process killed while llama.cpp fills it with zeros.
 
     Weights count for at most half of the RAM, because they are memory-mapped and the system can evict them.

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from dspark.targets.outline import TargetOutline, architecture_of
 
 
-class Shape(NamedTuple):
+class TargetShape(NamedTuple):
     """The sizes by which a target is recognised."""
 
     vocab_size: int
@@ -20,12 +20,12 @@ class Shape(NamedTuple):
     layers: int
 
 
-class Sibling(NamedTuple):
+class SiblingDraftModel(NamedTuple):
     """A draft model on the Hugging Face hub, and the targets that it speeds up."""
 
     name: str
     download_mb: int
-    targets: tuple[Shape, ...] = ()
+    targets: tuple[TargetShape, ...] = ()
     mirror: str | None = None
     """An ungated copy of a gated model. Most GGUFs of its targets need no account, so the user may have none."""
     architecture_prefix: str = ""
@@ -38,84 +38,84 @@ class Sibling(NamedTuple):
 
 
 SIBLINGS = (
-    Sibling(
+    SiblingDraftModel(
         "HuggingFaceTB/SmolLM2-135M-Instruct",
         download_mb=269,
         architecture_prefix="llama",
-        targets=(Shape(49152, 2048, 24),),  # 1.7B
+        targets=(TargetShape(49152, 2048, 24),),  # 1.7B
     ),
-    Sibling(
+    SiblingDraftModel(
         "Qwen/Qwen2.5-0.5B-Instruct",
         download_mb=988,
         architecture_prefix="qwen2",
         targets=(
-            Shape(151936, 2048, 36),  # 3B
-            Shape(152064, 3584, 28),  # 7B
-            Shape(152064, 5120, 48),  # 14B
-            Shape(152064, 5120, 64),  # 32B
-            Shape(152064, 8192, 80),  # 72B
+            TargetShape(151936, 2048, 36),  # 3B
+            TargetShape(152064, 3584, 28),  # 7B
+            TargetShape(152064, 5120, 48),  # 14B
+            TargetShape(152064, 5120, 64),  # 32B
+            TargetShape(152064, 8192, 80),  # 72B
         ),
     ),
-    Sibling(
+    SiblingDraftModel(
         "Qwen/Qwen3-0.6B",
         download_mb=1503,
         architecture_prefix="qwen3",
         targets=(
-            Shape(151936, 2560, 36),  # 4B
-            Shape(151936, 4096, 36),  # 8B
-            Shape(151936, 5120, 40),  # 14B
-            Shape(151936, 5120, 64),  # 32B
-            Shape(151936, 4096, 94),  # 235B-A22B
+            TargetShape(151936, 2560, 36),  # 4B
+            TargetShape(151936, 4096, 36),  # 8B
+            TargetShape(151936, 5120, 40),  # 14B
+            TargetShape(151936, 5120, 64),  # 32B
+            TargetShape(151936, 4096, 94),  # 235B-A22B
         ),
     ),
-    Sibling(
+    SiblingDraftModel(
         "Qwen/Qwen3.5-0.8B",
         download_mb=1747,
         architecture_prefix="qwen35",  # also matches Qwen3.5's successors of these shapes
         targets=(
-            Shape(248320, 4096, 32),  # 9B
-            Shape(248320, 5120, 64),  # 27B
-            Shape(248320, 3072, 48),  # 122B-A10B
-            Shape(248320, 4096, 60),  # 397B-A17B
+            TargetShape(248320, 4096, 32),  # 9B
+            TargetShape(248320, 5120, 64),  # 27B
+            TargetShape(248320, 3072, 48),  # 122B-A10B
+            TargetShape(248320, 4096, 60),  # 397B-A17B
         ),
     ),
-    Sibling(
+    SiblingDraftModel(
         "ibm-granite/granite-4.0-350m",
         download_mb=705,
         architecture_prefix="granite",
-        targets=(Shape(100352, 2560, 40),),  # Granite 4.1 3B
+        targets=(TargetShape(100352, 2560, 40),),  # Granite 4.1 3B
     ),
-    Sibling(
+    SiblingDraftModel(
         "meta-llama/Llama-3.2-1B-Instruct",
         mirror="unsloth/Llama-3.2-1B-Instruct",
         download_mb=2472,
         architecture_prefix="llama",
         targets=(
-            Shape(128256, 4096, 32),  # 8B
-            Shape(128256, 8192, 80),  # 70B
-            Shape(128256, 16384, 126),  # 405B
+            TargetShape(128256, 4096, 32),  # 8B
+            TargetShape(128256, 8192, 80),  # 70B
+            TargetShape(128256, 16384, 126),  # 405B
         ),
     ),
-    Sibling(
+    SiblingDraftModel(
         "google/gemma-3-270m-it",
         mirror="unsloth/gemma-3-270m-it",
         download_mb=536,
         architecture_prefix="gemma3",
         targets=(
-            Shape(262208, 2560, 34),  # 4B
-            Shape(262144, 2560, 34),  # 4B as a GGUF, which leaves out the ids that pad the vocabulary
+            TargetShape(262208, 2560, 34),  # 4B
+            TargetShape(262144, 2560, 34),  # 4B as a GGUF, which leaves out the ids that pad the vocabulary
         ),
     ),
-    Sibling(
+    SiblingDraftModel(
         "google/gemma-3-1b-it",
         mirror="unsloth/gemma-3-1b-it",
         download_mb=2000,
         architecture_prefix="gemma3",
         targets=(
-            Shape(262208, 3840, 48),  # 12B
-            Shape(262144, 3840, 48),  # 12B as a GGUF
-            Shape(262208, 5376, 62),  # 27B
-            Shape(262144, 5376, 62),  # 27B as a GGUF
+            TargetShape(262208, 3840, 48),  # 12B
+            TargetShape(262144, 3840, 48),  # 12B as a GGUF
+            TargetShape(262208, 5376, 62),  # 27B
+            TargetShape(262144, 5376, 62),  # 27B as a GGUF
         ),
     ),
 )
@@ -131,7 +131,7 @@ MIN_LAYER_PARAMETERS = 1.2e9
 """The parameters that a target's layers need for the universal draft model to speed it up: a model of about 1.7B."""
 
 
-def small_models(target: TargetOutline) -> list[Sibling]:
+def small_models(target: TargetOutline) -> list[SiblingDraftModel]:
     """Return the draft models that would speed up a target, the best first."""
     sibling = sibling_of(target)
     models = [] if sibling is None else [sibling]
@@ -145,9 +145,9 @@ def estimate_layer_parameters(target: TargetOutline) -> int:
     return 12 * target.config.hidden_size**2 * target.config.layers
 
 
-def sibling_of(target: TargetOutline) -> Sibling | None:
+def sibling_of(target: TargetOutline) -> SiblingDraftModel | None:
     """Return the draft model of the target's family, or None if none is known."""
-    shape = Shape(target.config.vocab_size, target.config.hidden_size, target.config.layers)
+    shape = TargetShape(target.config.vocab_size, target.config.hidden_size, target.config.layers)
     for sibling in SIBLINGS:
         if shape in sibling.targets and architecture_of(target).startswith(sibling.architecture_prefix):
             return sibling

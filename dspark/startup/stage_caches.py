@@ -18,7 +18,7 @@ from dspark.startup.cache_limits import CacheLimits
 from dspark.startup.layout import PREFERRED_CONTEXT_TOKENS
 from dspark.startup.memory_use import CacheShape
 from dspark.startup.plan import list_context_lengths
-from dspark.startup.stage_cuts import Division, StageCapacity, can_hold, count_most_tokens, divide_layers
+from dspark.startup.stage_cuts import StageCapacity, StageDivision, can_hold, count_most_tokens, divide_layers
 
 _TRANSIENT_TOKENS = 3 * TRANSFER_BLOCK
 """The KV entries beside the pool and the RAM tier: the pool's slack, a piece in transit, and trial passes."""
@@ -87,7 +87,7 @@ def round_context(tokens: float, longest_tokens: int) -> int:
 
 def divide_for_caches(
     costs: ModelCosts, capacities: Sequence[StageCapacity], sizes: CacheSizes, wanted_tokens: int = 0
-) -> Division:
+) -> StageDivision:
     """Divide the layers so that the context fits, or `wanted_tokens` if that is more, and then the preferred cache."""
     most_tokens = count_most_tokens(costs, capacities, sizes.smallest, max(sizes.saturating_tokens, wanted_tokens))
     context_tokens = min(most_tokens, max(sizes.choose_context(most_tokens), wanted_tokens))

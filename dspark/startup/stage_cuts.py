@@ -29,7 +29,7 @@ class StageCapacity(NamedTuple):
     """The memory beyond `free_bytes` that it has before it refuses work. A machine that only swaps has no bound."""
 
 
-class Division(NamedTuple):
+class StageDivision(NamedTuple):
     """The layers of each pipeline stage, and whether all of them then have room for a full KV cache."""
 
     layers: list[range]
@@ -44,7 +44,7 @@ class _Load(NamedTuple):
     time: float
 
 
-def divide_layers(costs: ModelCosts, capacities: Sequence[StageCapacity], shape: CacheShape) -> Division:
+def divide_layers(costs: ModelCosts, capacities: Sequence[StageCapacity], shape: CacheShape) -> StageDivision:
     """Give each pipeline stage at least one layer. `capacities` are in the order of the layers, so the host's is last.
 
     If nothing fits, the worst lack of memory is as small as possible.
@@ -85,7 +85,7 @@ def divide_layers(costs: ModelCosts, capacities: Sequence[StageCapacity], shape:
 
     loads, ends = divide_from(0, 0)
     layers = [range(start, end) for start, end in zip([0, *ends], ends, strict=False)]
-    return Division(layers, fits=loads[0].memory_ratio == 1)
+    return StageDivision(layers, fits=loads[0].memory_ratio == 1)
 
 
 def can_hold(costs: ModelCosts, capacities: Sequence[StageCapacity], shape: CacheShape) -> bool:

@@ -8,10 +8,10 @@ takes the result of the one before:
 
 - locate gives a `LocatedTarget`, whatever the architecture of its files.
 - describe gives a `DescribedTarget`, from the first engine that accepts them.
-- choose gives a `Pair`, whose drafter is checked against that description.
-- fit gives a `Plan`, and drops an optional drafter that does not fit. It reads the `Footprint` of each engine and
+- choose gives a `ModelPair`, whose drafter is checked against that description.
+- fit gives a `MemoryPlan`, and drops an optional drafter that does not fit. It reads the `Footprint` of each engine and
   drafter, as workers, admission and the launcher's preflight do.
-- download gives a `Pair` on whole files. If a companion file fails here, its successor goes through fit again.
+- download gives a `ModelPair` on whole files. If a companion file fails here, its successor goes through fit again.
 - load starts the local workers, and gives a `Spark`.
 """
 
@@ -23,10 +23,10 @@ from dspark.drafters.draft_window import max_cached_taps, max_running_taps
 from dspark.drafters.mtp import companion
 from dspark.drafters.on_llama_cpp.kind import GraphSpec
 from dspark.models.config import ModelConfigError
-from dspark.models.description import Description
+from dspark.models.description import ModelDescription
 from dspark.models.engines import register
 from dspark.models.engines.device import RPC
-from dspark.models.engines.engine import PACKED, ModelEngine, Options
+from dspark.models.engines.engine import PACKED, ModelEngine, ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.segments import FINAL_NORM
 from dspark.startup import admission, encoder_choice, memory
@@ -35,9 +35,9 @@ from dspark.startup.drafter_choice import ANY_COMPANION, CompanionTerms, describ
 from dspark.startup.drafter_inputs import describe_inputs
 from dspark.startup.encoder_choice import ChosenEncoder
 from dspark.startup.layout import NO_DRAFTER, DrafterCost
-from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory
-from dspark.startup.pair import Pair, find_pair
-from dspark.startup.plan import DrafterFallback, GpuLayers, Plan, make_plan
+from dspark.startup.memory_use import GIB, MARGIN_BYTES, MemoryAmount
+from dspark.startup.pair import ModelPair, find_pair
+from dspark.startup.plan import DrafterFallback, GpuLayers, MemoryPlan, make_plan
 from dspark.startup.request import AUTO, MemoryRequest
 from dspark.startup.speculative import SpeculativeConfig
 from dspark.startup.worker_origin import WorkerOrigin
@@ -51,7 +51,7 @@ _BF16_BYTES = 2
 _UNCACHED_CHAT = "a long chat will be recomputed after a side request, such as one for its title"
 
 
-def describe(located: LocatedTarget, options: Options) -> DescribedTarget:
+def describe(located: LocatedTarget, options: ModelEngineOptions) -> DescribedTarget:
     """Choose the first engine that accepts the target's files. Raises ModelConfigError if none does."""
     with located.files.named():
         engine = register.choose(located.source, options)
@@ -71,7 +71,7 @@ def choose(
     worker_origin: WorkerOrigin = WorkerOrigin.CALLER,
     local_workers: int = 0,
     terms: CompanionTerms = ANY_COMPANION,
-) -> Pair:
+) -> ModelPair:
     """Choose the target's drafter. `find_pair` explains the arguments."""
     with target.located.files.named():
         pair = find_pair(
@@ -89,16 +89,16 @@ def choose(
 
 
 def fit(
-    pair: Pair,
+    pair: ModelPair,
     request: MemoryRequest,
     say: Say,
     *,
-    worker_options: Options,
+    worker_options: ModelEngineOptions,
     worker_count: int,
     has_remote_workers: bool = False,
     device_count: int = 1,
-    free: Memory | None = None,
-) -> tuple[Pair, Plan]:
+    free: MemoryAmount | None = None,
+) -> tuple[ModelPair, MemoryPlan]:
     """Plan the memory, and apply the plan's fallbacks to the pair. Raises UserError.
 
     `worker_count` local workers will run the drafter with `worker_options`. The ranks spread the target over
@@ -150,7 +150,9 @@ def fit(
     return pair, plan
 
 
-def _announce_plan(pair: Pair, plan: Plan, request: MemoryRequest, free: Memory, device_count: int, say: Say) -> None:
+def _announce_plan(
+    pair: ModelPair, plan: MemoryPlan, request: MemoryRequest, free: MemoryAmount, device_count: int, say: Say
+) -> None:
     awaits_nodes = _has_unmeasured_nodes(pair.engine, device_count)
     say(f"{plan}; these sizes will follow the other nodes' memory once that is measured" if awaits_nodes else str(plan))
     if plan.fits or not awaits_nodes:  # otherwise `Pipeline.choose_layers` warns if the nodes really are too small
@@ -158,7 +160,9 @@ def _announce_plan(pair: Pair, plan: Plan, request: MemoryRequest, free: Memory,
             say(f"warning: {warning}")
 
 
-def plan_last_stage(pair: Pair, request: MemoryRequest, worker_options: Options, worker_count: int) -> Plan:
+def plan_last_stage(
+    pair: ModelPair, request: MemoryRequest, worker_options: ModelEngineOptions, worker_count: int
+) -> MemoryPlan:
     """Plan this machine as the smallest last pipeline stage, which has one layer, the LM head and the drafter.
 
     Its sizes are the most that the pair can get from other machines, however much memory those have.
@@ -194,7 +198,9 @@ def _has_unmeasured_nodes(engine: ModelEngine, device_count: int) -> bool:
     return engine.options.pipeline_stages > 1 and device_count > 1
 
 
-def _measure_workers(pair: Pair, options: Options, count: int, say: Say) -> tuple[Pair, list[Footprint]]:
+def _measure_workers(
+    pair: ModelPair, options: ModelEngineOptions, count: int, say: Say
+) -> tuple[ModelPair, list[Footprint]]:
     """Return the pair and the footprint of each local worker. A drafter that no engine takes is replaced."""
     if pair.drafter is None or count == 0:
         return pair, []
@@ -204,7 +210,7 @@ def _measure_workers(pair: Pair, options: Options, count: int, say: Say) -> tupl
         return _measure_workers(_replace_failed_drafter(pair, error, say), options, count, say)
 
 
-def _choose_after_companion(pair: Pair, reason: str, say: Say) -> Pair:
+def _choose_after_companion(pair: ModelPair, reason: str, say: Say) -> ModelPair:
     """Return the pair with the next choice of a drafter, and say for what `reason` its companion file is not used."""
     method = pair.companion_method
     assert method is not None
@@ -215,7 +221,7 @@ def _choose_after_companion(pair: Pair, reason: str, say: Say) -> Pair:
     return replace(following, encoder=pair.encoder)
 
 
-def _adapt_request(request: MemoryRequest, description: Description) -> MemoryRequest:
+def _adapt_request(request: MemoryRequest, description: ModelDescription) -> MemoryRequest:
     """Rule out a RAM tier that the model cannot use, and an 8-bit KV cache that would harm it."""
     caches_prefixes = request.enable_prefix_caching and description.copies_prefixes
     has_ram_tier = caches_prefixes and (description.saves_prefixes or description.saves_states)
@@ -226,7 +232,7 @@ def _adapt_request(request: MemoryRequest, description: Description) -> MemoryRe
     return request
 
 
-def _list_warnings(pair: Pair, plan: Plan, request: MemoryRequest, free: Memory) -> Iterator[str]:
+def _list_warnings(pair: ModelPair, plan: MemoryPlan, request: MemoryRequest, free: MemoryAmount) -> Iterator[str]:
     description = pair.engine.description
     caches_prefixes = request.enable_prefix_caching and description.copies_prefixes
     if not plan.fits:
@@ -244,7 +250,7 @@ def _list_warnings(pair: Pair, plan: Plan, request: MemoryRequest, free: Memory)
         )
 
 
-def _explain_lack_of_memory(pair: Pair, free: Memory) -> str:
+def _explain_lack_of_memory(pair: ModelPair, free: MemoryAmount) -> str:
     explanation = (
         "the model does not fit the free memory with a full KV cache: free some memory, take a smaller file, or lower "
         "any --max-context, --slots, --n-gpu-layers or batch size that you gave"
@@ -254,7 +260,7 @@ def _explain_lack_of_memory(pair: Pair, free: Memory) -> str:
     return explanation
 
 
-def _explain_uncached_chat(plan: Plan, request: MemoryRequest) -> str:
+def _explain_uncached_chat(plan: MemoryPlan, request: MemoryRequest) -> str:
     if request.prefix_cache_gib is not AUTO or request.kv_cache_tokens is not AUTO:
         remedy = f"give --prefix-cache-gib {plan.needed_prefix_cache_gib:g}"
     else:
@@ -267,7 +273,7 @@ def _explain_uncached_chat(plan: Plan, request: MemoryRequest) -> str:
     )
 
 
-def _has_experts_before_layers(plan: Plan, target: Footprint) -> bool:
+def _has_experts_before_layers(plan: MemoryPlan, target: Footprint) -> bool:
     """Return whether a larger --n-cpu-moe, which the planner was not free to choose, would fit more layers."""
     layers = plan.gpu_layers
     if layers is None or target.offload is None or not layers.is_planned:
@@ -278,7 +284,7 @@ def _has_experts_before_layers(plan: Plan, target: Footprint) -> bool:
 
 
 def _drafter_cost(
-    pair: Pair,
+    pair: ModelPair,
     target: Footprint,
     workers: list[Footprint],
     device_count: int,
@@ -331,7 +337,7 @@ def describe_with_int8_kv_cache(target: DescribedTarget) -> DescribedTarget | No
         return None
 
 
-def _explain_dropped_drafter(pair: Pair, workers: Sequence[Footprint]) -> str:
+def _explain_dropped_drafter(pair: ModelPair, workers: Sequence[Footprint]) -> str:
     assert pair.drafter is not None
     name = "mtp" if FINAL_NORM in pair.drafter.config.target_layer_ids else pair.drafter.directory
     weight_gib = sum(worker.weight_bytes for worker in workers) / GIB
@@ -358,7 +364,7 @@ def download_target(target: DescribedTarget) -> DescribedTarget:
     return describe(target.located, target.engine.options)
 
 
-def download(pair: Pair, say: Say, gpu_layers: GpuLayers | None = None) -> Pair:
+def download(pair: ModelPair, say: Say, gpu_layers: GpuLayers | None = None) -> ModelPair:
     """Download all files, and return the pair ready to load with the plan's `gpu_layers`. Raises ModelConfigError."""
     while True:
         chosen = pair
@@ -367,7 +373,7 @@ def download(pair: Pair, say: Say, gpu_layers: GpuLayers | None = None) -> Pair:
             return prepare_to_load(pair, say, gpu_layers)
 
 
-def download_files(pair: Pair, say: Say) -> Pair:
+def download_files(pair: ModelPair, say: Say) -> ModelPair:
     """Download the pair's files and check its companion file. Raises ModelConfigError.
 
     If that file fails, the result has the next choice, which is neither planned nor downloaded: see `has_new_drafter`.
@@ -397,12 +403,12 @@ def download_files(pair: Pair, say: Say) -> Pair:
     return pair
 
 
-def has_new_drafter(downloaded: Pair, chosen: Pair) -> bool:
+def has_new_drafter(downloaded: ModelPair, chosen: ModelPair) -> bool:
     """Return whether `download_files` has put another drafter in the place of a companion file."""
     return downloaded.drafter is not None and downloaded.terms.refused_file != chosen.terms.refused_file
 
 
-def prepare_to_load(pair: Pair, say: Say, gpu_layers: GpuLayers | None) -> Pair:
+def prepare_to_load(pair: ModelPair, say: Say, gpu_layers: GpuLayers | None) -> ModelPair:
     """Give the engine of a downloaded pair the options with which it loads, and say what its drafter gets."""
     pair = _try_chosen_drafter(pair, say)
     if drafter := pair.drafter:
@@ -417,7 +423,7 @@ def prepare_to_load(pair: Pair, say: Say, gpu_layers: GpuLayers | None) -> Pair:
     return pair
 
 
-def _try_chosen_drafter(pair: Pair, say: Say) -> Pair:
+def _try_chosen_drafter(pair: ModelPair, say: Say) -> ModelPair:
     """Replace a chosen drafter on which llama.cpp aborts, since in the target's process that would end the server."""
     if pair.in_process and not pair.is_named:
         try:
@@ -427,7 +433,7 @@ def _try_chosen_drafter(pair: Pair, say: Say) -> Pair:
     return pair
 
 
-def _apply_gpu_layers(engine: ModelEngine, planned: GpuLayers) -> Options:
+def _apply_gpu_layers(engine: ModelEngine, planned: GpuLayers) -> ModelEngineOptions:
     """Return the engine's options with the planner's choices added."""
     # A number that the user gave may be larger, to include the experts of an MTP head.
     options = replace(engine.options, n_cpu_moe=max(engine.options.n_cpu_moe, planned.cpu_moe_layers))
@@ -438,7 +444,7 @@ def _apply_gpu_layers(engine: ModelEngine, planned: GpuLayers) -> Options:
     return options
 
 
-def _read_drafter_again(pair: Pair) -> Pair:
+def _read_drafter_again(pair: ModelPair) -> ModelPair:
     """Read the drafter from complete files, since it was read from headers alone. Raises ModelConfigError.
 
     Qwen's MTP head in a file of its own is downloaded only now.
@@ -453,7 +459,7 @@ def _read_drafter_again(pair: Pair) -> Pair:
     return replace(pair, drafter=found.drafter)
 
 
-def _replace_failed_drafter(pair: Pair, error: ModelConfigError, say: Say) -> Pair:
+def _replace_failed_drafter(pair: ModelPair, error: ModelConfigError, say: Say) -> ModelPair:
     """Take the next choice after a companion file, and prompt lookup after any other drafter that dspark has chosen.
 
     Raise the error if the user named this drafter.

@@ -1,10 +1,10 @@
 """Load a target in one call, as benchmarks, checks and training want it."""
 
 from dspark.models.engines import register
-from dspark.models.engines.engine import AUTO, Options
+from dspark.models.engines.engine import AUTO, ModelEngineOptions
 from dspark.models.engines.engine import PACKED as PACKED
 from dspark.models.engines.engine import PACKED16 as PACKED16
-from dspark.models.engines.shares import Share
+from dspark.models.engines.shares import RankShare
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Target
 
@@ -18,7 +18,7 @@ def load_for_serving(
     kv_cache_dtype: str = "auto",
     max_positions: int | None = None,
     threads: int | None = None,
-    share: Share | None = None,
+    share: RankShare | None = None,
     keep_logits: bool = False,
 ) -> tuple[Target, str]:
     """Load the target on the first engine that takes it, and return it with its dtype. Raise ModelConfigError for none.
@@ -27,7 +27,7 @@ def load_for_serving(
     drafts from `DeviceLogits`.
     """
     ranks = share.ranks.size if share else 1
-    options = Options(
+    options = ModelEngineOptions(
         AUTO, device, dtype, quantization, kv_cache_dtype, threads, ranks, "verifier" if keep_logits else None
     )
     engine = register.choose(source, options)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Protocol, cast
 
 from dspark.hub import partial_model
-from dspark.hub.hub import Located, canonical_name
+from dspark.hub.hub import LocatedModel, canonical_name
 from dspark.hub.model_files import CONFIGS, IDENTITY, VOCABULARIES, ModelFiles, find_files, identity_record
 from dspark.hub.model_files import weights_identity as weights_identity
 from dspark.hub.partial_model import PartialModel
@@ -80,7 +80,7 @@ class SourceOutline:
         source: TargetSource,
         config: TargetSizes,
         parts: PartialModel | None = None,
-        awaited: Located | None = None,
+        awaited: LocatedModel | None = None,
     ) -> None:
         self.awaited = None if awaited is None or awaited.is_whole else awaited
         self.name = source.name

@@ -23,8 +23,8 @@ from dspark.models.config import (
     read_json,
 )
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
-from dspark.models.families.family import Family, Fields
+from dspark.models.engines.engine import ModelEngineOptions
+from dspark.models.families.family import Fields, ModelFamily
 from dspark.models.files import (
     checkpoint_tensors,
     file_cache,
@@ -115,7 +115,7 @@ class DirectorySource:
         return read_json(self._folder / "config.json")
 
     @cached_property
-    def _family(self) -> Family:
+    def _family(self) -> ModelFamily:
         return families.of_directory(self._stated)
 
     @property
@@ -174,7 +174,7 @@ class DirectorySource:
 class LocatedTarget:
     """What a name stands for. Of a model that is still on the hub, `source` has only the headers until `download`."""
 
-    def __init__(self, name: str, files: hub.Located, digest_whole_files: bool) -> None:
+    def __init__(self, name: str, files: hub.LocatedModel, digest_whole_files: bool) -> None:
         self.name = name
         self.files = files
         self.modelfile = model_names.resolve(name).read_modelfile()
@@ -261,13 +261,13 @@ def locate(where: str, digest_whole_files: bool = False) -> LocatedTarget:
     for and where.
     """
     where = hub.canonical_name(where)
-    files = hub.Located(embedded_gguf()) if where == EMBEDDED else hub.locate(where, check=register.check_config)
+    files = hub.LocatedModel(embedded_gguf()) if where == EMBEDDED else hub.locate(where, check=register.check_config)
     return LocatedTarget(where, files, digest_whole_files)
 
 
 def servable(source: TargetSource) -> None:
     """Raise ModelConfigError unless some engine computes the model, and some engine reads its tokenizer."""
-    register.choose(source, Options())
+    register.choose(source, ModelEngineOptions())
     register.read_tokenizer(source)
 
 

@@ -30,7 +30,7 @@ NEW_CODE = (
 
 
 @dataclass(frozen=True, slots=True)
-class Edit:
+class CodeEditTask:
     """A change that is asked for, and the file, which is also what a client would send as its `prediction`."""
 
     request: str
@@ -45,7 +45,7 @@ class Edit:
 
 
 EDITS = (
-    Edit(
+    CodeEditTask(
         "Make the timeout a parameter of fetch_invoices, with 10 as its default.",
         "python",
         """\
@@ -64,7 +64,7 @@ def fetch_invoices(customer_id, token):
     return [item for item in response.json()["items"] if not item["void"]]
 """,
     ),
-    Edit(
+    CodeEditTask(
         "Rename the variable items to lines.",
         "javascript",
         """\
@@ -82,7 +82,7 @@ export function cartSummary(cart, taxRate) {
 }
 """,
     ),
-    Edit(
+    CodeEditTask(
         "Publish the web service on port 8080 and restart it unless stopped.",
         "yaml",
         """\
@@ -105,7 +105,7 @@ volumes:
   pgdata:
 """,
     ),
-    Edit(
+    CodeEditTask(
         "Mean divides by zero when the window is empty. Return 0 in that case.",
         "go",
         """\
@@ -132,7 +132,7 @@ func (w *Window) Mean() float64 {
 }
 """,
     ),
-    Edit(
+    CodeEditTask(
         "Add type hints.",
         "python",
         """\
@@ -152,7 +152,7 @@ class Inventory:
         return sorted(sku for sku, left in self.stock.items() if left < limit)
 """,
     ),
-    Edit(
+    CodeEditTask(
         "Add a nullable cancelled_at timestamp to bookings.",
         "sql",
         """\
@@ -172,7 +172,7 @@ CREATE TABLE bookings (
 CREATE INDEX bookings_by_room ON bookings (room_id, starts_at);
 """,
     ),
-    Edit(
+    CodeEditTask(
         "Disable the button while the text is empty.",
         "tsx",
         """\
@@ -189,7 +189,7 @@ export function CommentForm({ onSend }: { onSend: (text: string) => void }) {
 }
 """,
     ),
-    Edit(
+    CodeEditTask(
         "This breaks on paths with spaces, please fix it.",
         "bash",
         """\

@@ -30,7 +30,7 @@ CONVERSATION_FIELDS = (
 
 
 @dataclass(frozen=True, slots=True)
-class Prompt:
+class ConversationPrompt:
     """What one conversation of a file asks. With `is_cut`, the turns after a tool message are left out."""
 
     system: str
@@ -78,7 +78,7 @@ def _as_messages(turn: Any) -> list[Any]:
     return [message("user", turn), message("assistant", "")] if isinstance(turn, str) else [turn]
 
 
-def read_conversation(record: Any, line: int) -> Prompt:
+def read_conversation(record: Any, line: int) -> ConversationPrompt:
     """Extract the system prompt and the user's turns from one record. Raises ValueError."""
     system, messages = _conversation(record)
     turns: list[str] = []
@@ -86,7 +86,9 @@ def read_conversation(record: Any, line: int) -> Prompt:
     for item in messages:
         role = _role(item)
         if role == "tool":
-            return Prompt(system, tuple(turns), line, is_cut=True)  # the rest follows a call that the target never made
+            return ConversationPrompt(
+                system, tuple(turns), line, is_cut=True
+            )  # the rest follows a call that the target never made
         if role == "assistant":
             answered = True
             continue
@@ -98,7 +100,7 @@ def read_conversation(record: Any, line: int) -> Prompt:
         elif content:
             turns.append(content if answered else f"{turns.pop()}\n\n{content}")
             answered = False
-    return Prompt(system, tuple(turns), line)
+    return ConversationPrompt(system, tuple(turns), line)
 
 
 def _role(item: Any) -> str:

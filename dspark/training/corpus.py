@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from dspark.drafters.draft_window import Window
+from dspark.drafters.draft_window import SlidingDraftWindow
 from dspark.errors import UserError
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_torch.decoder import TargetModel
@@ -28,9 +28,9 @@ from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logit_edits import PolicyError
 from dspark.training.api_requests import ApiRequest
 from dspark.training.request_file import MAX_NAMED_LINES
-from dspark.training.scripts import Request, Script, Scripts, whole_sentences
+from dspark.training.scripts import Script, ScriptRequest, Scripts, whole_sentences
 from dspark.training.served_answers import ServedAnswer, ServedChats
-from dspark.training.shards import Answered, Best, likeliest, shard_path, write_shard
+from dspark.training.shards import AnsweredConversation, TargetTopTokens, likeliest, shard_path, write_shard
 from dspark.training.whole_files import replace_text
 from dspark.training.writing_targets import PackedWriting, TorchWriting
 from dspark_spark.requests.errors import ApiError, ContextOverflowError
@@ -91,7 +91,7 @@ class CorpusSettings:
         """Return the positions of a prompt whose taps the drafter reads at no point of the answer."""
         if self.window_tokens is None:
             return range(0)
-        window = Window.with_opening(self.window_tokens)
+        window = SlidingDraftWindow.with_opening(self.window_tokens)
         first = window.first(prompt_tokens - 1)
         return range(window.opening, first) if first else range(0)
 
@@ -133,7 +133,7 @@ class _Job:
     script: Script
     random: Random
     temperature: float
-    answers: list[Answered] = field(default_factory=list)
+    answers: list[AnsweredConversation] = field(default_factory=list)
     cut_count: int = 0
     line: int = 0
     """The line of its request in the file, or 0 if it is no logged request."""
@@ -142,7 +142,7 @@ class _Job:
 class _Instruction:
     """The rest of a user's message, which the target writes. It has the interface of `ServedAnswer`."""
 
-    def __init__(self, request: Request, tokenizer: ChatTokenizer, ends: Container[int], max_tokens: int) -> None:
+    def __init__(self, request: ScriptRequest, tokenizer: ChatTokenizer, ends: Container[int], max_tokens: int) -> None:
         self.prompt = tokenizer.encode_chat(request.messages, continue_final_message=True)
         self.is_finished = False
         self._tokenizer = tokenizer
@@ -172,7 +172,7 @@ class _Sequence:
     tokens: list[int]
     taps: list[Tensor | None]
     gap: range
-    best: list[Best] = field(default_factory=list)
+    best: list[TargetTopTokens] = field(default_factory=list)
 
 
 def template_parts(tokenizer: ChatTokenizer) -> tuple[list[int], list[int]]:
@@ -227,7 +227,7 @@ class CorpusWriter:
         self.progress = read_progress(directory)
         self._interrupted = list(self.progress.under_way)
         self._sequences: dict[int, _Sequence] = {}
-        self._finished: list[Answered] = []
+        self._finished: list[AnsweredConversation] = []
         self._unanswered_scripts = 0
         """The number of scripts that have ended since the last one with an answer."""
         self._failed_attempts: Counter[int] = Counter()
@@ -283,7 +283,7 @@ class CorpusWriter:
         sampled = _sample(logits, best.ids[:, 0], temperatures, [row.job.random.random() for row in rows])
         for slot, (row, token) in enumerate(zip(rows, sampled, strict=True)):
             row.taps.append(taps[slot].clone())  # a view would keep the taps of all slots alive
-            row.best.append(Best(best.ids[slot], best.probabilities[slot]))
+            row.best.append(TargetTopTokens(best.ids[slot], best.probabilities[slot]))
             try:
                 row.tokens.append(token if slot in failures else row.output.commit(token))
             except GrammarError as error:
@@ -299,10 +299,10 @@ class CorpusWriter:
     def _end_request(self, slot: int, row: _Sequence) -> None:
         job = row.job
         if isinstance(row.output, ServedAnswer):
-            best = Best(*(torch.stack(part) for part in zip(*row.best, strict=True)))
+            best = TargetTopTokens(*(torch.stack(part) for part in zip(*row.best, strict=True)))
             held_out = self._scripts.is_held_out(job.number)
             taps = torch.stack([one for one in row.taps if one is not None])
-            job.answers.append(Answered(row.tokens, taps, best, job.temperature, held_out, row.gap))
+            job.answers.append(AnsweredConversation(row.tokens, taps, best, job.temperature, held_out, row.gap))
             if row.output.is_cut:
                 job.cut_count += 1
         if not self._next_request(slot, job, row.output.text()):
@@ -368,11 +368,11 @@ class CorpusWriter:
         self.progress.cut += job.cut_count
         self.progress.held_out += sum(1 for answer in job.answers if answer.held_out)
 
-    def _begin_output(self, request: Request | ApiRequest, job: _Job) -> ServedAnswer | _Instruction | None:
+    def _begin_output(self, request: ScriptRequest | ApiRequest, job: _Job) -> ServedAnswer | _Instruction | None:
         """Prepare a request, or return None to skip it. The progress counts a skip only at a prompt's first use."""
         is_counted = not self._is_repeat(job.number)
         try:
-            if isinstance(request, Request) and request.finish_instruction:
+            if isinstance(request, ScriptRequest) and request.finish_instruction:
                 reserved = self._settings.max_instruction
                 output: ServedAnswer | _Instruction = _Instruction(
                     request, self._tokenizer, self._instruction_ends, reserved

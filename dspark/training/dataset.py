@@ -14,17 +14,17 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from dspark.drafters.draft_window import Window
+from dspark.drafters.draft_window import SlidingDraftWindow
 from dspark.errors import UserError
 from dspark.training.corpus import read_progress, stored_settings, stored_taps
-from dspark.training.shards import Conversation, read_shard, shard_path
+from dspark.training.shards import ShardSequence, read_shard, shard_path
 
 UNMARKED_HOLD_EVERY = 50
 """The interval of held-out sequences in shards of version 0.1.0, which do not say what is held out."""
 
 
 @dataclass(frozen=True, slots=True)
-class Batch:
+class TrainingBatch:
     """Blocks of several sequences, padded to the longest. S sequences, A anchors each, B rows a block.
 
     taps [S, N, taps * d]; anchors [S, A] (positions); valid [S, A, B]; block_tokens [S, A, B + 1]: anchor and labels;
@@ -41,8 +41,8 @@ class Batch:
     greedy: Tensor
     dropped: Tensor
 
-    def to(self, device: torch.device) -> Batch:
-        return Batch(*(getattr(self, part.name).to(device) for part in fields(self)))
+    def to(self, device: torch.device) -> TrainingBatch:
+        return TrainingBatch(*(getattr(self, part.name).to(device) for part in fields(self)))
 
 
 class Corpus:
@@ -61,7 +61,7 @@ class Corpus:
         if lost := [file for file in files if not file.is_file()]:
             raise UserError(f"{lost[0]} is missing: put it back, or use another --output")
         self.window_tokens: int | None = stored_settings(directory).get("window_tokens")
-        window = Window.with_opening(self.window_tokens) if self.window_tokens else None
+        window = SlidingDraftWindow.with_opening(self.window_tokens) if self.window_tokens else None
         sequences = [s for file in files for s in read_shard(file, stored, tap_layers, head, window)]
         held = [i % UNMARKED_HOLD_EVERY == 0 if s.held_out is None else s.held_out for i, s in enumerate(sequences)]
         held[0] |= not any(held)  # a corpus so small that no held-out conversation is finished yet
@@ -113,11 +113,11 @@ class Corpus:
         return counts
 
 
-def _prompt(s: Conversation) -> bytes:
+def _prompt(s: ShardSequence) -> bytes:
     return hashlib.sha256(s.tokens[: s.answer_start].numpy().tobytes()).digest()
 
 
-def _choose_window(s: Conversation, generator: torch.Generator) -> tuple[range, int]:
+def _choose_window(s: ShardSequence, generator: torch.Generator) -> tuple[range, int]:
     """Return the anchors that share a draft context window, and the number of positions which that window drops.
 
     The window slides during a long answer, just as when served. Each is chosen as often as it has anchors.
@@ -132,7 +132,7 @@ def _choose_window(s: Conversation, generator: torch.Generator) -> tuple[range, 
     return range(max(anchors.start, first), min(anchors.stop, dropped + window.size + 1)), dropped
 
 
-def _window_taps(s: Conversation, anchors: range, dropped: int, device: torch.device | str) -> Tensor:
+def _window_taps(s: ShardSequence, anchors: range, dropped: int, device: torch.device | str) -> Tensor:
     """Return the taps that the drafter reads before the last of `anchors`: the text's opening, and its end."""
     if s.window is None or s.positions <= s.window.size:
         return s.taps(device)
@@ -142,12 +142,12 @@ def _window_taps(s: Conversation, anchors: range, dropped: int, device: torch.de
 
 
 def make_batch(
-    sequences: Sequence[Conversation],
+    sequences: Sequence[ShardSequence],
     anchors: int,
     block: int,
     generator: torch.Generator,
     device: torch.device | str = "cpu",
-) -> Batch:
+) -> TrainingBatch:
     """Sample `anchors` anchor positions per sequence among the answer's rows (with the row just before it).
 
     The taps, which are nearly all of a batch, go to `device`. The rest stays on the host.
@@ -177,7 +177,7 @@ def make_batch(
         best = s.best()
         ids.append(best.ids[rows - first].long())
         probabilities.append(best.probabilities[rows - first].float())
-    return Batch(
+    return TrainingBatch(
         taps=torch.nn.utils.rnn.pad_sequence(taps, batch_first=True),
         anchors=torch.stack(picked),
         valid=torch.stack(valid),

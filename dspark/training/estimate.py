@@ -45,7 +45,7 @@ CUDA_PROCESS_BYTES = 2e9
 
 
 @dataclass(frozen=True, slots=True)
-class Estimate:
+class TrainingEstimate:
     writing_s: float
     training_s: float
     memory_bytes: float
@@ -65,14 +65,14 @@ def duration(seconds: float) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Speed:
+class MatmulSpeed:
     """A device's rate for matrix products, in fp32 on a CPU and bf16 on a GPU, and a GPU's memory bandwidth."""
 
     operations_per_s: float
     bytes_per_s: float = math.inf
 
 
-def measured_speed(target: DecoderConfig, device: str) -> Speed:
+def measured_speed(target: DecoderConfig, device: str) -> MatmulSpeed:
     """A GPU gets one matrix of the target's MLP, and a tensor as large as its embedding."""
 
     def best_seconds(work: Callable[[], object]) -> float:
@@ -81,13 +81,13 @@ def measured_speed(target: DecoderConfig, device: str) -> Speed:
 
     if device == "cpu":
         square = torch.ones(768, 768)
-        return Speed(2 * len(square) ** 3 / best_seconds(lambda: square.mm(square)))
+        return MatmulSpeed(2 * len(square) ** 3 / best_seconds(lambda: square.mm(square)))
     rows, weight, embedding = (
         torch.ones(count, target.hidden_size, device=device, dtype=torch.bfloat16)
         for count in (4 * STEP_BLOCKS, active_mlp_width(target), target.vocab_size)
     )
     operations = 2 * len(rows) * weight.numel() / best_seconds(lambda: F.linear(rows, weight))
-    return Speed(operations, 2 * embedding.nbytes / best_seconds(embedding.neg_))
+    return MatmulSpeed(operations, 2 * embedding.nbytes / best_seconds(embedding.neg_))
 
 
 def _count(shapes: Mapping[str, tuple[int, ...]]) -> int:
@@ -105,7 +105,7 @@ def _loaded_bytes(target: DecoderConfig, positions: int) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class RemainingTrainingWork:
     """The work that a run has left: `tokens` to write in batches of `rows`, and `blocks` to train on.
 
     `length` is that of the longest conversation. With `in_turns`, the target stays loaded while the drafter trains.
@@ -195,7 +195,7 @@ class Job:
         context_rows = STEP_SEQUENCES * self._context_tokens
         return STEP_BLOCKS * d.block_size * row + context_rows * context + 2 * _count(drafter_shapes(d))
 
-    def _arithmetic_s(self, speed: Speed, context_rows: int) -> tuple[float, float]:
+    def _arithmetic_s(self, speed: MatmulSpeed, context_rows: int) -> tuple[float, float]:
         """Return the compute time of writing and of training.
 
         `context_rows` is the number of context tokens in a step. With 0, their cost is counted with the blocks.
@@ -215,7 +215,7 @@ class Job:
         kept = self._stored * self.drafter.tap_width * (1 + 2 / SCALE_EVERY) + 6 * BEST
         return self.tokens * kept + (34 * _count(drafter_shapes(self.drafter)) if self.blocks else 0)
 
-    def on_cpu(self, speed: Speed, target_bytes: int) -> Estimate:
+    def on_cpu(self, speed: MatmulSpeed, target_bytes: int) -> TrainingEstimate:
         """Estimate a run on a CPU, where the loaded target takes `target_bytes`."""
         t = self.target
         d = self.drafter
@@ -227,9 +227,9 @@ class Job:
         step = STEP_BLOCKS * d.block_size * (6 * d.draft_vocab_size + 10 * d.layers * d.intermediate_size)
         training = 4 * (5 * _count(drafter_shapes(d)) + t.vocab_size * t.hidden_size + step)
         memory = writing + training if self.in_turns else max(writing, training)
-        return Estimate(*self._arithmetic_s(speed, 0), PROCESS_BYTES + memory, self._disk_bytes())
+        return TrainingEstimate(*self._arithmetic_s(speed, 0), PROCESS_BYTES + memory, self._disk_bytes())
 
-    def on_gpu(self, speed: Speed) -> Estimate:
+    def on_gpu(self, speed: MatmulSpeed) -> TrainingEstimate:
         t = self.target
         d = self.drafter
         context_rows = STEP_SEQUENCES * CONVERSATION
@@ -249,7 +249,7 @@ class Job:
         on_host = max(
             8 * self._trained_parameters() + 12 * d.vocab_size * d.hidden_size, 16 * self._trained_parameters(), shard
         )
-        return Estimate(
+        return TrainingEstimate(
             writing_s=max(passes * pass_s, writing_s) + shards_s,
             training_s=training_s + self.blocks / STEP_BLOCKS * traffic_s,
             memory_bytes=PROCESS_BYTES + CUDA_PROCESS_BYTES + on_host,

@@ -11,9 +11,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from dspark.training.dataset import Batch, make_batch
-from dspark.training.losses import Teaching, block_losses
-from dspark.training.shards import Conversation
+from dspark.training.dataset import TrainingBatch, make_batch
+from dspark.training.losses import TeacherLabels, block_losses
+from dspark.training.shards import ShardSequence
 
 MAX_SEQUENCES = 144
 AT_ONCE = 12
@@ -22,9 +22,9 @@ ANCHORS = 32
 
 @torch.no_grad()
 def evaluate(
-    held_out: Sequence[Conversation],
+    held_out: Sequence[ShardSequence],
     block: int,
-    drafted: Callable[[Batch], tuple[Tensor, Tensor | None, Teaching]],
+    drafted: Callable[[TrainingBatch], tuple[Tensor, Tensor | None, TeacherLabels]],
     device: torch.device | str = "cpu",
 ) -> dict[str, Any]:
     """Return the held-out figures.

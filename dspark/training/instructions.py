@@ -11,7 +11,7 @@ from importlib import resources
 from random import Random
 
 from dspark.training.conversations import Messages, message
-from dspark.training.scripts import Request, Script, is_held_out
+from dspark.training.scripts import Script, ScriptRequest, is_held_out
 
 SEEDS: dict[str, list[str]] = tomllib.loads((resources.files(__package__) / "seeds.toml").read_text("utf-8"))
 KINDS = {"question": 42, "advice": 18, "writing": 21, "reasoning": 3, "code": 7, "given_text": 6, "given_code": 3}
@@ -50,13 +50,15 @@ class ModelWritten:
         while random.random() < FOLLOW_UP:
             messages = yield from self._turn(messages, "code_follow_up" if "code" in kind else "follow_up", random)
 
-    def _turn(self, before: Messages, kind: str, random: Random, text: str = "") -> Generator[Request, str, Messages]:
+    def _turn(
+        self, before: Messages, kind: str, random: Random, text: str = ""
+    ) -> Generator[ScriptRequest, str, Messages]:
         form = random.choice(SEEDS[kind])
         instruction = filled(form.removesuffix(OPEN), random, text, self._seeds)
         if form.endswith(OPEN):
-            instruction += yield Request([*before, message("user", instruction)], finish_instruction=True)
+            instruction += yield ScriptRequest([*before, message("user", instruction)], finish_instruction=True)
         asked = [*before, message("user", instruction.strip())]
-        answer = yield Request(asked)
+        answer = yield ScriptRequest(asked)
         return [*asked, message("assistant", answer)]
 
 

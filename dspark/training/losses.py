@@ -31,7 +31,7 @@ DESCRIPTION = (
 
 
 @dataclass(frozen=True, slots=True)
-class Teaching:
+class TeacherLabels:
     """What N blocks of B rows should draft, in draft ids, with -1 for a token outside the draft vocabulary.
 
     ids and probabilities [N, B, K]; labels and valid [N, B]; greedy [N].
@@ -59,7 +59,7 @@ def position_weights(valid: Tensor, accepted: Tensor) -> Tensor:
     return weights / weights.sum().clamp(min=1e-9)
 
 
-def block_losses(logits: Tensor, confidence: Tensor | None, teaching: Teaching, kl: float = 1.0) -> BlockLosses:
+def block_losses(logits: Tensor, confidence: Tensor | None, teaching: TeacherLabels, kl: float = 1.0) -> BlockLosses:
     """Return the losses for `logits` [N, B, Vd], after the Markov bias, and `confidence` logits [N, B].
 
     `kl` is a factor on the share l of the module's formula.

@@ -12,7 +12,7 @@ from dspark.models.files.weight_files import PHRASES
 from dspark.training import losses
 from dspark.training.first_weights import can_copy_layers
 from dspark.training.options import TrainOptions
-from dspark.training.phrase_fitting import Fitted
+from dspark.training.phrase_fitting import FittedPhrases
 from dspark.training.scripts import Scripts
 from dspark.training.trainer import Trainer
 
@@ -26,7 +26,7 @@ def model_card(
     source: TargetSource,
     trainer: Trainer,
     scripts: Scripts,
-    fitted: Fitted | None = None,
+    fitted: FittedPhrases | None = None,
     kept: Phrases | None = None,
 ) -> str:
     """Return the model card in Markdown. `kept` are the phrases that the run has kept of its initial drafter."""
@@ -78,7 +78,7 @@ def _held_out(entry: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def _phrases(fitted: Fitted) -> list[str]:
+def _phrases(fitted: FittedPhrases) -> list[str]:
     return [
         "## Phrases",
         f"`{PHRASES}` holds {int((fitted.phrases.corpus != BREAK).sum()):,} tokens of the target's answers, which "

@@ -19,11 +19,11 @@ from torch.nn import functional as F
 from dspark.drafters.blocks import phrases as served
 from dspark.drafters.blocks.block_sizes import BlockSizes
 from dspark.drafters.blocks.phrases import BREAK, FEATURES, HIDDEN, MAX_CANDIDATES, OUTPUTS, PhraseIndex, Phrases
-from dspark.training.dataset import Batch, make_batch
-from dspark.training.losses import Teaching
-from dspark.training.shards import Conversation
+from dspark.training.dataset import TrainingBatch, make_batch
+from dspark.training.losses import TeacherLabels
+from dspark.training.shards import ShardSequence
 
-Drafted = Callable[[Batch], tuple[Tensor, Tensor | None, Teaching]]
+Drafted = Callable[[TrainingBatch], tuple[Tensor, Tensor | None, TeacherLabels]]
 
 REPEAT = 8
 """What follows so many tokens that a conversation has had before is a loop or a quotation, and is left out."""
@@ -54,7 +54,7 @@ _IS_REPEATED = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Fitted:
+class FittedPhrases:
     """Fitted phrases, with the acceptance rate in each mode on answers that neither the text nor the fit has seen.
 
     `before` is measured with the repetition bonus alone, and `after` with the phrases.
@@ -93,7 +93,7 @@ class _Rows(NamedTuple):
         return _Rows(*(part[rows] for part in self))
 
 
-def corpus_text(answers: Sequence[Conversation], max_tokens: int = served.MAX_TOKENS) -> NDArray[np.int32]:
+def corpus_text(answers: Sequence[ShardSequence], max_tokens: int = served.MAX_TOKENS) -> NDArray[np.int32]:
     """The answers' tokens without their repeats, `max_tokens` at most. Prompts are not in it."""
     text = array("i")
     for answer in answers:
@@ -113,11 +113,11 @@ def corpus_text(answers: Sequence[Conversation], max_tokens: int = served.MAX_TO
 
 def fit(
     text: NDArray[np.int32],
-    held_out: Sequence[Conversation],
+    held_out: Sequence[ShardSequence],
     drafted: Drafted,
     draft_ids: Tensor,
     config: BlockSizes,
-) -> Fitted | None:
+) -> FittedPhrases | None:
     """Fit the perceptron for `text`, or return None if too few answers are held out."""
     generator = torch.Generator().manual_seed(1)
     first = torch.randn(FEATURES, HIDDEN, generator=generator) / FEATURES**0.5
@@ -139,7 +139,7 @@ def fit(
     after = [
         _mean_accepted(part, _perceptron(part, *weights[:2])[..., mode], mode) for mode, part in enumerate(validation)
     ]
-    return Fitted(_phrases(text, weights), before, after)
+    return FittedPhrases(_phrases(text, weights), before, after)
 
 
 def _phrases(text: NDArray[np.int32], weights: Sequence[Tensor]) -> Phrases:
@@ -148,7 +148,7 @@ def _phrases(text: NDArray[np.int32], weights: Sequence[Tensor]) -> Phrases:
 
 def _all_rows(
     index: PhraseIndex,
-    answers: Sequence[Conversation],
+    answers: Sequence[ShardSequence],
     drafted: Drafted,
     draft_ids: Tensor,
     block: int,
@@ -176,7 +176,7 @@ def _all_rows(
 
 
 def _columns(
-    found: Sequence[served.Candidates], logits: Tensor, best: Tensor, probabilities: Tensor, draft_ids: Tensor
+    found: Sequence[served.PhraseCandidates], logits: Tensor, best: Tensor, probabilities: Tensor, draft_ids: Tensor
 ) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
     """Return the first five fields of `_Rows`. `best` holds the target's likeliest tokens, in descending order."""
     tokens = np.full((len(found), MAX_CANDIDATES), -1)

@@ -9,9 +9,9 @@ from random import Random
 from dspark.errors import UserError
 from dspark.models.text.tokenizer import ChatTemplateError, ChatTokenizer
 from dspark.training.api_requests import ApiRequest
-from dspark.training.conversations import Prompt, message, read_conversation
+from dspark.training.conversations import ConversationPrompt, message, read_conversation
 from dspark.training.request_file import Entry, read_records_as_in_0_8, read_request_file
-from dspark.training.scripts import HOLD_EVERY, Request, Script, is_held_out
+from dspark.training.scripts import HOLD_EVERY, Script, ScriptRequest, is_held_out
 from dspark.training.served_answers import ServedChats
 from dspark.training.usable_prompts import UsablePrompts
 
@@ -70,13 +70,13 @@ class PromptFile:
         messages = entry.opening()[:-1]
         for turn in entry.turns:
             asked = [*messages, message("user", turn)]
-            messages = [*asked, message("assistant", (yield Request(asked)))]
+            messages = [*asked, message("assistant", (yield ScriptRequest(asked)))]
 
     def longest_prompt(self, max_answer: int) -> int:
         """Return a bound on the tokens of any prompt, also at a conversation's last turn."""
         longest = 0
         for entry, first_tokens in zip(self._entries, self._prompt_tokens, strict=True):
-            later_turns = entry.turns[1:] if isinstance(entry, Prompt) else ()
+            later_turns = entry.turns[1:] if isinstance(entry, ConversationPrompt) else ()
             later_tokens = sum(len(turn.encode()) + max_answer + _TURN_MARKUP_TOKENS for turn in later_turns)
             longest = max(longest, first_tokens + later_tokens)
         return longest + _TURN_MARKUP_TOKENS  # a template may write today's date, whose length changes
@@ -140,6 +140,8 @@ def _digest(entries: Iterable[Entry]) -> str:
     digest = hashlib.sha256()
     for entry in entries:
         digest.update(
-            json.dumps([entry.system, entry.turns]).encode() if isinstance(entry, Prompt) else entry.body_json
+            json.dumps([entry.system, entry.turns]).encode()
+            if isinstance(entry, ConversationPrompt)
+            else entry.body_json
         )
     return digest.hexdigest()

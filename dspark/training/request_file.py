@@ -17,9 +17,9 @@ from typing import Any
 
 from dspark.errors import UserError
 from dspark.training.api_requests import ApiRequest, find_request
-from dspark.training.conversations import CONVERSATION_FIELDS, Prompt, plain_line_ends, read_conversation
+from dspark.training.conversations import CONVERSATION_FIELDS, ConversationPrompt, plain_line_ends, read_conversation
 from dspark.training.json_records import BAD_BYTE, BrokenRecord, describe_error, read_records, read_valid_records
-from dspark.training.request_split import Question, choose_held_out
+from dspark.training.request_split import QuestionDigests, choose_held_out
 from dspark_proto.transports.text_file import TextFileError, decode
 from dspark_spark.requests.errors import ApiError
 
@@ -36,11 +36,11 @@ _JSON_START = re.compile(r'\s*(\{\s*"|\[\s*[{\["])')
 _RECORD_FIELD = re.compile(rf'"({"|".join((*CONVERSATION_FIELDS, "input", "role", "from"))})"\s*:')
 _ESCAPED_BYTE = re.compile("[\udc80-\udcff]")
 
-Entry = Prompt | ApiRequest
+Entry = ConversationPrompt | ApiRequest
 
 
 @dataclass
-class Findings:
+class RequestFileFindings:
     """What was left out of a file or changed: `counts` by reason, and `problems` with their lines.
 
     `warnings` are about the file as a whole.
@@ -73,35 +73,35 @@ class RequestFile:
     held_out: list[Entry]
     others: list[Entry]
     record_count: int
-    findings: Findings
+    findings: RequestFileFindings
 
 
 @dataclass(frozen=True, slots=True)
 class _Reading:
     """The distinct entries of some records, each with its question, in the order of their digests."""
 
-    entries: list[tuple[Entry, Question]]
+    entries: list[tuple[Entry, QuestionDigests]]
     record_count: int
-    findings: Findings
+    findings: RequestFileFindings
 
 
 def first_request(entry: Entry) -> ApiRequest:
     return entry if isinstance(entry, ApiRequest) else ApiRequest.of_messages(entry.opening(), entry.line)
 
 
-def question_of(entry: Entry) -> Question:
-    if isinstance(entry, Prompt):
-        return Question.of_texts(entry.system, entry.turns)
+def question_of(entry: Entry) -> QuestionDigests:
+    if isinstance(entry, ConversationPrompt):
+        return QuestionDigests.of_texts(entry.system, entry.turns)
     _, conversation = entry.parse()
-    return Question.of_messages(conversation.messages)
+    return QuestionDigests.of_messages(conversation.messages)
 
 
 def distinct_first_requests(entries: Iterable[Entry]) -> list[ApiRequest]:
     """Return the entries' first requests, and only one of those with the same text, whatever their options."""
-    requests: dict[Question, ApiRequest] = {}
+    requests: dict[QuestionDigests, ApiRequest] = {}
     for entry in entries:
-        messages = entry.opening() if isinstance(entry, Prompt) else entry.parse()[1].messages
-        requests.setdefault(Question.of_messages(messages), first_request(entry))
+        messages = entry.opening() if isinstance(entry, ConversationPrompt) else entry.parse()[1].messages
+        requests.setdefault(QuestionDigests.of_messages(messages), first_request(entry))
     return list(requests.values())
 
 
@@ -187,15 +187,15 @@ def _read_plain_text(text: str) -> _Reading:
 
 
 def _read_entries(records: Iterable[tuple[int, Any]]) -> _Reading:
-    findings = Findings()
-    entries: dict[tuple[bytes, tuple[str, ...]], tuple[Entry, Question]] = {}
+    findings = RequestFileFindings()
+    entries: dict[tuple[bytes, tuple[str, ...]], tuple[Entry, QuestionDigests]] = {}
     record_count = 0
     for line, record in records:
         record_count += 1
         if (found := _read_entry(record, line, findings)) is None:
             continue
         entry, _ = found
-        key = (first_request(entry).question_digest(), entry.turns[1:] if isinstance(entry, Prompt) else ())
+        key = (first_request(entry).question_digest(), entry.turns[1:] if isinstance(entry, ConversationPrompt) else ())
         if key in entries:
             findings.counts[REPEATED] += 1
         else:
@@ -204,7 +204,7 @@ def _read_entries(records: Iterable[tuple[int, Any]]) -> _Reading:
     return _Reading([entries[key] for key in sorted(entries)], record_count, findings)
 
 
-def _read_entry(record: Any, line: int, findings: Findings) -> tuple[Entry, Question] | None:
+def _read_entry(record: Any, line: int, findings: RequestFileFindings) -> tuple[Entry, QuestionDigests] | None:
     if isinstance(record, BrokenRecord):
         findings.add(UNREADABLE, line, record.problem)
         return None

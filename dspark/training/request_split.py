@@ -24,7 +24,7 @@ _DIGEST_BYTES = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class QuestionDigests:
     """Digests of what a request asks. Each of `turns` covers what the user and the tools have said up to that turn.
 
     The system prompt stands apart, because it may change within a conversation, as with the time of day.
@@ -34,20 +34,20 @@ class Question:
     system: bytes
 
     @staticmethod
-    def of_texts(system: str, turns: Iterable[str]) -> Question:
+    def of_texts(system: str, turns: Iterable[str]) -> QuestionDigests:
         digests: list[bytes] = []
         for turn in turns:
             digests.append(_digest(turn, digests[-1] if digests else b""))
-        return Question(tuple(digests), _digest(system, digests[0] if digests else b""))
+        return QuestionDigests(tuple(digests), _digest(system, digests[0] if digests else b""))
 
     @staticmethod
-    def of_messages(messages: Sequence[Mapping[str, Any]]) -> Question:
+    def of_messages(messages: Sequence[Mapping[str, Any]]) -> QuestionDigests:
         """Read the messages of a parsed request. A turn is all that stands between two answers."""
         system = "".join(one["content"] for one in messages if one["role"] == "system")
         dialogue = (one for one in messages if one["role"] != "system")
         runs = groupby(dialogue, lambda one: one["role"] == "assistant")
         turns = ["".join(one["content"] for one in run) for is_answer, run in runs if not is_answer]
-        return Question.of_texts(system, turns)
+        return QuestionDigests.of_texts(system, turns)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ class _Group:
     is_part: bool
 
 
-def choose_held_out(questions: Sequence[Question]) -> tuple[set[int], str | None]:
+def choose_held_out(questions: Sequence[QuestionDigests]) -> tuple[set[int], str | None]:
     """Return the indices of the held-out questions, and a warning if they are no whole conversations."""
     if len(questions) < 2:
         return set(range(len(questions))), None
@@ -82,7 +82,7 @@ def choose_held_out(questions: Sequence[Question]) -> tuple[set[int], str | None
     return {index for group in chosen for index in group.indices}, _describe_parts(chosen, questions)
 
 
-def _find_groups(questions: Sequence[Question], max_count: int) -> Iterator[_Group]:
+def _find_groups(questions: Sequence[QuestionDigests], max_count: int) -> Iterator[_Group]:
     """Yield the largest groups that begin alike and have at most `max_count` requests, or that nothing divides.
 
     A request that a larger group continues is in no group, and so is never held out.
@@ -107,7 +107,7 @@ def _find_groups(questions: Sequence[Question], max_count: int) -> Iterator[_Gro
                 yield _Group(digest, branch, is_part=turn > 0)
 
 
-def _describe_parts(chosen: Sequence[_Group], questions: Sequence[Question]) -> str | None:
+def _describe_parts(chosen: Sequence[_Group], questions: Sequence[QuestionDigests]) -> str | None:
     part_count = sum(len(group.indices) for group in chosen if group.is_part)
     if not part_count:
         return None

@@ -28,7 +28,7 @@ from dspark.drafters.blocks.stored_drafter import StoredDrafter, target_head
 from dspark.errors import UserError
 from dspark.hub import hub
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.engine import Options, refuse_holes
+from dspark.models.engines.engine import ModelEngineOptions, refuse_holes
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.loading import as_tensor, load_target
 from dspark.models.engines.packed import quantize
@@ -51,14 +51,14 @@ from dspark.training.corpus import (
     stored_taps,
 )
 from dspark.training.corpus_plan import plan_corpus
-from dspark.training.dataset import Batch, Corpus
-from dspark.training.estimate import REMEDY, Estimate, Job, duration, measured_speed
+from dspark.training.dataset import Corpus, TrainingBatch
+from dspark.training.estimate import REMEDY, RemainingTrainingWork, TrainingEstimate, duration, measured_speed
 from dspark.training.export import write_checkpoint
-from dspark.training.losses import Teaching
+from dspark.training.losses import TeacherLabels
 from dspark.training.model_card import model_card, origin
 from dspark.training.near_copies import NearCopies
 from dspark.training.options import TrainOptions
-from dspark.training.phrase_fitting import Fitted
+from dspark.training.phrase_fitting import FittedPhrases
 from dspark.training.prompt_file import PromptFile
 from dspark.training.report import write_curve, write_report
 from dspark.training.scripts import Scripts
@@ -122,7 +122,7 @@ class _Run:
                 f"--target {options.target} has a Hadamard rotation, which training does not support: use its MTP "
                 "head, or train for the model that it was made from"
             )
-        refuse_holes(source, Options(allows_zero_weights=options.allow_zero_weights))
+        refuse_holes(source, ModelEngineOptions(allows_zero_weights=options.allow_zero_weights))
         if options.quantization != quantize.NONE and (reason := _packed_obstacle(source, options)):
             self.say(f"warning: --quantization {options.quantization} has no effect, because {reason}")
         self._initial = _initial_checkpoint(options, source)
@@ -291,12 +291,12 @@ class _Run:
 
         trainer.run(report, until)
 
-    def _phrases(self, trainer: Trainer) -> Fitted | None:
+    def _phrases(self, trainer: Trainer) -> FittedPhrases | None:
         """Fit phrases with this run's answers, or tell the user why the checkpoint gets none of those."""
         options = self._options
         corpus = trainer.corpus
 
-        def drafted(batch: Batch) -> tuple[Tensor, Tensor | None, Teaching]:
+        def drafted(batch: TrainingBatch) -> tuple[Tensor, Tensor | None, TeacherLabels]:
             self._stop_if_asked(lambda: None)
             return trainer.drafted_by_average(batch)
 
@@ -319,7 +319,7 @@ class _Run:
         self.say(f"{'phrases' if fitted.gains else outcome}: they take the share of accepted drafts {fitted}")
         return fitted if fitted.gains else None
 
-    def _publish(self, trainer: Trainer, fitted: Fitted | None = None) -> int:
+    def _publish(self, trainer: Trainer, fitted: FittedPhrases | None = None) -> int:
         """Write checkpoint and curve as they are now; returns the bytes of the checkpoint."""
         options = self._options
         initial = self._initial
@@ -389,7 +389,7 @@ def _inherited_taps(
 
 def _remaining_job(
     options: TrainOptions, source: TargetSource, config: DrafterConfig, writing: CorpusSettings, scripts: Scripts
-) -> Job:
+) -> RemainingTrainingWork:
     """Return the work that the run has left."""
     state = options.output / "training"
     steps = read_state(state)["step"] if (state / STATE_FILE).is_file() else 0
@@ -398,13 +398,17 @@ def _remaining_job(
     in_turns = options.rounds > 1
     length = writing.longest_text(source.config)
     old = open_target(options.initial_target).config if options.initial_target and not steps else None
-    job = Job(source.config, config, tokens, blocks, options.rows, length, in_turns, old, writing.window_tokens)
+    job = RemainingTrainingWork(
+        source.config, config, tokens, blocks, options.rows, length, in_turns, old, writing.window_tokens
+    )
     if isinstance(scripts, PromptFile):
         return replace(job, prompt_tokens=scripts.mean_tokens, shared_tokens=scripts.shared_tokens)
     return job
 
 
-def _say_estimate(options: TrainOptions, source: TargetSource, job: Job, say: Callable[[str], None]) -> int:
+def _say_estimate(
+    options: TrainOptions, source: TargetSource, job: RemainingTrainingWork, say: Callable[[str], None]
+) -> int:
     """Print an estimate of the job, and return the number of answers to write at once.
 
     Raises UserError if the disk or the GPU cannot hold it.
@@ -427,7 +431,7 @@ def _say_estimate(options: TrainOptions, source: TargetSource, job: Job, say: Ca
     return job.rows
 
 
-def _say_gpu_estimate(job: Job, device: str, say: Callable[[str], None]) -> Estimate:
+def _say_gpu_estimate(job: RemainingTrainingWork, device: str, say: Callable[[str], None]) -> TrainingEstimate:
     """Print the estimate for a GPU, and refuse only a run that can never fit.
 
     Otherwise it warns, because the estimate assumes the longest texts, and cached VRAM may count as used.

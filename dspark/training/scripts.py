@@ -15,14 +15,14 @@ _SENTENCE_END = re.compile(r"(?<!\d)[.!?][\"')]?(?=\s|$)|\n")
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class ScriptRequest:
     """The target answers `messages`, which is trained on; or it writes the rest of the last one, which is not."""
 
     messages: Messages
     finish_instruction: bool = False
 
 
-type Script = Generator[Request | ApiRequest, str]
+type Script = Generator[ScriptRequest | ApiRequest, str]
 
 
 class Scripts(Protocol):

@@ -21,14 +21,14 @@ from safetensors.torch import save_file
 from torch import Tensor
 from torch.nn import functional as F
 
-from dspark.drafters.draft_window import Window
+from dspark.drafters.draft_window import SlidingDraftWindow
 from dspark.training.whole_files import replacing
 
 BEST = 128
 SCALE_EVERY = 32
 
 
-class Best(NamedTuple):
+class TargetTopTokens(NamedTuple):
     """The target's likeliest tokens, descending: ids int32 [..., K] and their probabilities at T = 1, fp16."""
 
     ids: Tensor
@@ -36,7 +36,7 @@ class Best(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Answered:
+class AnsweredConversation:
     """A conversation on its way to a shard: n + 1 tokens, and `best` for each token of the answer.
 
     `taps` has a row for each of the n positions that is not in `gap`.
@@ -44,14 +44,14 @@ class Answered:
 
     tokens: list[int]
     taps: Tensor
-    best: Best
+    best: TargetTopTokens
     temperature: float
     held_out: bool
     gap: range = range(0)
 
 
 @dataclass(frozen=True, slots=True)
-class Conversation:
+class ShardSequence:
     """One sequence: n positions fed to the target, n + 1 tokens (the last is only a label).
 
     Answer tokens start at `answer_start`; `temperature` is the one that they were sampled with. `taps()` reads a row of
@@ -65,9 +65,9 @@ class Conversation:
     temperature: float
     held_out: bool | None
     taps: Callable[..., Tensor]
-    best: Callable[[], Best]
+    best: Callable[[], TargetTopTokens]
     gap: range = range(0)
-    window: Window | None = None
+    window: SlidingDraftWindow | None = None
 
     @property
     def positions(self) -> int:
@@ -78,16 +78,16 @@ class Conversation:
         return torch.cat([torch.arange(self.gap.start), torch.arange(self.gap.stop, self.positions)])
 
 
-def likeliest(probabilities: Tensor) -> Best:
+def likeliest(probabilities: Tensor) -> TargetTopTokens:
     values, ids = probabilities.topk(min(BEST, probabilities.shape[-1]))
-    return Best(ids.int().cpu(), values.half().cpu())
+    return TargetTopTokens(ids.int().cpu(), values.half().cpu())
 
 
 def shard_path(directory: Path, number: int) -> Path:
     return directory / f"shard-{number:05d}.safetensors"
 
 
-def write_shard(path: Path, answers: Sequence[Answered], hidden_size: int) -> None:
+def write_shard(path: Path, answers: Sequence[AnsweredConversation], hidden_size: int) -> None:
     known: dict[tuple[int, int | bytes], int] = {}
     rows = []
     codes = []
@@ -120,7 +120,7 @@ def write_shard(path: Path, answers: Sequence[Answered], hidden_size: int) -> No
         save_file(tensors, str(beside))
 
 
-def _position_keys(answer: Answered) -> Sequence[int | bytes]:
+def _position_keys(answer: AnsweredConversation) -> Sequence[int | bytes]:
     """Return what tells each stored position from others that follow the same one. That is usually its token."""
     fed = answer.tokens[:-1]
     gap = answer.gap
@@ -132,8 +132,12 @@ def _position_keys(answer: Answered) -> Sequence[int | bytes]:
 
 
 def read_shard(
-    path: Path, stored: Sequence[int], wanted: Sequence[int], head: Callable[[], Tensor], window: Window | None = None
-) -> Iterator[Conversation]:
+    path: Path,
+    stored: Sequence[int],
+    wanted: Sequence[int],
+    head: Callable[[], Tensor],
+    window: SlidingDraftWindow | None = None,
+) -> Iterator[ShardSequence]:
     """Yield a shard's conversations with the taps of the `wanted` layers.
 
     The file is memory-mapped. `head` loads the target's LM head, which only shards of version 0.1.0 need.
@@ -154,18 +158,18 @@ def read_shard(
         by_layer = values.view(len(values), len(stored), -1)
         return by_layer[:, [stored.index(layer) for layer in wanted]].flatten(1)
 
-    def computed(places: slice) -> Best:
+    def computed(places: slice) -> TargetTopTokens:
         logits = F.linear(tensors["hidden"][places].float(), head())
         return likeliest(logits.sub_(tensors["lse"][places, None]).exp_())
 
-    def kept(places: slice) -> Best:
-        return Best(tensors["best_ids"][places], tensors["best_probabilities"][places])
+    def kept(places: slice) -> TargetTopTokens:
+        return TargetTopTokens(tensors["best_ids"][places], tensors["best_probabilities"][places])
 
     row = label = answered = 0
     for number, (n, answer_start, temperature, *held_out) in enumerate(tensors["meta"].tolist()):
         gap = range(*tensors["gaps"][number].tolist()) if "gaps" in tensors else range(0)
         count = n + 1 - answer_start
-        yield Conversation(
+        yield ShardSequence(
             tokens=tensors["tokens"][label : label + n + 1],
             answer_start=answer_start,
             temperature=temperature / 1000,

@@ -11,22 +11,22 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from dspark.training.losses import Teaching
+from dspark.training.losses import TeacherLabels
 
 SIZE = 2048
 EVEN_SHARE = 0.25
 """The share of the target's mass that is spread evenly, since the drafter must also unlearn tokens that never occur."""
 
 
-class Shortlist(NamedTuple):
+class TrainedShortlist(NamedTuple):
     """The chosen draft `ids` and the `offsets` to add to their logits. `teaching` uses indices into `ids`."""
 
     ids: Tensor
     offsets: Tensor
-    teaching: Teaching
+    teaching: TeacherLabels
 
 
-def shortlist(teaching: Teaching, vocabulary: int, generator: torch.Generator, size: int) -> Shortlist:
+def shortlist(teaching: TeacherLabels, vocabulary: int, generator: torch.Generator, size: int) -> TrainedShortlist:
     """Sample `size` of the `vocabulary` draft tokens, where `size` must be the smaller number."""
     t = teaching
     # The last entry takes what is outside the draft vocabulary, -1.
@@ -39,4 +39,4 @@ def shortlist(teaching: Teaching, vocabulary: int, generator: torch.Generator, s
     inclusion = (mass / priorities[-1]).clamp(max=1)
     places = ids.new_full((len(mass),), -1).index_put_((ids,), torch.arange(size, device=ids.device))
     listed = replace(t, ids=places[t.ids], probabilities=t.probabilities / inclusion[t.ids], labels=places[t.labels])
-    return Shortlist(ids, -inclusion[ids].log(), listed)
+    return TrainedShortlist(ids, -inclusion[ids].log(), listed)

@@ -27,10 +27,10 @@ from dspark.models.shapes import EMBED, HEAD
 from dspark.training import shortlist, whitening
 from dspark.training.block_attention import PackedBlockAttention
 from dspark.training.corpus import SAVE_EVERY_S
-from dspark.training.dataset import Batch, Corpus, make_batch
+from dspark.training.dataset import Corpus, TrainingBatch, make_batch
 from dspark.training.evaluation import evaluate
-from dspark.training.losses import Teaching, block_losses
-from dspark.training.shards import Conversation
+from dspark.training.losses import TeacherLabels, block_losses
+from dspark.training.shards import ShardSequence
 from dspark.training.whole_files import replacing
 
 STATE_FILE = "state.safetensors"
@@ -182,7 +182,7 @@ class Trainer:
         self.state.log.append(entry | spent | self.evaluate())
         return self.state.log[-1]
 
-    def _next_sequences(self) -> list[Conversation]:
+    def _next_sequences(self) -> list[ShardSequence]:
         training = self.corpus.training
         self._order = [i for i in self._order if i < len(training)]  # a new held-out prompt takes its twins away
         while len(self._order) < self.settings.sequences:
@@ -263,13 +263,13 @@ class Trainer:
             self._blocks(network, make_batch(sequences, self.settings.anchors, rows, generator, self.device))
         self._whitenings = {n: whitening.measured(t, torch.cat(seen.pop(id(t)))) for n, t in self._matrices.items()}
 
-    def drafted(self, network: DrafterNetwork, batch: Batch) -> tuple[Tensor, Tensor | None, Teaching]:
+    def drafted(self, network: DrafterNetwork, batch: TrainingBatch) -> tuple[Tensor, Tensor | None, TeacherLabels]:
         """Logits after the Markov bias [S*A, B, Vd] and confidence logits [S*A, B], and what they should be."""
         hidden, previous, teaching = self._blocks(network, batch)
         logits = network.base_logits(hidden) + network.markov_bias(previous)
         return logits, network.confidence_logits(hidden, previous), teaching
 
-    def _shortlisted(self, batch: Batch) -> tuple[Tensor, Tensor | None, Teaching]:
+    def _shortlisted(self, batch: TrainingBatch) -> tuple[Tensor, Tensor | None, TeacherLabels]:
         """`drafted`, for the tokens of a shortlist."""
         network = self.network
         vocabulary = len(self.draft_ids)
@@ -281,7 +281,7 @@ class Trainer:
         logits = _product(self.weights[HEAD][ids])(hidden) + bias + offsets
         return logits, network.confidence_logits(hidden, previous), teaching
 
-    def _blocks(self, network: DrafterNetwork, batch: Batch) -> tuple[Tensor, Tensor, Teaching]:
+    def _blocks(self, network: DrafterNetwork, batch: TrainingBatch) -> tuple[Tensor, Tensor, TeacherLabels]:
         """Hidden rows [S*A, B, d], the token before each one's draft, and what they should draft."""
         c = self.config
         device = self.device
@@ -301,7 +301,7 @@ class Trainer:
         attention = PackedBlockAttention(kv, batch.anchors, c.windows, c.causal)
         hidden = network.backbone(ids, positions, attention)[:, :, c.first_row :].flatten(0, 1)
         tokens = batch.block_tokens.flatten(0, 1)
-        teaching = Teaching(
+        teaching = TeacherLabels(
             ids=self._to_draft[batch.teacher_ids.flatten(0, 1)],
             probabilities=batch.teacher_probabilities.flatten(0, 1),
             labels=self._to_draft[tokens[:, 1:]],
@@ -314,7 +314,7 @@ class Trainer:
         """Held-out figures of the averaged weights (see `evaluation`)."""
         return evaluate(self.corpus.held_out, self.config.block_size, self.drafted_by_average, self.device)
 
-    def drafted_by_average(self, batch: Batch) -> tuple[Tensor, Tensor | None, Teaching]:
+    def drafted_by_average(self, batch: TrainingBatch) -> tuple[Tensor, Tensor | None, TeacherLabels]:
         """`drafted` by the weights that are exported."""
         return self.drafted(self._averaged, batch)
 

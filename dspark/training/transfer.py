@@ -19,7 +19,7 @@ from dspark.models.config import DecoderConfig
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Segment
 from dspark.targets.loading import PACKED, load_for_serving
-from dspark.training.shards import Conversation
+from dspark.training.shards import ShardSequence
 
 ROWS_PER_FEATURE = 12
 RIDGE = 0.01
@@ -41,7 +41,7 @@ def moved_config(config: DrafterConfig, target: DecoderConfig, taps: tuple[int, 
 
 
 def fitted_fc(
-    initial: DrafterCheckpoint, old: TargetSource, conversations: Sequence[Conversation], device: str = "cpu"
+    initial: DrafterCheckpoint, old: TargetSource, conversations: Sequence[ShardSequence], device: str = "cpu"
 ) -> Tensor:
     """`fc` for the taps of `conversations`, with the magnitude of the old one: learning rates then mean the same."""
     old_fc = initial.tensors["fc.weight"].float()
@@ -52,7 +52,7 @@ def fitted_fc(
 
 
 def _pairs(
-    initial: DrafterCheckpoint, old: TargetSource, conversations: Sequence[Conversation], device: str
+    initial: DrafterCheckpoint, old: TargetSource, conversations: Sequence[ShardSequence], device: str
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """New taps and old context rows, each of length 1: a norm follows `fc`, and a text's first taps are huge."""
     longest = max(conversation.positions for conversation in conversations)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logit_edits import PolicyError
 from dspark.training.api_requests import RESPONSES, ApiRequest
-from dspark.training.conversations import Prompt, read_conversation
+from dspark.training.conversations import ConversationPrompt, read_conversation
 from dspark.training.request_file import Entry, RequestFile, first_request, question_of
 from dspark.training.request_split import choose_held_out
 from dspark.training.served_answers import ServedChats
@@ -108,16 +108,16 @@ class UsablePrompts:
         self.prompt_tokens[entry] = len(prompt)
         self.shared_tokens += max((_common_prefix_length(prompt, one) for one in self._recent_prompts), default=0)
         self._recent_prompts.append(prompt)
-        self._prompt_hashes.add(hash((prompt, entry.turns[1:] if isinstance(entry, Prompt) else ())))
+        self._prompt_hashes.add(hash((prompt, entry.turns[1:] if isinstance(entry, ConversationPrompt) else ())))
         return None
 
-    def _admit_conversations(self, obstacles: dict[Entry, _Obstacle]) -> dict[Entry, Prompt]:
+    def _admit_conversations(self, obstacles: dict[Entry, _Obstacle]) -> dict[Entry, ConversationPrompt]:
         """Admit the conversations of the unusable requests, and return them by their requests."""
         requests = [entry for entry in obstacles if isinstance(entry, ApiRequest)]
         continuations: set[ApiRequest] = set()
         if requests and len(self.prompt_tokens) >= 2:  # with fewer, a run needs every conversation
             continuations = _find_continuations(self.prompt_tokens, requests)
-        conversations: dict[Entry, Prompt] = {}
+        conversations: dict[Entry, ConversationPrompt] = {}
         for request in requests:
             if request in continuations:
                 continue

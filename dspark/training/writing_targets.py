@@ -12,7 +12,7 @@ from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
 
 
-class Rows(NamedTuple):
+class TapsAndLogits(NamedTuple):
     """The taps in bf16 and the logits of each token that was fed."""
 
     taps: Tensor
@@ -47,13 +47,13 @@ class PackedWriting:
         """Prefill a chunk of a prompt, and return its taps."""
         return self._rows([prompt], ()).taps
 
-    def step(self, tokens: Sequence[int], positions: Sequence[int]) -> Rows:
+    def step(self, tokens: Sequence[int], positions: Sequence[int]) -> TapsAndLogits:
         """Feed every slot its token. The logits are valid until the next call."""
         return self._rows(_steps(tokens, positions), None)
 
-    def _rows(self, segments: Sequence[Segment], logit_rows: Sequence[int] | None) -> Rows:
+    def _rows(self, segments: Sequence[Segment], logit_rows: Sequence[int] | None) -> TapsAndLogits:
         result = self._model.forward(self._cache, segments, tap_layers=self._tap_layers, logit_rows=logit_rows)
-        return Rows(torch.tensor(result.taps).view(torch.bfloat16), torch.as_tensor(result.logits))
+        return TapsAndLogits(torch.tensor(result.taps).view(torch.bfloat16), torch.as_tensor(result.logits))
 
 
 class TorchWriting:
@@ -76,13 +76,13 @@ class TorchWriting:
         assert taps is not None
         return taps.cpu()
 
-    def step(self, tokens: Sequence[int], positions: Sequence[int]) -> Rows:
+    def step(self, tokens: Sequence[int], positions: Sequence[int]) -> TapsAndLogits:
         if self._cache.recurrent:  # the host keeps account of the states
             result = self._model.forward(self._cache, _steps(tokens, positions), tap_layers=self._tap_layers)
             assert result.taps is not None
-            return Rows(result.taps.cpu(), result.logits.float())
+            return TapsAndLogits(result.taps.cpu(), result.logits.float())
         ids, slots, places = torch.tensor([tokens, range(len(tokens)), positions], device=self._model.device)
         attention = even_attention(self._cache, slots, places[:, None], max(positions) + 1)
         x, taps = self._model.run_layers(ids, places, attention, self._tap_layers)
         assert taps is not None
-        return Rows(taps.cpu(), self._model.head(x)[0].float())
+        return TapsAndLogits(taps.cpu(), self._model.head(x)[0].float())

@@ -19,7 +19,7 @@ from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.parallel.group import RankGroup
 from dspark.process import packages
 from dspark.startup.memory_use import CacheShape
-from dspark.startup.pair import Pair
+from dspark.startup.pair import ModelPair
 from dspark.startup.plan import check_context
 from dspark.startup.speculative import PromptLookupSettings, ResolvedDrafter
 from dspark.startup.stage_caches import CacheSizes
@@ -38,7 +38,7 @@ from dspark_spark.engine.expected_times import ExpectedTimes
 from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.engine.settings import EngineSettings
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.ranks import group_target
 
 if TYPE_CHECKING:
@@ -147,12 +147,12 @@ class TargetLoading:
 
 
 @dataclass(frozen=True, slots=True)
-class Spark:
+class LoadedVerifier:
     """A loaded verifier. The caller starts `engine` and `watch`."""
 
     engine: EngineRunner
     tokenizer: ChatTokenizer
-    metrics: Metrics
+    metrics: ServerMetrics
     model_name: str
     facts: dict[str, object]
     """Everything that can change an answer, for `/version` and the system fingerprint."""
@@ -181,7 +181,7 @@ class _WeightlessParts(NamedTuple):
                 opened.close()
 
 
-def _open_weightless_parts(pair: Pair, settings: SparkSettings, prefix_files_digest: str) -> _WeightlessParts:
+def _open_weightless_parts(pair: ModelPair, settings: SparkSettings, prefix_files_digest: str) -> _WeightlessParts:
     drafter = pair.drafter if settings.has_remote_workers or settings.local_drafter else None
     # Only the depth planner can tell when prompt lookup beats the drafter, so at a fixed depth the drafter always runs.
     lookup = pair.lookup_settings(drafter is not None and settings.prompt_lookup and settings.engine.adaptive_depth)
@@ -195,14 +195,14 @@ def _open_weightless_parts(pair: Pair, settings: SparkSettings, prefix_files_dig
     return _WeightlessParts(tokenizer, drafter, lookup, answers, files, drafts, watch)
 
 
-def check(pair: Pair, settings: SparkSettings) -> ChatTokenizer:
+def check(pair: ModelPair, settings: SparkSettings) -> ChatTokenizer:
     """Run `build` up to the weights, undo that, and return the tokenizer. Raises UserError as `build` would."""
     parts = _open_weightless_parts(pair, settings, prefix_files_digest="")
     parts.close()
     return parts.tokenizer
 
 
-def build(pair: Pair, settings: SparkSettings) -> Spark:
+def build(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
     """Load the verifier. A configuration that cannot work raises ModelConfigError before the weights are read."""
     target = pair.engine
     options = pair.engine.options
@@ -218,7 +218,7 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
     load_target = TargetLoading(target, slot_tokens, settings.tp_sampler, cache_shape, settings.cache_sizes)
     expected_times = _expect_times(pair, settings)  # after the load, this would read a GGUF's large header again
     model = load_target(settings.group, layers=settings.stage_layers)
-    metrics = Metrics(depth)
+    metrics = ServerMetrics(depth)
     engine_settings = _limit_to_measured_nodes(settings)
     core = Engine(
         model, tokenizer, engine_settings, drafter, drafts, lookup_settings=lookup, answers=answers, files=files
@@ -250,7 +250,7 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
     optional = {"chat_template": tokenizer.template_source, "suppress_tokens": model.description.suppressed_ids}
     optional["system_prompt"] = tokenizer.default_system_prompt
     facts |= {name: hashlib.sha256(repr(value).encode()).hexdigest()[:12] for name, value in optional.items() if value}
-    return Spark(
+    return LoadedVerifier(
         engine,
         tokenizer,
         metrics,
@@ -271,7 +271,9 @@ def _limit_to_measured_nodes(settings: SparkSettings) -> EngineSettings:
     return replace(settings.engine, cache_limits=group.cache_limits)
 
 
-def _open_answers(pair: Pair, settings: SparkSettings, lookup: PromptLookupSettings | None) -> EarlierAnswers | None:
+def _open_answers(
+    pair: ModelPair, settings: SparkSettings, lookup: PromptLookupSettings | None
+) -> EarlierAnswers | None:
     """Open the memory of earlier answers, or return None if neither the verifier nor its workers may keep any.
 
     A user who turns the prefix cache off may want requests to share nothing, so then workers remember only on request.
@@ -289,7 +291,7 @@ def _open_answers(pair: Pair, settings: SparkSettings, lookup: PromptLookupSetti
     return EarlierAnswers(memory, pair.engine.description.vocab_size, folder, pair.outline.identity() if folder else "")
 
 
-def _expect_times(pair: Pair, settings: SparkSettings) -> ExpectedTimes:
+def _expect_times(pair: ModelPair, settings: SparkSettings) -> ExpectedTimes:
     peer_wait_s = settings.draft_deadline_ms / 1000
     if pair.engine.options.rpc:
         from dspark.models.engines.llama_cpp.rpc.proxy import REPLY_TIMEOUT_S
@@ -298,7 +300,7 @@ def _expect_times(pair: Pair, settings: SparkSettings) -> ExpectedTimes:
     return ExpectedTimes(pair.engine.weight_bytes(), peer_wait_s)
 
 
-def _digest_for_prefix_files(pair: Pair) -> str:
+def _digest_for_prefix_files(pair: ModelPair) -> str:
     """Return the digest of every byte of the weights and of config.json, from which prefix files get their names."""
 
     def digest(path: Path) -> str:

@@ -23,13 +23,13 @@ from typing import Any
 
 from dspark_spark.drafting.client import Ask, DraftClient
 from dspark_spark.drafting.leases import DraftLease, WorkerStatus
-from dspark_spark.drafting.reply_reader import Answers
-from dspark_spark.monitoring.metrics import Metrics, RoundRecord
-from dspark_spark.monitoring.tally import LinkReporter, Tally
+from dspark_spark.drafting.reply_reader import RoundProposals
+from dspark_spark.monitoring.metrics import RoundRecord, ServerMetrics
+from dspark_spark.monitoring.tally import LinkReporter, StepTally
 from dspark_vllm.confidences import handed_over
 from dspark_vllm.images import take_in_images
 from dspark_vllm.load import LoadPause
-from dspark_vllm.requests import Computed, PrefixOwners, Request, new_request
+from dspark_vllm.requests import PrefixOwners, TrackedRequest, VllmStepResults, new_request
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ class BatchDrafter:
     def __init__(
         self,
         client: DraftClient,
-        metrics: Metrics,
+        metrics: ServerMetrics,
         running: Mapping[str, int],
         history: Callable[[int, int, int], list[int]],
         *,
@@ -68,9 +68,9 @@ class BatchDrafter:
         self._history = history
         self._pause = LoadPause(largest)
         self._tell_up = tell_up
-        self._requests: dict[int, Request] = {}
+        self._requests: dict[int, TrackedRequest] = {}
         self._owners = PrefixOwners(shared_from)
-        self._tally = Tally()
+        self._tally = StepTally()
         self._reporter = LinkReporter(metrics)
         self._verdicts: list[tuple[int, int, int]] = []  # drafts asked for, rows kept, rows rejected
         self._lock = threading.Lock()
@@ -117,7 +117,7 @@ class BatchDrafter:
                 self._end_lease(request)
         return True
 
-    def step(self, computed: Computed, depth: int, left_out: Collection[int] = ()) -> Answers:
+    def step(self, computed: VllmStepResults, depth: int, left_out: Collection[int] = ()) -> RoundProposals:
         """Take in what the target has computed, except for the slots `left_out`, and wait for the next drafts."""
         with self._lock:
             started = time.perf_counter()
@@ -152,7 +152,7 @@ class BatchDrafter:
             self._tell_up(link.up)
             return answers
 
-    def confidences(self, answers: Answers, slot: int) -> list[float]:
+    def confidences(self, answers: RoundProposals, slot: int) -> list[float]:
         """Return the confidences that vLLM gets for a proposal of the last step."""
         return handed_over(answers.confidences[slot], self._requests[slot].seeded)
 
@@ -164,7 +164,7 @@ class BatchDrafter:
         """Bring the metrics up to date. Steps only take notes, since every microsecond of theirs idles the GPUs."""
         with self._lock, self._contained():
             tally = self._tally
-            self._tally = Tally()
+            self._tally = StepTally()
             link = self._client.link
             verdicts = Counter(self._verdicts)
             self._verdicts = []
@@ -173,7 +173,7 @@ class BatchDrafter:
                 tally.count_verified(min(drafts, kept - 1 + rejected), min(drafts, kept - 1), times=times)
             tally.discards.update(link.discards)
             link.discards.clear()
-            if tally != Tally():
+            if tally != StepTally():
                 self._metrics.record_round(tally.record({}))
             self._reporter.publish(link)
 
@@ -207,7 +207,7 @@ class BatchDrafter:
             self._tell_up(True)  # the next engine of this process begins without an outage
 
     def _asks(
-        self, computed: Computed, depth: int, left_out: Collection[int]
+        self, computed: VllmStepResults, depth: int, left_out: Collection[int]
     ) -> tuple[list[Ask], list[tuple[DraftLease, int]]]:
         """What to ask for, and the leases that are in the middle of a prompt, each with the length of its chunk."""
         asks = []
@@ -256,7 +256,7 @@ class BatchDrafter:
             if lease is not None and self._client.contexts.is_needed(lease):
                 link.feed(lease)
 
-    def _record_verdict(self, request: Request, first: int, kept: list[int], rejected: int) -> int | None:
+    def _record_verdict(self, request: TrackedRequest, first: int, kept: list[int], rejected: int) -> int | None:
         """Note the last proposal. Returns how many drafts it had accepted; None if fillers were accepted too."""
         if (drafts := request.drafts) is None:
             return None
@@ -268,7 +268,9 @@ class BatchDrafter:
         self._verdicts.append((len(drafts), accepted + 1, rejected))
         return accepted if kept[1:] == drafts[:accepted] else None
 
-    def _advance(self, request: Request, slot: int, first: int, kept: list[int], anchor: int | None) -> DraftLease:
+    def _advance(
+        self, request: TrackedRequest, slot: int, first: int, kept: list[int], anchor: int | None
+    ) -> DraftLease:
         tokens = request.tokens.ids
         lease = request.lease
         if first > len(tokens):  # after a pause
@@ -285,7 +287,7 @@ class BatchDrafter:
         request.computed += len(kept)
         return lease
 
-    def _lease(self, slot: int, request: Request) -> DraftLease:
+    def _lease(self, slot: int, request: TrackedRequest) -> DraftLease:
         request.lease = self._client.begin(
             slot,
             request.tokens,
@@ -303,7 +305,7 @@ class BatchDrafter:
         """Return the slots whose requests vLLM has preempted, of which it does not tell."""
         return {slot for slot, request in self._requests.items() if self._running.get(request.id) != slot}
 
-    def _cache_last_taps(self, computed: Computed, preempted_slots: set[int]) -> None:
+    def _cache_last_taps(self, computed: VllmStepResults, preempted_slots: set[int]) -> None:
         """Store the taps of a deferred step for the requests that have been preempted since.
 
         vLLM's prefix cache has that step, so a request that resumes without its taps would lose its whole context.
@@ -326,14 +328,14 @@ class BatchDrafter:
         if (request := self._requests.pop(slot, None)) is not None:
             self._end_lease(request)
 
-    def _end_lease(self, request: Request) -> None:
+    def _end_lease(self, request: TrackedRequest) -> None:
         self._cancel(request)
         lease = request.lease
         request.lease = None
         if lease is not None:
             self._client.end(lease)
 
-    def _cancel(self, request: Request) -> None:
+    def _cancel(self, request: TrackedRequest) -> None:
         drafts = request.drafts
         request.drafts = None
         if drafts is not None:

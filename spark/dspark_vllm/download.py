@@ -6,15 +6,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from dspark.models.engines.on_torch.staging import ALIGNMENT, Staging, aligned_bytes
+from dspark.models.engines.on_torch.staging import ALIGNMENT, DeviceStaging, aligned_bytes
 from dspark_proto.limits import DEPTH_MAX
-from dspark_vllm.requests import Computed
+from dspark_vllm.requests import VllmStepResults
 
 TAILS_BYTES = 16 << 20
 """What a discrete GPU pins at the start if only the ends of prompts travel. A step that ends many takes more."""
 
 
-class Download:
+class StepDownload:
     """Copies one step's results from the device to the host.
 
     On a CPU nothing is copied, so a step must be finished before vLLM's next one. Each layer's taps are copied
@@ -40,7 +40,7 @@ class Download:
         self._draft_window = draft_window
         self._uneven = uneven
         self._unified_memory = unified_memory
-        self._staging = Staging(device)
+        self._staging = DeviceStaging(device)
         self._size = 0
         self._dummy_run_tokens = 0
         self._done = torch.cuda.Event() if self.copies else None  # type: ignore[no-untyped-call]
@@ -88,7 +88,7 @@ class Download:
         """The slots of the step that is under way, if there is one."""
         return self._slots if self.under_way else ()
 
-    def finish(self) -> Computed:
+    def finish(self) -> VllmStepResults:
         """Wait for the device. The result holds until the next `start`."""
         numbers = self._numbers
         parts = self._taps
@@ -102,7 +102,9 @@ class Download:
         layers = len(parts) // len(self._spans)
         pieces = [(first, taps[i * layers : (i + 1) * layers]) for i, (first, _) in enumerate(self._spans)]
         starts = exact[0] if exact else self._starts
-        return Computed(self._slots, starts, sampled, rejected, tokens, positions, anchors, self._skipped, pieces)
+        return VllmStepResults(
+            self._slots, starts, sampled, rejected, tokens, positions, anchors, self._skipped, pieces
+        )
 
     def _choose_rows(self, batch: Any) -> None:
         """Select the tokens to copy: all except those before the draft context window and the CUDA graph padding."""
@@ -124,5 +126,5 @@ class Download:
         """torch pins memory in powers of two."""
         if size > self._size:
             size = 1 << (size - 1).bit_length()
-            self._staging = Staging(self._staging.device, down=size)
+            self._staging = DeviceStaging(self._staging.device, down=size)
             self._size = size

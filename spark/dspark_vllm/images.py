@@ -12,10 +12,10 @@ from itertools import compress
 from typing import Any
 
 from dspark_spark.drafting.images import add_images_to_salt, write_placeholders
-from dspark_vllm.requests import Request
+from dspark_vllm.requests import TrackedRequest
 
 
-def take_in_images(request: Request, features: Iterable[Any], vocab_size: int, *, reads_taps: bool) -> None:
+def take_in_images(request: TrackedRequest, features: Iterable[Any], vocab_size: int, *, reads_taps: bool) -> None:
     """Rewrite the request's tokens and salt for its `features`, which are vLLM's `MultiModalFeatureSpec`s."""
     tokens = request.tokens.ids
     if reads_taps:

@@ -23,8 +23,8 @@ from prometheus_client.registry import Collector
 
 from dspark.errors import UserError
 from dspark_spark.drafting.kept_contexts import KeptContexts
-from dspark_spark.monitoring.metrics import Metrics
-from dspark_vllm.options import Options
+from dspark_spark.monitoring.metrics import ServerMetrics
+from dspark_vllm.options import PluginOptions
 
 logger = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ _DRAFTING = (
 class DraftingSeries(Collector):
     """The series of one engine, with the label `engine` like vLLM's."""
 
-    def __init__(self, metrics: Metrics, contexts: KeptContexts | None, engine: int) -> None:
+    def __init__(self, metrics: ServerMetrics, contexts: KeptContexts | None, engine: int) -> None:
         self._metrics = metrics
         self._contexts = contexts
         self.engine = engine
@@ -107,7 +107,7 @@ def collect_here() -> None:
 
 
 @contextmanager
-def offered(series: DraftingSeries, options: Options) -> Iterator[None]:
+def offered(series: DraftingSeries, options: PluginOptions) -> Iterator[None]:
     """Answer the front end, and HTTP on `metrics_port` plus the engine's number. Raises UserError for that port."""
     registry = CollectorRegistry()
     registry.register(series)

@@ -23,7 +23,7 @@ _TOGETHER = (("curve_secret_key", "curve_server_key"), ("tls_ca", "tls_certifica
 Address = Annotated[str, AfterValidator(completed)]
 
 
-class Options(BaseModel):
+class PluginOptions(BaseModel):
     """The plugin's options, which docs/reference/vllm-plugin.md describes."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
@@ -88,17 +88,19 @@ class Options(BaseModel):
                 workers_file.parse(workers_file.read(self.workers_file), self.workers_file)
 
 
-def parse(raw: Mapping[str, Any] | None) -> Options:
+def parse(raw: Mapping[str, Any] | None) -> PluginOptions:
     """Validate the options without reading any file. Raises UserError that names the field."""
     try:
-        options = Options.model_validate(raw or {})
+        options = PluginOptions.model_validate(raw or {})
     except ValidationError as error:
         first = error.errors()[0]
         name = ".".join(map(str, first["loc"]))
         reason = first["msg"]
         if first["type"] == "extra_forbidden":
-            near = difflib.get_close_matches(name, Options.model_fields, 1)
-            reason = f"unknown: did you mean {near[0]}?" if near else f"unknown: use {', '.join(Options.model_fields)}"
+            near = difflib.get_close_matches(name, PluginOptions.model_fields, 1)
+            reason = (
+                f"unknown: did you mean {near[0]}?" if near else f"unknown: use {', '.join(PluginOptions.model_fields)}"
+            )
         raise UserError(f"speculator_options.{name}: {reason}") from None
     if bool(options.workers) == bool(options.workers_file):
         raise UserError('speculator_options: give either "workers": ["HOST:PORT"] or "workers_file": "PATH"')
@@ -126,6 +128,6 @@ def field_names() -> Iterator[None]:
     except UserError as error:
         match = re.match(r"(?:--)?([\w-]+)(.*)", str(error), re.DOTALL)
         name = "" if match is None else {"worker": "workers"}.get(match[1], match[1].replace("-", "_"))
-        if match is None or name not in Options.model_fields:
+        if match is None or name not in PluginOptions.model_fields:
             raise
         raise UserError(f"speculator_options.{name}{match[2]}") from None

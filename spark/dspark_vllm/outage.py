@@ -24,7 +24,7 @@ def _flag_path(engine: int) -> str:
     return f"{os.environ.get(DIRECTORY, os.devnull)}/outage-{engine}"
 
 
-class Outage:
+class OutageFlag:
     """Creates and removes the flag file, on the speculator's side."""
 
     def __init__(self, engine: int) -> None:

@@ -11,14 +11,14 @@ from dspark.models.segments import FINAL_NORM
 from dspark.startup.drafter_choice import default_drafter
 from dspark.startup.speculative import PROMPT_LOOKUP_METHODS, ResolvedDrafter, SpeculativeConfig, resolve
 from dspark.targets.outline import TargetOutline, open_outline
-from dspark_vllm.options import Options, field_names, parse
+from dspark_vllm.options import PluginOptions, field_names, parse
 
 _OTHERWISE = '"drafter" in speculator_options (prompt lookup needs no worker: it is vLLM\'s own "method": "ngram")'
 
 
 @dataclass(frozen=True, slots=True)
-class Pair:
-    options: Options
+class PluginModelPair:
+    options: PluginOptions
     target: TargetOutline
     drafter: ResolvedDrafter
 
@@ -35,7 +35,7 @@ class Pair:
         return (*(aux or ()), normed) if FINAL_NORM in self.drafter.config.target_layer_ids else aux or ()
 
 
-def find_pair(spec: Any, say: Callable[[str], None] = lambda line: None) -> Pair:
+def find_pair(spec: Any, say: Callable[[str], None] = lambda line: None) -> PluginModelPair:
     """Resolve vLLM's `SpeculativeConfig`. Raises UserError for options or a drafter that do not fit.
 
     Where none is named, the drafter is the one that `dspark worker` chooses, and `say` is told which.
@@ -65,4 +65,4 @@ def find_pair(spec: Any, say: Callable[[str], None] = lambda line: None) -> Pair
             f"speculator_options.target: {name} has {target.config.vocab_size} tokens, and vLLM's model "
             f"{model.get_vocab_size()}: name the model that vLLM serves"
         )
-    return Pair(options, target, drafter)
+    return PluginModelPair(options, target, drafter)

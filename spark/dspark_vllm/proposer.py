@@ -20,10 +20,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dspark_spark.drafting.reply_reader import Answers
+from dspark_spark.drafting.reply_reader import RoundProposals
 from dspark_vllm.batch_drafter import BatchDrafter
-from dspark_vllm.download import Download
-from dspark_vllm.requests import Computed
+from dspark_vllm.download import StepDownload
+from dspark_vllm.requests import VllmStepResults
 
 _ONE = int(np.float32(1).view(np.int32))
 
@@ -31,7 +31,7 @@ _ONE = int(np.float32(1).view(np.int32))
 class _DeferredChunks(NamedTuple):
     """A downloaded step whose `rounds` have been taken in, and whose prefill `chunks` have not. Both hold slots."""
 
-    computed: Computed
+    computed: VllmStepResults
     rounds: set[int]
     chunks: set[int]
 
@@ -41,7 +41,7 @@ class Proposer:
 
     `logits` is vLLM's buffer for q, of shape [slots, depth, vocabulary] and filled with -inf, or None if vLLM takes
     only tokens. `support` is the number of entries per distribution. `draft_window` and `unified_memory` are passed to
-    `Download`. With `adaptive`, vLLM chooses the drafts to verify by `confidences`, which are 0 for fillers.
+    `StepDownload`. With `adaptive`, vLLM chooses the drafts to verify by `confidences`, which are 0 for fillers.
 
     For each draft, the broadcast message holds its token, the ids and the float bits of its q, and the bits of its
     confidence.
@@ -66,7 +66,7 @@ class Proposer:
         self._broadcast = broadcast
         self._q = None if logits is None else SparseLogits(logits, support)
         self._support = support = 0 if logits is None else support
-        self._download = Download(device, draft_window, uneven=adaptive, unified_memory=unified_memory)
+        self._download = StepDownload(device, draft_window, uneven=adaptive, unified_memory=unified_memory)
         self._deferred: _DeferredChunks | None = None
         self._drafted_slots: set[int] = set()  # of the last step, if the host waited for it
         self._returned_s = 0.0
@@ -190,7 +190,7 @@ class Proposer:
         except Exception:
             drafter.failed()
 
-    def _write(self, slots: Sequence[int], drafter: BatchDrafter, answers: Answers) -> None:
+    def _write(self, slots: Sequence[int], drafter: BatchDrafter, answers: RoundProposals) -> None:
         depth = self._depth
         support = self._support
         proposals = answers.proposals
@@ -226,7 +226,7 @@ def _has_only_chunks(batch: Any) -> bool:
     return bool((batch.num_computed_prefill_tokens_np + scheduled_tokens < batch.prefill_len_np).all())
 
 
-def _deferrable_chunks(batch: Any, computed: Computed) -> set[int]:
+def _deferrable_chunks(batch: Any, computed: VllmStepResults) -> set[int]:
     """Return the slots of the prefill chunks whose taps no draft of this step depends on.
 
     There are none if a request ends its prompt, because it may have hit a prefix that one of the chunks computes.

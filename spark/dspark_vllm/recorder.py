@@ -13,9 +13,9 @@ from torch import Tensor
 
 from dspark.errors import UserError
 from dspark_vllm import recording
-from dspark_vllm.download import Download
-from dspark_vllm.recording import LONGEST_TEXT, NO_ANCHOR, Header
-from dspark_vllm.requests import Computed, new_request
+from dspark_vllm.download import StepDownload
+from dspark_vllm.recording import LONGEST_TEXT, NO_ANCHOR, RecordingHeader
+from dspark_vllm.requests import VllmStepResults, new_request
 
 logger = logging.getLogger(__name__)
 
@@ -36,15 +36,15 @@ def file_of(options: Mapping[str, Any] | None) -> Path:
 
 
 class Recorder:
-    """Records vLLM's steps. `uneven` is passed to `Download`. Raises UserError if the file cannot be created."""
+    """Records vLLM's steps. `uneven` is passed to `StepDownload`. Raises UserError if the file cannot be created."""
 
     def __init__(self, path: Path, device: torch.device, *, uneven: bool = False) -> None:
         try:
-            self._writer: recording.Writer | None = recording.Writer(path)
+            self._writer: recording.RecordingWriter | None = recording.RecordingWriter(path)
         except OSError as error:
             raise UserError(f"speculator_options.file {path}: {error.strerror}: name a new file") from None
         self._path = path
-        self._download = Download(device, uneven=uneven)
+        self._download = StepDownload(device, uneven=uneven)
         self._followed: dict[int, _Followed] = {}
         self._requests = self._rounds = 0
         self._begun = False
@@ -68,7 +68,7 @@ class Recorder:
         depth: int | None,
         draft: Callable[[], Tensor],
     ) -> Tensor:
-        """Run vLLM's drafter through `draft`, and record its first `depth` drafts. `numbers` go to `Download.start`."""
+        """Run vLLM's drafter through `draft`; record its first `depth` drafts. `numbers` go to `StepDownload.start`."""
         if self._writer is None or self._followed.keys().isdisjoint(batch.idx_mapping_np.tolist()):
             return draft()
         self._download.start(batch, taps, *numbers)
@@ -78,7 +78,7 @@ class Recorder:
         try:
             if not self._begun:
                 self._begun = True
-                self._writer.begin(Header(list(layers), taps[0].shape[1]))
+                self._writer.begin(RecordingHeader(list(layers), taps[0].shape[1]))
             if not self._write(self._writer, computed, rows, drafts[:, :depth].tolist()):
                 self.close("it is full")
         except OSError as error:
@@ -93,7 +93,9 @@ class Recorder:
             with suppress(OSError):
                 writer.close()
 
-    def _write(self, writer: recording.Writer, computed: Computed, taps: Any, drafts: list[list[int]]) -> bool:
+    def _write(
+        self, writer: recording.RecordingWriter, computed: VllmStepResults, taps: Any, drafts: list[list[int]]
+    ) -> bool:
         """Write one step, and return whether the file has space for more."""
         for i, slot in enumerate(computed.slots):
             if (followed := self._followed.get(slot)) is None:

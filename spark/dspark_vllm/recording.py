@@ -1,7 +1,7 @@
 """The file in which vLLM's own drafter leaves its inputs and drafts, for `dspark check --replay`. It holds users' text.
 
-After `MAGIC` come records, each with its length and CRC-32. The first is `Header` as JSON. Each other is one request's
-step: five numbers, then tokens and drafts as int32, then the taps in bf16. All is little-endian.
+After `MAGIC` come records, each with its length and CRC-32. The first is `RecordingHeader` as JSON. Each other is one
+request's step: five numbers, then tokens and drafts as int32, then the taps in bf16. All is little-endian.
 """
 
 import json
@@ -28,14 +28,14 @@ _FRAME = struct.Struct("<II")
 _STEP = struct.Struct("<5i")
 
 
-class Header(NamedTuple):
+class RecordingHeader(NamedTuple):
     """The tapped `layers`, as dspark counts them, and the `width` of one layer's tap."""
 
     layers: list[int]
     width: int
 
 
-class Round(NamedTuple):
+class RecordedRound(NamedTuple):
     """vLLM's drafts after the anchor at `position`."""
 
     position: int
@@ -44,15 +44,15 @@ class Round(NamedTuple):
 
 
 @dataclass(slots=True)
-class Text:
+class RecordedRequest:
     """A recorded request, from its first position on. `taps` is a list of chunks, with one row per token."""
 
     tokens: list[int] = field(default_factory=list)
     taps: list[Taps] = field(default_factory=list)
-    rounds: list[Round] = field(default_factory=list)
+    rounds: list[RecordedRound] = field(default_factory=list)
 
 
-class Writer:
+class RecordingWriter:
     """Makes a file that only its owner can read, and never replaces one. Raises OSError."""
 
     def __init__(self, path: Path) -> None:
@@ -61,7 +61,7 @@ class Writer:
         self._file.flush()
         self.close = self._file.close
 
-    def begin(self, header: Header) -> None:
+    def begin(self, header: RecordingHeader) -> None:
         self._record(json.dumps(header._asdict()).encode())
 
     def add(
@@ -79,7 +79,7 @@ class Writer:
         return True
 
 
-def read(path: Path) -> tuple[Header, list[Text]]:
+def read(path: Path) -> tuple[RecordingHeader, list[RecordedRequest]]:
     """Read a recording. Raises UserError unless it is intact and has at least one round."""
     try:
         with path.open("rb") as file:
@@ -110,19 +110,19 @@ def _records(data: memoryview) -> Iterator[memoryview]:
         yield body
 
 
-def _header(record: memoryview | None) -> Header:
+def _header(record: memoryview | None) -> RecordingHeader:
     """A file has none before vLLM's first step."""
-    header = Header([0], 1) if record is None else Header(**json.loads(bytes(record)))
+    header = RecordingHeader([0], 1) if record is None else RecordingHeader(**json.loads(bytes(record)))
     if not header.layers or any(type(one) is not int for one in (*header.layers, header.width)) or header.width < 1:
         raise ValueError("its header names no taps")
     return header
 
 
-def _texts(records: Iterator[memoryview], header: Header) -> list[Text]:
-    texts: dict[int, Text] = {}
+def _texts(records: Iterator[memoryview], header: RecordingHeader) -> list[RecordedRequest]:
+    texts: dict[int, RecordedRequest] = {}
     for record in records:
         request, first, rows, anchor, depth = _STEP.unpack_from(record)
-        text = texts.setdefault(request, Text())
+        text = texts.setdefault(request, RecordedRequest())
         width = len(header.layers) * header.width
         if rows < 1 or depth < 0 or len(record) != _STEP.size + 4 * (rows + depth) + 2 * rows * width:
             raise ValueError("a record's sizes do not add up")
@@ -132,5 +132,5 @@ def _texts(records: Iterator[memoryview], header: Header) -> list[Text]:
         text.tokens += ids[:rows]
         text.taps.append(np.frombuffer(record[len(record) - 2 * rows * width :], "<u2").reshape(rows, width))
         if depth:
-            text.rounds.append(Round(first + rows, anchor, ids[rows:]))
+            text.rounds.append(RecordedRound(first + rows, anchor, ids[rows:]))
     return [text for text in texts.values() if text.rounds]

@@ -16,7 +16,7 @@ from dspark_spark.engine.lanes import MATCH_DRAFT_TEMPERATURE
 MAX_DRAFT_TEMPERATURE = 4.0
 
 
-class Computed(NamedTuple):
+class VllmStepResults(NamedTuple):
     """The results of one vLLM step, on the host.
 
     Request i is in `slots[i]`, and has the batch rows from `starts[i]` to `starts[i + 1]`. The last `rejected[i]` of
@@ -45,7 +45,7 @@ class Computed(NamedTuple):
         raise IndexError(f"row {start} has brought no taps")
 
 
-class Tokens(Sequence[int]):
+class CompactTokens(Sequence[int]):
     """A text in 4 bytes a token, where a list of ints takes 40. A slice is a list, which is digested fastest."""
 
     def __init__(self, tokens: Sequence[int]) -> None:
@@ -59,7 +59,7 @@ class Tokens(Sequence[int]):
 
 
 @dataclass(slots=True)
-class Request:
+class TrackedRequest:
     """The plugin's state of one vLLM request.
 
     `longest` is its maximum length in tokens, and `computed` the position at which its next step should begin. It has a
@@ -69,7 +69,7 @@ class Request:
     """
 
     id: str
-    tokens: Tokens
+    tokens: CompactTokens
     longest: int
     lane: Lane
     temperature: float
@@ -83,7 +83,7 @@ class Request:
     drafts: list[int] | None = None
 
 
-def new_request(data: Any, rows: bool, draft_temperature: float | None) -> Request | None:
+def new_request(data: Any, rows: bool, draft_temperature: float | None) -> TrackedRequest | None:
     """Convert vLLM's `NewRequestData`, or return None if it needs no drafts. With `rows`, vLLM verifies against q."""
     params = data.sampling_params
     # vLLM warms its kernels up with requests of nonsense. The ids of real ones never begin like theirs.
@@ -92,9 +92,9 @@ def new_request(data: Any, rows: bool, draft_temperature: float | None) -> Reque
     lane, hottest = (Lane.RATIO, MAX_DRAFT_TEMPERATURE) if rows else (Lane.MATCH, MATCH_DRAFT_TEMPERATURE)
     if draft_temperature is None or not params.temperature:
         draft_temperature = min(params.temperature, hottest)
-    return Request(
+    return TrackedRequest(
         id=data.req_id,
-        tokens=Tokens(data.prefill_token_ids),
+        tokens=CompactTokens(data.prefill_token_ids),
         longest=data.prompt_len + params.max_tokens,
         lane=lane if params.temperature else Lane.GREEDY,
         temperature=draft_temperature,

@@ -13,11 +13,11 @@ from vllm.v1.worker.gpu.spec_decode.speculator import BaseSpeculator
 from dspark.startup.memory import has_unified_memory
 from dspark_spark.drafting.connect import connect, new_tap_store
 from dspark_spark.drafting.tap_store import TapStore
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_vllm import load, metrics_relay, versions
 from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.options import field_names, parse
-from dspark_vllm.outage import Outage
+from dspark_vllm.outage import OutageFlag
 from dspark_vllm.pair import find_pair
 from dspark_vllm.proposer import Proposer
 from dspark_vllm.requests import shortest_shared_hit
@@ -103,7 +103,7 @@ class RemoteSpeculator(BaseSpeculator):
                     audit_rate=options.audit_rate,
                 )
             )
-        metrics = Metrics(client.drafter.depth)
+        metrics = ServerMetrics(client.drafter.depth)
         enter(metrics_relay.offered(metrics_relay.DraftingSeries(metrics, client.taps, self._engine), options))
         drafter = self._proposer.drafter = BatchDrafter(
             client,
@@ -113,7 +113,7 @@ class RemoteSpeculator(BaseSpeculator):
             rows=self.draft_logits is not None,
             largest=self._largest,
             shared_from=shortest_shared_hit(self._config),  # the size of a block is known only after loading
-            tell_up=Outage(self._engine).tell,
+            tell_up=OutageFlag(self._engine).tell,
         )
         enter(drafter.heartbeats(load.SlotCapacityCheck(self._largest, self._slots, self._batches).look))
         if not client.link.wait_up(FIRST_WORKER_S):

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from dspark.app import cli
 from dspark.app.options import aliases, binding, command_line, ignored_options
-from dspark.app.options.settings import Http, ModelOptions, Ranks, Shorthands
+from dspark.app.options.settings import HttpOptions, ModelOptions, ParallelismOptions, SpeculativeShorthands
 from dspark.app.serving import endpoints
 from dspark.errors import UserError
 from dspark.startup import speculative
@@ -154,7 +154,9 @@ def test_harmless_keys_of_a_config_file_get_one_warning_each(tmp_path, capfd):
 
 def test_the_short_names_of_vllm_s_speculative_config():
     options = parsed("serve", "--spec-model", "d", "--spec-tokens", "3", "--spec-method", "draft_model")
-    merged = Shorthands(options["drafter"], options["num_speculative_tokens"], options["spec_method"]).merge_into("{}")
+    merged = SpeculativeShorthands(
+        options["drafter"], options["num_speculative_tokens"], options["spec_method"]
+    ).merge_into("{}")
     assert json.loads(merged) == {"method": "draft_model", "model": "d", "num_speculative_tokens": 3}
 
 
@@ -196,13 +198,13 @@ def test_a_config_file_gets_the_same_sentences_and_the_whole_list(tmp_path, cont
 
 
 def test_shorthands_join_the_json_and_never_overrule_it():
-    assert json.loads(Shorthands("d", 0).merge_into('{"method": "draft_model", "model": "d"}')) == {
+    assert json.loads(SpeculativeShorthands("d", 0).merge_into('{"method": "draft_model", "model": "d"}')) == {
         "method": "draft_model",
         "model": "d",
         "num_speculative_tokens": 0,
     }
     with pytest.raises(UserError, match="--drafter d: --speculative-config has model e"):
-        Shorthands("d").merge_into('{"model": "e"}')
+        SpeculativeShorthands("d").merge_into('{"model": "e"}')
 
 
 @pytest.mark.parametrize(
@@ -220,15 +222,17 @@ def test_methods_and_fields_of_vllm_that_we_lack(text, said):
 @pytest.mark.parametrize("key", ["", " ", "sha256:hush"])
 def test_an_api_key_that_guards_nothing_is_refused(key):
     with pytest.raises(UserError, match=r"^--api-key: (?!.*hush)"):
-        endpoints.open_endpoint(Http(port=0, api_key=[key]))
+        endpoints.open_endpoint(HttpOptions(port=0, api_key=[key]))
 
 
-@pytest.mark.parametrize("group", [Ranks(tensor_parallel_size=2), ModelOptions("model")], ids=["ranks", "model"])
+@pytest.mark.parametrize(
+    "group", [ParallelismOptions(tensor_parallel_size=2), ModelOptions("model")], ids=["ranks", "model"]
+)
 def test_a_child_process_is_not_warned_of_defaults_that_its_parent_has_spelled_out(group, capfd):
     parsed("spark", *binding.arguments(group), "--target", "model")
     assert capfd.readouterr().err == ""
 
 
 def test_a_child_process_gets_its_pipeline_stages():
-    words = binding.arguments(Ranks(pipeline_parallel_size=2))
+    words = binding.arguments(ParallelismOptions(pipeline_parallel_size=2))
     assert parsed("spark", "model", *words)["pipeline_parallel_size"] == 2

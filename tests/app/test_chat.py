@@ -19,14 +19,14 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from dspark.app.chat import piped_text, session
-from dspark.app.chat.answer import Answer, verdict
-from dspark.app.chat.client import Client
-from dspark.app.chat.conversation import ChatOptions, Conversation
-from dspark.app.chat.history import History, Question, Turn
+from dspark.app.chat.answer import ChatAnswer, verdict
+from dspark.app.chat.client import ChatClient
+from dspark.app.chat.conversation import ChatOptions, TerminalChat
+from dspark.app.chat.history import ChatHistory, HistoryTurn, UserQuestion
 from dspark.app.chat.slash_commands import handle_input
-from dspark.app.chat.timing import Timing
+from dspark.app.chat.timing import AnswerTiming
 from dspark.app.cli import app
-from dspark.app.options.settings import Http
+from dspark.app.options.settings import HttpOptions
 from dspark.app.serving.endpoints import ready_lines
 from dspark.errors import UserError
 from tests.conftest import RunningEndpoint
@@ -52,7 +52,7 @@ def test_one_question_prints_the_answer_and_the_acceptance(
 
 def test_accepted_text_is_green_and_the_conversation_is_kept(tiny_endpoint: RunningEndpoint) -> None:
     console = Console(file=io.StringIO(), force_terminal=True, color_system="standard", highlight=False)
-    conversation = Conversation(options(tiny_endpoint.url, max_tokens=40), console, console)
+    conversation = TerminalChat(options(tiny_endpoint.url, max_tokens=40), console, console)
     conversation.ask("hello")
     shown = console.file.getvalue()  # type: ignore[attr-defined]
     assert "\x1b[32m" in shown
@@ -65,9 +65,9 @@ def test_accepted_text_is_green_and_the_conversation_is_kept(tiny_endpoint: Runn
 def test_a_pipe_gets_the_text_as_it_was_written_but_for_control_characters(monkeypatch):
     text = "# The sky is **blue** because of Rayleigh scattering.\n```\n\tx = a + b + c + d + e + f\n```\x1b[2J"
     events = ({"choices": [{"delta": {"content": piece}}]} for piece in re.findall(r"\s*\S{1,4}", text))
-    monkeypatch.setattr(Client, "stream", lambda self, fields: events)
+    monkeypatch.setattr(ChatClient, "stream", lambda self, fields: events)
     console = Console(file=io.StringIO(), width=24)
-    conversation = Conversation(options(""), console, console)
+    conversation = TerminalChat(options(""), console, console)
     conversation.ask("why?")
     assert console.file.getvalue().startswith(text.replace("\x1b", "␛") + "\n0 tokens")
     assert conversation.history.turns[0].answer == text
@@ -80,15 +80,15 @@ def test_reasoning_stands_apart_and_counts_in_a_comparison(monkeypatch):
         deltas = ({"reasoning": next(thoughts)}, {"content": "Ye"}, {"content": "s."})
         return ({"choices": [{"delta": delta}]} for delta in deltas)
 
-    monkeypatch.setattr(Client, "stream", stream)
+    monkeypatch.setattr(ChatClient, "stream", stream)
     console = Console(file=io.StringIO(), width=200)
-    Conversation(options(""), console, console).compare("why?")
+    TerminalChat(options(""), console, console).compare("why?")
     assert re.search("Hm, so\n\nYes.\n.*Other\n\nYes.\n.*the texts differ", console.file.getvalue(), re.DOTALL)
 
 
 def test_an_answer_goes_on_past_the_end_of_a_real_servers_context(tiny_endpoint, capsys):
-    conversation = Conversation(replace(options(tiny_endpoint.url, max_tokens=48), prompt=None), Console(), Console())
-    conversation.history = History(turns=(Turn(Question("x" * 220), "y"),))
+    conversation = TerminalChat(replace(options(tiny_endpoint.url, max_tokens=48), prompt=None), Console(), Console())
+    conversation.history = ChatHistory(turns=(HistoryTurn(UserQuestion("x" * 220), "y"),))
     conversation.ask("hi")
     assert conversation.history.dropped_turns == 1
     assert conversation.last_answer.tokens == 48
@@ -105,11 +105,11 @@ def test_an_answer_goes_on_past_the_end_of_a_real_servers_context(tiny_endpoint,
     ],
 )
 def test_one_line_of_statistics_does_not_pass_prompt_lookup_off_as_a_workers_drafts(lookup, said, compared):
-    drafted = Answer("a", timing=Timing(0.5, 1.0, 8))
+    drafted = ChatAnswer("a", timing=AnswerTiming(0.5, 1.0, 8))
     speculation = {"verified": 15, "accepted": 8, "from_copies": lookup}
     drafted.add_event({"choices": [], "usage": {"completion_tokens": 9}, "speculation": speculation})
     assert drafted.summary() == f"9 tokens, waited 0.5 s, 8.0 tokens/s, 8 of 15 draft tokens accepted{said}"
-    assert f"1.0 s {compared}: 2.00 times as fast" in verdict(Answer("a", 9, Timing(0.5, 2.0, 8)), drafted)
+    assert f"1.0 s {compared}: 2.00 times as fast" in verdict(ChatAnswer("a", 9, AnswerTiming(0.5, 2.0, 8)), drafted)
 
 
 def test_a_sampled_comparison_has_the_same_text(tiny_endpoint, capsys):
@@ -131,8 +131,8 @@ def test_a_sampled_comparison_has_the_same_text(tiny_endpoint, capsys):
     ],
 )
 def test_a_verdict_claims_only_what_happened(text, seconds, verified, said):
-    after_loading = Answer("a", 9, Timing(wait_s=60.0, decode_s=2.0, decoded_tokens=8))
-    assert said in verdict(after_loading, Answer(text, 9, Timing(0.1, seconds, 8), verified_drafts=verified))
+    after_loading = ChatAnswer("a", 9, AnswerTiming(wait_s=60.0, decode_s=2.0, decoded_tokens=8))
+    assert said in verdict(after_loading, ChatAnswer(text, 9, AnswerTiming(0.1, seconds, 8), verified_drafts=verified))
 
 
 class Canned(BaseHTTPRequestHandler):
@@ -383,14 +383,14 @@ def test_a_refused_question_ends_nothing_and_is_not_kept(canned):
 
 def test_the_ready_lines_name_the_page_and_the_chat_first(monkeypatch):
     monkeypatch.setattr("shutil.which", lambda name: name)
-    page, terminal, *_ = lines = ready_lines(Http(), "HuggingFaceTB/SmolLM2-360M-Instruct")
+    page, terminal, *_ = lines = ready_lines(HttpOptions(), "HuggingFaceTB/SmolLM2-360M-Instruct")
     assert (page.split()[1], "browser" in page, terminal.endswith(" dspark chat")) == (
         "http://127.0.0.1:8000",
         True,
         True,
     )
     assert max(map(len, lines)) < 80
-    page, terminal, *_ = ready_lines(Http("::1", 81, api_key=["hush"], ui=False), "m")
+    page, terminal, *_ = ready_lines(HttpOptions("::1", 81, api_key=["hush"], ui=False), "m")
     assert (page, terminal.partition("chat ")[2]) == ("ready: http://[::1]:81", "--url 'http://[::1]:81' --api-key KEY")
 
 
@@ -406,13 +406,13 @@ def test_an_interrupted_answer_says_nothing_about_drafts(canned, monkeypatch, ca
         yield EVENT
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(Client, "stream", interrupted)
+    monkeypatch.setattr(ChatClient, "stream", interrupted)
     assert session.run(options(f"http://127.0.0.1:{canned.server_port}")) == 130
     assert capsys.readouterr() == ("half an ans\n", "[stopped]\n")
 
 
 def test_a_block_keeps_its_indentation_and_is_no_command(canned):
-    conversation = Conversation(options(f"http://127.0.0.1:{canned.server_port}"), Console(), Console())
+    conversation = TerminalChat(options(f"http://127.0.0.1:{canned.server_port}"), Console(), Console())
     for block in ("\n  a\n  b\n", "// a\nb", "/new\nb", "/compare a\nb"):
         handle_input(conversation, block)
     assert [asked[-1] for asked in questions(canned)] == ["  a\n  b", "// a\nb", "/new\nb", "a\nb", "a\nb"]

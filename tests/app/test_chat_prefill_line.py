@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 
 from dspark.app.chat import prefill_line, session
 from dspark.app.chat.client import ChatError
-from dspark.app.chat.exchange import Exchange
-from dspark.app.chat.history import History, Question
+from dspark.app.chat.exchange import ChatExchange
+from dspark.app.chat.history import ChatHistory, UserQuestion
 from dspark.app.cli import app
 from dspark.app.commands import chatting
 from dspark.app.instances import children
@@ -56,7 +56,9 @@ def report(processed_tokens):
 
 def ask(stream, **options):
     """Return the pieces of an answer whose events come from `stream(body)`."""
-    return Exchange(SimpleNamespace(stream=stream), History(None), Question("q"), None, **options).stream({})
+    return ChatExchange(SimpleNamespace(stream=stream), ChatHistory(None), UserQuestion("q"), None, **options).stream(
+        {}
+    )
 
 
 @pytest.mark.parametrize("ending", [[report(6000), TEXT], [TEXT], ChatError("cut off"), KeyboardInterrupt()], ids=str)
@@ -107,7 +109,9 @@ def test_no_progress_is_requested_without_a_place_for_it(monkeypatch, stderr_typ
 @pytest.mark.parametrize(("options", "shows_prefill"), [([], True), (["--verbose"], False)])
 def test_the_log_of_a_private_server_replaces_the_line(monkeypatch, options, shows_prefill):
     chats = []
-    monkeypatch.setattr(children, "private_server", lambda *words, **named: nullcontext(children.Access("url", None)))
+    monkeypatch.setattr(
+        children, "private_server", lambda *words, **named: nullcontext(children.ServerAccess("url", None))
+    )
     monkeypatch.setattr(chatting.offer, "offer_for_model", lambda model: [])
     monkeypatch.setattr(session, "run", lambda chat: chats.append(chat) or 0)
     CliRunner().invoke(app, ["run", "tiny", "Who are you?", "--threads=1", *options], catch_exceptions=False)
@@ -122,7 +126,7 @@ def test_the_line_fits_its_terminal_when_the_answer_is_piped(terminal, monkeypat
 
     monkeypatch.delenv("COLUMNS")
     monkeypatch.setattr(os, "get_terminal_size", measure)
-    live_line.Line(terminal).draw(LINE)
+    live_line.StatusLine(terminal).draw(LINE)
     assert terminal.visible_text == LINE[:39]
 
 

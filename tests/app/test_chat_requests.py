@@ -12,8 +12,8 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from dspark.app.chat import attachment_options, session, typed_paths
-from dspark.app.chat.client import ChatError, Client
-from dspark.app.chat.conversation import ChatOptions, Conversation
+from dspark.app.chat.client import ChatClient, ChatError
+from dspark.app.chat.conversation import ChatOptions, TerminalChat
 from dspark.app.cli import app
 from dspark.app.instances import registry
 from dspark.errors import UserError
@@ -244,10 +244,10 @@ def test_a_retry_that_does_not_end_keeps_the_answer_and_a_failed_question_is_ret
         yield {"choices": [{"delta": {"content": "half"}}]}
         raise failure
 
-    conversation = Conversation(ChatOptions(server.url, None, None, None, None), Console(), Console())
+    conversation = TerminalChat(ChatOptions(server.url, None, None, None, None), Console(), Console())
     conversation.ask("q1")
     with monkeypatch.context() as patch:
-        patch.setattr(Client, "stream", break_off)
+        patch.setattr(ChatClient, "stream", break_off)
         with suppress(ChatError):
             conversation.retry()
         assert [turn.answer for turn in conversation.history.turns] == ["fine "]
@@ -316,7 +316,9 @@ def test_run_asks_a_server_of_several_models_and_resumes_with_the_same_one(sever
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
     monkeypatch.setattr("dspark.app.instances.children.private_server", None)
     folder = registry.create_folder()
-    record = registry.Record(pid=os.getpid(), port=0, url=several_models.url, target="", has_several_models=True)
+    record = registry.InstanceRecord(
+        pid=os.getpid(), port=0, url=several_models.url, target="", has_several_models=True
+    )
     registry.publish(folder, record)
     (folder / registry.READY_FILE).touch()
     several_models.chat("/save trip\n")
@@ -328,7 +330,7 @@ def test_run_asks_a_server_of_several_models_and_resumes_with_the_same_one(sever
 
 def test_nothing_is_sent_to_the_port_of_a_private_server_that_has_ended():
     with socket.create_server(("127.0.0.1", 0)) as successor:
-        client = Client(f"http://127.0.0.1:{successor.getsockname()[1]}", has_server_ended=lambda: True)
+        client = ChatClient(f"http://127.0.0.1:{successor.getsockname()[1]}", has_server_ended=lambda: True)
         with pytest.raises(ChatError, match="server has ended"):
             client.list_cards()
         successor.setblocking(False)

@@ -16,10 +16,10 @@ import pytest
 from typer.testing import CliRunner
 
 from dspark.app.chat import attachment_store, models, saved, session
-from dspark.app.chat.attachments import Image, TextFile, read_text_files
-from dspark.app.chat.conversation import ChatOptions, Conversation
-from dspark.app.chat.display import Display
-from dspark.app.chat.history import History, Question, Turn
+from dspark.app.chat.attachments import AttachedImage, TextFile, read_text_files
+from dspark.app.chat.conversation import ChatOptions, TerminalChat
+from dspark.app.chat.display import ChatDisplay
+from dspark.app.chat.history import ChatHistory, HistoryTurn, UserQuestion
 from dspark.app.cli import app
 from dspark.app.instances import registry, served_models
 from dspark.app.serving import default_pair
@@ -40,7 +40,9 @@ def server():
 
 
 def record(*questions):
-    return saved.Record(model="m", history=History(turns=tuple(Turn(Question(text), "fine") for text in questions)))
+    return saved.ChatFileRecord(
+        model="m", history=ChatHistory(turns=tuple(HistoryTurn(UserQuestion(text), "fine") for text in questions))
+    )
 
 
 def questions_in(name):
@@ -136,9 +138,9 @@ def test_a_name_that_no_file_can_have_is_refused(name):
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_format_1_is_read_and_format_2_is_written(folder, encoding):
-    image = Image("/a.png", "data:,")
+    image = AttachedImage("/a.png", "data:,")
     file = TextFile("caf\udce9", "text")
-    history = History("be brief", (Turn(Question("Köln?", (image,), (file,)), "ja"),), 1, 64)
+    history = ChatHistory("be brief", (HistoryTurn(UserQuestion("Köln?", (image,), (file,)), "ja"),), 1, 64)
     whole = replace(record(), target="org/m", think=True, history=history)
     first = r"""{
         "version": 1, "model": "m", "target": "org/m", "think": true,
@@ -189,8 +191,8 @@ def test_a_file_of_0_7_0_stays_until_all_of_its_attachments_are_stored(server, f
 
 
 def with_file(text):
-    turn = Turn(Question("q", files=(TextFile("notes.txt", text),)), "fine")
-    return replace(record(), history=History(turns=(turn, turn)))
+    turn = HistoryTurn(UserQuestion("q", files=(TextFile("notes.txt", text),)), "fine")
+    return replace(record(), history=ChatHistory(turns=(turn, turn)))
 
 
 def test_an_attachment_is_stored_once_for_all_turns_and_conversations(folder):
@@ -268,7 +270,7 @@ def test_a_linked_conversation_stays_a_link(folder):
 
 def test_options_change_only_the_conversation_that_they_open_and_say_so(server):
     for name in ("work", "play"):
-        saved.create(replace(record(), think=False, history=History("its own")), name)
+        saved.create(replace(record(), think=False, history=ChatHistory("its own")), name)
     notes = server.chat("q1\n/resume work\nq2\n", "--resume", "play", "--system", "pirate", "--think").stderr
     assert "'play' has the system prompt of --system and reasoning on" in notes
     assert server.last_prompt == ["its own", "q2"]
@@ -311,7 +313,7 @@ def register(server, monkeypatch, tmp_path, **fields):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     state = registry.create_folder()
     fields |= {"pid": os.getpid(), "port": 0, "url": server.url, "target": "", "has_several_models": True}
-    registry.publish(state, registry.Record(**fields))
+    registry.publish(state, registry.InstanceRecord(**fields))
     (state / registry.READY_FILE).touch()
 
 
@@ -361,12 +363,12 @@ def test_the_default_model_is_saved_without_a_target_which_would_lose_its_settin
 
 
 def test_a_chat_notices_that_its_server_has_restarted_with_another_model(server, monkeypatch):
-    def restart_afterwards(self, save=Conversation.save_new_turns):
+    def restart_afterwards(self, save=TerminalChat.save_new_turns):
         save(self)
         if self.saved_chat:
             server.cards = [{"id": "other"}]
 
-    monkeypatch.setattr(Conversation, "save_new_turns", restart_afterwards)
+    monkeypatch.setattr(TerminalChat, "save_new_turns", restart_afterwards)
     notes = server.chat("q1\n/save first\nq2\nq3\n/new\nq4\n/save second\n").stderr
     assert "restarted with other in place of m" in notes
     assert [saved.load(name).record.model for name in ("first", "second")] == ["m", "other"]
@@ -469,9 +471,9 @@ def test_a_file_that_cannot_be_read_is_named_and_hides_no_other(folder, content,
 @pytest.mark.parametrize(
     ("owner", "name"),
     [
-        (Display, "show_answer"),
-        (Conversation, "_report"),
-        (Conversation, "warn_of_workers"),
+        (ChatDisplay, "show_answer"),
+        (TerminalChat, "_report"),
+        (TerminalChat, "warn_of_workers"),
         (saved.os, "fsync"),
         (Path, "replace"),
     ],

@@ -10,9 +10,9 @@ from rich.cells import cell_len
 from rich.console import Console
 
 from dspark.app.chat import screen
-from dspark.app.chat.client import Client
-from dspark.app.chat.conversation import ChatOptions, Conversation
-from dspark.app.chat.markdown import Layout
+from dspark.app.chat.client import ChatClient
+from dspark.app.chat.conversation import ChatOptions, TerminalChat
+from dspark.app.chat.markdown import MarkdownLayout
 from tests.support.markdown_texts import BARE_CODE, DEEP, HOSTILE, TOUR, letters, random_text
 
 
@@ -75,8 +75,8 @@ def answered(terminal, deltas, monkeypatch):
             return {"choices": [{"delta": delta}]}
         return {"choices": [{"delta": {"content": delta}, "dspark": {"from_draft": [delta.isupper()]}}]}
 
-    monkeypatch.setattr(Client, "stream", lambda self, fields: (event(delta) for delta in deltas))
-    conversation = Conversation(ChatOptions("", None, None, None, None), terminal.console, terminal.console)
+    monkeypatch.setattr(ChatClient, "stream", lambda self, fields: (event(delta) for delta in deltas))
+    conversation = TerminalChat(ChatOptions("", None, None, None, None), terminal.console, terminal.console)
     conversation.ask("why?")
     return conversation
 
@@ -140,7 +140,7 @@ def test_a_stream_ends_as_the_whole_text_would_with_every_letter_in_its_colour(s
 def test_of_equal_words_only_the_draft_is_green(form):
     before, after = form.split("{}")
     drafted = bytes(len(before)) + b"\1" + bytes(len(after))
-    lines = Layout(form.format("x"), drafted, Terminal().console, 40).lines
+    lines = MarkdownLayout(form.format("x"), drafted, Terminal().console, 40).lines
     colours = ["green" in str(part.style) for line in lines for part in line for letter in part.text if letter == "x"]
     assert colours == [False] * before.count("x") + [True]
 
@@ -212,7 +212,7 @@ def test_the_work_grows_no_faster_than_the_answer(monkeypatch, clock, form):
     def layout(text, *rest):
         work.append(len(text))
         clock.now += len(text)
-        return Layout(text, *rest)
+        return MarkdownLayout(text, *rest)
 
     def deltas():
         yield head
@@ -221,7 +221,7 @@ def test_the_work_grows_no_faster_than_the_answer(monkeypatch, clock, form):
             yield piece
 
     work = []
-    monkeypatch.setattr(screen, "Layout", layout)
+    monkeypatch.setattr(screen, "MarkdownLayout", layout)
     answered(Terminal(), deltas(), monkeypatch)
     assert sum(work) < 4 * 150 * len(piece)
 
@@ -229,7 +229,9 @@ def test_the_work_grows_no_faster_than_the_answer(monkeypatch, clock, form):
 @pytest.mark.parametrize("piece", ["- item\n", "A line.\n\n"])
 def test_finished_blocks_are_not_laid_out_again(shown, monkeypatch, piece):
     lengths = []
-    monkeypatch.setattr(screen, "Layout", lambda text, *rest: lengths.append(len(text)) or Layout(text, *rest))
+    monkeypatch.setattr(
+        screen, "MarkdownLayout", lambda text, *rest: lengths.append(len(text)) or MarkdownLayout(text, *rest)
+    )
     shown([piece] * 30)
     assert max(lengths) <= 3 * len(piece)
 
@@ -247,7 +249,7 @@ FORMULAS = [
 @pytest.mark.parametrize("text", FORMULAS)
 def test_latex_is_verbatim_after_every_character(text):
     terminal = Terminal()
-    view = screen.Rendered(terminal.console, is_reasoning=False)
+    view = screen.RenderedScreen(terminal.console, is_reasoning=False)
     for length, character in enumerate(text, 1):
         view.add(character, is_drafted=False)
         assert "\n".join(terminal.lines).rstrip() == text[:length].rstrip()

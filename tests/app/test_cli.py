@@ -18,9 +18,9 @@ from dspark import __version__
 from dspark.app import cli
 from dspark.app.doctor import machine as doctor
 from dspark.app.doctor import transport_check
-from dspark.app.doctor.machine import Report
+from dspark.app.doctor.machine import MachineDiagnosis
 from dspark.app.serving import cores, worker_setup
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark_spark.build import SparkSettings
 from tests.app.offered import walk
 from tests.conftest import TinyPair
@@ -105,7 +105,7 @@ def test_options_of_the_engine_reach_its_settings(
     ((pair, settings),) = seen
     engine = settings.engine
     assert (pair.engine.source.path, settings.draft_deadline_ms, pair.drafter.depth) == (packed_pair.target, 77, 3)
-    assert pair.engine.options == Options("packed", "cpu", "packed16", "int4", "int8", 1, role="verifier")
+    assert pair.engine.options == ModelEngineOptions("packed", "cpu", "packed16", "int4", "int8", 1, role="verifier")
     assert settings.allow_v1 == ("--allow-v1" in role)
     assert (engine.slots, engine.max_context) == (3, 96)
     assert (engine.audit_rate, engine.adaptive_depth, engine.request_groups) == (0.5, True, 2)
@@ -410,7 +410,7 @@ def test_doctor_for_people(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cores, "prepare", lambda chosen: None)
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
-        report = Report()
+        report = MachineDiagnosis()
         doctor._check_port(report, taken.getsockname()[1])
     assert "is taken" in report.findings[0]
     text = doctor.as_text(doctor.examine())
@@ -431,7 +431,7 @@ def test_doctor_says_why_a_transport_does_not_work(monkeypatch: pytest.MonkeyPat
         taken.listen()
         address = f"tcp://127.0.0.1:{taken.getsockname()[1]}"
         assert "in use" in transport_check.round_trip(address)
-        report = Report()
+        report = MachineDiagnosis()
         monkeypatch.setattr(transport_check, "examine", lambda: {"zmq": transport_check.round_trip(address)})
         doctor._check_transports(report)
     assert not report.usable
@@ -464,6 +464,6 @@ def test_doctor_has_plain_labels_and_lists_only_installed_engines(monkeypatch):
 
 def test_a_missing_optional_package_is_no_finding(monkeypatch):
     monkeypatch.setattr(doctor, "_PACKAGES", {"absent_package": "plots"})
-    doctor._check_packages(report := doctor.Report())
+    doctor._check_packages(report := doctor.MachineDiagnosis())
     assert "needed only for plots" in doctor.as_text(report)
     assert "findings: none\ndspark works" in doctor.as_text(report)

@@ -64,7 +64,7 @@ def test_a_server_tries_the_efficiency_cores_unless_threads_are_given(packed_pai
 
 
 def test_roles_wait_passively() -> None:
-    environment = cores.Placement(2, (0, 1)).environment()
+    environment = cores.CorePlacement(2, (0, 1)).environment()
     assert environment["OMP_WAIT_POLICY"] == "PASSIVE"
     assert environment["OMP_NUM_THREADS"] == "2"
 
@@ -79,7 +79,7 @@ def test_prepare_after_torch_is_refused() -> None:
 @pytest.mark.expensive
 def test_prepare_reaches_torch() -> None:
     code = (
-        "from dspark.app.serving import cores; cores.prepare(cores.Placement(1, (0,)));"
+        "from dspark.app.serving import cores; cores.prepare(cores.CorePlacement(1, (0,)));"
         "import torch; print(torch.get_num_threads())"
     )
     environment = {**os.environ, "OMP_NUM_THREADS": "2"}

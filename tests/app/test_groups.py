@@ -8,7 +8,7 @@ import typer
 from typer.testing import CliRunner
 
 from dspark.app import cli
-from dspark.app.options.settings import Ranks
+from dspark.app.options.settings import ParallelismOptions
 from dspark.app.serving import cores, groups, placement
 from dspark.models.engines import arithmetic
 from dspark.models.engines.packed import engine as packed_engine
@@ -130,5 +130,5 @@ def test_nodes_beyond_loopback_need_a_secret_even_on_a_private_network(command, 
 
 def test_the_ranks_of_torchrun_on_one_node_meet_on_loopback():
     environment = {"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "desk.lan", "MASTER_PORT": "1"}
-    assert placement.place(Ranks(), environment | {"LOCAL_WORLD_SIZE": "2"}).meets_on_loopback
-    assert not placement.place(Ranks(), environment).meets_on_loopback
+    assert placement.place(ParallelismOptions(), environment | {"LOCAL_WORLD_SIZE": "2"}).meets_on_loopback
+    assert not placement.place(ParallelismOptions(), environment).meets_on_loopback

@@ -21,7 +21,7 @@ from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import unused_gpu
 from dspark.errors import UserError
 from dspark.models.engines import register
-from dspark.models.engines.engine import AUTO_LAYERS, Options
+from dspark.models.engines.engine import AUTO_LAYERS, ModelEngineOptions
 from dspark.models.engines.llama_cpp import library, llama_install
 from dspark.process import addons, nvidia, packages
 from dspark.random_models.tiny_gguf import write_gguf
@@ -166,11 +166,11 @@ def test_options_that_do_not_apply_are_refused(installer, install, words):
 def test_compilers_off_the_path_are_named_to_cmake(machine, tmp_path):
     machine(AMD, "home/hipconfig", "home/nvcc", "llvm/clang")
     (tmp_path / "home/hipconfig").write_text(f'#!/bin/sh\n[ "$1" = -l ] && echo {tmp_path}/llvm || echo /opt/rocm\n')
-    assert llama.Build(llama.ROCM).variables().items() > {
+    assert llama.LlamaSourceBuild(llama.ROCM).variables().items() > {
         ("HIPCXX", f"{tmp_path}/llvm/clang"),
         ("HIP_PATH", "/opt/rocm"),
     }
-    assert llama.Build(llama.CUDA).variables()["CUDACXX"] == f"{tmp_path}/home/nvcc"
+    assert llama.LlamaSourceBuild(llama.CUDA).variables()["CUDACXX"] == f"{tmp_path}/home/nvcc"
 
 
 @pytest.mark.parametrize(
@@ -354,7 +354,7 @@ def test_an_image_encoder_is_not_told_to_install_anything(machine, tmp_path):
         writer.kv_data[0]["general.architecture"].value = "clip"
 
     with pytest.raises(UserError, match=r"is an image encoder [^`]*$"):
-        register.choose(open_target(write_gguf(tmp_path / "mmproj.gguf", change=change)), Options())
+        register.choose(open_target(write_gguf(tmp_path / "mmproj.gguf", change=change)), ModelEngineOptions())
 
 
 def test_one_release_is_named_everywhere():
@@ -365,13 +365,13 @@ def test_one_release_is_named_everywhere():
 
 def test_only_the_refusal_of_a_gguf_says_how_to_install_it(machine, foreign, tiny_pair, monkeypatch):
     machine("nvidia-smi", "nvcc")
-    for ask in (lambda source: register.choose(source, Options()), register.read_tokenizer):
+    for ask in (lambda source: register.choose(source, ModelEngineOptions()), register.read_tokenizer):
         with pytest.raises(
             UserError, match=r"(gemma2|falcon).*llama\.cpp may .*not installed: run `\S*dspark install llama`$"
         ):
             ask(open_target(foreign))
     with pytest.raises(UserError, match=r"^(?!.*llama\.cpp).*multiples of 32"):
-        register.choose(open_target(str(tiny_pair.target)), Options(quantization="int8"))
+        register.choose(open_target(str(tiny_pair.target)), ModelEngineOptions(quantization="int8"))
 
 
 def test_a_gpu_that_only_llama_cpp_could_use_is_mentioned(machine, foreign):
@@ -383,7 +383,7 @@ def test_a_gpu_that_only_llama_cpp_could_use_is_mentioned(machine, foreign):
     machine("nvidia-smi")
     assert re.search(r"GPU is not used: llama.cpp [^;]* install llama`$", unused_gpu.remark(automatic, packed))
     assert unused_gpu.remark(ModelOptions(n_gpu_layers=0), packed) is None
-    doctor._check_llama(report := doctor.Report(), 0)
+    doctor._check_llama(report := doctor.MachineDiagnosis(), 0)
     assert report.usable
     assert "install llama" in report.findings[0]
 

@@ -13,7 +13,7 @@ from dspark.app.cli import app
 from dspark.app.commands import chatting, cluster
 from dspark.app.instances import control, lifetime, loaded_model, recorded_keys, registry, served_models
 from dspark.app.instances.log_view import LogView
-from dspark.app.options.settings import Http
+from dspark.app.options.settings import HttpOptions
 from dspark.app.serving import endpoints
 from dspark.errors import UserError
 
@@ -24,7 +24,7 @@ def state(monkeypatch, tmp_path):
 
 
 def record(port):
-    return registry.Record(pid=os.getpid(), port=port, url=f"http://127.0.0.1:{port}", target=f"org/{port}")
+    return registry.InstanceRecord(pid=os.getpid(), port=port, url=f"http://127.0.0.1:{port}", target=f"org/{port}")
 
 
 def server(port, *, has_crashed=False, log=""):
@@ -35,7 +35,7 @@ def server(port, *, has_crashed=False, log=""):
     if has_crashed:  # its lock is free, and its process id belongs to another process
         (folder / registry.LOCK_FILE).unlink()
         (folder / registry.LOCK_FILE).touch()
-    return registry.Instance(folder, record(port))
+    return registry.ServerInstance(folder, record(port))
 
 
 def dspark(*words):
@@ -122,7 +122,7 @@ def test_run_says_that_a_server_of_several_models_has_refused_its_key(monkeypatc
 
 
 def publish(**changes):
-    instance = registry.Instance(registry.create_folder(), replace(record(81), **changes))
+    instance = registry.ServerInstance(registry.create_folder(), replace(record(81), **changes))
     registry.publish(instance.folder, instance.record)
     (instance.folder / registry.READY_FILE).touch()
     return instance
@@ -198,10 +198,10 @@ def test_a_long_log_is_rotated_and_can_still_be_followed(monkeypatch, capsys):
 
 def test_a_public_server_gives_its_address_and_warns_without_a_key(monkeypatch):
     monkeypatch.setattr("dspark.pairing.discovery.local_addresses", lambda: ["192.0.2.7"])
-    address, warning = endpoints.network_lines(Http(), ["0.0.0.0"])
+    address, warning = endpoints.network_lines(HttpOptions(), ["0.0.0.0"])
     assert address.endswith(" http://192.0.2.7:8000")
     assert "--api-key-file" in warning
-    assert endpoints.network_lines(Http(), ["192.0.2.7"]) == [warning]
-    assert endpoints.network_lines(Http(api_key=["key"]), ["0.0.0.0"]) == [address]
-    assert endpoints.network_lines(Http(), ["127.0.0.1", "::1"]) == []
+    assert endpoints.network_lines(HttpOptions(), ["192.0.2.7"]) == [warning]
+    assert endpoints.network_lines(HttpOptions(api_key=["key"]), ["0.0.0.0"]) == [address]
+    assert endpoints.network_lines(HttpOptions(), ["127.0.0.1", "::1"]) == []
     assert endpoints.local_url("::", 81) == "http://[::1]:81"

@@ -8,7 +8,7 @@ from typer.testing import CliRunner
 
 from dspark.app import cli
 from dspark.app.options import binding, llama_options
-from dspark.app.options.settings import Http, ModelOptions
+from dspark.app.options.settings import HttpOptions, ModelOptions
 from dspark.app.serving import (
     cores,
     default_pair,
@@ -19,7 +19,7 @@ from dspark.app.serving import (
 from dspark.errors import UserError
 from dspark.models.engines.engine import ALL_LAYERS, AUTO_LAYERS
 from dspark.models.engines.llama_cpp import library
-from dspark.models.engines.llama_cpp.setup import Setup
+from dspark.models.engines.llama_cpp.setup import LlamaLoadSettings
 from dspark_workers.server import find_drafter
 
 EVERYTHING = "-ngl 20 -ts 3/1 -ncmoe 4 -ctk q8_0 -ctv q4_0 -fa on"
@@ -45,20 +45,20 @@ def machine_of(commands, monkeypatch):
         return stopped.value.value
 
     monkeypatch.setattr(process_setup, "prepare", stop)
-    monkeypatch.setattr(endpoints, "open_endpoint", lambda http, **_: endpoints.Endpoint(http, []))
+    monkeypatch.setattr(endpoints, "open_endpoint", lambda http, **_: endpoints.BoundEndpoint(http, []))
     monkeypatch.setattr("dspark.app.roles.public.register", lambda request, endpoint, target: endpoint)
     monkeypatch.setattr("dspark.process.logs.configure", lambda *_: None)
     return run
 
 
 def setup_of(machine):
-    return Setup.of(process_setup.engine_options(replace(machine, threads=1)))
+    return LlamaLoadSettings.of(process_setup.engine_options(replace(machine, threads=1)))
 
 
 @pytest.mark.parametrize("role", ["serve", "spark", "worker"])
 def test_each_role_takes_them_on_its_command_line_and_in_a_file(machine_of, role, tmp_path):
     (tmp_path / "c").write_text("ngl: 20\ntensor-split: 3/1\nn_cpu_moe: 4\nctk: q8_0\ncache-type-v: q4_0\nfa: on")
-    assert setup_of(machine_of(role, *EVERYTHING.split())) == Setup(20, (3, 1), 4, "q8_0", "q4_0", "on")
+    assert setup_of(machine_of(role, *EVERYTHING.split())) == LlamaLoadSettings(20, (3, 1), 4, "q8_0", "q4_0", "on")
     assert machine_of(role, "--config", str(tmp_path / "c")) == machine_of(role, *EVERYTHING.split())
 
 
@@ -82,9 +82,12 @@ def test_the_gpu_is_taken_unless_something_else_was_asked_for(machine_of, words,
 @pytest.mark.parametrize(
     ("words", "wanted"),
     [
-        (FOR_TARGETS, Setup(-1)),
-        (EVERYTHING, Setup(-1, (3, 1), 0, "f16", "f16", "on")),
-        (f"{EVERYTHING} -cmoe {FOR_DRAFTS}", Setup(-1, (3, 1), llama_options.EVERY_LAYER, "bf16", "q5_1", "on")),
+        (FOR_TARGETS, LlamaLoadSettings(-1)),
+        (EVERYTHING, LlamaLoadSettings(-1, (3, 1), 0, "f16", "f16", "on")),
+        (
+            f"{EVERYTHING} -cmoe {FOR_DRAFTS}",
+            LlamaLoadSettings(-1, (3, 1), llama_options.EVERY_LAYER, "bf16", "q5_1", "on"),
+        ),
     ],
 )
 def test_a_local_worker_gets_the_draft_models_values_and_not_the_targets(machine_of, words, wanted):
@@ -131,7 +134,9 @@ def test_no_other_engine_ignores_them(monkeypatch, options, said):
 
 @pytest.mark.parametrize("options", [{"engine": "llama.cpp"}, {"n_gpu_layers": 99}])
 def test_without_a_target_it_gets_the_default_that_is_a_gguf(options):
-    machine, _ = default_pair.choose(ModelOptions(default_pair.TARGET, **options), Http(), "{}", lambda name: False)
+    machine, _ = default_pair.choose(
+        ModelOptions(default_pair.TARGET, **options), HttpOptions(), "{}", lambda name: False
+    )
     assert machine == ModelOptions("embedded", **options)
 
 
@@ -139,4 +144,6 @@ def test_without_a_target_it_gets_the_default_that_is_a_gguf(options):
 def test_a_verifier_takes_the_options_for_batches_and_experts(machine_of, role):
     options = machine_of(role, *FOR_TARGETS.split())
     assert (options.max_num_batched_tokens, options.fit) == (4096, "off")
-    assert setup_of(options) == Setup(-1, micro_batch_tokens=1024, moe_cache_bytes=3 << 20, maps_experts=True)
+    assert setup_of(options) == LlamaLoadSettings(
+        -1, micro_batch_tokens=1024, moe_cache_bytes=3 << 20, maps_experts=True
+    )

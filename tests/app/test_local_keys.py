@@ -3,7 +3,7 @@
 import pytest
 
 from dspark.app.instances import registry
-from dspark.app.instances.children import Access
+from dspark.app.instances.children import ServerAccess
 from dspark.app.launcher import local_keys
 from dspark.app.serving.endpoints import local_url
 from dspark.pairing import discovery
@@ -26,10 +26,12 @@ def test_a_key_comes_with_its_server_s_own_url(monkeypatch, tmp_path, typed_url,
     url = local_url(host, 8000)
     key_file = tmp_path / "api-key"
     key_file.write_text("the-key\n")
-    record = registry.Record(
+    record = registry.InstanceRecord(
         pid=1, port=8000, url=url, target="t", api_key_file=str(key_file), listens_on_all_ipv4=host == "0.0.0.0"
     )
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setattr(registry, "running", lambda: [registry.Instance(tmp_path, record)])
+    monkeypatch.setattr(registry, "running", lambda: [registry.ServerInstance(tmp_path, record)])
     monkeypatch.setattr(discovery, "local_addresses", lambda: ["192.0.2.7"])
-    assert local_keys.find_access(typed_url) == (Access(url, "the-key") if is_found else Access(typed_url, None))
+    assert local_keys.find_access(typed_url) == (
+        ServerAccess(url, "the-key") if is_found else ServerAccess(typed_url, None)
+    )

@@ -9,7 +9,14 @@ from typer.testing import CliRunner
 
 from dspark.app import cli
 from dspark.app.options import binding
-from dspark.app.options.settings import Decoding, Drafting, Http, Link, ModelOptions, RequestGroups
+from dspark.app.options.settings import (
+    DecodingOptions,
+    DraftingOptions,
+    HttpOptions,
+    LinkOptions,
+    ModelOptions,
+    RequestGroups,
+)
 from dspark.app.serving import process_setup
 from dspark.errors import UserError
 from tests.app.offered import walk
@@ -18,7 +25,13 @@ from tests.app.offered import walk
 def parsed(*words):
     seen = []
 
-    def serve(machine: ModelOptions, http: Http, decoding: Decoding, drafting: Drafting, link: Link):
+    def serve(
+        machine: ModelOptions,
+        http: HttpOptions,
+        decoding: DecodingOptions,
+        drafting: DraftingOptions,
+        link: LinkOptions,
+    ):
         seen.extend((machine, http, decoding, drafting, link))
 
     app = typer.Typer()
@@ -48,10 +61,10 @@ def test_an_emoji_as_json_escapes_it_is_one_character(config):
 def test_settings_reach_a_child_process_unchanged():
     settings = [
         ModelOptions("a b", "cuda", "bf16", 3, 2, 64, "int8"),
-        Http(port=0, served_model_name=["a", "b"]),
-        Decoding("{}", 5, 0.5, False, RequestGroups.TWO),
-        Drafting(copy=False),
-        Link(secret_file=Path("/secret"), allow_v1=True),
+        HttpOptions(port=0, served_model_name=["a", "b"]),
+        DecodingOptions("{}", 5, 0.5, False, RequestGroups.TWO),
+        DraftingOptions(copy=False),
+        LinkOptions(secret_file=Path("/secret"), allow_v1=True),
     ]
     assert parsed(*binding.arguments(*settings)) == settings
 
@@ -89,7 +102,7 @@ def test_every_kind_of_value(config):
     )
     assert http.served_model_name == ["no", "1.10"]
     assert (decoding.adaptive_depth, decoding.request_groups.number, drafting.copy) == (False, 2, False)
-    assert link == Link(secret_file=Path.home() / "link", allow_v1=True)
+    assert link == LinkOptions(secret_file=Path.home() / "link", allow_v1=True)
     assert json.loads(decoding.speculative) == {"model": "7", "draft_temperature": 0.5, "draft_support": None}
 
 

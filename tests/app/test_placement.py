@@ -2,7 +2,7 @@
 
 import pytest
 
-from dspark.app.options.settings import ModelOptions, Ranks
+from dspark.app.options.settings import ModelOptions, ParallelismOptions
 from dspark.app.serving.placement import place
 from dspark.errors import UserError
 
@@ -13,24 +13,24 @@ TORCHRUN |= {"MASTER_ADDR": "fd00::1", "MASTER_PORT": "29500"}
 def test_flags_and_variables_name_the_same_rank_and_gpu():
     environment = dict(TORCHRUN)
     for found in (
-        place(Ranks(4, nnodes=2, node_rank=1, master_addr="[fd00::1]", local_rank=1), {}),
-        place(Ranks(), environment),
+        place(ParallelismOptions(4, nnodes=2, node_rank=1, master_addr="[fd00::1]", local_rank=1), {}),
+        place(ParallelismOptions(), environment),
     ):
         assert (found.rank, found.size, found.address, found.port) == (3, 4, "fd00::1", 29500)
         assert found.share_of(ModelOptions(device="cuda:2")).device == "cuda:3"
-    assert place(Ranks(), environment).size == 1, "a child would take itself for a rank"
+    assert place(ParallelismOptions(), environment).size == 1, "a child would take itself for a rank"
 
 
 @pytest.mark.parametrize(
     ("options", "environment", "message"),
     [
-        (Ranks(3, nnodes=2, node_rank=0, master_addr="a"), {}, "a multiple of 2"),
-        (Ranks(2, nnodes=2, node_rank=2, master_addr="a"), {}, "--node-rank 2"),
-        (Ranks(2, nnodes=2, node_rank=1, master_addr=""), {}, "--master-addr"),
-        (Ranks(headless=True), {}, "--headless"),
-        (Ranks(2), TORCHRUN, "--tensor-parallel-size 2 contradicts WORLD_SIZE=4"),
-        (Ranks(), TORCHRUN | {"RANK": "x"}, "RANK='x'"),
-        (Ranks(), TORCHRUN | {"RANK": "4"}, "below WORLD_SIZE"),
+        (ParallelismOptions(3, nnodes=2, node_rank=0, master_addr="a"), {}, "a multiple of 2"),
+        (ParallelismOptions(2, nnodes=2, node_rank=2, master_addr="a"), {}, "--node-rank 2"),
+        (ParallelismOptions(2, nnodes=2, node_rank=1, master_addr=""), {}, "--master-addr"),
+        (ParallelismOptions(headless=True), {}, "--headless"),
+        (ParallelismOptions(2), TORCHRUN, "--tensor-parallel-size 2 contradicts WORLD_SIZE=4"),
+        (ParallelismOptions(), TORCHRUN | {"RANK": "x"}, "RANK='x'"),
+        (ParallelismOptions(), TORCHRUN | {"RANK": "4"}, "below WORLD_SIZE"),
     ],
 )
 def test_contradictions_are_refused(options, environment, message):

@@ -35,11 +35,11 @@ def test_connections_of_a_server_that_has_ended_do_not_keep_its_port(held: socke
         accepted, _ = held.accept()
         accepted.close()  # the side that closes first is the one that waits
         assert client.recv(1) == b""
-    report = doctor.Report()
+    report = doctor.MachineDiagnosis()
     doctor._check_port(report, port)
     assert report.findings == [f"port {port} is taken: give another one with --port"]
     held.close()
-    report = doctor.Report()
+    report = doctor.MachineDiagnosis()
     doctor._check_port(report, port)
     assert report.findings == []
     (again,) = ports.take_port("127.0.0.1", port)

@@ -15,12 +15,12 @@ import typer
 from dspark.app import cli
 from dspark.app.options import binding
 from dspark.app.options.settings import (
-    Decoding,
-    Drafting,
-    Http,
-    Link,
+    AnswerMemoryOptions,
+    DecodingOptions,
+    DraftingOptions,
+    HttpOptions,
+    LinkOptions,
     ModelOptions,
-    Remembering,
     RequestGroups,
     WorkAhead,
     WorkerHttp,
@@ -39,9 +39,9 @@ def changed(group, **given):
 
 
 MODEL = changed(ModelOptions, threads=3, max_context=100, kv_cache_tokens=200)
-DECODING = changed(Decoding, request_groups=RequestGroups.TWO)
-DRAFTING = changed(Drafting, work_ahead=WorkAhead.ON)
-LINK = Link(allow_v1=True)
+DECODING = changed(DecodingOptions, request_groups=RequestGroups.TWO)
+DRAFTING = changed(DraftingOptions, work_ahead=WorkAhead.ON)
+LINK = LinkOptions(allow_v1=True)
 
 
 def pair_with_chunk(tokens):
@@ -62,7 +62,7 @@ def test_options_reach_the_model_engine():
 
 def test_options_reach_the_verifier():
     options = changed(
-        VerifierOptions, decoding=DECODING, drafting=DRAFTING, remembering=changed(Remembering), link=LINK
+        VerifierOptions, decoding=DECODING, drafting=DRAFTING, remembering=changed(AnswerMemoryOptions), link=LINK
     )
     settings = verifier_setup.spark_settings(standalone.resolve_model(MODEL, pair_with_chunk(77)), options)
     assert settings.engine.prefill_chunk == 77
@@ -73,14 +73,14 @@ def test_options_reach_the_verifier():
 
 def test_options_reach_the_worker(monkeypatch):
     monkeypatch.setattr(worker_setup, "check_device", lambda device: None)
-    http, remembering = changed(WorkerHttp), changed(Remembering)
+    http, remembering = changed(WorkerHttp), changed(AnswerMemoryOptions)
     settings = worker_setup.worker_settings(MODEL, DRAFTING, LINK, http, Path("d"), "tcp://a:1", 1, remembering)
     assert_arrived(settings, MODEL, DRAFTING, LINK, http, remembering)
     assert settings.max_context == MODEL.max_context
 
 
 def test_options_reach_the_endpoint():
-    http = changed(Http, served_model_name=["name", "alias"])
+    http = changed(HttpOptions, served_model_name=["name", "alias"])
     settings = endpoints.endpoint_settings(http, SamplingDefaults(), {})
     assert_arrived(settings, http)
     assert settings.model_aliases == ("alias",)
@@ -89,7 +89,7 @@ def test_options_reach_the_endpoint():
 def test_the_engine_has_the_defaults_that_are_served():
     pair = pair_with_chunk(EngineSettings().prefill_chunk)
     model = standalone.resolve_model(ModelOptions(max_context=EngineSettings().max_context), pair)
-    assert verifier_setup.engine_settings(model, Decoding()) == EngineSettings(prefix_cache_gib=0)
+    assert verifier_setup.engine_settings(model, DecodingOptions()) == EngineSettings(prefix_cache_gib=0)
 
 
 @pytest.mark.parametrize(

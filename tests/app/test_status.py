@@ -9,8 +9,8 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
-from dspark.app.chat.client import Client
-from dspark.app.chat.conversation import ChatOptions, Conversation
+from dspark.app.chat.client import ChatClient
+from dspark.app.chat.conversation import ChatOptions, TerminalChat
 from dspark.app.cli import app
 from dspark.app.diagnostics import pool_table, replica_status, status_watch
 from dspark.app.launcher import control
@@ -73,10 +73,10 @@ def test_a_model_that_is_down_is_not_said_to_run_alone():
 
 def test_chat_says_once_that_a_worker_is_down_and_once_that_it_is_back(monkeypatch):
     looks = iter((JOINED, AWAY, AWAY, JOINED))
-    monkeypatch.setattr(Client, "engine", lambda self: next(looks))
-    monkeypatch.setattr(Client, "stream", lambda self, fields: (one for one in ()))
+    monkeypatch.setattr(ChatClient, "engine", lambda self: next(looks))
+    monkeypatch.setattr(ChatClient, "stream", lambda self, fields: (one for one in ()))
     said = []
-    conversation = Conversation(ChatOptions("", None, None, None, None), Console(), Console())
+    conversation = TerminalChat(ChatOptions("", None, None, None, None), Console(), Console())
     for _ in range(4):
         conversation.display.notes = Console(file=(shown := io.StringIO()))
         conversation.ask("hi")
@@ -87,8 +87,8 @@ def test_chat_says_once_that_a_worker_is_down_and_once_that_it_is_back(monkeypat
 def test_chat_warns_of_a_machine_that_fails_and_not_while_it_fetches(monkeypatch):
     fetches = worker(state="connecting", is_used=False, note="It is fetching.")
     looks = iter((fetches, fetches | {"last_error": "x", "note": "It cannot draft: x."}))
-    monkeypatch.setattr(Client, "engine", lambda self: {"workers": [next(looks)]})
-    conversation = Conversation(
+    monkeypatch.setattr(ChatClient, "engine", lambda self: {"workers": [next(looks)]})
+    conversation = TerminalChat(
         ChatOptions("", None, None, None, None), Console(), Console(file=(shown := io.StringIO()))
     )
     for _ in range(2):

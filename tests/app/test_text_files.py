@@ -9,7 +9,7 @@ import pytest
 import typer
 
 from dspark.app.options import common
-from dspark.app.options.settings import Http
+from dspark.app.options.settings import HttpOptions
 from dspark.app.serving import endpoints
 from dspark.errors import UserError
 from dspark.models.config import read_json
@@ -90,7 +90,7 @@ def test_a_template_that_cannot_be_used_is_refused_before_anything_loads(tmp_pat
     if content is not None:
         (tmp_path / "t").write_bytes(content)
     with pytest.raises(UserError, match=f"--chat-template-file: .*{words}"):
-        endpoints.open_endpoint(Http(port=0, chat_template_file=tmp_path / "t"))
+        endpoints.open_endpoint(HttpOptions(port=0, chat_template_file=tmp_path / "t"))
 
 
 def test_a_vocabulary_that_only_llama_cpp_reads_takes_a_template(tmp_path, with_llama_cpp):

@@ -80,7 +80,7 @@ def test_what_needs_it_names_the_command(packed_pair, tmp_path, way):
 
 
 def test_doctor_calls_it_usable_unless_the_kernels_lack_too(lacks_it, monkeypatch):
-    doctor._check_packages(report := doctor.Report())
+    doctor._check_packages(report := doctor.MachineDiagnosis())
     doctor._check_torch(report)
     assert report.usable
     assert packages.install_remedy("torch") in report.facts["torch"]

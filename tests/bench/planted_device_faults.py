@@ -70,13 +70,15 @@ def shorten_waits():
 
 def pose_as_vulkan():
     """Make llama.cpp list a GPU. Its passes stay on the CPU."""
-    from dspark.models.engines.device import Device
+    from dspark.models.engines.device import EngineDevice
     from dspark.models.engines.llama_cpp import library, llama_install
 
-    library.gpus = lambda: [Device("Vulkan0", "a stand-in that computes on the CPU", "gpu", 8 << 30, 8 << 30, "Vulkan")]
+    library.gpus = lambda: [
+        EngineDevice("Vulkan0", "a stand-in that computes on the CPU", "gpu", 8 << 30, 8 << 30, "Vulkan")
+    ]
     llama_install.built_for_gpus = lambda: True
-    load = library.Model.__init__
-    library.Model.__init__ = lambda self, path, setup, gpus=(), **options: load(self, path, setup, **options)
+    load = library.LlamaWeights.__init__
+    library.LlamaWeights.__init__ = lambda self, path, setup, gpus=(), **options: load(self, path, setup, **options)
 
 
 if __name__ == "sitecustomize":

@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from dspark.app.doctor.checks import CannotCheckError, MismatchError, Outcome, Verdict
+from dspark.app.doctor.checks import CannotCheckError, DoctorOutcome, DoctorVerdict, MismatchError
 from dspark.bench import device_plan, device_report, greedy_answers, nccl_check, served_drafts, server_check
 from dspark.bench.greedy_answers import GreedyAnswer
 from dspark.bench.peer_servers import dspark_child
@@ -26,7 +26,7 @@ from tests.support.processes import wait_until
 pytestmark = pytest.mark.system
 
 KEY = "a-very-private-key"
-PASSED = Outcome(Verdict.PASSED, "fine")
+PASSED = DoctorOutcome(DoctorVerdict.PASSED, "fine")
 
 
 @pytest.fixture
@@ -50,19 +50,19 @@ def report_with(monkeypatch, tmp_path):
 
 
 def test_without_a_gpu_nothing_passes(report_with):
-    report = report_with(list_llama_gpus=Outcome(Verdict.NOT_CHECKED, "llama.cpp finds no GPU"))
+    report = report_with(list_llama_gpus=DoctorOutcome(DoctorVerdict.NOT_CHECKED, "llama.cpp finds no GPU"))
     assert not report.has_passed
     assert report.as_page().count("| **not checked** | llama.cpp finds no GPU |") == 4
     assert "**No verdict,**" in report.as_page()
 
 
 def test_a_driver_that_crashes_when_asked_fails_the_report(report_with):
-    report = report_with(list_llama_gpus=Outcome(Verdict.FAILED, "its process crashed"))
+    report = report_with(list_llama_gpus=DoctorOutcome(DoctorVerdict.FAILED, "its process crashed"))
     assert "In all: 1 FAILED, 4 not checked." in report.as_page()
 
 
 def test_a_failed_download_is_no_fault_of_the_gpu(report_with):
-    report = report_with(download=Outcome(Verdict.FAILED, "no route"))
+    report = report_with(download=DoctorOutcome(DoctorVerdict.FAILED, "no route"))
     assert "the model is not here (no route)" in report.as_page()
     assert "In all: 3 passed, 1 not checked." in report.as_page()
 
@@ -78,7 +78,7 @@ def test_a_model_that_the_engine_cannot_read_is_no_fault_of_the_gpu(report_with,
     with pytest.raises(CannotCheckError, match="reads only GGUF") as refusal:
         server_check.download(**download.arguments)
     assert server_check.download(str(tiny_pair.target), "torch") == "the model is here"
-    page = report_with(download=Outcome(Verdict.NOT_CHECKED, str(refusal.value))).as_page()
+    page = report_with(download=DoctorOutcome(DoctorVerdict.NOT_CHECKED, str(refusal.value))).as_page()
     assert "| **not checked** | the model cannot be served (" in page
 
 
@@ -94,7 +94,7 @@ def test_a_pipe_gets_the_page_once(monkeypatch, tmp_path):
 
 @pytest.mark.parametrize(("limit_s", "verdict"), [(600, "**FAILED.**"), (100, "**Incomplete.**")])
 def test_only_a_check_that_had_its_whole_limit_has_hung(report_with, limit_s, verdict):
-    report = report_with(limit_s, check_gpu=Outcome(Verdict.FAILED, "it hangs", has_timed_out=True))
+    report = report_with(limit_s, check_gpu=DoctorOutcome(DoctorVerdict.FAILED, "it hangs", has_timed_out=True))
     assert verdict in report.as_page()
     assert not report.has_passed
 
@@ -106,7 +106,9 @@ def test_ctrl_c_leaves_a_page_with_the_earlier_results(report_with, tmp_path):
 
 
 def test_an_error_cannot_leave_its_cell_or_its_block(report_with):
-    error = Outcome(Verdict.FAILED, "a | <img> @octocat", f"```\n# heading\n{Path.home()}/x\n" + "long line\n" * 9999)
+    error = DoctorOutcome(
+        DoctorVerdict.FAILED, "a | <img> @octocat", f"```\n# heading\n{Path.home()}/x\n" + "long line\n" * 9999
+    )
     page = report_with(check_gpu=error).as_page()
     assert r"a \| &lt;img> (at)octocat" in page
     assert page.count("```") == 2
@@ -202,7 +204,7 @@ def test_drafts_may_change_a_greedy_answer_only_at_a_near_tie():
 @pytest.mark.slow
 def test_two_ranks_exchange_tensors_and_a_wrong_sum_fails(monkeypatch):
     """gloo stands in for NCCL."""
-    assert nccl_check.exchange("gloo", "cpu", "cpu").verdict is Verdict.PASSED
+    assert nccl_check.exchange("gloo", "cpu", "cpu").verdict is DoctorVerdict.PASSED
     honest = nccl_check.TorchBackend.sum
     monkeypatch.setattr(nccl_check.TorchBackend, "sum", lambda self, values: honest(self, values).add_(1))
     with pytest.raises(MismatchError, match="rank 0 gets a wrong sum"):

@@ -8,14 +8,14 @@ from itertools import pairwise
 import pytest
 
 from dspark.bench import speculation, speculation_report
-from dspark.bench.cases import Case, Prompts, named_case
-from dspark.bench.record import Record, Repetition
-from dspark.bench.remote_pair import RemotePair, Split, split_cores
+from dspark.bench.cases import BenchCase, BenchPrompts, named_case
+from dspark.bench.record import BenchRecord, Repetition
+from dspark.bench.remote_pair import RemotePair, RoleCpus, split_cores
 from dspark.bench.speculation import BenchOptions
-from dspark.bench.streamed_completions import Answer
+from dspark.bench.streamed_completions import TimedCompletion
 from dspark.errors import UserError
 from dspark.training.held_out import PREDICTIONS, PROMPT_SETS
-from dspark_spark.engine.stopwatch import Stopwatch
+from dspark_spark.engine.stopwatch import LapStopwatch
 from tests.benchmarks import joined
 from tests.conftest import TinyPair
 from tests.lab.two_hosts import Cable
@@ -65,7 +65,7 @@ def test_remote_drafters_have_their_own_cores_and_their_link(packed_pair, monkey
     placed, stop, before = [], RemotePair.stop, os.sched_getaffinity(0)
 
     def look_and_stop(pair):
-        placed.append(Split(*(tuple(sorted(os.sched_getaffinity(s.child.pid))) for s in (pair, pair._worker))))
+        placed.append(RoleCpus(*(tuple(sorted(os.sched_getaffinity(s.child.pid))) for s in (pair, pair._worker))))
         stop(pair)
 
     monkeypatch.setattr(RemotePair, "stop", look_and_stop)
@@ -107,9 +107,9 @@ def test_a_joined_machine_behind_a_long_link_is_set_aside(sibling_pair) -> None:
 
 
 def test_the_cores_of_the_two_roles() -> None:
-    assert split_cores([(0,), (1,)]) == split_cores([(0, 1)]) == Split((0,), (1,))
-    assert split_cores([(0, 2), (1, 3)]) == Split((0, 2), (1, 3))
-    assert split_cores([(cpu,) for cpu in range(8)]) == Split((0, 1, 2, 3, 4, 5), (6, 7))
+    assert split_cores([(0,), (1,)]) == split_cores([(0, 1)]) == RoleCpus((0,), (1,))
+    assert split_cores([(0, 2), (1, 3)]) == RoleCpus((0, 2), (1, 3))
+    assert split_cores([(cpu,) for cpu in range(8)]) == RoleCpus((0, 1, 2, 3, 4, 5), (6, 7))
     with pytest.raises(UserError, match="a core for each role"):
         split_cores([(0,)])
 
@@ -118,7 +118,9 @@ def repetition(seconds, text="abc", rounds=0, accepted=0, counts=None, first_s=1
     """One answer of seven tokens."""
     said = {"rounds": rounds, "drafted": 4 * rounds, "verified": 4 * rounds, "accepted": accepted}
     said["target_only_steps"] = 6 - rounds - accepted
-    return Repetition.of(seconds, [Answer(first_s, seconds, 9, 7, 0, text=text, speculation=said)], counts=counts)
+    return Repetition.of(
+        seconds, [TimedCompletion(first_s, seconds, 9, 7, 0, text=text, speculation=said)], counts=counts
+    )
 
 
 def test_figures_count_decode_steps_only() -> None:
@@ -128,7 +130,7 @@ def test_figures_count_decode_steps_only() -> None:
         "alone": [repetition(7.0)],
         "speculative": [repetition(3.5, rounds=2, accepted=3, counts=counts, first_s=1.5)],
     }
-    result = speculation_report.result_of(Record({"t0": arms}), {})
+    result = speculation_report.result_of(BenchRecord({"t0": arms}), {})
     assert (result["tokens_per_step_t0"], result["acceptance_per_position_t0"]) == (2.0, [1.0, 0.5])
     assert (result["tok_s_t0"], result["speedup_t0"]) == (2.0, 2.0)
     assert (result["decode_speedup_t0"], result["ttft_ratio_t0"]) == (3.0, 1.5)
@@ -140,12 +142,12 @@ def test_the_overhead_of_a_round_is_a_share_of_a_plain_step() -> None:
         return [repetition(1.5, counts={**sums, 'round_stage_seconds_count{stage="verify"}': 2})]
 
     rounds = timed(send=1, link=2, drafter=30, validate=3, verify=300, sample=4)
-    result = speculation_report.result_of(Record({"t0": {"alone": timed(verify=200), "speculative": rounds}}), {})
+    result = speculation_report.result_of(BenchRecord({"t0": {"alone": timed(verify=200), "speculative": rounds}}), {})
     assert result["round_overhead_t0"] == 0.05
 
 
 def test_a_greedy_text_that_differs_is_reported() -> None:
-    record = Record(
+    record = BenchRecord(
         {"t0": {"alone": [repetition(2)], "speculative": [repetition(2, "abd")], "cut": [repetition(2, "a")]}}
     )
     record.repetitions["t0"]["same"] = [repetition(2)]
@@ -159,22 +161,22 @@ def test_a_greedy_text_that_differs_is_reported() -> None:
 
 
 def test_the_names_of_cases() -> None:
-    assert named_case("code_t0.7") == Case("code_t0.7", 1, 0.7, prompt_set="code")
-    assert named_case("16_t0") == Case("16_t0", 16)
-    assert named_case("prefill_1000") == Case("prefill_1000", 1, prefill=1000)
+    assert named_case("code_t0.7") == BenchCase("code_t0.7", 1, 0.7, prompt_set="code")
+    assert named_case("16_t0") == BenchCase("16_t0", 16)
+    assert named_case("prefill_1000") == BenchCase("prefill_1000", 1, prefill=1000)
     for name in ("", "chat_t0", "0_t0", "257_t0", "t3", "t-1", "prefill_0", "code"):
         with pytest.raises(UserError, match=f"--case {name}: write"):
             named_case(name)
 
 
 def test_a_long_prompt_gets_a_whole_answer_only_where_that_is_measured() -> None:
-    prompts = Prompts(lambda text: list(text.encode()), PROMPT_SETS["people"], 8, ignore_eos=False)
+    prompts = BenchPrompts(lambda text: list(text.encode()), PROMPT_SETS["people"], 8, ignore_eos=False)
     requests = [prompts.requests(named_case(name), 0)[0] for name in ("prefill_500", "after_500")]
     assert [(len(request.tokens), request.max_tokens) for request in requests] == [(500, 1), (500, 8)]
 
 
 def test_json_cases_send_schemas_that_the_warm_up_has_compiled() -> None:
-    prompts = Prompts(lambda text: list(text.encode()), PROMPT_SETS["people"], 8, ignore_eos=False)
+    prompts = BenchPrompts(lambda text: list(text.encode()), PROMPT_SETS["people"], 8, ignore_eos=False)
     case = named_case("json_t0")
     compiled = [request.body()["structured_outputs"] for request in prompts.schema_warm_up(case)]
     sent = [prompts.requests(case, repetition)[0].body()["structured_outputs"] for repetition in range(4)]
@@ -183,7 +185,7 @@ def test_json_cases_send_schemas_that_the_warm_up_has_compiled() -> None:
 
 
 def test_only_edits_have_a_prediction_and_it_is_their_file() -> None:
-    prompts = Prompts(lambda text: list(text.encode()), PROMPT_SETS["edit"], 8, ignore_eos=False)
+    prompts = BenchPrompts(lambda text: list(text.encode()), PROMPT_SETS["edit"], 8, ignore_eos=False)
     names = ("t0", "edit_t0", "code_t0", "prefill_9")
     assert [prompts.have_predictions(named_case(name)) for name in names] == [True, True, False, False]
     body = prompts.requests(named_case("edit_t0"), 1)[0].body(predicted=True)
@@ -199,7 +201,7 @@ def test_the_held_out_prompts_are_different_and_enough(name, fewest) -> None:
 
 
 def test_stopwatch_splits_and_takes() -> None:
-    watch = Stopwatch()
+    watch = LapStopwatch()
     for lap, now_s in ((None, 5.0), ("a", 6.0), ("c", 8.0), ("a", 11.0)):
         watch.lap = lap
         watch.advance(now_s)

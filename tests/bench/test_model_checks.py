@@ -13,9 +13,9 @@ import pytest
 
 from dspark.bench import model_checks, model_runs
 from dspark.bench.isolation import CrashError, call_isolated
-from dspark.bench.model_checks import Verdict, check_model, judge_drafts
-from dspark.bench.model_runs import Measurement, PreparedModel, Speed
-from dspark.bench.streamed_completions import Answer
+from dspark.bench.model_checks import DoctorVerdict, check_model, judge_drafts
+from dspark.bench.model_runs import BackendMeasurement, BackendSpeed, PreparedModel
+from dspark.bench.streamed_completions import TimedCompletion
 from dspark.errors import UserError
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.native import step_library
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.system
 
 SANITY = "Is the perplexity sane?"
 ROPE = "Does the RoPE fit the weights?"
-HEALTHY = Measurement(20.0, 1.5, [[0.9, 0.1, 0.0]], Speed(100.0, 10.0))
+HEALTHY = BackendMeasurement(20.0, 1.5, [[0.9, 0.1, 0.0]], BackendSpeed(100.0, 10.0))
 WITHOUT_TORCH = """
 from dspark.models.engines import register
 del register.ENGINES["torch"]
@@ -82,7 +82,7 @@ def check_with_results(monkeypatch, results, obstacles=()):
 )
 def test_one_bad_run_costs_only_its_own_check(monkeypatch, run, result, question, verdict):
     findings = check_with_results(monkeypatch, {run: result})
-    [not_passed] = [asked for asked, finding in findings.items() if finding.verdict is not Verdict.PASSED]
+    [not_passed] = [asked for asked, finding in findings.items() if finding.verdict is not DoctorVerdict.PASSED]
     assert not_passed.startswith(question)
     assert findings[not_passed].verdict == verdict
     assert "secret" not in findings[not_passed].reason
@@ -90,7 +90,11 @@ def test_one_bad_run_costs_only_its_own_check(monkeypatch, run, result, question
 
 @pytest.mark.parametrize(
     ("smaller_base_perplexity", "larger_base_log_rank", "verdict"),
-    [(30.0, 1.4, Verdict.FAILED), (18.0, 1.4, Verdict.INCONCLUSIVE), (30.0, 1.5, Verdict.INCONCLUSIVE)],
+    [
+        (30.0, 1.4, DoctorVerdict.FAILED),
+        (18.0, 1.4, DoctorVerdict.INCONCLUSIVE),
+        (30.0, 1.5, DoctorVerdict.INCONCLUSIVE),
+    ],
     ids=["wrong_base", "gains_both_ways_like_granite", "only_overconfident"],
 )
 def test_a_small_gain_from_another_base_needs_more_evidence(
@@ -106,8 +110,8 @@ def test_a_small_gain_from_another_base_needs_more_evidence(
 
 def test_an_engine_does_not_pass_by_agreeing_with_itself(monkeypatch):
     findings = check_with_results(monkeypatch, {}, {"packed": "it refuses", "torch": "it refuses"})
-    assert findings.pop(SANITY).verdict is Verdict.PASSED
-    assert {finding.verdict for finding in findings.values()} == {Verdict.NOT_CHECKED}
+    assert findings.pop(SANITY).verdict is DoctorVerdict.PASSED
+    assert {finding.verdict for finding in findings.values()} == {DoctorVerdict.NOT_CHECKED}
 
 
 CHILD_FUNCTIONS = """
@@ -143,14 +147,14 @@ def test_every_ending_of_a_child_reaches_its_caller(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("text", "verified", "engine", "verdict"),
     [
-        ("same", 3, "packed", Verdict.PASSED),
-        ("same", 0, "packed", Verdict.NOT_CHECKED),
-        ("other", 3, "packed", Verdict.FAILED),
-        ("other", 3, "llama.cpp", Verdict.INCONCLUSIVE),
+        ("same", 3, "packed", DoctorVerdict.PASSED),
+        ("same", 0, "packed", DoctorVerdict.NOT_CHECKED),
+        ("other", 3, "packed", DoctorVerdict.FAILED),
+        ("other", 3, "llama.cpp", DoctorVerdict.INCONCLUSIVE),
     ],
 )
 def test_drafts_pass_only_if_there_were_some_and_the_text_stayed(text, verified, engine, verdict):
-    alone = Answer(0.1, 1.0, 5, 5, 0, text="same")
+    alone = TimedCompletion(0.1, 1.0, 5, 5, 0, text="same")
     drafted = replace(alone, text=text, speculation={"verified": verified})
     assert judge_drafts([alone], [drafted], engine, "packed").verdict is verdict
 

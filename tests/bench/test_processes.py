@@ -12,8 +12,8 @@ import pytest
 
 from dspark import system
 from dspark.bench.processes import (
+    BenchChildStartError,
     RestartableProcess,
-    StartError,
     cpu_seconds,
     process_state,
     process_tree,
@@ -56,7 +56,7 @@ def test_a_child_says_when_it_is_ready_and_its_successor_does_so_again(tmp_path:
 def test_a_child_that_ends_at_start_is_reported_with_its_last_words(tmp_path: Path) -> None:
     straw = child(tmp_path, "print('no such model'); raise SystemExit(2)")
     straw.start()
-    with pytest.raises(StartError, match=r"(?s)straw ended at start.*no such model"):
+    with pytest.raises(BenchChildStartError, match=r"(?s)straw ended at start.*no such model"):
         straw.wait_ready(20)
     straw.stop()
 

@@ -15,7 +15,7 @@ def test_each_chunk_is_due_after_its_delay_and_the_transmission_of_all_before_it
     monkeypatch.setattr(relay, "time", SimpleNamespace(perf_counter=lambda: 5.0))
     with (
         socket.create_server(("127.0.0.1", 0)) as target,
-        closing(relay.Relay(target.getsockname(), delay_ms=20, rate_mbit=8)) as link,
+        closing(relay.BenchLinkRelay(target.getsockname(), delay_ms=20, rate_mbit=8)) as link,
         socket.create_connection(("127.0.0.1", link.port)) as client,
     ):
         link.turn()

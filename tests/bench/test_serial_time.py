@@ -6,13 +6,13 @@ import pytest
 
 from dspark.bench import pass_log
 from dspark.bench.serial_time import pass_logs
-from dspark.bench.streamed_completions import Answer
+from dspark.bench.streamed_completions import TimedCompletion
 
 pytestmark = pytest.mark.system
 
 
 def answer(began_s, steps):
-    return Answer(1.0, 2.0, 5, 9, 0, speculation={"rounds": steps, "target_only_steps": 0}, began_s=began_s)
+    return TimedCompletion(1.0, 2.0, 5, 9, 0, speculation={"rounds": steps, "target_only_steps": 0}, began_s=began_s)
 
 
 def test_passes_count_once_and_only_between_the_first_token_and_the_last():

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from dspark.bench import agent_turn, peer_servers
-from dspark.bench.cases import Prompts, named_case
-from dspark.bench.peer_servers import Capacity, Server
-from dspark.bench.record import Record, Repetition
-from dspark.bench.streamed_completions import Answer
+from dspark.bench.cases import BenchPrompts, named_case
+from dspark.bench.peer_servers import ComparedCapacity, RunningBenchServer
+from dspark.bench.record import BenchRecord, Repetition
+from dspark.bench.streamed_completions import TimedCompletion
 from dspark.errors import UserError
 from tests.benchmarks import peers_plot, peers_report
 from tests.benchmarks.llama_servers import IK, LLAMA, LlamaServer, Peer
@@ -18,7 +18,7 @@ from tests.benchmarks.peers import PeersOptions
 
 pytestmark = pytest.mark.system
 
-CAPACITY = Capacity(1, 2048)
+CAPACITY = ComparedCapacity(1, 2048)
 MODEL = Path("m.gguf")
 LLAMA_NAME = "llama-server with m.gguf"
 IK_NAME = "ik_llama.cpp with m.gguf"
@@ -26,7 +26,7 @@ SAMPLING = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05}
 
 
 def make_prompts(**options):
-    return Prompts(lambda text: list(text.encode()[::4]), ["a", "b"], 8, ignore_eos=True, **options)
+    return BenchPrompts(lambda text: list(text.encode()[::4]), ["a", "b"], 8, ignore_eos=True, **options)
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ def test_both_sides_get_the_sampling_of_our_own_chats(monkeypatch, advice, wante
     defaults = {"temperature": 0.6, "top_k": 0, "top_p": 0.9, "min_p": 0, "repeat_penalty": 1.1}
     properties = {"default_generation_settings": {"params": defaults}, "dspark_chat": {"sampling": advice}}
     monkeypatch.setattr(peer_servers, "call", lambda url, path: properties)
-    prompts = make_prompts(chat_sampling=Server("ours").chat_sampling())
+    prompts = make_prompts(chat_sampling=RunningBenchServer("ours").chat_sampling())
     peer = LlamaServer(Peer(LLAMA, "llama-server"), MODEL, 1, CAPACITY)
     requests = prompts.requests(named_case("foreign_4_chat"), 0)
     assert len(requests) == 4
@@ -79,14 +79,14 @@ def make_result(case, llama_texts, ik_texts, **facts):
     """Return a result in which dspark is 3 times as fast as llama.cpp, and 1.5 times as fast as ik_llama.cpp."""
 
     def repetitions(rate, texts):
-        return [Repetition(rate, 1, answers=[Answer(1, 2, 3, 4, 0, text=text)]) for text in texts]
+        return [Repetition(rate, 1, answers=[TimedCompletion(1, 2, 3, 4, 0, text=text)]) for text in texts]
 
     arms = {
         "dspark": repetitions(30, ["The sky is blue."] * len(ik_texts)),
         LLAMA_NAME: repetitions(10, llama_texts),
         IK_NAME: repetitions(20, ik_texts),
     }
-    record = Record({case: arms}, memory={name: [1] for name in arms})
+    record = BenchRecord({case: arms}, memory={name: [1] for name in arms})
     for repetition in range(len(ik_texts)):
         record.compare_texts(case, repetition)
     machine = {"cores": 2, "instruction_sets": ["avx2"], "processor": "Z80", "peer_threads": 2}

@@ -16,8 +16,8 @@ from typing import Any
 
 from dspark.app.serving import cores
 from dspark.bench import answer_prompts
-from dspark.bench.peer_servers import Capacity, DsparkServer, Server
-from dspark.bench.streamed_completions import Answer, Body
+from dspark.bench.peer_servers import ComparedCapacity, DsparkServer, RunningBenchServer
+from dspark.bench.streamed_completions import Body, TimedCompletion
 from dspark.reports import plots
 from dspark.reports.tables import as_columns
 from dspark.training.held_out import chat
@@ -49,7 +49,9 @@ class AnswerOptions:
 def run(target: str, speculative: str, options: AnswerOptions, log: Callable[[str], None]) -> dict[str, Any]:
     """Measure each kind of traffic on one server, and return the result object. Raises UserError."""
     prompts = {kind: answer_prompts.prompts(kind, options.earlier + options.prompts) for kind in options.traffic}
-    capacity = Capacity(WAVE if options.timed else max(WAVE, options.prompts), options.max_tokens + MAX_PROMPT_TOKENS)
+    capacity = ComparedCapacity(
+        WAVE if options.timed else max(WAVE, options.prompts), options.max_tokens + MAX_PROMPT_TOKENS
+    )
     long_deadline = ["--draft-deadline-ms", "600000"]  # so that a busy machine changes no count
     server = DsparkServer(
         "dspark", target, speculative, capacity, ["--remember-answers", *long_deadline, *options.arguments]
@@ -67,11 +69,11 @@ def run(target: str, speculative: str, options: AnswerOptions, log: Callable[[st
 
 
 def _measure(
-    server: Server, kind: str, prompts: list[str], options: AnswerOptions, log: Callable[[str], None]
+    server: RunningBenchServer, kind: str, prompts: list[str], options: AnswerOptions, log: Callable[[str], None]
 ) -> dict[str, Any]:
     arms: dict[str, Body] = {REMEMBERS: {"cache_salt": kind}, FORGETS: {}}
 
-    def ask(arm: str, questions: Sequence[str]) -> list[Answer]:
+    def ask(arm: str, questions: Sequence[str]) -> list[TimedCompletion]:
         bodies = [{**chat(one), "temperature": 0, "max_tokens": options.max_tokens, **arms[arm]} for one in questions]
         _, answers, failures = server.ask(bodies, len(bodies))
         if failures:
@@ -80,7 +82,7 @@ def _measure(
 
     old = prompts[: options.earlier]
     new = prompts[options.earlier :]
-    earlier = list[Answer]()
+    earlier = list[TimedCompletion]()
     curve = []
     for seen in range(0, len(old), WAVE):
         log(f"{kind}: after {seen} answers")
@@ -88,7 +90,7 @@ def _measure(
         curve.append([seen, _tokens_per_step(earlier[seen:])])
     log(f"{kind}: {len(new)} new prompts")
     arms |= {NO_DRAFTS: {"dspark_speculate": False}} if options.timed else {}
-    found: dict[str, list[Answer]] = {arm: [] for arm in arms}
+    found: dict[str, list[TimedCompletion]] = {arm: [] for arm in arms}
     for repetition, questions in enumerate([[one] for one in new] if options.timed else [new]):
         for arm in [*arms, *arms][repetition % len(arms) :][: len(arms)]:
             found[arm] += ask(arm, questions)
@@ -110,17 +112,17 @@ def _measure(
     return result
 
 
-def _speculation_total(answers: Sequence[Answer], name: str) -> int:
+def _speculation_total(answers: Sequence[TimedCompletion], name: str) -> int:
     return sum(one.speculation.get(name, 0) for one in answers)
 
 
-def _tokens_per_step(answers: Sequence[Answer]) -> float:
+def _tokens_per_step(answers: Sequence[TimedCompletion]) -> float:
     """Return the mean tokens per decode step. An answer's first token comes from its prefill, and does not count."""
     steps = _speculation_total(answers, "rounds") + _speculation_total(answers, "target_only_steps")
     return round(sum(one.completion_tokens - 1 for one in answers) / steps, 3) if steps else 1.0
 
 
-def _rate(answers: Sequence[Answer]) -> float:
+def _rate(answers: Sequence[TimedCompletion]) -> float:
     return sum(one.completion_tokens for one in answers) / sum(one.total_s for one in answers)
 
 

@@ -27,12 +27,12 @@ import gguf
 import numpy as np
 
 from dspark.drafters import draft_model
-from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings
+from dspark.drafters.kind import DraftChain, DraftPolicy, LoadSettings
 from dspark.drafters.mtp.kind import DEFAULT_DEPTH
 from dspark.drafters.mtp.round_cost import estimate_logit_cost
 from dspark.drafters.small_model.shortlist import RECENT, Shortlists
 from dspark.models import families
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.files import safetensors_file
 from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.stored_tensor import StoredTensor
@@ -44,7 +44,7 @@ from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
 from dspark.training.held_out import PROMPT_SETS
 from dspark_proto import Lane
-from dspark_workers.chain import ChainSampler, Draft
+from dspark_workers.chain import ChainSampler, ProposalBuilder
 
 DRAFT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TOKENIZER_MODEL = "HuggingFaceTB/SmolLM3-3B"
@@ -115,7 +115,7 @@ def load_arms(model, target, threads):
     """Return a sampler for each arm."""
 
     def load(shortlist, quantization, guesses_drafts):
-        options = Options(draft_quantization=quantization)
+        options = ModelEngineOptions(draft_quantization=quantization)
         loading = LoadSettings("cpu", "packed", 1, 768, threads, shortlist=shortlist, engine_options=options)
         drafter = draft_model.load(Path(model), target, loading)
         drafter.guesses_drafts = guesses_drafts
@@ -139,7 +139,7 @@ def prefill(sampler, prompt):
 def time_round(sampler, text, position, depth):
     """Return the drafts after the anchor at `position`, and the milliseconds that they took."""
     sampler.drafter.add_tokens(0, 0, text[:position])
-    draft = Draft(Chain(0, depth, GREEDY, [text[position]]), position, Keys(0, 0, 0))
+    draft = ProposalBuilder(DraftChain(0, depth, GREEDY, [text[position]]), position, Keys(0, 0, 0))
     started_s = time.perf_counter()
     sampler.sample([draft])
     elapsed_ms = 1e3 * (time.perf_counter() - started_s)

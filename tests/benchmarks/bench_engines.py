@@ -17,7 +17,7 @@ import numpy as np
 
 from dspark.bench.report import milliseconds
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.segments import Segment
 from dspark.native import step_library
 from dspark.random_models import random_gguf
@@ -43,7 +43,7 @@ class Request:
     def __init__(self, path, engine):
         # In this role llama.cpp takes no snapshots of its recurrent state, as in its own server without drafts.
         role = "draft model" if engine == "llama.cpp" else None
-        options = Options(engine=engine, threads=step_library.threads(), n_gpu_layers=0, role=role)
+        options = ModelEngineOptions(engine=engine, threads=step_library.threads(), n_gpu_layers=0, role=role)
         self.model = register.choose(open_target(str(path)), options).load(CONTEXT_TOKENS)
         self.cache = self.model.new_cache(1, CONTEXT_TOKENS)
         self.position = 0

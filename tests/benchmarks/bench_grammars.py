@@ -23,7 +23,7 @@ from pathlib import Path
 from dspark.app.options.common import DEFAULT_SPECULATIVE
 from dspark.bench.against import other_build
 from dspark.bench.json_prompts import SCHEMA_BY_QUESTION, SCHEMAS
-from dspark.bench.peer_servers import Capacity, DsparkServer
+from dspark.bench.peer_servers import ComparedCapacity, DsparkServer
 from dspark.bench.record import pooled, pooled_ratio
 from dspark.bench.runner import BenchRunner
 from dspark.bench.streamed_completions import call
@@ -178,7 +178,7 @@ def main():
     parser.add_argument("--speculative-config", default=DEFAULT_SPECULATIVE)
     parser.add_argument("--seconds", type=float, default=15)
     options, server_options = parser.parse_known_args()
-    capacity = Capacity(max(STREAM_COUNTS), CONTEXT_TOKENS)
+    capacity = ComparedCapacity(max(STREAM_COUNTS), CONTEXT_TOKENS)
     served = (options.target, options.speculative_config, capacity, ["--enable-prefix-caching", *server_options])
     servers = [
         DsparkServer("this build", *served),

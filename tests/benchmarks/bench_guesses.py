@@ -14,7 +14,7 @@ from pathlib import Path
 
 from dspark.drafters import draft_model
 from dspark.drafters.kind import LoadSettings
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.targets.outline import open_outline
 from dspark_workers.chain import ChainSampler
 from tests.benchmarks.bench_draft_model import ANSWER_TOKENS, PROMPTS, load_answers, replay
@@ -26,7 +26,7 @@ class Arm:
     """A draft model, with the totals of what it has drafted."""
 
     def __init__(self, target, options, stop_below):
-        engine_options = Options(draft_quantization=options.quantization)
+        engine_options = ModelEngineOptions(draft_quantization=options.quantization)
         loading = LoadSettings(
             "cpu", "packed", 1, 768, options.threads, stop_below=stop_below, engine_options=engine_options
         )

@@ -24,7 +24,7 @@ from pathlib import Path
 import psutil
 
 from dspark import system
-from dspark.bench.peer_servers import Capacity, DsparkServer
+from dspark.bench.peer_servers import ComparedCapacity, DsparkServer
 from tests.support import hostile_bodies
 from tests.support.hostile_bodies import Client
 
@@ -129,7 +129,7 @@ def main():
         target = str(hostile_bodies.write_model(Path(folder)))
         arguments = ["--num-speculative-tokens", "0", "--threads", "1"]
         arguments += ["--chat-template-file", options.template] if options.template else []
-        capacity = Capacity(slots=8, context=hostile_bodies.CONTEXT)
+        capacity = ComparedCapacity(slots=8, context=hostile_bodies.CONTEXT)
         server = DsparkServer("dspark", target, "{}", capacity, arguments, options.program)
         try:
             server.start()

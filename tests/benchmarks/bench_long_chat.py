@@ -18,14 +18,14 @@ import numpy as np
 from dspark.bench.history import history
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.draft_window import window_of
-from dspark.drafters.kind import Chain, LoadSettings
+from dspark.drafters.kind import DraftChain, LoadSettings
 from dspark.models.segments import Segment
 from dspark.sampling.philox import Keys
 from dspark.startup import speculative
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark.training.held_out import PROMPT_SETS
-from dspark_workers.chain import ChainSampler, Draft
+from dspark_workers.chain import ChainSampler, ProposalBuilder
 from tests.benchmarks.bench_draft_model import GREEDY
 
 ANSWER_TOKENS = 64
@@ -111,7 +111,7 @@ def replay(sampler, chat, select_positions, depth):
         drafter.add_tokens(0, 0, chat.tokens[:position])
         drafter.move(0, position - len(taps))
         drafter.add_taps(0, position - len(taps), taps)
-        draft = Draft(Chain(0, depth, GREEDY, [chat.tokens[position]]), position, Keys(0, 0, 0))
+        draft = ProposalBuilder(DraftChain(0, depth, GREEDY, [chat.tokens[position]]), position, Keys(0, 0, 0))
         sampler.sample([draft])
         assert draft.error is None, draft.error
         steps += 1

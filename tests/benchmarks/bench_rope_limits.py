@@ -8,13 +8,13 @@ from functools import partial
 
 from dspark.bench.isolation import call_isolated
 from dspark.bench.model_checks import ROPE_CHANGES, judge_agreement
-from dspark.bench.model_runs import Backend, RopeChange, measure, prepare
+from dspark.bench.model_runs import MeasuredBackend, RopeChange, measure, prepare
 from dspark.native.step_library import usable_instructions
 
 
 def main(target, *factors):
     model = call_isolated(partial(prepare, target))
-    backend = Backend("packed", usable_instructions()[-1])
+    backend = MeasuredBackend("packed", usable_instructions()[-1])
     healthy = call_isolated(partial(measure, model, backend))
     changes = [RopeChange(f"{factor} times the base", float(factor)) for factor in factors]
     for change in changes or ROPE_CHANGES:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from dspark.sampling.stopping_rules import StepCurve, survivals
 from dspark_proto import Lane
 from dspark_spark.drafting.proposals import Proposal
-from dspark_spark.engine.batch import Batch
+from dspark_spark.engine.batch import ForwardBatch
 from dspark_spark.engine.pacing.depth import DepthPlanner, StepTiming
 from dspark_spark.engine.pacing.early_stop import cut_proposals
 
@@ -221,7 +221,7 @@ class Server:
 
     def _stop_early(self, chains, asked):
         lane = self._scenario.lane
-        batch = Batch([(SimpleNamespace(slot=slot, seed=slot, lane=lane), None) for slot in self._written], [])
+        batch = ForwardBatch([(SimpleNamespace(slot=slot, seed=slot, lane=lane), None) for slot in self._written], [])
         proposals = {slot: Proposal([0] * len(chain), [], tuple(chain)) for slot, (chain, _) in chains.items()}
         if lane is Lane.GREEDY:
             for slot, depth in asked.items():

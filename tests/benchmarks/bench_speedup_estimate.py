@@ -19,7 +19,7 @@ from itertools import batched, cycle
 from pathlib import Path
 
 from dspark.bench.history import history
-from dspark.bench.peer_servers import NO_DRAFTS, Capacity, DsparkServer
+from dspark.bench.peer_servers import NO_DRAFTS, ComparedCapacity, DsparkServer
 from dspark.startup.speculative import shipped_drafter
 from dspark.training.held_out import PROMPT_SETS
 
@@ -80,7 +80,7 @@ def main():
     parser.add_argument("server_options", nargs="*", help="further options of `dspark serve`, after --")
     options = parser.parse_args()
     good = options.drafter or shipped_drafter(options.target, "--drafter")
-    capacity = Capacity(max(streams for streams, _ in WORKLOADS.values()), CONTEXT_TOKENS)
+    capacity = ComparedCapacity(max(streams for streams, _ in WORKLOADS.values()), CONTEXT_TOKENS)
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         drafters = {"good": good, "useless": write_useless_drafter(good, Path(folder, "useless"))}
         configs = {BASELINE: NO_DRAFTS} | {name: json.dumps({"model": str(path)}) for name, path in drafters.items()}

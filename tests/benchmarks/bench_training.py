@@ -33,17 +33,17 @@ from unittest.mock import patch
 from dspark import cli
 from dspark.app.serving import standalone
 from dspark.bench.cases import TARGET_ONLY, WARM_UP_TOKENS
-from dspark.bench.peer_servers import Capacity, DsparkServer
+from dspark.bench.peer_servers import ComparedCapacity, DsparkServer
 from dspark.bench.record import pooled, pooled_ratio
-from dspark.bench.runner import Arm, BenchRunner, order_arms
+from dspark.bench.runner import BenchArm, BenchRunner, order_arms
 from dspark.bench.streamed_completions import call
 from dspark.training.held_out import PROMPTS
 from dspark.training.request_file import first_request, read_request_file
 from tests.benchmarks.llama_servers import LLAMA, LlamaServer, Peer
 from tests.benchmarks.support_log import write_log
 
-CAPACITY = Capacity(slots=1, context=1024)
-LOG_CAPACITY = Capacity(slots=2, context=2048)
+CAPACITY = ComparedCapacity(slots=1, context=1024)
+LOG_CAPACITY = ComparedCapacity(slots=2, context=2048)
 UNTIMED = ("--fixed-depth", "--draft-deadline-ms", "60000", "--enable-prefix-caching")
 LLAMA_MODE = "draft-dspark --spec-draft-n-max 5 --spec-draft-p-min 0"
 ANSWER_TIMEOUT_S = 600
@@ -90,9 +90,9 @@ def make_server(options, drafter, serve_options):
 
 
 def compare_in_chat(options, serve_options):
-    drafting_arms = [Arm(drafter, make_server(options, drafter, serve_options)) for drafter in options.drafters]
+    drafting_arms = [BenchArm(drafter, make_server(options, drafter, serve_options)) for drafter in options.drafters]
     first_server = drafting_arms[0].server
-    arms = [*drafting_arms, Arm("no drafts", first_server, TARGET_ONLY)]
+    arms = [*drafting_arms, BenchArm("no drafts", first_server, TARGET_ONLY)]
     answers = {arm.name: [] for arm in arms}
     with BenchRunner(lambda line: print(line, file=sys.stderr)) as runner:
         for arm in arms:

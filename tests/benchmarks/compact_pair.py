@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec.msgpack import Decoder
 
-from dspark.models.engines.shares import Share
+from dspark.models.engines.shares import RankShare
 from dspark.models.segments import ForwardResult, Segment
 from dspark.parallel import rendezvous
 from dspark.parallel.group import RankGroup
@@ -28,7 +28,7 @@ class CompactRank:
     def __init__(self, group: RankGroup, target: str, options: Mapping[str, Any]) -> None:
         source = open_target(target)
         self._group = group
-        share = Share.of(source.config, group, whole_head=True, compact=True)
+        share = RankShare.of(source.config, group, whole_head=True, compact=True)
         self._model, self.dtype = load_for_serving(source, share=share, **options)
         self._cache = self._model.new_cache(1, options["max_positions"])
         group.start()

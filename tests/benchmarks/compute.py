@@ -36,13 +36,13 @@ from typing import Any
 
 from dspark import __version__
 from dspark.app.serving.cores import cpu_name
-from dspark.bench.cases import Case, Prompts
-from dspark.bench.endpoint_view import Metrics
-from dspark.bench.peer_servers import Capacity, ChildServer, DsparkServer, download_models
+from dspark.bench.cases import BenchCase, BenchPrompts
+from dspark.bench.endpoint_view import MetricsReading
+from dspark.bench.peer_servers import ChildServer, ComparedCapacity, DsparkServer, download_models
 from dspark.bench.processes import bound_to
 from dspark.bench.record import Repetition, pooled, pooled_ratio, shown
 from dspark.bench.remote_pair import split_cores
-from dspark.bench.runner import Arm, BenchRunner
+from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.errors import UserError
 from dspark.reports import plots, tables
 from dspark.training.held_out import PROMPTS
@@ -101,7 +101,7 @@ def run(options: Options, log: Callable[[str], None]) -> dict[str, Any]:
     """Run the benchmark, and return its result. Raises UserError."""
     layers = download_models(options.target, options.speculative).engine.source.config.layers
     cores = split_cores(share=2)
-    capacity = Capacity(slots=1, context=max(options.prefill_tokens, options.max_tokens) + 512)
+    capacity = ComparedCapacity(slots=1, context=max(options.prefill_tokens, options.max_tokens) + 512)
     with BenchRunner(log) as runner:
         folder = Path(runner.enter_context(tempfile.TemporaryDirectory(prefix="dspark-")))
         testbed = Testbed(TwoHosts(runner), cores, folder, options.target, options.speculative, capacity)
@@ -119,10 +119,12 @@ def run(options: Options, log: Callable[[str], None]) -> dict[str, Any]:
             row.server.wait_until_idle()
         rows[0].prepare(testbed)
 
-        arms = [Arm(row.name, row.server, prepare=partial(row.prepare, testbed)) for row in rows]
-        prompts = Prompts(alone.tokenize, PROMPTS, options.max_tokens, ignore_eos=True)
-        chats = runner.measure(Case("chat", 1), arms, prompts, options.prompts)
-        prefills = runner.measure(Case("prefill", 1, prefill=options.prefill_tokens), arms, prompts, options.prefills)
+        arms = [BenchArm(row.name, row.server, prepare=partial(row.prepare, testbed)) for row in rows]
+        prompts = BenchPrompts(alone.tokenize, PROMPTS, options.max_tokens, ignore_eos=True)
+        chats = runner.measure(BenchCase("chat", 1), arms, prompts, options.prompts)
+        prefills = runner.measure(
+            BenchCase("prefill", 1, prefill=options.prefill_tokens), arms, prompts, options.prefills
+        )
         servers = [row.server for row in rows]
         return {
             "model": Path(alone.facts()["model"]).name,
@@ -209,7 +211,7 @@ def _break_down(repetitions: Sequence[Repetition]) -> dict[str, float]:
     """Return the mean milliseconds of a whole request by what the first machine does, and the second one's waits."""
     totals_ms: dict[str, float] = defaultdict(float)
     for one in repetitions:
-        passes_ms = 1000 * Metrics(dict(one.counts)).total("round_stage_seconds_sum", stage="verify")
+        passes_ms = 1000 * MetricsReading(dict(one.counts)).total("round_stage_seconds_sum", stage="verify")
         first_waits_ms, second_waits_ms = (1000 * one.counts.get(name, 0.0) for name in EXCHANGE_SECONDS)
         drafting_ms = _sum_draft_wait_ms(one)
         totals_ms["total"] += 1000 * one.seconds
@@ -223,7 +225,7 @@ def _break_down(repetitions: Sequence[Repetition]) -> dict[str, float]:
 
 def _sum_draft_wait_ms(repetition: Repetition) -> float:
     """Return the time in which no rank computed because drafts were due."""
-    increases = Metrics(dict(repetition.counts))
+    increases = MetricsReading(dict(repetition.counts))
     return 1000 * sum(increases.total("round_stage_seconds_sum", stage=stage) for stage in ("send", "drafter", "link"))
 
 

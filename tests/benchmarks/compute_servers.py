@@ -32,10 +32,10 @@ from pathlib import Path
 from typing import Any
 
 from dspark.app.joining.compute.status import FACTS_KEY
-from dspark.bench.peer_servers import START_TIMEOUT_S, Capacity, DsparkServer, dspark_child
+from dspark.bench.peer_servers import START_TIMEOUT_S, ComparedCapacity, DsparkServer, dspark_child
 from dspark.bench.processes import RestartableProcess, bound_to, cpu_seconds, process_tree, rss_kib
-from dspark.bench.remote_pair import Split
-from dspark.bench.streamed_completions import Answer, Body, ask
+from dspark.bench.remote_pair import RoleCpus
+from dspark.bench.streamed_completions import Body, TimedCompletion, ask
 from dspark.errors import UserError
 from dspark.pairing.store import FOLDER_VARIABLE
 from dspark.process import secret_files
@@ -69,11 +69,11 @@ class Testbed:
     """The two machines, and what all servers on them share. The benchmark's own thread is on the first machine."""
 
     hosts: TwoHosts
-    cores: Split
+    cores: RoleCpus
     folder: Path
     target: str
     speculative: str
-    capacity: Capacity
+    capacity: ComparedCapacity
     ports: Iterator[int] = field(default_factory=lambda: itertools.count(7780, 10))
     _brakes: list[RestartableProcess] = field(default_factory=list)
 
@@ -96,7 +96,7 @@ class Testbed:
 
 
 class SecondSide:
-    """The process that works for one server on the second machine, as a `peer_servers.Far`."""
+    """The process that works for one server on the second machine, as a `peer_servers.RemoteLayerHolder`."""
 
     def __init__(self, testbed: Testbed, child: RestartableProcess) -> None:
         self._testbed = testbed
@@ -144,7 +144,7 @@ class ControlSide(FirstSide):
         with bound_to(self._cores):
             super().start()
 
-    def _answer(self, body: Body) -> Answer:
+    def _answer(self, body: Body) -> TimedCompletion:
         with ThreadPoolExecutor() as pool:
             answers = pool.map(ask, (self.url, self._twin.url), (body, body))
             return max(answers, key=lambda answer: answer.total_s)

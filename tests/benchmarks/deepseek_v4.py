@@ -39,7 +39,7 @@ from dspark.drafters.deepseek_v4.checkpoint import V4Checkpoint
 from dspark.drafters.deepseek_v4.network import V4Network
 from dspark.errors import UserError
 from dspark.hub.model_files import ModelFiles
-from dspark.models.engines.on_torch.coded import Experts
+from dspark.models.engines.on_torch.coded import CodedExperts
 from dspark.models.engines.packed.weights import best_instructions
 from dspark.native import step_library
 from dspark.random_models.random_v4 import bf16_bits, size_in_file
@@ -87,7 +87,7 @@ class WeightReadCounter:
         taps = torch.from_numpy(step.taps).view(torch.bfloat16).float()
         self._network.write_context(self._memory, taps, torch.zeros_like(positions), positions)
         slot, end, anchor = torch.tensor([[0], [self._end], [step.tokens[-1]]])
-        with mock.patch.object(Experts, "__call__", autospec=True, side_effect=Experts.__call__) as calls:
+        with mock.patch.object(CodedExperts, "__call__", autospec=True, side_effect=CodedExperts.__call__) as calls:
             self._network.blocks(self._memory, slot, end, anchor, self._config.tail)
         experts = sum(len(call.args[2].unique()) for call in calls.call_args_list)
         return experts, self._others + experts * self._expert

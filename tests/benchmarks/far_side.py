@@ -18,7 +18,7 @@ from dspark.app.serving.local_worker import ReservedPort
 from dspark.bench.peer_servers import START_TIMEOUT_S, dspark_child
 from dspark.bench.processes import RestartableProcess, bound_to, cpu_seconds, process_tree
 from dspark.bench.relay import DelayedLink
-from dspark.bench.remote_pair import Split, split_cores
+from dspark.bench.remote_pair import RoleCpus, split_cores
 from dspark.errors import UserError
 from tests.benchmarks.llama_servers import NEVER
 from tests.benchmarks.peers_report import ROUND_TRIPS
@@ -35,7 +35,7 @@ class Spreading:
     program: str
     layers: int
     link_ms: float
-    cores: Split
+    cores: RoleCpus
     link_mbit: float = 0.0
 
     @property

@@ -15,11 +15,11 @@ from functools import partial
 from itertools import cycle, islice
 from typing import Any
 
-from dspark.bench.cases import TARGET_ONLY, Case, Prompts, Request
-from dspark.bench.peer_servers import Capacity, DsparkServer
+from dspark.bench.cases import TARGET_ONLY, BenchCase, BenchPrompts, BenchRequest
+from dspark.bench.peer_servers import ComparedCapacity, DsparkServer
 from dspark.bench.record import Repetition, median, ratios
 from dspark.bench.report import three_quartiles
-from dspark.bench.runner import Arm, BenchRunner
+from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.bench.streamed_completions import abandon
 from dspark.reports import tables
 from dspark.startup.capacity import VERIFIER_SLOTS
@@ -57,16 +57,16 @@ class FeatureOptions:
 
 
 def run(target: str, speculative: str, options: FeatureOptions, log: Callable[[str], None]) -> dict[str, Any]:
-    capacity = Capacity(VERIFIER_SLOTS, options.long_prompt + options.max_tokens)
+    capacity = ComparedCapacity(VERIFIER_SLOTS, options.long_prompt + options.max_tokens)
     server = DsparkServer(
         "dspark serve", target, speculative, capacity, [*options.arguments, "--enable-prefix-caching"]
     )
-    arms = [Arm(name, server, fields) for name, fields in FEATURES.items()]
-    arms += [Arm(alone, server, FEATURES[name] | TARGET_ONLY) for name, alone in WITHOUT_DRAFTS.items()]
+    arms = [BenchArm(name, server, fields) for name, fields in FEATURES.items()]
+    arms += [BenchArm(alone, server, FEATURES[name] | TARGET_ONLY) for name, alone in WITHOUT_DRAFTS.items()]
     with BenchRunner(log) as runner:
         runner.start(server)
-        prompts = Prompts(server.tokenize, PROMPTS, options.max_tokens, ignore_eos=False)
-        found = runner.measure(Case("greedy", 1), arms, prompts, min(options.prompts, len(PROMPTS)))
+        prompts = BenchPrompts(server.tokenize, PROMPTS, options.max_tokens, ignore_eos=False)
+        found = runner.measure(BenchCase("greedy", 1), arms, prompts, min(options.prompts, len(PROMPTS)))
         quartiles = {f"{a} / {b}": three_quartiles(ratios(found[a], found[b], "decode_rate")) for a, b in RATIOS}
         return {
             "model": server.facts()["model"],
@@ -92,7 +92,7 @@ def _prefix_cache(server: DsparkServer, options: FeatureOptions) -> dict[str, An
     repetitions = []
     for text in PROMPTS[: min(3, options.prompts)]:
         tokens = [*background, *server.tokenize(text)][-options.long_prompt :]
-        body = Request(tokens, options.max_tokens, 0.0, ignore_eos=True).body() | {"cache_salt": text}
+        body = BenchRequest(tokens, options.max_tokens, 0.0, ignore_eos=True).body() | {"cache_salt": text}
         repetitions += [Repetition.of(*server.ask([body])) for _ in range(2)]
     fresh = repetitions[::2]
     cached = repetitions[1::2]
@@ -102,7 +102,9 @@ def _prefix_cache(server: DsparkServer, options: FeatureOptions) -> dict[str, An
 
 def _resident_mib(server: DsparkServer, options: FeatureOptions) -> list[float]:
     """Return the verifier's resident memory after each fifth of the abandoned requests."""
-    requests = (Request([*range(100, 116), last], options.max_tokens, 0.0, ignore_eos=False) for last in range(200))
+    requests = (
+        BenchRequest([*range(100, 116), last], options.max_tokens, 0.0, ignore_eos=False) for last in range(200)
+    )
     bodies = cycle(request.body() | fields for request, fields in zip(requests, cycle(FEATURES.values())))
     resident = []
     with ThreadPoolExecutor(VERIFIER_SLOTS) as pool:

@@ -24,15 +24,15 @@ from pathlib import Path
 from PIL import Image, ImageDraw
 
 from dspark.bench.cases import TARGET_ONLY
-from dspark.bench.peer_servers import Capacity, ChildServer, DsparkServer
+from dspark.bench.peer_servers import ChildServer, ComparedCapacity, DsparkServer
 from dspark.bench.report import three_quartiles
-from dspark.bench.streamed_completions import Answer, Body, RequestFailed, ask
+from dspark.bench.streamed_completions import Body, RequestFailed, TimedCompletion, ask
 from dspark.reports import tables
 from tests.benchmarks.llama_servers import LLAMA, LlamaServer, Peer
 
 FIRST_QUESTION = "Which shapes do you see?"
 SECOND_QUESTION = "Describe this image in detail."
-_CAPACITY = Capacity(slots=1, context=4096)
+_CAPACITY = ComparedCapacity(slots=1, context=4096)
 _COLOURS = ("red", "green", "blue", "orange", "purple", "black")
 _SHAPE_COUNT = 4
 _MAX_TEMPLATE_DIFFERENCE_TOKENS = 2
@@ -178,7 +178,7 @@ def _question(image_url: str, text: str, max_tokens: int) -> Body:
     return {"messages": [{"role": "user", "content": content}], "max_tokens": max_tokens}
 
 
-def _ask(server: ChildServer, body: Body) -> Answer:
+def _ask(server: ChildServer, body: Body) -> TimedCompletion:
     """Ask for a greedy answer. Unlike `Server.ask`, this leaves the prefix cache on."""
     greedy = {"samplers": ["top_k"], "top_k": 1} if isinstance(server, LlamaServer) else {}
     try:
@@ -187,7 +187,7 @@ def _ask(server: ChildServer, body: Body) -> Answer:
         raise server.failed(str(error)) from None
 
 
-def _decode_speed(server: ChildServer, answer: Answer) -> float:
+def _decode_speed(server: ChildServer, answer: TimedCompletion) -> float:
     if answer.completion_tokens < 2:
         raise server.failed("its answer is too short to be timed")
     return (answer.completion_tokens - 1) / (answer.total_s - answer.first_s)

@@ -32,13 +32,13 @@ from typing import Any
 
 from dspark.app.serving.local_worker import free_port
 from dspark.bench.against import THIS, compared
-from dspark.bench.cases import Case, Prompts
+from dspark.bench.cases import BenchCase, BenchPrompts
 from dspark.bench.peer_servers import IDLE_WINDOW_S, NO_DRAFTS, START_TIMEOUT_S, download_models, dspark_child
 from dspark.bench.processes import bound_to, cpu_seconds, process_tree
 from dspark.bench.record import Repetition, remarks, shown
 from dspark.bench.relay import DelayedLink
-from dspark.bench.remote_pair import ServerOnShare, Split, split_cores
-from dspark.bench.runner import Arm, BenchRunner
+from dspark.bench.remote_pair import RoleCpus, ServerOnShare, split_cores
+from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.bench.serial_time import pass_logs
 from dspark.bench.speculation import BenchOptions
 from dspark.errors import UserError
@@ -60,7 +60,7 @@ MAX_TRIAL_ANSWERS = 50
 class JoinedPair(ServerOnShare):
     """`dspark serve` and `dspark join`, paired in a temporary folder. Without `hosts`, they meet on loopback."""
 
-    def __init__(self, options: BenchOptions, cores: Split, cable: Cable, hosts: TwoHosts | None) -> None:
+    def __init__(self, options: BenchOptions, cores: RoleCpus, cable: Cable, hosts: TwoHosts | None) -> None:
         self._address = f"{hosts.first.address if hosts else '127.0.0.1'}:{free_port()}"
         self._cable = cable
         self._hosts = hosts
@@ -115,7 +115,7 @@ class JoinedPair(ServerOnShare):
             raise UserError(f"{self.name}: the second machine cannot draft: {error}")
         return status["state"] == "up" and (status["round_trip_ms"] or 0) >= min_round_trip_ms
 
-    def finish_trial(self, case: Case, prompts: Prompts) -> None:
+    def finish_trial(self, case: BenchCase, prompts: BenchPrompts) -> None:
         """Ask the last prompts of the set, until the server has kept the second machine or set it aside."""
         for number in range(1, MAX_TRIAL_ANSWERS + 1):
             status = self.worker_status()
@@ -165,8 +165,8 @@ def run(options: BenchOptions, cables: Sequence[Cable], log: Callable[[str], Non
             log(f"{pair.name} chooses its drafter")
             pair.finish_trial(options.cases[0], prompts)
 
-        arms = [Arm(ALONE, alone), Arm(CONTROL, control)]
-        arms += [Arm(pair.name, pair, prepare=pair.set_link) for pair in pairs]
+        arms = [BenchArm(ALONE, alone), BenchArm(CONTROL, control)]
+        arms += [BenchArm(pair.name, pair, prepare=pair.set_link) for pair in pairs]
         servers = [alone, control, *pairs]
         cases = {}
         rounds = {}

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dspark.app.serving.local_worker import free_port
-from dspark.bench.peer_servers import START_TIMEOUT_S, Capacity, ChildServer
+from dspark.bench.peer_servers import START_TIMEOUT_S, ChildServer, ComparedCapacity
 from dspark.bench.processes import RestartableProcess
 from dspark.bench.streamed_completions import Body, RequestFailed, call
 from dspark.errors import UserError
@@ -128,7 +128,9 @@ class Peer:
         words = _words(f"{kind.prefix}-args", arguments)
         return Peer(kind, program, words, peer_modes(kind, modes, draft_model), draft_model)
 
-    def servers(self, model: Path, threads: int, capacity: Capacity, *, in_huge_pages: bool) -> list[LlamaServer]:
+    def servers(
+        self, model: Path, threads: int, capacity: ComparedCapacity, *, in_huge_pages: bool
+    ) -> list[LlamaServer]:
         """Return a server for each setting, without drafts and in each mode.
 
         Of settings that `arguments` make equal, only the last gets servers. Weights that `arguments` bring into the
@@ -183,7 +185,7 @@ class LlamaServer(ChildServer):
         peer: Peer,
         model: Path,
         threads: int,
-        capacity: Capacity,
+        capacity: ComparedCapacity,
         setting: str = "",
         mode: str = "",
         *,

@@ -19,10 +19,10 @@ from typing import Any
 
 import numpy as np
 
-from dspark.bench.cases import Case, Prompts
-from dspark.bench.peer_servers import NO_DRAFTS, Capacity, DsparkServer
+from dspark.bench.cases import BenchCase, BenchPrompts
+from dspark.bench.peer_servers import NO_DRAFTS, ComparedCapacity, DsparkServer
 from dspark.bench.record import Repetition, pooled, pooled_ratio, shown
-from dspark.bench.runner import Arm, BenchRunner
+from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.reports import tables
 from dspark.targets.source import open_target
 from dspark.training.held_out import PROMPTS
@@ -47,18 +47,19 @@ def run(target: str, speculative: str, options: LoadOptions, log: Callable[[str]
     """One row for each number of streams and each server."""
     tokenizer = open_target(target).tokenizer()
     longest = max(len(tokenizer.encode_chat([{"role": "user", "content": text}])) for text in PROMPTS)
-    capacity = Capacity(max(options.streams), longest + options.max_tokens)
+    capacity = ComparedCapacity(max(options.streams), longest + options.max_tokens)
     configs = {"on": speculative, "off": NO_DRAFTS}
     arms = [
-        Arm(n, DsparkServer(f"speculation {n}", target, c, capacity, options.arguments)) for n, c in configs.items()
+        BenchArm(n, DsparkServer(f"speculation {n}", target, c, capacity, options.arguments))
+        for n, c in configs.items()
     ]
     levels = {}
     with BenchRunner(log, counts_failures=True) as runner:
         runner.start(*(arm.server for arm in arms))
-        prompts = Prompts(arms[0].server.tokenize, PROMPTS, options.max_tokens, ignore_eos=True)
+        prompts = BenchPrompts(arms[0].server.tokenize, PROMPTS, options.max_tokens, ignore_eos=True)
         for streams in dict.fromkeys(options.streams):
             requests, count = (1, MIN_REQUESTS) if streams == 1 else (max(MIN_REQUESTS, streams), 1)
-            case = Case(f"{streams} streams", streams, options.temperature, requests=requests)
+            case = BenchCase(f"{streams} streams", streams, options.temperature, requests=requests)
             levels[streams] = runner.measure(case, arms, prompts, count * options.repetitions)
     return rows_of(levels)
 

@@ -46,12 +46,12 @@ import numpy as np
 
 from dspark import __version__
 from dspark.app.serving import cores
-from dspark.bench.cases import WARM_UP_TOKENS, Case, Prompts, Request
-from dspark.bench.peer_servers import NO_DRAFTS, Capacity, ChildServer, DsparkServer
+from dspark.bench.cases import WARM_UP_TOKENS, BenchCase, BenchPrompts, BenchRequest
+from dspark.bench.peer_servers import NO_DRAFTS, ChildServer, ComparedCapacity, DsparkServer
 from dspark.bench.processes import process_tree, status_kib
 from dspark.bench.record import Repetition, remarks, shown
 from dspark.bench.report import three_quartiles
-from dspark.bench.runner import Arm, BenchRunner, RateOf
+from dspark.bench.runner import BenchArm, BenchRunner, RateOf
 from dspark.bench.streamed_completions import call
 from dspark.bench.text_scoring import OWN_TEXT
 from dspark.drafters.mtp.companion import has_head
@@ -97,22 +97,24 @@ class LongContextOptions:
             raise UserError(f"--long {self.long_tokens}: give more tokens than --short and --prefill")
 
 
-class _Excerpts(Prompts):
+class _Excerpts(BenchPrompts):
     """Prompts that are excerpts of one plain text, which is repeated as often as needed."""
 
     def __init__(self, text: Sequence[int], options: LongContextOptions) -> None:
         super().__init__(lambda _question: list(text), (), options.max_tokens, ignore_eos=True)
         self._text = text
         self._options = options
-        self.short = Case(f"decoding after {options.short_tokens:,}", 1, prefill=options.short_tokens, answered=True)
-        self.prefill = Case(f"prefill of {options.prefill_tokens:,}", 1, prefill=options.prefill_tokens)
+        self.short = BenchCase(
+            f"decoding after {options.short_tokens:,}", 1, prefill=options.short_tokens, answered=True
+        )
+        self.prefill = BenchCase(f"prefill of {options.prefill_tokens:,}", 1, prefill=options.prefill_tokens)
         lengths = [*range(options.prefill_tokens, options.long_tokens, options.prefill_tokens), options.long_tokens]
-        self.extensions = [Case(f"prefill on to {tokens:,}", 1, prefill=tokens) for tokens in lengths[1:]]
+        self.extensions = [BenchCase(f"prefill on to {tokens:,}", 1, prefill=tokens) for tokens in lengths[1:]]
         self.continuations = [
-            Case(f"decoding after {tokens:,} cached", 1, prefill=tokens, answered=True) for tokens in lengths
+            BenchCase(f"decoding after {tokens:,} cached", 1, prefill=tokens, answered=True) for tokens in lengths
         ]
 
-    def plan(self) -> dict[Case, int]:
+    def plan(self) -> dict[BenchCase, int]:
         """Return the number of repetitions of each case, in the order in which they must run."""
         options = self._options
         plan = {self.short: options.repetitions}
@@ -121,7 +123,7 @@ class _Excerpts(Prompts):
             plan[continuation] = options.repetitions
         return plan
 
-    def requests(self, case: Case, repetition: int) -> list[Request]:
+    def requests(self, case: BenchCase, repetition: int) -> list[BenchRequest]:
         options = self._options
         if case is self.short:
             tokens = self._excerpt(options.prefill_repetitions + repetition, case.prefill)
@@ -131,11 +133,11 @@ class _Excerpts(Prompts):
             tokens = self._excerpt(0, case.prefill)
         else:  # another last token gives another answer, with other experts and other rows of the n-gram table
             tokens = [*self._excerpt(0, case.prefill - 1), self._text[repetition % len(self._text)]]
-        return [Request(tokens, options.max_tokens if case.answered else 1, 0.0, ignore_eos=True, cached=True)]
+        return [BenchRequest(tokens, options.max_tokens if case.answered else 1, 0.0, ignore_eos=True, cached=True)]
 
-    def warm_up(self, case: Case) -> list[Request]:
+    def warm_up(self, case: BenchCase) -> list[BenchRequest]:
         answer_tokens = min(WARM_UP_TOKENS, self._options.max_tokens)
-        return [Request(self._text[-min(WARM_UP_TOKENS, case.prefill) :], answer_tokens, 0.0, ignore_eos=True)]
+        return [BenchRequest(self._text[-min(WARM_UP_TOKENS, case.prefill) :], answer_tokens, 0.0, ignore_eos=True)]
 
     def _excerpt(self, number: int, length: int) -> list[int]:
         start = number * _PROMPT_OFFSET_TOKENS
@@ -166,7 +168,7 @@ class _BandwidthProbe:
 def run(options: LongContextOptions, log: Callable[[str], None]) -> dict[str, Any]:
     """Run the benchmark, and return the result object. The module's docstring lists its keys."""
     file = GgufFile(options.model)
-    capacity = Capacity(slots=1, context=options.long_tokens + options.max_tokens + 1)
+    capacity = ComparedCapacity(slots=1, context=options.long_tokens + options.max_tokens + 1)
     serve_arguments = ["--enable-prefix-caching", *options.serve_arguments]
     own = DsparkServer(OWN, str(options.model), NO_DRAFTS, capacity, serve_arguments)
     kind = options.peer.kind
@@ -177,7 +179,7 @@ def run(options: LongContextOptions, log: Callable[[str], None]) -> dict[str, An
         dtype = own.facts()["dtype"]
         prompts = _Excerpts(call(own.url, "/tokenize", {"prompt": OWN_TEXT.read_text("utf-8")})["tokens"], options)
         probe = _BandwidthProbe()
-        arms = [Arm(OWN, own, prepare=probe.measure), Arm(kind.engine, peer)]
+        arms = [BenchArm(OWN, own, prepare=probe.measure), BenchArm(kind.engine, peer)]
         measured = {}
         read_gb_s = {}
         for case, repetitions in prompts.plan().items():
@@ -204,7 +206,7 @@ def run(options: LongContextOptions, log: Callable[[str], None]) -> dict[str, An
     }
 
 
-def _summarize_cases(prompts: _Excerpts, measured: Mapping[Case, _Measured]) -> dict[str, Any]:
+def _summarize_cases(prompts: _Excerpts, measured: Mapping[BenchCase, _Measured]) -> dict[str, Any]:
     """Return the rows of the table. All extensions together make one row, and only the last continuation has one."""
     short, prefill = prompts.short, prompts.prefill
     long = prompts.continuations[-1]
@@ -217,7 +219,7 @@ def _summarize_cases(prompts: _Excerpts, measured: Mapping[Case, _Measured]) -> 
     }
 
 
-def _curves(prompts: _Excerpts, measured: Mapping[Case, _Measured]) -> dict[str, list[dict[str, Any]]]:
+def _curves(prompts: _Excerpts, measured: Mapping[BenchCase, _Measured]) -> dict[str, list[dict[str, Any]]]:
     """Return the speeds of decoding after each length, and of the prefill of the step that ends there."""
     cases = {"decoding": [prompts.short, *prompts.continuations], "prefill": [prompts.prefill, *prompts.extensions]}
     return {
@@ -226,7 +228,7 @@ def _curves(prompts: _Excerpts, measured: Mapping[Case, _Measured]) -> dict[str,
     }
 
 
-def _rate_of(case: Case) -> RateOf:
+def _rate_of(case: BenchCase) -> RateOf:
     return _decode_rate if case.answered else _prefill_rate
 
 

@@ -15,13 +15,13 @@ from statistics import mean
 
 from dspark.app.doctor.drafted_rounds import GREEDY
 from dspark.bench.report import three_quartiles
-from dspark.drafters.kind import Chain, LoadSettings
+from dspark.drafters.kind import DraftChain, LoadSettings
 from dspark.drafters.mtp import kind as mtp
 from dspark.errors import UserError
 from dspark.models.segments import FINAL_NORM, Segment, Target
 from dspark.sampling.philox import Keys
 from dspark.targets.outline import TargetOutline
-from dspark_workers.chain import Draft
+from dspark_workers.chain import ProposalBuilder
 from dspark_workers.samplers import sampler_for
 from dspark_workers.slots import DraftSlots
 
@@ -70,7 +70,9 @@ def run(
         clock = [time.perf_counter()]
         model.forward(cache, [Segment(_PLAIN, context + repetition, [tokens[context + repetition]])])
         clock.append(time.perf_counter())
-        sampler.sample([draft := Draft(Chain(0, depth, GREEDY, [tokens[end]]), end, Keys(0, 0, repetition))])
+        sampler.sample(
+            [draft := ProposalBuilder(DraftChain(0, depth, GREEDY, [tokens[end]]), end, Keys(0, 0, repetition))]
+        )
         clock.append(time.perf_counter())
         if draft.drawn < depth:
             raise UserError(f"the MTP head of {name} gave {draft.drawn} of {depth} drafts ({draft.error})")

@@ -31,9 +31,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from dspark.bench.cases import Case, Prompts
-from dspark.bench.peer_servers import Capacity
-from dspark.bench.runner import Arm, BenchRunner
+from dspark.bench.cases import BenchCase, BenchPrompts
+from dspark.bench.peer_servers import ComparedCapacity
+from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.errors import UserError
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.process import host_memory
@@ -64,7 +64,7 @@ class Candidate:
         return ", ".join(filter(None, (self.setting, self.mode or "no drafts", " ".join(self.arguments))))
 
 
-def speculation_candidates(peer: Peer, case: Case) -> list[Candidate]:
+def speculation_candidates(peer: Peer, case: BenchCase) -> list[Candidate]:
     """Return the first stage's candidates: no drafts, and the variants of each of the peer's ways to speculate."""
     setting = peer.kind.usually_fastest
     candidates = [Candidate(setting)]
@@ -74,7 +74,7 @@ def speculation_candidates(peer: Peer, case: Case) -> list[Candidate]:
     return candidates
 
 
-def _variants(peer: Peer, mode: str, case: Case) -> list[str]:
+def _variants(peer: Peer, mode: str, case: BenchCase) -> list[str]:
     """Return `mode` with each set of options that is worth a try. A mode that the user gave options stays as it is."""
     if " " in mode or ":" in mode:
         return [mode]
@@ -107,7 +107,9 @@ class PeerTuner:
     `heats` records each heat's candidates with their tokens per second, or with the error of one that did not start.
     """
 
-    def __init__(self, peer: Peer, model: Path, threads: int, capacity: Capacity, log: Callable[[str], None]) -> None:
+    def __init__(
+        self, peer: Peer, model: Path, threads: int, capacity: ComparedCapacity, log: Callable[[str], None]
+    ) -> None:
         self._peer = peer
         self._model = model
         self._threads = threads
@@ -115,7 +117,7 @@ class PeerTuner:
         self._log = log
         self.heats: list[dict[str, float | str]] = []
 
-    def find_fastest(self, case: Case, prompts: Prompts) -> Candidate:
+    def find_fastest(self, case: BenchCase, prompts: BenchPrompts) -> Candidate:
         """Return the fastest candidate for `case`. Raises UserError if the peer fails even without drafts."""
         plain, *drafting = speculation_candidates(self._peer, case)
         winner = self._run_heats(plain, drafting, case, prompts)
@@ -137,7 +139,9 @@ class PeerTuner:
             label=label,
         )
 
-    def _run_heats(self, leader: Candidate, others: Sequence[Candidate], case: Case, prompts: Prompts) -> Candidate:
+    def _run_heats(
+        self, leader: Candidate, others: Sequence[Candidate], case: BenchCase, prompts: BenchPrompts
+    ) -> Candidate:
         challengers_per_heat = self._servers_that_fit() - 1
         for first in range(0, len(others), challengers_per_heat):
             leader = self._run_heat(leader, others[first : first + challengers_per_heat], case, prompts)
@@ -148,7 +152,9 @@ class PeerTuner:
         fitting = host_memory.free_bytes() // (_MEMORY_PER_FILE_BYTE * file_bytes)
         return max(2, min(MAX_HEAT_SERVERS, fitting))
 
-    def _run_heat(self, leader: Candidate, challengers: Sequence[Candidate], case: Case, prompts: Prompts) -> Candidate:
+    def _run_heat(
+        self, leader: Candidate, challengers: Sequence[Candidate], case: BenchCase, prompts: BenchPrompts
+    ) -> Candidate:
         heat: dict[str, float | str] = {}
         self.heats.append(heat)
         servers = {leader: self.server_for(leader, str(leader))}
@@ -166,7 +172,7 @@ class PeerTuner:
                     servers[challenger] = server
             if len(servers) == 1:
                 return leader
-            arms = [Arm(str(candidate), server) for candidate, server in servers.items()]
+            arms = [BenchArm(str(candidate), server) for candidate, server in servers.items()]
             measured = runner.measure(case, arms, prompts, REPETITIONS)
         rates = {one: statistics.harmonic_mean([run.rate for run in measured[str(one)]]) for one in servers}
         heat.update({str(candidate): round(rate, 2) for candidate, rate in rates.items()})

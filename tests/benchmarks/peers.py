@@ -37,10 +37,10 @@ from typing import Any
 
 from dspark import __version__
 from dspark.app.serving import cores
-from dspark.bench.cases import JSON_SET, Case, Prompts, named_case
-from dspark.bench.peer_servers import NO_DRAFTS, Capacity, ChildServer, DsparkServer, Server
-from dspark.bench.record import Record
-from dspark.bench.runner import Arm, BenchRunner
+from dspark.bench.cases import JSON_SET, BenchCase, BenchPrompts, named_case
+from dspark.bench.peer_servers import NO_DRAFTS, ChildServer, ComparedCapacity, DsparkServer, RunningBenchServer
+from dspark.bench.record import BenchRecord
+from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.errors import UserError
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import embedded_gguf
@@ -67,19 +67,19 @@ INSTRUCTION_SETS = (
     "bf16",
     "sve",
 )
-CAPACITY = Capacity(slots=16, context=2048)
+CAPACITY = ComparedCapacity(slots=16, context=2048)
 CASES = (
-    Case("1_t0", 1),
-    Case("1_t1", 1, temperature=1.0),
-    Case("4_t0", 4),
-    Case("16_t0", 16),
-    Case("prefill_330", 1, prefill=330),
-    Case("prefill_1250", 1, prefill=1250),
-    Case("target_only", 1, alone=True),
+    BenchCase("1_t0", 1),
+    BenchCase("1_t1", 1, temperature=1.0),
+    BenchCase("4_t0", 4),
+    BenchCase("16_t0", 16),
+    BenchCase("prefill_330", 1, prefill=330),
+    BenchCase("prefill_1250", 1, prefill=1250),
+    BenchCase("target_only", 1, alone=True),
 )
 
 
-def chosen_cases(names: Sequence[str]) -> Sequence[Case]:
+def chosen_cases(names: Sequence[str]) -> Sequence[BenchCase]:
     """The cases of these names, `CASES` without any; `prefill` means both of their lengths. Raises UserError."""
     known = {case.name: [case] for case in CASES} | {"prefill": [case for case in CASES if case.prefill]}
     cases = list(dict.fromkeys(case for name in names for case in known.get(name) or [named_case(name)]))
@@ -119,8 +119,8 @@ class PeersOptions:
     peer_threads: int = field(default_factory=default_threads)
     repetitions: int = 8
     max_tokens: int = 128
-    capacity: Capacity = CAPACITY
-    cases: Sequence[Case] = CASES
+    capacity: ComparedCapacity = CAPACITY
+    cases: Sequence[BenchCase] = CASES
     serve_arguments: Sequence[str] = ()
     starts: int = 0
     spreading: Spreading | None = None
@@ -215,7 +215,7 @@ def _run_with_tuning(
     return _result(options, peers, served, runner.record) | {"tuning": tuning}
 
 
-def _ask_served_facts(server: DsparkServer, cases: Sequence[Case]) -> dict[str, Any]:
+def _ask_served_facts(server: DsparkServer, cases: Sequence[BenchCase]) -> dict[str, Any]:
     """Return the keys of the result that only the running server knows."""
     facts = {"dtype": server.facts()["dtype"]}
     if any(case.uses_chat_sampling for case in cases):
@@ -223,12 +223,14 @@ def _ask_served_facts(server: DsparkServer, cases: Sequence[Case]) -> dict[str, 
     return facts
 
 
-def _make_prompts(server: Server, served: Mapping[str, Any], texts: Sequence[str], max_tokens: int) -> Prompts:
-    return Prompts(server.tokenize, texts, max_tokens, ignore_eos=True, chat_sampling=served.get("chat_sampling"))
+def _make_prompts(
+    server: RunningBenchServer, served: Mapping[str, Any], texts: Sequence[str], max_tokens: int
+) -> BenchPrompts:
+    return BenchPrompts(server.tokenize, texts, max_tokens, ignore_eos=True, chat_sampling=served.get("chat_sampling"))
 
 
 def _result(
-    options: PeersOptions, peers: Sequence[LlamaServer], served: Mapping[str, Any], record: Record
+    options: PeersOptions, peers: Sequence[LlamaServer], served: Mapping[str, Any], record: BenchRecord
 ) -> dict[str, object]:
     files = {peer.name: peer.model for peer in peers}
     if not Path(options.target).is_dir():
@@ -242,7 +244,7 @@ class _Borrower(DsparkServer):
 
 
 def _add_layer_offload(
-    options: PeersOptions, servers: Sequence[ChildServer], plan: Mapping[Case, list[Arm]]
+    options: PeersOptions, servers: Sequence[ChildServer], plan: Mapping[BenchCase, list[BenchArm]]
 ) -> list[ChildServer]:
     """Give each server an RPC server. Add an arm with a lender to cases without drafts, and return its server."""
     if options.spreading is None:
@@ -252,18 +254,18 @@ def _add_layer_offload(
         server.far = FarSide(options.spreading, is_lender=server is lent)
     for case, arms in plan.items():
         if case.alone:
-            arms.append(Arm(OWN_LENT, lent))
+            arms.append(BenchArm(OWN_LENT, lent))
     return [lent] if _cases_of(lent, plan) else []
 
 
-def _arms(case: Case, own: DsparkServer, peers: Sequence[LlamaServer]) -> list[Arm]:
+def _arms(case: BenchCase, own: DsparkServer, peers: Sequence[LlamaServer]) -> list[BenchArm]:
     drafts = case.allows_drafts
     able = [peer for peer in peers if (drafts or not peer.drafts) and (case.streams == 1 or not peer.one_slot)]
-    arms = [Arm(server.name, server) for server in (own, *able)]
-    return [*arms, Arm(OWN_PREDICTED, own, predicts=True)] if drafts else arms
+    arms = [BenchArm(server.name, server) for server in (own, *able)]
+    return [*arms, BenchArm(OWN_PREDICTED, own, predicts=True)] if drafts else arms
 
 
-def _cases_of(server: Server, plan: Mapping[Case, Sequence[Arm]]) -> list[Case]:
+def _cases_of(server: RunningBenchServer, plan: Mapping[BenchCase, Sequence[BenchArm]]) -> list[BenchCase]:
     return [case for case, arms in plan.items() if any(arm.server is server for arm in arms)]
 
 

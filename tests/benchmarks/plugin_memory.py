@@ -22,7 +22,7 @@ import torch
 from dspark import system
 from dspark.app.serving.local_worker import LocalWorker
 from dspark.errors import UserError
-from dspark.models.engines.on_torch.staging import Staging
+from dspark.models.engines.on_torch.staging import DeviceStaging
 from dspark.models.families import from_hf
 from dspark.models.shapes import EMBED
 from dspark.random_models import tiny_pair
@@ -31,7 +31,7 @@ from dspark.startup.speculative import SpeculativeConfig, resolve
 from dspark.targets.outline import open_outline
 from dspark.training.export import write_checkpoint
 from dspark_spark.drafting.connect import connect
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.proposer import Proposer
 from dspark_vllm.tap_plan import plan_taps
@@ -72,7 +72,7 @@ def measure(requests: int, tokens: int) -> dict[str, float]:
             SLOTS, drafter.depth, torch.device("cuda"), lambda message: None, draft_window=plan.draft_window
         )
         proposer.dummy_run(taps)
-        metrics = Metrics(drafter.depth)
+        metrics = ServerMetrics(drafter.depth)
         running = {str(slot): slot for slot in range(requests)}
         proposer.drafter = BatchDrafter(client, metrics, running, lambda *_: [], rows=False)
         stack.enter_context(proposer.drafter.heartbeats(lambda workers: None))
@@ -152,11 +152,11 @@ def _resident_pins() -> Iterator[list[torch.Tensor]]:
     """Mock pinned memory as torch allocates it: in powers of two, fully resident, and never freed."""
     pinned: list[torch.Tensor] = []
 
-    def pin(_: Staging, size: int) -> torch.Tensor:
+    def pin(_: DeviceStaging, size: int) -> torch.Tensor:
         pinned.append(torch.ones(size and 1 << math.ceil(math.log2(size)), dtype=torch.uint8, pin_memory=True))
         return pinned[-1][:size]
 
-    with mock.patch.object(Staging, "_host", pin):
+    with mock.patch.object(DeviceStaging, "_host", pin):
         yield pinned
 
 

@@ -19,14 +19,14 @@ import torch
 
 from dspark.drafters.blocks import drafter_config
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
-from dspark.sampling.dyadic import MASS, Row, draw
+from dspark.sampling.dyadic import MASS, ProposalRow, draw
 from dspark.sampling.philox import Domain, Keys, upper24
 from dspark.startup.speculative import DEFAULT_SUPPORT, EMBEDDED_DRAFTER, ResolvedDrafter
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.leases import DraftRequest, DraftRound
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.proposer import Proposer
 from tests.lab.fake_vllm import input_batch, request_data
@@ -63,7 +63,7 @@ def _reply(request: DraftRequest) -> Any:
     support = request.lease.support
     first = request.anchor_position + 1
     ids = np.arange(support, dtype=np.int32) * 1000 + (first + 37 * request.lease.slot) % 1000
-    row = Row(ids, np.full(support, MASS // support))
+    row = ProposalRow(ids, np.full(support, MASS // support))
     return SimpleNamespace(
         tokens=[draw(row, upper24(KEYS.words(Domain.PROPOSAL, first + i))) for i in range(DEPTH)],
         ids=ids.tobytes() * DEPTH,
@@ -87,7 +87,7 @@ def _step_times(requests: int, hidden_size: int, layers: int, rows: bool) -> Ite
     logits = torch.full((requests, DEPTH, VOCAB), -math.inf) if rows else None
     proposer = Proposer(requests, DEPTH, torch.device("cpu"), lambda message: None, logits, DEFAULT_SUPPORT)
     running = {str(slot): slot for slot in range(requests)}
-    proposer.drafter = BatchDrafter(client, Metrics(DEPTH), running, lambda *_: [], rows=rows)
+    proposer.drafter = BatchDrafter(client, ServerMetrics(DEPTH), running, lambda *_: [], rows=rows)
     for slot in range(requests):
         proposer.drafter.add(slot, request_data(str(slot), [slot], temperature=1.0))
     taps = [torch.ones(requests * (DEPTH + 1), hidden_size, dtype=torch.bfloat16) for _ in range(layers)]

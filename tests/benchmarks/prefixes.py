@@ -10,11 +10,11 @@ from itertools import cycle, islice
 from pathlib import Path
 from typing import Any
 
-from dspark.bench.cases import TARGET_ONLY, Request
-from dspark.bench.endpoint_view import Metrics
-from dspark.bench.peer_servers import Capacity, DsparkServer
+from dspark.bench.cases import TARGET_ONLY, BenchRequest
+from dspark.bench.endpoint_view import MetricsReading
+from dspark.bench.peer_servers import ComparedCapacity, DsparkServer
 from dspark.bench.runner import BenchRunner
-from dspark.bench.streamed_completions import Answer
+from dspark.bench.streamed_completions import TimedCompletion
 from dspark.models.saved import TRANSFER_BLOCK
 from dspark.reports import tables
 from dspark.training.held_out import SELF_WRITTEN
@@ -28,12 +28,14 @@ def run(
     target: str, speculative: str, length: int, arguments: Sequence[str], log: Callable[[str], None]
 ) -> dict[str, Any]:
     """Send the same prompt of `length` tokens to three servers in sequence, and return the result object."""
-    answers: dict[str, Answer] = {}
+    answers: dict[str, TimedCompletion] = {}
     stream_tokens = 64 + 4 * length // TRANSFER_BLOCK
     with tempfile.TemporaryDirectory() as folder:
         words = [*arguments, "--enable-prefix-caching", "--prefix-cache-dir", folder]
         for start in STARTS:
-            server = DsparkServer("dspark serve", target, speculative, Capacity(2, length + 2 * stream_tokens), words)
+            server = DsparkServer(
+                "dspark serve", target, speculative, ComparedCapacity(2, length + 2 * stream_tokens), words
+            )
             with BenchRunner(log) as runner:
                 runner.start(server)
                 prompt = list(islice(cycle(server.tokenize("\n".join(SELF_WRITTEN))), length))
@@ -57,8 +59,10 @@ def run(
     return {"model": model, "starts": starts, "stored_mib": stored_mib, "stream": stream}
 
 
-def _ask(server: DsparkServer, prompt: list[int], tokens: int, fields: Mapping[str, Any] | None = None) -> Answer:
-    body = Request(prompt, tokens, 0.0, ignore_eos=True).body() | {"cache_salt": "prefixes", **(fields or {})}
+def _ask(
+    server: DsparkServer, prompt: list[int], tokens: int, fields: Mapping[str, Any] | None = None
+) -> TimedCompletion:
+    body = BenchRequest(prompt, tokens, 0.0, ignore_eos=True).body() | {"cache_salt": "prefixes", **(fields or {})}
     return server.ask([body])[1][0]
 
 
@@ -95,7 +99,7 @@ def _stream(server: DsparkServer, prompt: list[int], tokens: int) -> dict[str, f
 
 
 def _total(server: DsparkServer, name: str) -> float:
-    return Metrics(server.counters()).total(name)
+    return MetricsReading(server.counters()).total(name)
 
 
 def _rounded(figures: Mapping[str, Any]) -> list[Any]:

@@ -10,17 +10,17 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from dspark.bench.cases import Case, Prompts
-from dspark.bench.peer_servers import START_TIMEOUT_S, ChildServer, Server, dspark_child
+from dspark.bench.cases import BenchCase, BenchPrompts
+from dspark.bench.peer_servers import START_TIMEOUT_S, ChildServer, RunningBenchServer, dspark_child
 from dspark.bench.processes import process_tree
 from dspark.bench.record import median, ratios
-from dspark.bench.runner import Arm, BenchRunner
+from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.bench.streamed_completions import SILENCE_S, RequestFailed, call
 from dspark.errors import UserError
 from dspark.reports import tables
 from dspark.training.held_out import PROMPTS
 
-CASES = (Case("greedy", 1), Case("seeded", 1, temperature=0.8, seeded=True))
+CASES = (BenchCase("greedy", 1), BenchCase("seeded", 1, temperature=0.8, seeded=True))
 _FAULTS = {"killed": signal.SIGKILL, "stopped": signal.SIGSTOP}
 
 
@@ -44,12 +44,14 @@ def run(
         return result | {name: _fault(group, _FAULTS[name]) for name in _FAULTS if faults}
 
 
-def compare(servers: Sequence[Server], prompts: int, tokens: int, log: Callable[[str], None]) -> dict[str, Any]:
+def compare(
+    servers: Sequence[RunningBenchServer], prompts: int, tokens: int, log: Callable[[str], None]
+) -> dict[str, Any]:
     """One rank and the group, which both run, answer each prompt (see `runner`)."""
     names = ("one rank", "group")
     fields = {"dspark_token_origins": True}
-    arms = [Arm(name, server, fields) for name, server in zip(names, servers, strict=True)]
-    requests = Prompts(servers[0].tokenize, PROMPTS, tokens, ignore_eos=True)
+    arms = [BenchArm(name, server, fields) for name, server in zip(names, servers, strict=True)]
+    requests = BenchPrompts(servers[0].tokenize, PROMPTS, tokens, ignore_eos=True)
     runner = BenchRunner(log)
     result = {}
     for case in CASES:

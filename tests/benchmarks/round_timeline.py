@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from dspark.bench.streamed_completions import Answer, call
+from dspark.bench.streamed_completions import TimedCompletion, call
 from dspark.reports import plots
 from dspark_spark.engine.step import DRAFTING_LAPS
 
@@ -49,7 +49,7 @@ class TracedStep:
         return len(self.select_awaited(passes))
 
 
-def read_steps(url: str, answers: Sequence[Answer]) -> list[TracedStep]:
+def read_steps(url: str, answers: Sequence[TimedCompletion]) -> list[TracedStep]:
     """Return the steps after the first token of these answers, as far as the server's trace still holds them."""
     steps: list[TracedStep] = []
     for event in call(url, "/trace")["traceEvents"]:

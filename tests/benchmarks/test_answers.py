@@ -9,8 +9,8 @@ from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.bench import answer_prompts
-from dspark.bench.peer_servers import Server
-from dspark.bench.streamed_completions import Answer
+from dspark.bench.peer_servers import RunningBenchServer
+from dspark.bench.streamed_completions import TimedCompletion
 from dspark.errors import UserError
 from tests.benchmarks import answers
 
@@ -27,11 +27,11 @@ def bench(*words):
 @pytest.mark.parametrize("timed", [False, True])
 @pytest.mark.parametrize("kind", answer_prompts.KINDS)
 def test_no_scope_gets_a_prompt_twice(kind, timed):
-    class Counting(Server):
+    class Counting(RunningBenchServer):
         def _answer(self, body):
             asked.append((body["cache_salt"], re.sub(r"\d", "", body["messages"][0]["content"])))
             rounds = 2 if body["cache_salt"] == kind else 4
-            return Answer(0, rounds, 9, 9, 0, text="a b c d", speculation={"rounds": rounds})
+            return TimedCompletion(0, rounds, 9, 9, 0, text="a b c d", speculation={"rounds": rounds})
 
     asked, options = [], answers.AnswerOptions([kind], 25, 5, 9, timed, [])
     result = answers._measure(Counting("fake"), kind, answer_prompts.prompts(kind, 30), options, print)

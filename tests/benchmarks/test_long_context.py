@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.bench.record import Repetition
-from dspark.bench.streamed_completions import Answer
+from dspark.bench.streamed_completions import TimedCompletion
 from dspark.errors import UserError
 from dspark.random_models import random_gguf
 from tests.benchmarks import long_context, long_context_plot
@@ -52,7 +52,7 @@ def test_fresh_prompts_share_nothing_and_the_long_one_grows_from_the_last(option
 def test_the_plot_shows_each_length_and_can_be_redrawn_from_its_figures(options, tmp_path):
     def repetitions(case, count, slowness):
         cached_tokens = case.prefill - 100
-        answer = Answer(slowness, slowness, case.prefill, 1, cached_tokens)
+        answer = TimedCompletion(slowness, slowness, case.prefill, 1, cached_tokens)
         return [Repetition(0, slowness, 4000 / case.prefill / slowness, answers=[answer])] * count
 
     prompts = long_context._Excerpts(range(1000, 1400), options)
@@ -80,7 +80,7 @@ def test_the_plot_shows_each_length_and_can_be_redrawn_from_its_figures(options,
 
 def test_cached_tokens_do_not_count_as_prefill():
     def repetition(cached_tokens, seconds):
-        return Repetition(0, seconds, answers=[Answer(seconds, seconds, 800, 1, cached_tokens)])
+        return Repetition(0, seconds, answers=[TimedCompletion(seconds, seconds, 800, 1, cached_tokens)])
 
     measured = {"dspark": [repetition(400, 1), repetition(400, 2)], "llama.cpp": [repetition(0, 8)] * 2}
     compared = long_context._compare_speeds(measured, long_context._prefill_rate)

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from dspark.bench.cases import Prompts, named_case
-from dspark.bench.peer_servers import Capacity
-from dspark.bench.streamed_completions import Answer
+from dspark.bench.cases import BenchPrompts, named_case
+from dspark.bench.peer_servers import ComparedCapacity
+from dspark.bench.streamed_completions import TimedCompletion
 from dspark.errors import UserError
 from tests.benchmarks import peer_tuning, peers_report
 from tests.benchmarks import peers as peers_benchmark
@@ -17,7 +17,7 @@ from tests.support.stand_in_peer import stand_in
 
 pytestmark = pytest.mark.system
 
-CAPACITY = Capacity(1, 128)
+CAPACITY = ComparedCapacity(1, 128)
 
 
 @pytest.fixture
@@ -56,7 +56,11 @@ def test_the_search_finds_the_fastest_and_passes_over_a_candidate_that_does_not_
         seconds = 4.0 if "draft:n_max=3,p_min=0.3" in server.tuning else 8.0
         seconds += 1.0 if "--run-time-repack" in server.tuning else 0.0
         seconds += 2.0 if "off" in server.tuning else 0.0
-        return seconds, [Answer(0.1, seconds, len(body["prompt"]), body["max_tokens"], 0) for body in bodies], []
+        return (
+            seconds,
+            [TimedCompletion(0.1, seconds, len(body["prompt"]), body["max_tokens"], 0) for body in bodies],
+            [],
+        )
 
     monkeypatch.setattr(LlamaServer, "start", start)
     monkeypatch.setattr(LlamaServer, "stop", lambda server: server in running and running.remove(server))
@@ -64,7 +68,7 @@ def test_the_search_finds_the_fastest_and_passes_over_a_candidate_that_does_not_
     monkeypatch.setattr(LlamaServer, "cpu_seconds", lambda server: 0.0)
     monkeypatch.setattr(LlamaServer, "wait_until_idle", lambda server: None)
     tuner = peer_tuning.PeerTuner(Peer.of(IK, "sh", "", (), gguf), gguf, 1, CAPACITY, lambda line: None)
-    winner = tuner.find_fastest(named_case("t0"), Prompts(lambda text: [1, 2], ["a", "b"], 8, ignore_eos=True))
+    winner = tuner.find_fastest(named_case("t0"), BenchPrompts(lambda text: [1, 2], ["a", "b"], 8, ignore_eos=True))
     assert winner == peer_tuning.Candidate("", "draft:n_max=3,p_min=0.3")
     assert [len(heat) for heat in tuner.heats] == [4, 3, 3]
     assert tuner.heats[1]["repacked, ngram-mod"] == "unknown type"

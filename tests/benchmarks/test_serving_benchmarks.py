@@ -6,11 +6,11 @@ import sys
 
 import pytest
 
-from dspark.bench.cases import Case, Prompts
-from dspark.bench.peer_servers import Server
+from dspark.bench.cases import BenchCase, BenchPrompts
+from dspark.bench.peer_servers import RunningBenchServer
 from dspark.bench.record import Repetition
-from dspark.bench.runner import Arm, BenchRunner
-from dspark.bench.streamed_completions import Answer, RequestFailed
+from dspark.bench.runner import BenchArm, BenchRunner
+from dspark.bench.streamed_completions import RequestFailed, TimedCompletion
 from dspark.errors import UserError
 from tests.benchmarks import features, load, prefixes, ranks
 
@@ -77,7 +77,7 @@ def test_two_ranks_write_the_tokens_of_one_and_come_back_after_faults(packed_pai
     assert "2 of 2" in ranks.as_table(result)
 
 
-class Scripted(Server):
+class Scripted(RunningBenchServer):
     """Answers with the tokens that `tokens` makes of a request."""
 
     def __init__(self, tokens):
@@ -89,7 +89,7 @@ class Scripted(Server):
 
     def _answer(self, body):
         ids = self.tokens(body)
-        return Answer(0.0, 0.4, len(body["prompt"]), body["max_tokens"], 0, (0.1, 0.3), token_ids=ids)
+        return TimedCompletion(0.0, 0.4, len(body["prompt"]), body["max_tokens"], 0, (0.1, 0.3), token_ids=ids)
 
 
 def test_ranks_compares_tokens_under_the_same_seed():
@@ -104,8 +104,8 @@ def test_a_request_that_fails_is_counted_under_load_and_ends_any_other_benchmark
             raise RequestFailed("503")
         return ()
 
-    arms = [Arm("on", Scripted(tokens)), Arm("off", Scripted(lambda body: ()))]
-    measured = Case("2", 2, requests=3), arms, Prompts(arms[0].server.tokenize, "abc", 5, ignore_eos=True), 1
+    arms = [BenchArm("on", Scripted(tokens)), BenchArm("off", Scripted(lambda body: ()))]
+    measured = BenchCase("2", 2, requests=3), arms, BenchPrompts(arms[0].server.tokenize, "abc", 5, ignore_eos=True), 1
     on, off = load.rows_of({2: BenchRunner(print, counts_failures=True).measure(*measured)})
     assert (on["answered"], on["requests"], on["failures"], off["answered"]) == (2, 3, ["503"], 3)
     assert [on[name]["p50"] for name in ("gap_ms", "per_token_ms")] == [200, 100]

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.errors import UserError
-from dspark.models.config import DecoderConfig, DeltaNet, Experts
+from dspark.models.config import DecoderConfig, DeltaNet, MoeConfig
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.native import step_library
@@ -27,7 +27,7 @@ DENSE = DecoderConfig(64, 64, 2, 4, 2, 32, 64, 1e-5, 2048, True)
 WINDOWED = replace(DENSE, windows=(0, 100))
 RECURRENT_MOE = replace(
     DENSE,
-    experts=Experts(count=8, active=2, width=32),
+    experts=MoeConfig(count=8, active=2, width=32),
     delta_net=DeltaNet(layers=(0,), key_heads=1, value_heads=2, key_dim=32, value_dim=32, convolution=4),
 )
 TEXT = list(range(61))

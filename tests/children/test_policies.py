@@ -6,7 +6,7 @@ import queue
 
 import pytest
 
-from dspark.app.multi_model.load_progress import LoadProgress, Usage
+from dspark.app.multi_model.load_progress import LoadProgress, LoadResourceUsage
 from dspark.process import progress
 from dspark.process.children.restart import FailureHistory, RestartPolicy
 from dspark_spark.engine.expected_times import ExpectedTimes
@@ -14,7 +14,7 @@ from dspark_spark.engine.expected_times import ExpectedTimes
 
 def measure_stall_s(ticks):
     """Return the stall after these pairs of elapsed time and CPU time, in none of which there was progress."""
-    stall = progress.Stall(0)
+    stall = progress.StallTimer(0)
     stall.sample(0, "no progress")
     now_s = 0
     cpu_s = 0
@@ -41,7 +41,7 @@ def test_only_time_in_which_a_thread_could_have_finished_counts(ticks, counted_s
 
 
 def test_progress_ends_a_stall():
-    stall = progress.Stall(0)
+    stall = progress.StallTimer(0)
     for now_s, count in enumerate([0, 0, 0, 1, 1]):
         stall.sample(now_s, count)
     assert stall.duration_s == 1
@@ -76,7 +76,7 @@ def test_a_chosen_deadline_reaches_only_the_children_that_have_no_option_for_it(
 
 
 def test_a_thread_that_polls_is_not_taken_for_a_starved_one():
-    stall = progress.Stall(0)
+    stall = progress.StallTimer(0)
     for now_s in range(101):
         stall.sample(now_s, "no progress", cpu_s=0.02 * now_s, is_asleep=True)
     assert stall.duration_s == 100
@@ -104,7 +104,9 @@ def test_a_load_stalls_when_it_neither_reads_nor_grows(resident_per_s, read_per_
     loading = LoadProgress(0)
     stalled_at_s = []
     for now_s in range(600):
-        loading.sample(now_s, Usage(resident_per_s * now_s, read_per_s * now_s, cpu_share * now_s), deadline_s=60)
+        loading.sample(
+            now_s, LoadResourceUsage(resident_per_s * now_s, read_per_s * now_s, cpu_share * now_s), deadline_s=60
+        )
         if loading.is_stalled:
             stalled_at_s.append(now_s)
     assert min(stalled_at_s, default=None) == stalled_after_s

@@ -249,7 +249,7 @@ def write_runs():
     torch.set_num_threads(options.pop("threads"))
     with (
         patch.object(phrase_fitting, "fit", lambda text, held_out, *rest: fit(text, held_out * 20, *rest)),
-        patch.object(phrase_fitting.Fitted, "gains", True),
+        patch.object(phrase_fitting.FittedPhrases, "gains", True),
     ):
         train(TrainOptions(**options | {"output": Path("run")}))
     for large in ("run/corpus", "run/training"):

@@ -20,7 +20,7 @@ from dspark.app.cli import app
 from dspark.app.joining.compute.layer_files import LayerFiles
 from dspark.drafters.answers.folder import AnswerFile
 from dspark.drafters.answers.memory import AnswerMemory
-from dspark.pairing.store import Store
+from dspark.pairing.store import PairingStore
 from dspark.targets.source import open_target
 from tests.compatibility.record_wire import ROOT, environment_for, started
 from tests.pairing.conftest import free_place
@@ -91,7 +91,9 @@ def read_pairings(folder):
     found = {}
     for machine in ("host", "guest"):
         listing = CliRunner().invoke(app, ["pairings", "--json"], env={"DSPARK_PAIRINGS": str(folder / machine)})
-        pairings = [pairing.model_dump(mode="json", by_alias=True) for pairing in Store(folder / machine).pairings()]
+        pairings = [
+            pairing.model_dump(mode="json", by_alias=True) for pairing in PairingStore(folder / machine).pairings()
+        ]
         found[machine] = {"read": pairings, "listed": json.loads(listing.stdout)}
     return found
 

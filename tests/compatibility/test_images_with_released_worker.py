@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from dspark.app.options.settings import Decoding, ModelOptions
+from dspark.app.options.settings import DecodingOptions, ModelOptions
 from dspark.app.serving import model_setup, verifier_setup
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from tests.compatibility.record_wire import started, unpack_release
@@ -25,7 +25,7 @@ RELEASE = "09af47bd"
 def load_verifier(target, speculative, worker_address):
     options = ModelOptions(target, engine="packed", dtype="packed", threads=1, slots=2, max_context=500)
     model = model_setup.resolve(options, model_setup.describe(options), json.dumps(speculative), workers=0)
-    verifier = verifier_setup.VerifierOptions(decoding=Decoding(adaptive_depth=False))
+    verifier = verifier_setup.VerifierOptions(decoding=DecodingOptions(adaptive_depth=False))
     settings = verifier_setup.spark_settings(model, verifier)
     settings = replace(settings, workers=[worker_address], draft_deadline_ms=60_000, prompt_lookup=False)
     return verifier_setup.load_spark(model.pair, settings).engine

@@ -433,7 +433,7 @@ class TestAfter06ac9416:
         (folder,) = tmp_path.glob("state/dspark/_servers/*/")
         target = shutil.copytree(recorded.pair.target, tmp_path / "target")
         record = json.loads((folder / "server.json").read_text()) | {"target": str(target)}
-        server = registry.Instance(folder, registry.Record(**record))
+        server = registry.ServerInstance(folder, registry.InstanceRecord(**record))
         stamps = json.loads((folder / "model-files.json").read_text())
         for file in target.iterdir():
             _, modified_ns = stamps[file.name]
@@ -449,8 +449,8 @@ class TestAfter96fce268:
 
     def test_a_released_server_of_an_embedding_model_is_known_as_such(self, recorded):
         folder = recorded.folder / embedding_server.STATE_FOLDER
-        record = registry.Record(**json.loads((folder / "server.json").read_text()))
-        assert registry.Instance(folder, record).serves_embeddings()
+        record = registry.InstanceRecord(**json.loads((folder / "server.json").read_text()))
+        assert registry.ServerInstance(folder, record).serves_embeddings()
 
     def test_a_guest_that_was_a_pipeline_stage_finds_its_pieces_again(self, recorded):
         assert stored_state.describe_stage_download(recorded.folder / "head") == recorded.offered["stage_download"]

@@ -64,7 +64,7 @@ def test_a_replica_pings_as_often_as_a_released_router_expects():
 
 
 def test_a_released_heartbeat_and_delta_keep_their_meaning():
-    received = journal.Journal(is_resumed=True)
+    received = journal.ResumeJournal(is_resumed=True)
     received.received += b"the origin\nheartbeat\n" + FULL_ENTRY + b"\n"
     heartbeat, entry = received.take_entries(choice_count=2)
     assert heartbeat is None

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from dspark.app.chat import saved
-from dspark.app.chat.attachments import Image, TextFile
-from dspark.app.chat.history import History, Question, Turn
+from dspark.app.chat.attachments import AttachedImage, TextFile
+from dspark.app.chat.history import ChatHistory, HistoryTurn, UserQuestion
 from dspark.hub.hub import locate
 from tests.compatibility import meanings
 from tests.compatibility.record_wire import ROOT, started
@@ -33,11 +33,13 @@ def read_conversation():
 
 def _save_conversation():
     """Save a conversation in which no field has its default."""
-    image = Image(path="/pictures/map.png", url="data:image/png;base64,iVBORw0KGgo=")
-    question = Question("How far is it?", (image,), (TextFile(name="notes.txt", text="Köln\n你好"),))
-    turns = (Turn(Question("Hello."), "Hi!"), Turn(question, r"It is $3\,000$ km."))
-    history = History("Be brief.", turns, dropped_turns=1, max_context=1024)
-    record = saved.Record(model="tiny", target="org/Tiny", path_digest="0123456789abcdef", think=False, history=history)
+    image = AttachedImage(path="/pictures/map.png", url="data:image/png;base64,iVBORw0KGgo=")
+    question = UserQuestion("How far is it?", (image,), (TextFile(name="notes.txt", text="Köln\n你好"),))
+    turns = (HistoryTurn(UserQuestion("Hello."), "Hi!"), HistoryTurn(question, r"It is $3\,000$ km."))
+    history = ChatHistory("Be brief.", turns, dropped_turns=1, max_context=1024)
+    record = saved.ChatFileRecord(
+        model="tiny", target="org/Tiny", path_digest="0123456789abcdef", think=False, history=history
+    )
     saved.create(record, CONVERSATION_NAME)
 
 

@@ -254,7 +254,7 @@ def test_progress_is_told_while_a_case_waits(monkeypatch) -> None:
     lines = SimpleQueue()
     monkeypatch.setattr(progress, "PERIOD_S", 0.01)
     monkeypatch.setattr(progress, "tell", lines.put)
-    with progress.Progress(7):
+    with progress.ConformanceProgress(7):
         assert "0 of 7, 0 failed" in lines.get(timeout=60)
 
 

@@ -10,9 +10,9 @@ from dspark_proto import conformance as harness
 from dspark_proto.conformance import Behaviour, CaseResult, Closure, Residue, Role
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import DraftLease, DraftRequest
-from dspark_spark.drafting.link.handshake import Handshake
-from dspark_spark.drafting.link.rounds import Rounds
-from dspark_spark.drafting.link.slot_table import SlotTable
+from dspark_spark.drafting.link.handshake import LinkHandshake
+from dspark_spark.drafting.link.rounds import LinkRounds
+from dspark_spark.drafting.link.slot_table import LinkSlotTable
 from dspark_spark.drafting.proposals import Proposal, read_proposal
 
 pytestmark = pytest.mark.system
@@ -89,32 +89,32 @@ def test_a_block_that_is_never_released_is_found() -> None:
 
 
 def test_a_link_that_does_not_reset_a_lost_generation_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(SlotTable, "_renew", lambda self, lease: None)
+    monkeypatch.setattr(LinkSlotTable, "_renew", lambda self, lease: None)
     assert failed(run("DSP2-TMO-100")) == ["DSP2-TMO-100"]
 
 
 def test_a_link_that_commits_every_round_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    honest = Rounds._item
+    honest = LinkRounds._item
 
-    def committing(self: Rounds, request: DraftRequest) -> Any:
+    def committing(self: LinkRounds, request: DraftRequest) -> Any:
         item = honest(self, request)
         return replace(item, accepted_count=0) if request.round > 1 else item
 
-    monkeypatch.setattr(Rounds, "_item", committing)
+    monkeypatch.setattr(LinkRounds, "_item", committing)
     assert failed(run("DSP2-CMT-100")) == ["DSP2-CMT-100"]
 
 
 def test_a_link_that_stays_with_version_1_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    honest = Handshake.say_hello
+    honest = LinkHandshake.say_hello
 
-    def stubborn(self: Handshake, now: int) -> None:
+    def stubborn(self: LinkHandshake, now: int) -> None:
         self._version = 1
         honest(self, now)
 
-    monkeypatch.setattr(Handshake, "say_hello", stubborn)
+    monkeypatch.setattr(LinkHandshake, "say_hello", stubborn)
     assert failed(run("DSP2-VER-118")) == ["DSP2-VER-118"]
 
 
 def test_a_link_that_raises_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Rounds, "take", lambda self, event: 1 // 0)
+    monkeypatch.setattr(LinkRounds, "take", lambda self, event: 1 // 0)
     assert failed(run("DSP2-ROW-300")) == ["DSP2-ROW-300"]

@@ -13,7 +13,7 @@ from gguf import GGMLQuantizationType as Kind
 
 from dspark.drafters.blocks.phrases import FEATURES, HIDDEN, OUTPUTS
 from dspark.drafters.blocks.shapes import drafter_shapes
-from dspark.models.config import DecoderConfig, DeltaNet, Experts
+from dspark.models.config import DecoderConfig, DeltaNet, MoeConfig
 from dspark.models.files.weight_files import INDEX, PHRASES, SINGLE
 from dspark.models.shapes import EMBED, target_shapes
 from tests.damaged_files import containers
@@ -270,7 +270,7 @@ def _traits(sizes, family):
     traits |= {"output_norms": is_gemma, "tied_embeddings": is_gemma}
     experts = {"count": sizes.get("num_experts"), "width": sizes.get("moe_intermediate_size")}
     if family == "qwen3moe":
-        traits |= {"intermediate_size": 0, "experts": _without_checks(Experts, **experts)}
+        traits |= {"intermediate_size": 0, "experts": _without_checks(MoeConfig, **experts)}
     if family == "qwen35":
         *stated, interval = map(sizes.get, _DELTA_NET)
         layers = tuple(layer for layer in range(sizes["num_hidden_layers"]) if (layer + 1) % (interval or 1))
@@ -278,10 +278,10 @@ def _traits(sizes, family):
         traits["delta_net"] = _without_checks(DeltaNet, **dict(zip(names, [layers, *stated], strict=False)))
     if family == "gpt-oss":
         experts |= {"width": sizes["intermediate_size"], "biases": True}
-        traits |= {"intermediate_size": 0, "experts": _without_checks(Experts, **experts)}
+        traits |= {"intermediate_size": 0, "experts": _without_checks(MoeConfig, **experts)}
         traits |= {"sinks": True, "output_bias": True}
     if family == "gemma4":
-        traits |= {"experts": _without_checks(Experts, **experts, own_norms=True), "layer_scalars": True}
+        traits |= {"experts": _without_checks(MoeConfig, **experts, own_norms=True), "layer_scalars": True}
         traits |= {"windows": _windows(sizes), "window_heads": (sizes["num_key_value_heads"], sizes["head_dim"])}
         traits |= {"head_dim": sizes["global_head_dim"], "layer_input_size": sizes["hidden_size_per_layer_input"]}
     return traits

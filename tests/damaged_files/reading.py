@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 
 from dspark.drafters.blocks import dspark_checkpoint
-from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings
+from dspark.drafters.kind import DraftChain, DraftPolicy, LoadSettings
 from dspark.errors import UserError
 from dspark.models.engines.packed import native_support, weights
 from dspark.models.segments import Segment
@@ -25,7 +25,7 @@ from dspark.targets.loading import load_for_serving
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
 from dspark_proto import Lane
-from dspark_workers.chain import Draft
+from dspark_workers.chain import ProposalBuilder
 from dspark_workers.samplers import sampler_for
 from tests.damaged_files import sanitizers
 from tests.damaged_files.cases import Case, whole_target
@@ -75,7 +75,9 @@ def draft(case, folder, target):
         drafter.open(slot, None)
         drafter.add_tokens(slot, 0, text)
         drafter.add_taps(slot, 0, np.full((len(text), spec.tap_width), 0x3F00, np.uint16))
-        drafts.append(Draft(Chain(slot, spec.max_depth, policy, [anchor]), len(text), Keys(1, slot, 0, 0)))
+        drafts.append(
+            ProposalBuilder(DraftChain(slot, spec.max_depth, policy, [anchor]), len(text), Keys(1, slot, 0, 0))
+        )
     sampler.sample(drafts)
     for one in drafts:
         # Weights may be anything, and logits that are no numbers fail their own request.

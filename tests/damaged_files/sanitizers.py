@@ -68,7 +68,7 @@ def install(folder):
         return pack(panels, name, *arguments, **options)
 
     weights.Panels.matrix = matrix
-    return native.using(native.Choice(native.ROWS.open(folder / "_rows.so"), "with sanitizers"))
+    return native.using(native.LibraryChoice(native.ROWS.open(folder / "_rows.so"), "with sanitizers"))
 
 
 _LIBC = ctypes.CDLL(None)

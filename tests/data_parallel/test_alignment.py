@@ -8,8 +8,8 @@ import pytest
 from dspark.app.data_parallel import local_cluster, supervisor
 from dspark.app.diagnostics import replica_status
 from dspark.app.launcher.replica_runner import ReplicaRunner
-from dspark.app.options.settings import Http, Logs
-from dspark.app.serving.common_kv import Advice, KvSettings
+from dspark.app.options.settings import HttpOptions, LogOptions
+from dspark.app.serving.common_kv import KvSettings, ReplicaKvAdvice
 
 TEMPLATE = {"template_digest": "template"}
 FACTS = {
@@ -30,7 +30,7 @@ def test_only_the_larger_replica_starts_again_and_other_weights_get_no_requests(
         first, second = server._replicas
         assert first.is_routed
         await first.stop()
-        await first.start(Advice())
+        await first.start(ReplicaKvAdvice())
         first.engine["weights_digest"] = "other weights"
         server._follow_replicas()
         assert (first.is_routed, second.is_routed) == (False, True)
@@ -38,10 +38,10 @@ def test_only_the_larger_replica_starts_again_and_other_weights_get_no_requests(
 
     monkeypatch.setattr(ReplicaRunner, "start", start)
     monkeypatch.setattr(supervisor.ReplicaServer, "_open_endpoint", open_endpoint)
-    layout = local_cluster.lay_out("embedded", [Mock(), Mock()], [1, 2], Http(), Logs(), tmp_path)
+    layout = local_cluster.lay_out("embedded", [Mock(), Mock()], [1, 2], HttpOptions(), LogOptions(), tmp_path)
     with pytest.raises(EOFError):
         asyncio.run(supervisor.ReplicaServer(layout, Mock(), Mock())._work())
-    assert advised[2:-1] == [("replica 0", Advice(KvSettings(16384, is_int8=False)))]
+    assert advised[2:-1] == [("replica 0", ReplicaKvAdvice(KvSettings(16384, is_int8=False)))]
     assert "its weights differ from those of replica 1: restart the server" in caplog.text
 
 

@@ -36,7 +36,7 @@ def machine(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     # The identity names the network namespace of the main thread, and under xdist the test may run in another.
-    monkeypatch.setattr(registry.Instance, "is_running", registry.Instance.is_locked)
+    monkeypatch.setattr(registry.ServerInstance, "is_running", registry.ServerInstance.is_locked)
     with private_network():
         yield
         for instance in registry.running():

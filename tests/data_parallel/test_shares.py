@@ -10,15 +10,15 @@ from typer.testing import CliRunner
 from dspark import system
 from dspark.app.cli import app
 from dspark.app.data_parallel import preparation, shares
-from dspark.app.options.settings import Logs, ModelOptions, Ranks
+from dspark.app.options.settings import LogOptions, ModelOptions, ParallelismOptions
 from dspark.app.serving import placement
 from dspark.errors import UserError
-from dspark.models.engines.device import Device
+from dspark.models.engines.device import EngineDevice
 from dspark.process import host_memory, topology
 from dspark.startup import memory
 
 GIB = 1 << 30
-CORES = [topology.Core((number, number + 12)) for number in range(12)]
+CORES = [topology.PhysicalCore((number, number + 12)) for number in range(12)]
 
 
 @pytest.fixture(autouse=True)
@@ -35,7 +35,7 @@ def machine(monkeypatch):
 def engine(backend="", gpu_count=0, *, on_torch_gpu=False, ranks=1, weight_bytes=1):
     return SimpleNamespace(
         name="any",
-        gpus=[Device(f"{backend}{index}", "", "gpu", GIB, GIB, backend) for index in range(gpu_count)],
+        gpus=[EngineDevice(f"{backend}{index}", "", "gpu", GIB, GIB, backend) for index in range(gpu_count)],
         options=SimpleNamespace(ranks=ranks),
         footprint=lambda: SimpleNamespace(on_gpu=on_torch_gpu, weight_bytes=weight_bytes),
     )
@@ -54,7 +54,7 @@ def test_replicas_get_whole_cores_of_one_numa_node(tmp_path, replica_count):
 
 @pytest.mark.parametrize(("given", "ranks", "threads"), [({}, 1, 4), ({}, 2, 2), ({"threads": 9}, 1, 9)])
 def test_threads_are_divided_unless_they_are_given(given, ranks, threads):
-    place = placement.place(Ranks(tensor_parallel_size=ranks), {})
+    place = placement.place(ParallelismOptions(tensor_parallel_size=ranks), {})
     deployment = preparation.Deployment(
         replica_count=3,
         model=ModelOptions(target="not UTF-8: \udcff", mmproj=Path("encoder"), **given),
@@ -63,7 +63,7 @@ def test_threads_are_divided_unless_they_are_given(given, ranks, threads):
         local_workers=1,
         names_workers=False,
         draft_shortlist=None,
-        logs=Logs(),
+        logs=LogOptions(),
     )
     received = preparation.Deployment.from_json(deployment.to_json())
     assert received == deployment

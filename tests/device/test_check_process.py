@@ -7,7 +7,7 @@ import psutil
 import pytest
 
 from dspark.app.doctor import check_process
-from dspark.app.doctor.checks import CannotCheckError, Check, MismatchError, Verdict
+from dspark.app.doctor.checks import CannotCheckError, DoctorCheck, DoctorVerdict, MismatchError
 from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system
@@ -33,8 +33,8 @@ def test_a_crashed_check_leaves_no_process_and_no_file(tmp_path, monkeypatch):
         return descendants
 
     monkeypatch.setattr(check_process, "_list_descendants", list_and_allow_crash)
-    outcome = check_process.run_check(Check("crash", "crashing:crash", {"signal_file": str(tmp_path / "seen")}))
-    assert (outcome.verdict, outcome.summary) == (Verdict.FAILED, "its process crashed (Aborted)")
+    outcome = check_process.run_check(DoctorCheck("crash", "crashing:crash", {"signal_file": str(tmp_path / "seen")}))
+    assert (outcome.verdict, outcome.summary) == (DoctorVerdict.FAILED, "its process crashed (Aborted)")
     assert "in crash" in outcome.details
     pid, folder = outcome.details.splitlines()[-1].split(maxsplit=1)
     wait_until(lambda: not psutil.pid_exists(int(pid)) or psutil.Process(int(pid)).status() == psutil.STATUS_ZOMBIE)
@@ -42,22 +42,22 @@ def test_a_crashed_check_leaves_no_process_and_no_file(tmp_path, monkeypatch):
 
 
 def test_a_check_that_exits_without_a_result_has_not_passed():
-    outcome = check_process.run_check(Check("exit", "sys:exit"))
-    assert (outcome.verdict, outcome.summary) == (Verdict.FAILED, "its process crashed (exit status 0)")
+    outcome = check_process.run_check(DoctorCheck("exit", "sys:exit"))
+    assert (outcome.verdict, outcome.summary) == (DoctorVerdict.FAILED, "its process crashed (exit status 0)")
 
 
 def test_a_hung_check_is_stopped():
-    outcome = check_process.run_check(Check("hang", "signal:pause", limit_s=0.5))
-    assert outcome.verdict is Verdict.FAILED
+    outcome = check_process.run_check(DoctorCheck("hang", "signal:pause", limit_s=0.5))
+    assert outcome.verdict is DoctorVerdict.FAILED
     assert outcome.has_timed_out
 
 
 @pytest.mark.parametrize(
     ("error", "verdict", "summary"),
     [
-        (CannotCheckError("it needs two GPUs"), Verdict.NOT_CHECKED, "it needs two GPUs"),
-        (MismatchError("the text differs"), Verdict.FAILED, "the text differs"),
-        (RuntimeError("CUDA error\nadvice"), Verdict.FAILED, "RuntimeError: CUDA error"),
+        (CannotCheckError("it needs two GPUs"), DoctorVerdict.NOT_CHECKED, "it needs two GPUs"),
+        (MismatchError("the text differs"), DoctorVerdict.FAILED, "the text differs"),
+        (RuntimeError("CUDA error\nadvice"), DoctorVerdict.FAILED, "RuntimeError: CUDA error"),
     ],
 )
 def test_an_exception_becomes_an_outcome(monkeypatch, error, verdict, summary):

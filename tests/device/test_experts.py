@@ -12,14 +12,14 @@ from dspark.app.doctor import device_check
 from dspark.app.doctor.drafted_rounds import GREEDY, DraftedRounds
 from dspark.drafters.kind import LoadSettings
 from dspark.drafters.register import kind_of
-from dspark.models.config import Experts
-from dspark.models.engines.engine import Options
+from dspark.models.config import MoeConfig
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.on_torch.attention import even_attention
 from dspark.models.engines.on_torch.coded import decode_fp4
-from dspark.models.engines.on_torch.coded.experts_on_torch import Stack
+from dspark.models.engines.on_torch.coded.experts_on_torch import StackedExpertMatrix
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.engine import TorchEngine
-from dspark.models.engines.on_torch.graphs import Graphs
+from dspark.models.engines.on_torch.graphs import StepGraphs
 from dspark.models.engines.on_torch.loading import load_target, read_weights
 from dspark.models.engines.on_torch.target import TorchTarget
 from dspark.models.families import from_hf
@@ -42,8 +42,8 @@ def network(config, device):
 
 def test_the_check_of_a_gpu_holds_experts_against_the_cpu(gpu, monkeypatch):
     assert device_check.experts("cuda").startswith("models like gpt-oss, Qwen, Gemma 4 ")
-    honest = Stack.product
-    monkeypatch.setattr(Stack, "product", lambda *given: honest(*given) * (1 + given[1].is_cuda / 50))
+    honest = StackedExpertMatrix.product
+    monkeypatch.setattr(StackedExpertMatrix, "product", lambda *given: honest(*given) * (1 + given[1].is_cuda / 50))
     with pytest.raises(device_check.MismatchError, match="like gpt-oss"):
         device_check.experts("cuda")
 
@@ -71,7 +71,7 @@ def test_a_copied_prefix_serves_every_layer(gpu, config):
 @each_model
 @torch.inference_mode()
 def test_a_graph_follows_the_routing_of_other_tokens(gpu, config):
-    model, on_host, graphs = network(config, "cuda"), network(config, "cpu"), Graphs(torch.device("cuda"))
+    model, on_host, graphs = network(config, "cuda"), network(config, "cpu"), StepGraphs(torch.device("cuda"))
     cache, logits = model.new_cache(1, 8), torch.zeros(1, config.vocab_size, device="cuda")
     token, slot, position = torch.zeros(3, 1, dtype=torch.int64, device="cuda")
 
@@ -97,7 +97,7 @@ def ragged(config):
 
 BATCHED = {
     **tiny_experts.MODELS,
-    "clamped": replace(tiny_experts.LIKE_QWEN, experts=Experts(6, 2, 32, limit=1.0)),
+    "clamped": replace(tiny_experts.LIKE_QWEN, experts=MoeConfig(6, 2, 32, limit=1.0)),
 }
 
 
@@ -140,7 +140,7 @@ def test_experts_in_mxfp4_give_the_logits_of_their_floats(gpu, published_gpt_oss
 
 def test_experts_in_mxfp4_stay_at_their_size_and_are_counted_so(gpu, published_gpt_oss):
     source = open_target(str(published_gpt_oss[0]))
-    counted = TorchEngine(source, Options(device="cuda", dtype="bf16")).weight_bytes()
+    counted = TorchEngine(source, ModelEngineOptions(device="cuda", dtype="bf16")).weight_bytes()
     model = load_target(source, device="cuda", dtype=torch.bfloat16, max_positions=1)
     assert gpu.memory == pytest.approx(counted, rel=0.01)
     assert counted < 0.4 * sum(2 * np.prod(shape) for shape in target_shapes(model.config).values())

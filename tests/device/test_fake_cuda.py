@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from dspark.models.engines.on_torch.staging import Staging, aligned_bytes
+from dspark.models.engines.on_torch.staging import DeviceStaging, aligned_bytes
 from tests.lab.fake_cuda import Counts, FakeCuda
 
 pytestmark = pytest.mark.system
@@ -94,7 +94,7 @@ def test_hooks_see_every_thread_and_can_repeat_a_call(gpu):
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
 def test_staging_takes_one_upload_and_one_wait(gpu, device):
-    staging = Staging(device, aligned_bytes(3, 48, 0), aligned_bytes(3, 12))
+    staging = DeviceStaging(device, aligned_bytes(3, 48, 0), aligned_bytes(3, 12))
     gpu.reset()
     for turn in range(2):
         flags, numbers, _ = staging.upload(np.ones(3, bool), np.arange(6).reshape(3, 2).T + turn, np.empty((0, 2)))
@@ -110,6 +110,6 @@ def test_staging_takes_one_upload_and_one_wait(gpu, device):
 
 
 def test_staging_grows_if_asked_and_never_overwrites_a_running_upload(gpu):
-    staging = Staging("cuda", grows=True)
+    staging = DeviceStaging("cuda", grows=True)
     kept = [staging.upload(np.full(size, size))[0].clone() for size in (1, 2, 999)]
     assert [array.sum() for array in staging.download(*kept)] == [1, 4, 999 * 999]

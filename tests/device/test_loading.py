@@ -17,7 +17,7 @@ from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.kind import LoadSettings
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_torch.loading import as_tensor, load_target, read_weights
-from dspark.models.engines.shares import Share
+from dspark.models.engines.shares import RankShare
 from dspark.random_models import tiny_pair as tiny
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
@@ -37,7 +37,7 @@ def test_a_target_passes_through_the_host_tensor_by_tensor(gpu, tiny_pair, ranks
         most.append(len(alive))
         return tensor
 
-    share = Share.of(source.config, SimpleNamespace(rank=0, size=2)) if ranks > 1 else None
+    share = RankShare.of(source.config, SimpleNamespace(rank=0, size=2)) if ranks > 1 else None
     monkeypatch.setattr("dspark.models.engines.on_torch.loading.as_tensor", watched)
     model = load_target(source, device="cuda", dtype=torch.bfloat16, max_positions=16, share=share)
     assert max(most) <= 2

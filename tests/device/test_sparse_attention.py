@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from dspark.models.config import MAX_REPLAY_TOKENS, HyperConnections, Indexer, Ngrams
+from dspark.models.config import MAX_REPLAY_TOKENS, HyperConnections, IndexerConfig, NgramConfig
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.sparse_attention import SparseAttention
 from dspark.models.engines.on_torch.target import TorchTarget
@@ -20,8 +20,8 @@ CONFIG = replace(
     tiny_experts.LIKE_QWEN_3_5,
     max_context=320,
     hyper_connections=HyperConnections(streams=3, rank=12),
-    ngrams=Ngrams(layer=2, size=3, heads_per_size=2, head_dim=10, convolution=4, end_id=11, image_id=11),
-    indexer=Indexer(heads=4, head_dim=12, block_tokens=4, budget_tokens=8),
+    ngrams=NgramConfig(layer=2, size=3, heads_per_size=2, head_dim=10, convolution=4, end_id=11, image_id=11),
+    indexer=IndexerConfig(heads=4, head_dim=12, block_tokens=4, budget_tokens=8),
 )
 """Its sizes fill no vector of any processor. With four heads, many blocks tie at a score of zero."""
 TEXT = [(37 * n * n + 11) % 96 for n in range(300)]

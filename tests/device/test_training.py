@@ -18,8 +18,8 @@ from dspark.targets.source import open_target
 from dspark.training import first_weights, run
 from dspark.training.corpus import read_progress
 from dspark.training.dataset import Corpus
-from dspark.training.estimate import Job, Speed, duration
-from dspark.training.shards import Best, Conversation
+from dspark.training.estimate import MatmulSpeed, RemainingTrainingWork, duration
+from dspark.training.shards import ShardSequence, TargetTopTokens
 from dspark.training.trainer import Trainer, TrainSettings, read_state
 from tests.compatibility import surface
 from tests.lab.fake_cuda import FakeCuda
@@ -115,7 +115,9 @@ def test_writing_stays_within_its_estimate_and_leaves_the_gpu_to_the_training(gp
     finally:
         gc.enable()
     config = open_target(str(target)).config
-    job = Job(config, drafter_config(config, target_layer_ids=(0, 1)), tokens=100, blocks=0, rows=8, length=200 + 192)
+    job = RemainingTrainingWork(
+        config, drafter_config(config, target_layer_ids=(0, 1)), tokens=100, blocks=0, rows=8, length=200 + 192
+    )
     assert job.gpu_writing_memory(surely=True) <= gpu.peak <= job.gpu_writing_memory()
 
 
@@ -131,12 +133,12 @@ def test_a_gpu_that_is_too_small_is_named_with_a_remedy(target, tmp_path, capsys
 
 def longest_conversations(config, length):
     """Answers of 50 tokens at the end of the longest prompts."""
-    best = Best(torch.zeros(50, 128, dtype=torch.int32), torch.full((50, 128), 1 / 128))
+    best = TargetTopTokens(torch.zeros(50, 128, dtype=torch.int32), torch.full((50, 128), 1 / 128))
 
     def taps(device="cpu"):
         return torch.ones(length, config.tap_width, device=device)
 
-    return [Conversation(torch.ones(length + 1, dtype=torch.int32), length - 49, 1.0, False, taps, lambda: best)] * 8
+    return [ShardSequence(torch.ones(length + 1, dtype=torch.int32), length - 49, 1.0, False, taps, lambda: best)] * 8
 
 
 @pytest.mark.expensive
@@ -156,7 +158,7 @@ def longest_conversations(config, length):
 def test_the_announced_memory_is_the_peak_or_up_to_two_fifths_more(gpu, tmp_path, sizes, drafter, length):
     source = open_target(str(write_target(tmp_path / "target", **sizes)))
     config = drafter_config(source.config, **drafter)
-    job = Job(source.config, config, tokens=0, blocks=320, rows=256, length=length)
+    job = RemainingTrainingWork(source.config, config, tokens=0, blocks=320, rows=256, length=length)
     corpus = Corpus.__new__(Corpus)
     corpus.training = longest_conversations(config, length)
     weights = drafter_weights(config) | {"embed_tokens.weight": torch.ones(config.vocab_size, config.hidden_size)}
@@ -178,7 +180,9 @@ def test_the_guide_has_the_estimate_for_an_8b_model(layers, tokens, blocks):
     target = from_hf(hf_config("Qwen3ForCausalLM", **sizes))
     options = replace(options_for(ROOT, ROOT), layers=layers, block=5, rank=64)
     drafter = first_weights.drafter_config(target, run.parse_taps("", 36), options, 12288)
-    left = Job(target, drafter, tokens, blocks, rows=32, length=1024 + 192).on_gpu(Speed(150e12, 1e12))
+    left = RemainingTrainingWork(target, drafter, tokens, blocks, rows=32, length=1024 + 192).on_gpu(
+        MatmulSpeed(150e12, 1e12)
+    )
     cells = [str(layers), f"{tokens:,}", f"{blocks:,}", duration(left.writing_s), duration(left.training_s)]
     cells += [f"{size / 1e9:.0f} GB" for size in (left.gpu_bytes, left.memory_bytes, left.disk_bytes)]
     assert f"| {' | '.join(cells)} |" in (ROOT / "docs" / "guides" / "train-a-drafter.md").read_text("utf-8")

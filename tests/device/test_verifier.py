@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from dspark.models.engines.on_torch.device_logits import TorchLogits
-from dspark.models.engines.on_torch.staging import Staging
+from dspark.models.engines.on_torch.staging import DeviceStaging
 from dspark.random_models import tiny_hybrid
 from dspark.random_models.tiny_pair import write_drafter
 from dspark.sampling.logprobs import LogprobReader
@@ -101,7 +101,7 @@ def test_sixteen_requests_wait_no_more_often_than_one(gpu, tiny_pair, parts, tem
 def rows_on_device(values):
     logits = torch.tensor(values, device="cuda")
     peaks, best = (part.cpu() for part in logits.max(-1))
-    kept = TorchLogits(logits, peaks.numpy(), best.tolist(), *(Staging("cuda", grows=True) for _ in range(2)))
+    kept = TorchLogits(logits, peaks.numpy(), best.tolist(), *(DeviceStaging("cuda", grows=True) for _ in range(2)))
     return DeviceRows(kept, range(len(values)))
 
 

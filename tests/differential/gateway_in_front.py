@@ -21,12 +21,12 @@ import pytest
 
 from dspark.app.multi_model import forwarding, gateway_link, routes
 from dspark.app.multi_model.cards import FixedContexts
-from dspark.app.multi_model.catalog import Catalog
-from dspark.app.multi_model.discovery import Discovery
+from dspark.app.multi_model.catalog import ModelCatalog
+from dspark.app.multi_model.discovery import ModelDiscovery
 from dspark.app.multi_model.model_server import DESCRIBING_PATHS
 from dspark.app.multi_model.options import ACCESS_OPTIONS, ModelSection, SeveralModels
 from dspark.app.multi_model.pool import ModelPool
-from dspark.app.options.settings import Http
+from dspark.app.options.settings import HttpOptions
 from tests.differential.serving.model_files import SHORT_CONTEXT_TOKENS, build_files
 from tests.spark.http.conftest import ScriptedEngine, serve_in_thread
 from tests.spark.http.interposing import replace_in_conftest
@@ -87,7 +87,7 @@ class ModelServerInThread:
 def guard_as_model_server(app, secret):
     """Return what a model server would serve for `app`. It checks the secret, and takes the key's id."""
     gateway = gateway_link.GatewayLink.__new__(gateway_link.GatewayLink)  # its constructor takes over standard input
-    gateway._http = Http()
+    gateway._http = HttpOptions()
     gateway._input = mock.Mock()
     gateway._secret = secret.encode()
     with mock.patch("dspark_spark.http.serve") as serve, mock.patch.object(gateway_link, "link"):
@@ -100,7 +100,7 @@ def build_gateway(settings, model_folder, start_model_server):
     options = SeveralModels()
     section = ModelSection(MODEL_NAME, str(model_folder), settings.model_aliases)
     pool = ModelPool(options, start_model_server)
-    catalog = Catalog(Discovery(options, [section]), pool)
+    catalog = ModelCatalog(ModelDiscovery(options, [section]), pool)
     gateway = routes.build_app(catalog, pool, settings, FixedContexts(), has_page=False)
 
     async def answer_with_default_model(scope, receive, send):
@@ -127,7 +127,7 @@ def gateway_in_front(pytestconfig, tmp_path_factory):
         secret = secrets.token_urlsafe()
         model_app = build_model_app(replace(settings, **dict.fromkeys(ACCESS_OPTIONS)))
         with serve_in_thread(guard_as_model_server(model_app, secret)) as (model_port, model_server):
-            address = forwarding.Address(model_port, secret)
+            address = forwarding.ModelServerAddress(model_port, secret)
             gateway = build_gateway(settings, model_folder, lambda one: ModelServerInThread(one, address, model_server))
             with serve_in_thread(gateway, limits) as port_and_server:
                 yield port_and_server

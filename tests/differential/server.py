@@ -17,13 +17,21 @@ from unittest.mock import patch
 
 import numpy as np
 
-from dspark.app.options.settings import Decoding, Drafting, Link, ModelOptions, Remembering, RequestGroups, WorkerHttp
+from dspark.app.options.settings import (
+    AnswerMemoryOptions,
+    DecodingOptions,
+    DraftingOptions,
+    LinkOptions,
+    ModelOptions,
+    RequestGroups,
+    WorkerHttp,
+)
 from dspark.app.serving import model_setup, verifier_setup, worker_setup
 from dspark.models.engines import register
 from dspark.targets.source import open_target
 from dspark_spark.engine.api import GenerateRequest
 from dspark_spark.engine.image_embeddings import EMBEDDING_BUDGET_BYTES
-from dspark_spark.engine.step import Step
+from dspark_spark.engine.step import EngineStep
 from dspark_spark.ranks import group_target
 from dspark_workers.in_process import IndependentWorker
 from tests.lab.steady_depth import SteadyPlanner, steady_depth
@@ -171,7 +179,7 @@ def serve(configuration):
     """Yield a `Server`, and shut it down afterwards."""
     clock = VirtualTime()
     disk = SteppedDisk()
-    decide = Step.decide
+    decide = EngineStep.decide
 
     def record_and_decide(step, method):
         server.record_pass(step)
@@ -181,7 +189,7 @@ def serve(configuration):
         patch("dspark_workers.server.time", clock),
         patch.multiple("dspark_spark.engine.runner", time=clock, IDLE_WAIT_S=0, DISK_WAIT_S=0),
         patch("dspark_spark.engine.cache.prefix_files.ThreadPoolExecutor", return_value=disk),
-        patch.object(Step, "decide", record_and_decide),
+        patch.object(EngineStep, "decide", record_and_decide),
         steady_depth(PausingPlanner),
         ExitStack() as stack,
     ):
@@ -206,11 +214,11 @@ def _load_spark(configuration, stack):
     if configuration.ranks > 1:
         _spread_over_ranks(model.pair.engine, configuration.ranks, stack)
     verifier = verifier_setup.VerifierOptions(
-        decoding=Decoding(
+        decoding=DecodingOptions(
             adaptive_depth=configuration.adaptive_depth, request_groups=RequestGroups(configuration.request_groups)
         ),
-        drafting=Drafting(stop_below=0.0),
-        remembering=Remembering(remember_answers=configuration.remember_answers),
+        drafting=DraftingOptions(stop_below=0.0),
+        remembering=AnswerMemoryOptions(remember_answers=configuration.remember_answers),
     )
     settings = verifier_setup.spark_settings(model, verifier)
     # With one piece of a KV transfer in each step, cancellations and preemptions meet unfinished transfers.
@@ -230,7 +238,7 @@ def _make_worker(model, verifier):
     settings = worker_setup.worker_settings(
         model.child_options,
         worker_setup.drafting_for(pair, verifier.drafting),
-        Link(),
+        LinkOptions(),
         WorkerHttp(),
         pair.drafter.directory,
         listen="ipc://unused",

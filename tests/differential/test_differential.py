@@ -19,7 +19,7 @@ import pytest
 from dspark.models.engines.packed import rows, states
 from dspark.models.engines.packed.rings import PackedRings
 from dspark_spark.engine import engine
-from dspark_spark.engine.step import Step
+from dspark_spark.engine.step import EngineStep
 from tests.differential.models import MODELS
 from tests.differential.reference import check_answers
 from tests.differential.server import serve
@@ -147,7 +147,7 @@ def ignore_cache_salts(monkeypatch):
 
 
 def accept_every_draft(monkeypatch):
-    decide = Step.decide
+    decide = EngineStep.decide
 
     def decide_and_accept(step, method):
         decide(step, method)
@@ -155,7 +155,7 @@ def accept_every_draft(monkeypatch):
             if outcome.proposal and not outcome.sequence.request.params.grammar:  # a grammar would notice by itself
                 outcome.accepted = len(outcome.proposal.tokens)
 
-    monkeypatch.setattr(Step, "decide", decide_and_accept)
+    monkeypatch.setattr(EngineStep, "decide", decide_and_accept)
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,9 @@ from typing import NamedTuple, NoReturn
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, Drafter, DraftOutput, LoadSettings
+from dspark.drafters.kind import DraftChain, Drafter, DraftOutput, LoadSettings
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.segments import Logits, Taps
@@ -40,7 +40,7 @@ class BigramSpec:
     draft_window: int | None = None
     max_context: int = POSITION_MAX
 
-    def footprint(self, options: Options) -> Footprint:
+    def footprint(self, options: ModelEngineOptions) -> Footprint:
         return Footprint(max_context=self.max_context, weight_bytes=4 * self.vocab_size**2)
 
     def download(self) -> None:
@@ -83,9 +83,9 @@ class BigramDrafter:
     def catch_up(self) -> bool:
         return False
 
-    def begin(self, chains: Sequence[Chain]) -> None: ...
+    def begin(self, chains: Sequence[DraftChain]) -> None: ...
 
-    def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput | None]:
+    def next_logits(self, chains: Sequence[DraftChain]) -> Iterator[DraftOutput | None]:
         return (DraftOutput(self._table[chain.tokens[-1]], confidence_logit=None) for chain in chains)
 
 

@@ -14,7 +14,7 @@ from dspark.drafters.blocks.checkpoint_network import load_drafter
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.mtp.stored import head_of, with_shared_matrices
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.files.gguf_source import GgufFile, embedded_gguf
 from dspark.random_models.tiny_pair import drafter_config, drafter_weights
 from dspark.startup.speculative import shipped_drafter
@@ -85,7 +85,7 @@ def test_the_memory_plan_counts_the_heads_matrices_in_their_own_format(original,
     tensors = with_shared_matrices(head_of(outline), outline)
     float_matrix = tensors.pop("model.join.weight")  # which is quantised to 8 bits when it is loaded
     loaded_bytes = sum(tensor.data.nbytes for tensor in tensors.values()) + float_matrix.data.nbytes / 4
-    footprint = mtp.inside(str(path), outline).footprint(Options(dtype="packed"))
+    footprint = mtp.inside(str(path), outline).footprint(ModelEngineOptions(dtype="packed"))
     assert footprint.weight_bytes == pytest.approx(loaded_bytes, rel=0.03)
 
 

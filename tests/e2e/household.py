@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager, suppress
 import httpx
 
 from dspark.bench.processes import RestartableProcess, process_tree
-from dspark.pairing.store import Store
+from dspark.pairing.store import PairingStore
 from tests.support.processes import wait_until
 
 DEADLINE_S = 180
@@ -54,8 +54,8 @@ class Household:
         self.http = stack.enter_context(httpx.Client(base_url="http://127.0.0.1:8000", timeout=120, trust_env=False))
 
     def pair(self, name):
-        server_store = Store(self.home / "server-pairings")
-        store = Store(self.home / f"{name}-pairings")
+        server_store = PairingStore(self.home / "server-pairings")
+        store = PairingStore(self.home / f"{name}-pairings")
         server_store.set_allowed(server_store.add("guest", store.keys[0], name), ["compute"])
         store.add("host", server_store.keys[0], "first")
 

@@ -18,10 +18,10 @@ from dspark_proto.transports import Security, open_client
 from dspark_proto.transports.security import NO_SECURITY
 from dspark_proto.transports.zmq import ZmqClient, ZmqServer
 from dspark_spark.drafting.draft_pool import DraftPool
-from dspark_spark.drafting.pool_members import Member
+from dspark_spark.drafting.pool_members import PoolMember
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.conftest import TinyPair
 from tests.support.cutting_relay import Cut, CuttingRelay
 from tests.support.link_keys import Keys, make_keys
@@ -69,16 +69,16 @@ def parts(tiny_pair: TinyPair) -> Parts:
     return load_parts(tiny_pair.target, tiny_pair.drafter)
 
 
-def member(parts: Parts, address: str, security: Security, deadline_ms: int = 200, **more: object) -> Member:
+def member(parts: Parts, address: str, security: Security, deadline_ms: int = 200, **more: object) -> PoolMember:
     parameters = parts.parameters(step_deadline_ms=deadline_ms, **more)
-    return Member(address, parameters, deadline_ms, partial(open_client, address, security))
+    return PoolMember(address, parameters, deadline_ms, partial(open_client, address, security))
 
 
-def rig_of(parts: Parts, members: Sequence[Member]) -> tuple[Rig, DraftPool]:
+def rig_of(parts: Parts, members: Sequence[PoolMember]) -> tuple[Rig, DraftPool]:
     pool = DraftPool(members)
     settings = plain_settings(slots=4, max_context=LENGTH, prefill_chunk=32)
     core = Engine(parts.model, parts.tokenizer, settings, parts.drafter, pool)
-    engine = EngineRunner(core, Metrics(parts.drafter.depth))
+    engine = EngineRunner(core, ServerMetrics(parts.drafter.depth))
     return Rig(parts, engine, Wire(parts.worker())), pool
 
 
@@ -150,7 +150,7 @@ def test_a_certificate_that_is_not_accepted_costs_that_link_alone(
             reasons[address] = reason
         for name, reason in VERIFIERS.items():
             address = f"{good} as {name}"
-            members.append(Member(address, parts.parameters(), 200, partial(open_client, good, keys.tls_of(name))))
+            members.append(PoolMember(address, parts.parameters(), 200, partial(open_client, good, keys.tls_of(name))))
             reasons[address] = reason
         rig, pool = rig_of(parts, members)
         stack.callback(pool.close)

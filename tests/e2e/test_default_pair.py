@@ -7,7 +7,7 @@ import typer
 from typer.testing import CliRunner
 
 from dspark.app import cli, console
-from dspark.app.options.settings import Http, ModelOptions
+from dspark.app.options.settings import HttpOptions, ModelOptions
 from dspark.app.serving import endpoints, process_setup
 from dspark.app.serving.default_pair import TARGET, choose
 from dspark.errors import UserError
@@ -43,7 +43,7 @@ def test_only_a_model_that_nobody_named_is_quantised(words, target, quantization
     monkeypatch.chdir(tmp_path)
     (tmp_path / "options.yaml").write_text("target: filed")
     monkeypatch.setattr("dspark.app.options.settings.Logs.start", lambda *_: None)
-    monkeypatch.setattr(endpoints, "open_endpoint", lambda http, **_: endpoints.Endpoint(http, []))
+    monkeypatch.setattr(endpoints, "open_endpoint", lambda http, **_: endpoints.BoundEndpoint(http, []))
     monkeypatch.setattr("dspark.app.roles.public.register", lambda request, endpoint, target: endpoint)
     monkeypatch.setattr("dspark.hub.hub._cached", lambda *_: tmp_path)
     monkeypatch.setattr("dspark.hub.hub._pin_cached", lambda *_: None)
@@ -60,21 +60,21 @@ def test_without_a_hub_the_embedded_model_serves(monkeypatch):
     monkeypatch.setattr(console, "say", said.append)
     monkeypatch.setattr("dspark.hub.hub._cached", lambda *_: None)
     monkeypatch.setattr("dspark.hub.hub._on_hub", unreachable)
-    assert choose(ModelOptions(TARGET), Http(), '{"method": "dspark"}', lambda _: False) == (
+    assert choose(ModelOptions(TARGET), HttpOptions(), '{"method": "dspark"}', lambda _: False) == (
         ModelOptions("embedded"),
-        Http(),
+        HttpOptions(),
     )
     assert f"hf download {TARGET}" in said[0]
     monkeypatch.setattr("dspark.process.packages.has", lambda name: False)
     with pytest.raises(UserError, match="no route"):
-        choose(ModelOptions(TARGET), Http(), '{"method": "dspark"}', lambda _: False)
+        choose(ModelOptions(TARGET), HttpOptions(), '{"method": "dspark"}', lambda _: False)
 
 
 @pytest.mark.parametrize("target", [TARGET, "org/Other"])
 def test_naming_the_default_model_says_what_that_changes(monkeypatch, target):
     said = []
     monkeypatch.setattr(console, "say", said.append)
-    choose(ModelOptions(target), Http(), "{}", lambda name: name == "model")
+    choose(ModelOptions(target), HttpOptions(), "{}", lambda name: name == "model")
     assert any("leave out this name" in line for line in said) == (target == TARGET)
 
 

@@ -23,13 +23,13 @@ import pytest
 import zmq
 from openai import OpenAI
 
-from dspark.app.options.settings import Http, ModelOptions
+from dspark.app.options.settings import HttpOptions, ModelOptions
 from dspark.app.serving import standalone
 from dspark.app.serving.endpoints import ready_lines
 from dspark.app.serving.local_worker import LocalWorker, stop_all
 from dspark.bench.processes import process_state
 from dspark.random_models.tiny_pair import write_drafter
-from dspark_spark.build import Spark
+from dspark_spark.build import LoadedVerifier
 from dspark_spark.engine.runner import EngineRunner
 from tests.conftest import RunningEndpoint, TinyPair, run_endpoint, worker_arguments
 from tests.support.processes import wait_until
@@ -123,7 +123,7 @@ def worker(packed_pair: TinyPair) -> Iterator[LocalWorker]:
 
 @pytest.fixture(scope="module")
 def endpoint(packed_pair: TinyPair, worker: LocalWorker) -> Iterator[RunningEndpoint]:
-    def build_hasty(machine: ModelOptions, speculative: str, worker: str | None, _deadline_ms: int) -> Spark:
+    def build_hasty(machine: ModelOptions, speculative: str, worker: str | None, _deadline_ms: int) -> LoadedVerifier:
         return BUILD(machine, speculative, worker, DEADLINE_MS)
 
     with pytest.MonkeyPatch.context() as patch:
@@ -270,7 +270,7 @@ def pool(packed_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory) -> Ite
     file = root / "workers"
     file.write_text("".join(f"{workers[name].endpoint}\n" for name in "ab"))
 
-    def build_pool(machine: ModelOptions, speculative: str, worker: str | None, _deadline_ms: int) -> Spark:
+    def build_pool(machine: ModelOptions, speculative: str, worker: str | None, _deadline_ms: int) -> LoadedVerifier:
         return BUILD(machine, speculative, worker, 5000, workers_file=file)
 
     for worker in workers.values():
@@ -386,7 +386,7 @@ def test_serve_says_how_to_use_it_and_sigterm_ends_it_with_its_workers(packed_pa
     try:
         workers = running.workers()
         assert len(workers) == 2
-        command = ready_lines(Http(port=int(running.url.rpartition(":")[2])), "target")[1].partition(":")[2]
+        command = ready_lines(HttpOptions(port=int(running.url.rpartition(":")[2])), "target")[1].partition(":")[2]
         shown = subprocess.run(f"{command} abc --max-tokens 8 < /dev/null", shell=True, capture_output=True, text=True)
         assert (shown.returncode, "tokens/s" in shown.stderr) == (0, True), shown
         client = OpenAI(base_url=f"{running.url}/v1", api_key="none", max_retries=0)

@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.segments import Segment
 from dspark.random_models.tiny_gguf import UNROUNDED, write_gguf
 from dspark.sampling.processors import SamplingPolicy
@@ -243,7 +243,7 @@ def granite(tmp_path_factory):
 @pytest.mark.expensive
 def test_granite_continues_a_text(granite):
     source = open_target(str(granite))
-    model, tokenizer = register.choose(source, Options("llama.cpp", threads=1)).load(), source.tokenizer()
+    model, tokenizer = register.choose(source, ModelEngineOptions("llama.cpp", threads=1)).load(), source.tokenizer()
     text = tokenizer.encode("The capital of France is")
     result = model.forward(model.new_cache(1, 8), [Segment(0, 0, text)], logit_rows=[len(text) - 1])
     assert tokenizer.decode([result.logits.argmax()]) == " Paris"

@@ -6,7 +6,7 @@ import pytest
 from typer.testing import CliRunner
 
 from dspark.app.chat import saved
-from dspark.app.chat.client import Client
+from dspark.app.chat.client import ChatClient
 from dspark.app.cli import app
 from tests.e2e.served_model import serving
 
@@ -21,7 +21,7 @@ QUESTIONS = [f"Tell me about the {topic} of {country}." for country in COUNTRIES
 @pytest.mark.parametrize("max_tokens", [6, pytest.param(50, marks=pytest.mark.slow)])
 def test_sixty_turns_in_a_small_context_come_mostly_from_the_prefix_cache(monkeypatch, tmp_path, max_tokens):
     usages = []
-    stream = Client.stream
+    stream = ChatClient.stream
 
     def record_usage(client, fields):
         for event in stream(client, fields):
@@ -29,7 +29,7 @@ def test_sixty_turns_in_a_small_context_come_mostly_from_the_prefix_cache(monkey
                 usages.append(event["usage"])
             yield event
 
-    monkeypatch.setattr(Client, "stream", record_usage)
+    monkeypatch.setattr(ChatClient, "stream", record_usage)
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
     with serving("--max-context=1024", "--slots=1", "--threads=1", "--num-speculative-tokens=0") as served:
         words = ["chat", "--url", served.url, "--temperature=0", f"--max-tokens={max_tokens}"]

@@ -14,7 +14,7 @@ from dspark.app.diagnostics import pool_table
 from dspark.bench.processes import RestartableProcess, process_tree
 from dspark.bench.serial_time import pass_logs
 from dspark.bench.streamed_completions import ask
-from dspark.pairing.store import Store
+from dspark.pairing.store import PairingStore
 from tests.benchmarks import round_timeline
 from tests.lab.chaos.compute_cluster import GreedyReference
 from tests.lab.two_hosts import Cable, Machine, NoNamespacesError, TwoHosts
@@ -70,8 +70,8 @@ class Machines:
             machine.run(f"ip address add {machine.address} peer {peer.address} dev spur")
             machine.run("ip link set dev spur up")
         third.run("ip link set dev lo up")
-        server_store = Store(self.home / "server-pairings")
-        store = Store(self.home / "third-pairings")
+        server_store = PairingStore(self.home / "server-pairings")
+        store = PairingStore(self.home / "third-pairings")
         server_store.set_allowed(server_store.add("guest", store.keys[0], "third"), ["compute"])
         store.add("host", server_store.keys[0], "first")
         with third.enter():
@@ -163,7 +163,7 @@ def test_a_stream_survives_a_pulled_cable(machines, packed_pair):
     assert machines.http.get("/version").json()["system_fingerprint"] != fingerprint_alone
     assert machines.log(machines.guest).count("fetched its part of the model") == 1
 
-    store = Store(machines.home / "server-pairings")
+    store = PairingStore(machines.home / "server-pairings")
     store.set_allowed(store.pairings()[0], ())
     machines.wait_for(lambda: "tensor_parallel_size" not in machines.facts())
     assert reference.count_wrong(PROMPT, machines.tokens()) == 0

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from dspark.app.options.settings import Decoding, ModelOptions
+from dspark.app.options.settings import DecodingOptions, ModelOptions
 from dspark.app.serving import model_setup, verifier_setup, worker_setup
 from dspark_spark.requests.defaults import SamplingDefaults
 from tests.drafters.on_llama_cpp.served import Served
@@ -26,13 +26,17 @@ def test_the_server_answers_alone_and_takes_drafts_once_the_drafter_is_ready(
     options = ModelOptions(str(packed_pair.target), dtype="packed", threads=1, slots=1, max_context=128)
     speculative = json.dumps({"model": str(packed_pair.drafter)})
     model = model_setup.resolve(options, model_setup.describe(options), speculative, workers=1)
-    fixed_depth = verifier_setup.VerifierOptions(decoding=Decoding(draft_deadline_ms=600_000, adaptive_depth=False))
+    fixed_depth = verifier_setup.VerifierOptions(
+        decoding=DecodingOptions(draft_deadline_ms=600_000, adaptive_depth=False)
+    )
     (tmp_path / "sitecustomize.py").write_text(WAIT_FOR_GATE)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setattr(verifier_setup, "START_TIMEOUT_S", 0)
 
     with worker_setup.local_workers(model.child_options, model.pair, 1, restart=True) as workers:
-        server = Served(verifier_setup.Verifier(model, fixed_depth, SamplingDefaults(), workers).load(), model.pair)
+        server = Served(
+            verifier_setup.VerifierRunner(model, fixed_depth, SamplingDefaults(), workers).load(), model.pair
+        )
         assert "warning: the drafter is still loading" in capsys.readouterr().out
         (alone,) = server.answers([1, 2, 3], tokens=16)
         (tmp_path / "gate").touch()

@@ -14,7 +14,7 @@ import torch
 from dspark.app.serving.local_worker import LocalWorker
 from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.segments import Segment
-from dspark.sampling.block_verification import Branch
+from dspark.sampling.block_verification import VerificationBranch
 from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.tickets import TOTAL, pick
 from dspark.targets.source import open_target
@@ -214,6 +214,6 @@ def test_a_planted_wrong_residual_is_caught(
     """The test above can fail: with the correction drawn from p instead of what q leaves of it, it does."""
     law = target_law(packed_pair, SamplingPolicy(1.0, top_k=3), 3)
     monkeypatch.setattr("dspark.sampling.verify.residual", lambda tickets, row, grid: tickets)
-    monkeypatch.setattr(Branch, "correction", lambda branch, u64: pick(branch.tickets, u64))
+    monkeypatch.setattr(VerificationBranch, "correction", lambda branch, u64: pick(branch.tickets, u64))
     statistic, df = chi_square(sample_law(cold_endpoint.url, SAMPLES, 3), law, SAMPLES)
     assert statistic > chi_square_limit(df)

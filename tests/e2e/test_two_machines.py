@@ -16,7 +16,7 @@ import httpx
 import pytest
 
 from dspark.pairing.addresses import DEFAULT_PORT
-from dspark.pairing.store import Store, fingerprint
+from dspark.pairing.store import PairingStore, fingerprint
 from tests.launcher.hosts import Network
 from tests.manual.blocks import commands_in
 from tests.pairing.relays import spoil_pairing
@@ -80,7 +80,7 @@ class Machines:
         return server
 
     def store(self, host):
-        return Store(self._home / host.name / ".config/dspark/pairings")
+        return PairingStore(self._home / host.name / ".config/dspark/pairings")
 
     def ask(self, route, body=None):
         method, url = "POST" if body else "GET", f"http://127.0.0.1:8000{route}"

@@ -13,7 +13,7 @@ from dspark.app.serving import model_setup
 from dspark.models import families
 from dspark.models.config import EmbeddingModelError, ModelConfigError
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import library, llama_install, messages
 from dspark.models.engines.llama_cpp.embedding_model import LlamaEmbeddingModel
 from dspark.process.signals import exit_on_signals
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.usefixtures("with_llama_cpp")
 
 
 def open_model(path, max_context=8192, **options):
-    return LlamaEmbeddingModel(GgufSource("tiny", path), Options(threads=1, **options), max_context)
+    return LlamaEmbeddingModel(GgufSource("tiny", path), ModelEngineOptions(threads=1, **options), max_context)
 
 
 @pytest.mark.parametrize("pooling", [MEAN, CLS, LAST])
@@ -150,7 +150,7 @@ def test_only_a_server_takes_an_embedding_model(tmp_path, write):
     with pytest.raises(EmbeddingModelError, match=r"generates no text.*`dspark serve`"):
         model_setup.describe(ModelOptions(str(path)))
     with pytest.raises(ModelConfigError, match="cannot draft") as refusal:
-        register.choose(GgufSource("tiny", path), Options(role="draft model"))
+        register.choose(GgufSource("tiny", path), ModelEngineOptions(role="draft model"))
     assert not isinstance(refusal.value, EmbeddingModelError)
 
 

@@ -11,7 +11,7 @@ from tokenizers.models import Unigram, WordLevel, WordPiece
 from dspark.app.multi_model.folder_models import FolderModels
 from dspark.models.config import EmbeddingModelError, ModelConfigError
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import library
 from dspark.models.files import encoder_tokenizers, safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
@@ -38,7 +38,7 @@ def without_llama_cpp(monkeypatch):
 
 
 def plan(path, **options):
-    return register.choose_embedding_model(open_target(str(path)), Options(**{"threads": 1} | options), 8192)
+    return register.choose_embedding_model(open_target(str(path)), ModelEngineOptions(**{"threads": 1} | options), 8192)
 
 
 def make_inputs(*lengths):
@@ -107,7 +107,7 @@ def test_a_checkpoint_gives_the_vectors_of_transformers_in_any_pass(tmp_path, cl
     write_modules(tmp_path, "Pooling", pooling=pooling)
     assert summarize(tmp_path).is_embedding_model
     with pytest.raises(EmbeddingModelError):
-        register.choose(open_target(str(tmp_path)), Options(role="verifier"))
+        register.choose(open_target(str(tmp_path)), ModelEngineOptions(role="verifier"))
     inputs = make_inputs(7, 1, 590, 33)  # they have padding tokens, which RoBERTa's positions skip
     vectors = plan(tmp_path, threads=2).load()(inputs)
     embed_alone = plan(tmp_path).load()
@@ -181,7 +181,7 @@ def test_what_would_give_other_vectors_is_refused_by_name(bert, file, fields, re
     put_json(path, json.loads(path.read_text()) | fields if path.exists() and isinstance(fields, dict) else fields)
     assert reason in summarize(bert).refusal
     with pytest.raises(ModelConfigError, match=reason) as refusal:
-        register.choose(open_target(str(bert)), Options(role="verifier"))
+        register.choose(open_target(str(bert)), ModelEngineOptions(role="verifier"))
     assert not isinstance(refusal.value, EmbeddingModelError)
 
 

@@ -17,7 +17,7 @@ from dspark_spark.engine.embedding_engine import Embedder, EmbeddingEngine
 from dspark_spark.http import EndpointSettings, make_server
 from dspark_spark.http.admission import LANGUAGE_MODEL_PATHS
 from dspark_spark.http.embeddings.routes import build_app
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.support.processes import wait_until_async
 
 CONTEXT = 16
@@ -45,7 +45,7 @@ class Model:
 @asynccontextmanager
 async def serving(drain_s=30, **settings):
     model = Model()
-    metrics = Metrics(0)
+    metrics = ServerMetrics(0)
     embedder = Embedder(
         embed=model.embed, dimensions=3, max_context=CONTEXT, pass_tokens=4, max_pass_inputs=3, weight_bytes=1
     )
@@ -227,7 +227,7 @@ def test_a_long_input_after_short_ones_gets_the_time_that_its_attention_takes(mo
     embedder = Embedder(
         embed=embed, dimensions=3, max_context=32_768, pass_tokens=512, max_pass_inputs=32, weight_bytes=10**9
     )
-    engine = EmbeddingEngine(embedder, "tiny", {}, Metrics(0))
+    engine = EmbeddingEngine(embedder, "tiny", {}, ServerMetrics(0))
     engine._compute([np.zeros(16, np.int32)] * 32)
     engine._compute([np.zeros(32_768, np.int32)])
     assert shares_of_limit[-1] < 1

@@ -11,10 +11,10 @@ import numpy as np
 import openai
 import pytest
 
-from dspark.app.chat.client import ChatError, Client
+from dspark.app.chat.client import ChatClient, ChatError
 from dspark.app.commands import chatting
 from dspark.app.instances import children, registry, served_models
-from dspark.pairing.store import Store
+from dspark.pairing.store import PairingStore
 from tests.embeddings import models
 from tests.embeddings.models import compute_bert, token_ids, write_bert
 from tests.hub.other_programs import OWN_HOST, put
@@ -67,7 +67,7 @@ def test_a_model_of_ollama_is_served_alone_and_never_chosen_for_a_chat(tmp_path)
         assert len(registry.running()) == 1
         assert chatting._find_server(None) is None
         with pytest.raises(ChatError, match="only embedding models"):
-            Client(url).model()
+            ChatClient(url).model()
     assert server.process.returncode == 0
     assert [line for line in server.lines if "chat" in line] == []
 
@@ -81,7 +81,7 @@ def test_an_option_that_asks_for_paired_machines_is_refused(option):
 
 
 def test_the_server_says_that_paired_machines_are_not_used():
-    Store().add("guest", bytes(range(32)), "laptop")
+    PairingStore().add("guest", bytes(range(32)), "laptop")
     with serve_with_join_port() as server:
         server.wait_for(r"^ready: (\S+)$")
     warning = "paired machines are not used by an embedding model, so this server needs no port for them"
@@ -104,15 +104,15 @@ def test_the_gateway_keeps_both_kinds_loaded_and_apart(packed_pair, tmp_path):
             assert f"'{OLLAMA_NAME}' is an embedding model" in refused.text
             assert client.get("/props", params={"model": OLLAMA_NAME}).status_code == 404
             assert list_cards() == [("writer", "unloaded"), (OLLAMA_NAME, "unloaded")]
-            assert [card["id"] for card in Client(url, "hush").list_cards()] == ["writer"]
+            assert [card["id"] for card in ChatClient(url, "hush").list_cards()] == ["writer"]
 
             assert client.post("/v1/completions", json={"model": "writer", "prompt": "a", "max_tokens": 1}).is_success
             check_embeddings(url, "hush")
             assert list_cards() == [("writer", "loaded"), (OLLAMA_NAME, "loaded")]
-            assert served_models.find_name(children.Access(url, "hush"), None) == "writer"
-            assert [card["id"] for card in Client(url, "hush").list_cards()] == ["writer"]
+            assert served_models.find_name(children.ServerAccess(url, "hush"), None) == "writer"
+            assert [card["id"] for card in ChatClient(url, "hush").list_cards()] == ["writer"]
             with pytest.raises(ChatError, match="cannot chat"):
-                Client(url, "hush", OLLAMA_NAME).model_card()
+                ChatClient(url, "hush", OLLAMA_NAME).model_card()
             metrics = client.get("/metrics").text.splitlines()
             assert any("prompt_tokens_total" in line and OLLAMA_NAME in line and "7.0" in line for line in metrics)
 

@@ -16,7 +16,7 @@ from dspark import system
 from dspark.images.decoder_process import MAX_MEMORY_BYTES
 from dspark.images.decoding import MAX_DECODED_PIXELS, decode_image
 from dspark.images.encoder import MtmdEncoder
-from dspark.images.interface import ImageError, Tile
+from dspark.images.interface import ImageError, ImageTile
 from dspark.images.settings import TowerSettings
 from dspark.random_models.tiny_vision import write_idefics_target, write_mmproj
 from dspark_spark.http import EndpointSettings
@@ -69,7 +69,7 @@ def fuzz_encoder(random, encoders):
         image = random.choice(encoders).prepare(file)
     except ImageError:
         return REFUSED
-    token_counts = [piece.token_count for piece in image.pieces if isinstance(piece, Tile)]
+    token_counts = [piece.token_count for piece in image.pieces if isinstance(piece, ImageTile)]
     assert min(token_counts) > 0
     assert [len(tile) for tile in image.encode().result()] == token_counts
     return ACCEPTED
@@ -80,7 +80,7 @@ class DecodingEncoder:
 
     def prepare(self, file, scope):
         decode_image(file)
-        return SimpleNamespace(digest=hashlib.sha256(file).digest(), pieces=(Tile(2, 2),))
+        return SimpleNamespace(digest=hashlib.sha256(file).digest(), pieces=(ImageTile(2, 2),))
 
 
 def make_part(random, api, file):

@@ -15,10 +15,10 @@ import numpy as np
 
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
-from dspark.parallel.connection import ARRAY, MESSAGE, Connection
+from dspark.parallel.connection import ARRAY, MESSAGE, RankConnection
 from dspark.parallel.group import RankGroup
 from dspark.parallel.rendezvous import Membership
-from dspark.parallel.system import System
+from dspark.parallel.system import RankSystem
 from dspark.sampling.group_verification import ShardedRound, verify_rounds
 from dspark.sampling.logit_edits import BlockStates, LogitEdits, first_state
 from dspark.sampling.philox import Keys
@@ -202,7 +202,7 @@ class _UnwaitingFlag(threading.Event):
         return self.is_set()
 
 
-class InstantSystem(System):
+class InstantSystem(RankSystem):
     """A system in which nothing waits, and whose one thread, that of the heartbeats, runs only as `watch()`."""
 
     def flag(self):
@@ -219,7 +219,7 @@ class InstantSystem(System):
 def group_with(rank, work, heartbeats=b"", system=None):
     """Return one rank's view of a pair, whose other rank is the socket `work`."""
     peer = 1 - rank
-    connections = [Connection(work, peer)], [Connection(MemorySocket(heartbeats), peer)]
+    connections = [RankConnection(work, peer)], [RankConnection(MemorySocket(heartbeats), peer)]
     membership = Membership(rank, "0", ["desk", "laptop"], *connections)
     group = RankGroup(membership, 1e6, 1e6, system or InstantSystem(), compact=True)
     group.max_plan_bytes = MAX_CACHE_BYTES  # the real limit is more than the sanitizer lets a process allocate
@@ -237,7 +237,7 @@ def record_all_families():
 def _record(config, stored, ngram_table, libraries):
     """Return the session of two real ranks, each of which computes with one of the `libraries`."""
     session = Session(config, stored, ngram_table)
-    write = Connection._write
+    write = RankConnection._write
 
     def write_and_record(connection, kind, step, body):
         steps = session.steps[1 - connection.peer]
@@ -252,7 +252,7 @@ def _record(config, stored, ngram_table, libraries):
         group.compact = True
         session.run(group, libraries[group.rank])
 
-    with patch.object(Connection, "_write", write_and_record), leading(2, run, backend="tcp") as group:
+    with patch.object(RankConnection, "_write", write_and_record), leading(2, run, backend="tcp") as group:
         run(group)
     return session
 

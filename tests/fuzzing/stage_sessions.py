@@ -10,7 +10,7 @@ from msgspec.msgpack import Decoder
 
 from dspark.errors import GroupBrokenError
 from dspark.models.segments import ImageSpan, Segment
-from dspark.parallel.connection import MESSAGE, Connection, OutOfStepError
+from dspark.parallel.connection import MESSAGE, OutOfStepError, RankConnection
 from dspark.startup.memory_use import CacheShape
 from dspark_spark.ranks.plan_checks import PlanError
 from dspark_spark.stages import follower, messages
@@ -59,7 +59,7 @@ def _drive(pipeline, engine):
 @_without_speed_probe
 def run_session(source, alter_reply=lambda _number, body: body, on_request=lambda _body: None):
     """Run both pipeline stages as threads. Return the reason with which the group has ended early, or None."""
-    write = Connection._write
+    write = RankConnection._write
 
     def watch_and_write(connection, kind, step, body):
         if connection.peer and kind == MESSAGE:
@@ -72,7 +72,7 @@ def run_session(source, alter_reply=lambda _number, body: body, on_request=lambd
         with suppress(GroupBrokenError):
             follower.follow(group, open_engine(source), max_bytes=MAX_CACHE_BYTES)
 
-    with groups_of(2, "tcp") as (host, other), patch.object(Connection, "_write", watch_and_write):
+    with groups_of(2, "tcp") as (host, other), patch.object(RankConnection, "_write", watch_and_write):
         thread = threading.Thread(target=follow, args=[other])
         thread.start()
         try:
@@ -99,7 +99,7 @@ def replay_requests(source, requests):
     frames = [HEADER.pack(MESSAGE, number, len(body)) + body for number, body in enumerate(requests, 1)]
     with closing(group_with(1, MemorySocket(b"".join(frames)))) as group:
         (connection,) = group.connections
-        stage = follower.Follower(group, open_engine(source), 1, MAX_CACHE_BYTES)
+        stage = follower.StageFollower(group, open_engine(source), 1, MAX_CACHE_BYTES)
         try:
             for number in range(1, len(frames) + 1):
                 stage.handle(connection.receive(Decoder(messages.Request), number, group.max_plan_bytes))

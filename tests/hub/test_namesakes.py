@@ -9,7 +9,7 @@ import pytest
 
 from dspark.app.storage.stored_models import inspect_foreign_model
 from dspark.hub import catalog, family_names
-from dspark.hub.stores import Store
+from dspark.hub.stores import ModelStore
 from dspark.models.config import ModelConfigError
 from dspark.targets.source import open_target
 from tests.hub.other_programs import OWN_HOST, put
@@ -82,6 +82,6 @@ def test_a_refusal_names_the_catalogs_copy(home, layers, name, offered):
     file = write_unreadable_model(home, name, layers)
     with pytest.raises(ModelConfigError) as error:
         open_target(name.removesuffix(":latest"))
-    in_listings = inspect_foreign_model(name, file, Store.OLLAMA).summary.refusal
+    in_listings = inspect_foreign_model(name, file, ModelStore.OLLAMA).summary.refusal
     for refusal in (str(error.value), in_listings):
         assert re.findall(r"(\S+) \([\d.]+ GB\)", refusal) == offered

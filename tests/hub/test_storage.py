@@ -154,22 +154,22 @@ def test_what_is_in_use_is_refused(hub):
 def test_a_server_of_the_model_is_named(hub, home, monkeypatch, is_by_path):
     gguf, _ = pull_ggufs(hub)
     target = registry.canonical_name(str(gguf) if is_by_path else "org/G:Q4_0")
-    record = registry.Record(pid=7, port=8000, url="http://127.0.0.1:8000", target=target)
-    monkeypatch.setattr(registry, "running", lambda: [registry.Instance(home, record)])
+    record = registry.InstanceRecord(pid=7, port=8000, url="http://127.0.0.1:8000", target=target)
+    monkeypatch.setattr(registry, "running", lambda: [registry.ServerInstance(home, record)])
     assert f"a server is running {target}" in removal.plan(["org/G"], inventory.list_items()).describe()
 
 
 def test_a_server_of_several_models_is_named(hub, home, monkeypatch):
     pull_ggufs(hub)
-    record = registry.Record(pid=7, port=8000, url="", target=registry.SEVERAL_MODELS, has_several_models=True)
-    monkeypatch.setattr(registry, "running", lambda: [registry.Instance(home, record)])
+    record = registry.InstanceRecord(pid=7, port=8000, url="", target=registry.SEVERAL_MODELS, has_several_models=True)
+    monkeypatch.setattr(registry, "running", lambda: [registry.ServerInstance(home, record)])
     assert "a server is running several models" in removal.plan(["org/G"], inventory.list_items()).describe()
 
 
 def test_a_running_server_is_named_when_an_addon_is_removed(home, monkeypatch):
     monkeypatch.setattr(addons, "installed", lambda: {"llama": put(home / "llama" / "code").parent})
-    record = registry.Record(pid=7, port=8000, url="http://127.0.0.1:8000", target="embedded")
-    monkeypatch.setattr(registry, "running", lambda: [registry.Instance(home, record)])
+    record = registry.InstanceRecord(pid=7, port=8000, url="http://127.0.0.1:8000", target="embedded")
+    monkeypatch.setattr(registry, "running", lambda: [registry.ServerInstance(home, record)])
     assert "(process 7), and may still need llama" in removal.plan(["llama"], inventory.list_items()).describe()
 
 

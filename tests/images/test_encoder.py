@@ -13,7 +13,7 @@ from PIL import Image
 from dspark import system
 from dspark.images import encoder as encoder_module
 from dspark.images.encoder import MtmdEncoder
-from dspark.images.interface import EncoderError, ImageError, Tile
+from dspark.images.interface import EncoderError, ImageError, ImageTile
 from dspark.images.settings import TowerSettings
 from dspark.process.calls.parent import ChildProcess
 from dspark.random_models.tiny_gguf import HIDDEN, write_gguf
@@ -39,7 +39,7 @@ def encoder(settings, with_llama_cpp):
 
 
 def tiles_of(image):
-    return [piece for piece in image.pieces if isinstance(piece, Tile)]
+    return [piece for piece in image.pieces if isinstance(piece, ImageTile)]
 
 
 def embed(encoder, file):
@@ -48,7 +48,7 @@ def embed(encoder, file):
 
 def test_embeddings_and_digests_follow_the_image_and_the_weights(encoder, settings, tmp_path):
     red, blue = (encoder.prepare(plain_file(colour)) for colour in ("red", "blue"))
-    assert tiles_of(red) == [Tile(4, 1)] * 3  # two tiles and the overview
+    assert tiles_of(red) == [ImageTile(4, 1)] * 3  # two tiles and the overview
     assert red.pieces == blue.pieces
     assert red.digest != blue.digest
     assert [tile.shape for tile in red.encode().result()] == [(4, HIDDEN)] * 3
@@ -152,9 +152,9 @@ def test_qwen_gets_a_grid_within_the_limit_of_a_span(tmp_path):
     mmproj = str(write_mmproj(tmp_path / "mmproj.gguf", "qwen3vl_merger"))
     with closing(MtmdEncoder(TowerSettings(mmproj=mmproj, target=target, max_tokens=32, max_tile_tokens=32))) as qwen:
         image = qwen.prepare(plain_file(size=(5 * QWEN_TOKEN_PIXELS, 3 * QWEN_TOKEN_PIXELS)))
-        assert tiles_of(image) == [Tile(5, 3)]
+        assert tiles_of(image) == [ImageTile(5, 3)]
         assert image.encode().result()[0].shape == (15, HIDDEN)
-        assert tiles_of(qwen.prepare(plain_file(size=(400, 800)))) == [Tile(4, 8)]
+        assert tiles_of(qwen.prepare(plain_file(size=(400, 800)))) == [ImageTile(4, 8)]
         with pytest.raises(ImageError, match="tokens in one pass"):
             qwen.prepare(plain_file(size=(1600, 8)))
 

@@ -16,7 +16,7 @@ import pytest
 from huggingface_hub import snapshot_download
 from PIL import Image, ImageDraw, ImageFont
 
-from dspark.bench.peer_servers import Capacity, DsparkServer
+from dspark.bench.peer_servers import ComparedCapacity, DsparkServer
 from dspark.bench.streamed_completions import ask
 from tests.benchmarks.llama_servers import LLAMA, LlamaServer, Peer
 from tests.support.image_files import data_url, saved
@@ -27,7 +27,7 @@ pytestmark = [
     pytest.mark.skipif(not (SOURCES and SERVER), reason="llama.cpp is not named"),
     pytest.mark.usefixtures("with_llama_cpp"),
 ]
-CAPACITY = Capacity(slots=2, context=400)
+CAPACITY = ComparedCapacity(slots=2, context=400)
 FEW_TILES = ["--image-max-tokens", "64"]
 """A square image then has one tile and the overview, instead of 17 tiles."""
 

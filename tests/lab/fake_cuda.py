@@ -475,7 +475,7 @@ def main() -> None:
             words = ["tests.lab.fake_cuda" if word == "dspark.cli" else word for word in words]
         spawn(self, words, *args, **kwargs)
 
-    def prepare(placement: cores.Placement) -> None:  # torch is imported already
+    def prepare(placement: cores.CorePlacement) -> None:  # torch is imported already
         os.environ.update(placement.environment())
         torch.set_num_threads(placement.threads)
 

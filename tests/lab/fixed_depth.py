@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from dspark.sampling.stopping_rules import Visible
+from dspark.sampling.stopping_rules import StoppingRuleInput
 
 
 @dataclass(frozen=True, slots=True)
@@ -11,5 +11,5 @@ class FixedDepth:
 
     depth: int
 
-    def admits(self, visible: Visible) -> bool:
+    def admits(self, visible: StoppingRuleInput) -> bool:
         return visible.position <= self.depth

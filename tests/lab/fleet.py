@@ -10,7 +10,7 @@ from typing import Any
 from zlib import crc32
 
 from dspark.bench.plan import compared
-from dspark.startup.capacity import Setup
+from dspark.startup.capacity import CapacityInputs
 from dspark_proto import DrafterConnection, StepItem, SupportPolicy
 from tests.lab.sim.clock import MS
 from tests.lab.sim.host import Host
@@ -18,7 +18,7 @@ from tests.lab.sim.options import draw_options
 from tests.lab.sim.worker import ToyWorker
 from tests.lab.sim.world import World
 
-_FLEET = Setup(25, 0.05, 4, 0.5, 0, 4, rtt_ms=0.3, gbit_s=1e9, worker_slots=256)
+_FLEET = CapacityInputs(25, 0.05, 4, 0.5, 0, 4, rtt_ms=0.3, gbit_s=1e9, worker_slots=256)
 FLEETS = [
     replace(_FLEET, sessions=8, rtt_ms=20),
     replace(_FLEET, sessions=32, groups=4, workers=2),
@@ -34,7 +34,7 @@ _Job = tuple[int, DrafterConnection, list[tuple[StepItem, int]]]
 class BatchingWorker(ToyWorker):
     """Drafts all that has arrived as one batch, and reads nothing meanwhile, as the real worker does."""
 
-    setup: Setup
+    setup: CapacityInputs
     _busy = False
 
     @cached_property
@@ -79,7 +79,7 @@ def _open(spark: Host) -> None:
     spark.wake()
 
 
-def simulate(setup: Setup, seed: int = 1) -> tuple[float, float]:
+def simulate(setup: CapacityInputs, seed: int = 1) -> tuple[float, float]:
     """Tokens per second of virtual time, and tokens of a session per step."""
     slots = setup.sessions // setup.groups
     pass_us = 1000 * setup.pass_ms(setup.depth)

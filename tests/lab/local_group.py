@@ -11,7 +11,7 @@ from typing import NoReturn
 
 import numpy as np
 
-from dspark.sampling.collectives import Group
+from dspark.sampling.collectives import SamplingRankGroup
 from dspark.sampling.dyadic import Float64s, Int64s
 
 
@@ -41,7 +41,7 @@ class LocalGroup:
         if self.size < 1:
             raise ValueError(f"size={self.size}; a group has at least one rank")
 
-    def run[Result](self, work: Callable[[Group], Result]) -> list[Result]:
+    def run[Result](self, work: Callable[[SamplingRankGroup], Result]) -> list[Result]:
         """What ``work`` returned on every rank, in rank order.
 
         Raises:

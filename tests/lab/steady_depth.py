@@ -11,11 +11,11 @@ from contextlib import contextmanager
 from dataclasses import replace
 from unittest import mock
 
-from dspark.sampling.stopping_rules import Load
+from dspark.sampling.stopping_rules import StepLoad
 from dspark_proto import Lane
 from dspark_spark.engine import engine
 from dspark_spark.engine.pacing.depth import DepthPlanner, StepTiming
-from dspark_spark.engine.prompt_lookup.choice import Baseline
+from dspark_spark.engine.prompt_lookup.choice import NoLookupBaseline
 
 TOKEN_COST = 0.02
 """The cost of a batch token as a share of an empty pass. With it most first drafts pay, and unlikely ones are cut."""
@@ -36,12 +36,12 @@ class SteadyPlanner(DepthPlanner):
     def record_timing(self, timing: StepTiming) -> None:
         """Ignore the machine's times."""
 
-    def estimate_without_lookup(self, depths: Mapping[int, int], requests: int) -> Baseline:
+    def estimate_without_lookup(self, depths: Mapping[int, int], requests: int) -> NoLookupBaseline:
         """Charge prompt lookup no straggler penalty, so that its drafts do not depend on how requests are batched."""
         return replace(super().estimate_without_lookup(depths, requests), penalty_tokens=0.0)
 
     def _choose_depths(
-        self, limits: Mapping[int, tuple[Lane, int]], rates: list[list[float]], load: Load
+        self, limits: Mapping[int, tuple[Lane, int]], rates: list[list[float]], load: StepLoad
     ) -> dict[int, int]:
         """Plan at least one draft. An empty plan would pause for many steps, and depends on the luck of batching."""
         depths = super()._choose_depths(limits, rates, load)

@@ -4,7 +4,7 @@ import pytest
 
 from dspark_proto import Lane
 from dspark_spark.engine.prompt_lookup.choice import choose_depths_by_gain
-from dspark_spark.engine.prompt_lookup.proposer import Offer
+from dspark_spark.engine.prompt_lookup.proposer import LookupDrafts
 from tests.lab.proof.pauses import PlannerOnAClock
 from tests.lab.steady_depth import SteadyPlanner
 
@@ -36,7 +36,7 @@ def test_an_unlikely_lookup_draft_is_verified_in_a_batch_of_any_size(requests):
     planner = SteadyPlanner(4, 40, lambda rows: 1.0)
     planner.begin_step(requests, LANES)
     baseline = planner.estimate_without_lookup(dict.fromkeys(range(requests), 0), requests)
-    assert choose_depths_by_gain({0: Offer([7], iter([0.3]))}, baseline) == {0: 1}
+    assert choose_depths_by_gain({0: LookupDrafts([7], iter([0.3]))}, baseline) == {0: 1}
 
 
 @pytest.mark.parametrize("planner_class", [SteadyPlanner, PlannerOnAClock])

@@ -6,7 +6,7 @@ import pytest
 from dspark.app.launcher import inspection
 from dspark.app.launcher.preflight import Preflight
 from dspark.startup import drafter_choice
-from dspark.startup.siblings import Sibling
+from dspark.startup.siblings import SiblingDraftModel
 from dspark.targets.source import open_target
 from tests.drafters.blocks.outside_drafters import DFlash
 from tests.launcher.conftest import read
@@ -31,7 +31,7 @@ def test_preflight_looks_at_the_drafter_that_the_roles_will_choose(user, sibling
     assert "smollm2-135m-instruct" in chosen("embedded")["usual drafter"]["directory"]
     assert "too small to gain from a draft model" in chosen(user.pair.target)["usual drafter"]["error"]
     small = str(sibling_pair.drafter)
-    monkeypatch.setattr(drafter_choice, "small_models", lambda target: [Sibling(small, 1, ())])
+    monkeypatch.setattr(drafter_choice, "small_models", lambda target: [SiblingDraftModel(small, 1, ())])
     assert chosen(user.pair.target)[small]["digest"] == open_target(small).identity()
 
 

@@ -8,7 +8,7 @@ import pytest
 from dspark.app.launcher import systemd
 from dspark.app.launcher.kubernetes import manifests
 from dspark.app.router.control import TARGETS_FILE, as_dspark_url
-from dspark.app.serving.common_kv import VARIABLE, Advice, KvSettings
+from dspark.app.serving.common_kv import VARIABLE, KvSettings, ReplicaKvAdvice
 from tests.launcher.conftest import PATIENT, read
 from tests.launcher.simulation import TWO_HOSTS, simulated
 
@@ -48,7 +48,7 @@ class Machine:
     async def _start(self, **arguments):
         pid = await self._wrapped["_start"](**arguments)
         role = self._host.roles[-1]
-        advice = Advice.read(role.env)
+        advice = ReplicaKvAdvice.read(role.env)
         settings = advice.settings or self.affordable
         if settings.context_tokens > self.affordable.context_tokens and advice.binding_for != role.weights:
             settings = self.affordable
@@ -212,7 +212,7 @@ async def test_a_successor_serves_before_the_only_replica_stops(cluster, machine
     new = a.verifiers[1]
     assert list(cluster.a.seats.values()) == [f"dspark://127.0.0.1:{new.port}"]
     assert new.values("--workers-file") != old.values("--workers-file")
-    assert Advice.read(new.env).predecessor_ram_bytes == 2 * GIB
+    assert ReplicaKvAdvice.read(new.env).predecessor_ram_bytes == 2 * GIB
     await asyncio.sleep(1.01)  # the drain outlasts stop_s
     cluster.a.drained.set()
     assert await applying == ""

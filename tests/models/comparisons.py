@@ -3,7 +3,7 @@
 import numpy as np
 
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.files.stored_tensor import as_floats
 from dspark.models.segments import Segment
 
@@ -11,7 +11,7 @@ TOKENS = [(37 * n * n + 11) % 256 for n in range(20)]
 
 
 def logits(source, **options):
-    model = register.choose(source, Options(threads=1, **options)).load(32)
+    model = register.choose(source, ModelEngineOptions(threads=1, **options)).load(32)
     return model.forward(model.new_cache(1, 32), [Segment(0, 0, TOKENS)]).logits.copy()
 
 

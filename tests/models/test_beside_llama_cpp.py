@@ -26,7 +26,7 @@ import transformers
 from dspark.app.serving.local_worker import free_port
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.families import gguf_advice
 from dspark.models.segments import Segment
 from dspark.random_models import tiny_hybrid
@@ -186,7 +186,7 @@ def test_qwen4_gives_the_tokens_of_llama_cpp_where_attention_drops_blocks(varian
     assert len(tokens) == 24
     text = tiny_qwen4.TOKENS + tokens
     for engine in "torch", "packed":
-        model = register.choose(open_target(str(file)), Options(engine=engine, dtype="fp32")).load(256)
+        model = register.choose(open_target(str(file)), ModelEngineOptions(engine=engine, dtype="fp32")).load(256)
         cache = model.new_cache(1, 256)
         cuts = [0, *range(len(tiny_qwen4.TOKENS), len(text))]
         segments = [Segment(0, start, text[start:end]) for start, end in pairwise(cuts)]

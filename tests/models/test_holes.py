@@ -12,7 +12,7 @@ from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp.embedding_model import EmbeddingModel
 from dspark.models.files import holes
 from dspark.models.files.safetensors_file import RawTensor
@@ -76,7 +76,9 @@ def test_a_checkpoint_with_a_hole_needs_the_option(packed_pair, tmp_path, engine
 def test_a_pipeline_stage_refuses_it_too(packed_pair, tmp_path):
     source = open_target(str(with_zeros(packed_pair.target, tmp_path / "mine", "model.layers.0.mlp.up_proj.weight")))
     with pytest.raises(ModelConfigError, match="is damaged"):
-        register.choose(source, Options(threads=1, role="verifier", pipeline_stages=2)).load_stage(32, range(1))
+        register.choose(source, ModelEngineOptions(threads=1, role="verifier", pipeline_stages=2)).load_stage(
+            32, range(1)
+        )
 
 
 @pytest.mark.parametrize(
@@ -99,7 +101,7 @@ def test_llama_cpp_refuses_a_gguf_that_got_its_hole_after_a_first_start(tmp_path
 def test_an_embedding_model_with_a_hole_is_refused(tmp_path):
     fill_with_zeros(path := write_bert(tmp_path / "bert.gguf"), "blk.0.ffn_up.weight")
     with pytest.raises(ModelConfigError, match="is damaged"):
-        EmbeddingModel(open_target(str(path)), Options(threads=1), 64).load()
+        EmbeddingModel(open_target(str(path)), ModelEngineOptions(threads=1), 64).load()
 
 
 def test_only_the_first_start_searches(packed_pair, tmp_path, monkeypatch):

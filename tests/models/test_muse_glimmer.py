@@ -11,7 +11,7 @@ from transformers.modeling_outputs import BaseModelOutputWithPooling
 
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.families import from_hf
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.segments import EMBEDDING_TAP, Segment
@@ -56,7 +56,7 @@ def rewrite(file, path, metadata=None, change_tensors=lambda tensors: None):
 
 
 def run(path, engine, segment=None, **arguments):
-    options = Options(engine=engine, threads=1, dtype="fp32")
+    options = ModelEngineOptions(engine=engine, threads=1, dtype="fp32")
     if engine == "llama.cpp":
         options = replace(options, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
     model = register.choose(open_target(str(path)), options).load(64)
@@ -73,7 +73,7 @@ def as_floats(taps):
 
 
 def test_its_gguf_goes_to_the_packed_engine_unasked_and_takes_images(file):
-    engine = register.choose(open_target(str(file)), Options(n_gpu_layers=0))
+    engine = register.choose(open_target(str(file)), ModelEngineOptions(n_gpu_layers=0))
     assert engine.name == "packed"
     assert engine.description.takes_images
     assert not engine.description.needs_whole_image_spans

@@ -15,13 +15,13 @@ from safetensors.torch import load_file
 from dspark.app.doctor import model_doctor
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.packed.weights import Panels, packed_bytes, packed_kind
-from dspark.models.engines.shares import Share
+from dspark.models.engines.shares import RankShare
 from dspark.models.families import from_hf
 from dspark.models.files import safetensors_file
 from dspark.models.files.fp8_scales import ScaleGrid
-from dspark.models.files.stored_tensor import Stack, as_floats
+from dspark.models.files.stored_tensor import StackedTensors, as_floats
 from dspark.random_models.tiny_pair import hf_config, write_target
 from dspark.targets.source import open_target
 from tests.models.comparisons import assert_same_values, error, logits
@@ -92,7 +92,7 @@ def test_fused_matrices_and_gemmas_experts(tmp_path, case, kind):
 
 
 def test_no_matrix_is_converted_before_it_is_packed(mixed, monkeypatch):
-    monkeypatch.setattr(Stack, "__getitem__", lambda *_: pytest.fail("rows were read"))
+    monkeypatch.setattr(StackedTensors, "__getitem__", lambda *_: pytest.fail("rows were read"))
     kinds = {name: tensor.kind for name, tensor in open_target(str(mixed)).stored()}
     assert kinds["lm_head.weight"] == kinds["model.layers.0.mlp.experts.down_proj.weight"] == Kind.NVFP4
     assert kinds["model.layers.3.self_attn.gate_proj.weight"] == Kind.F16
@@ -104,7 +104,7 @@ def test_no_matrix_is_converted_before_it_is_packed(mixed, monkeypatch):
 def test_the_memory_plan_is_right_from_the_header_alone(original, tmp_path, layout):
     directory, _ = quantize(original, tmp_path / "coded", *LAYOUTS[layout])
     source = open_target(str(directory))
-    engine = register.choose(source, Options(threads=1))
+    engine = register.choose(source, ModelEngineOptions(threads=1))
     vector_bytes = sum(4 * tensor.shape[0] for _, tensor in source.stored() if len(tensor.shape) == 1)
     planned_bytes = engine.weight_bytes()
     assert planned_bytes == pytest.approx(engine.load(32)._network.panels.size + vector_bytes, rel=0.05)
@@ -112,7 +112,7 @@ def test_the_memory_plan_is_right_from_the_header_alone(original, tmp_path, layo
     content = (directory / "model.safetensors").read_bytes()
     header = content[: safetensors_file.header_bytes(content)]
     (header_only / "model.safetensors").write_bytes(header.ljust(len(content), b"\0"))
-    assert register.choose(open_target(str(header_only)), Options(threads=1)).weight_bytes() == planned_bytes
+    assert register.choose(open_target(str(header_only)), ModelEngineOptions(threads=1)).weight_bytes() == planned_bytes
 
 
 @pytest.mark.parametrize("width", [64, 128])
@@ -120,7 +120,7 @@ def test_a_ranks_share_keeps_its_values_even_if_it_divides_a_block(tmp_path, wid
     original = write_moe_qwen(tmp_path / "original", moe_intermediate_size=width)
     coded, twin = (open_target(str(directory)) for directory in quantize(original, tmp_path / "coded"))
     for rank in range(2):
-        share = Share.of(coded.config, SimpleNamespace(rank=rank, size=2)).aligned_to(dict(coded.stored()))
+        share = RankShare.of(coded.config, SimpleNamespace(rank=rank, size=2)).aligned_to(dict(coded.stored()))
         found = share.packed(dict(coded.stored()))
         assert_same_values(found, share.packed(dict(twin.stored())))
         down = found["model.layers.0.mlp.experts.down_proj.weight"]
@@ -131,12 +131,12 @@ def test_a_ranks_share_keeps_its_values_even_if_it_divides_a_block(tmp_path, wid
 def test_fp8_takes_no_more_memory_than_bf16(original, tmp_path, kind, library):
     def count_bytes(directory):
         source = open_target(str(directory))
-        counts = [register.choose(source, Options(engine="torch", dtype="bf16")).weight_bytes()]
+        counts = [register.choose(source, ModelEngineOptions(engine="torch", dtype="bf16")).weight_bytes()]
         for dtype in ("packed", "fp32"):
-            engine = register.choose(source, Options(threads=1, engine="packed", dtype=dtype))
+            engine = register.choose(source, ModelEngineOptions(threads=1, engine="packed", dtype=dtype))
             counts += [engine.weight_bytes(), engine.load(32)._network.panels.size]
             counts.append(engine.load_stage(32, range(2))._network.panels.size)
-        share = Share.of(source.config, SimpleNamespace(rank=1, size=2)).aligned_to(dict(source.stored()))
+        share = RankShare.of(source.config, SimpleNamespace(rank=1, size=2)).aligned_to(dict(source.stored()))
         rank_tensors = share.packed(dict(source.stored())).values()
         return [*counts, sum(packed_bytes(packed_kind(tensor), tensor.shape) for tensor in rank_tensors)]
 
@@ -157,7 +157,7 @@ def test_fp8_takes_no_more_memory_than_bf16(original, tmp_path, kind, library):
 def test_only_rounded_weights_change_the_key_of_stored_prefixes(original, tmp_path, formats, quantization, is_rounded):
     """The twin has the weights that dspark 0.8.0 computed with, and so its layout."""
     coded, twin = (
-        register.choose(open_target(str(directory)), Options(threads=1, quantization=quantization)).load(32)
+        register.choose(open_target(str(directory)), ModelEngineOptions(threads=1, quantization=quantization)).load(32)
         for directory in quantize(original, tmp_path / "coded", formats)
     )
     assert (coded.description.layout != twin.description.layout) == is_rounded
@@ -181,7 +181,7 @@ def test_a_matrix_is_widened_once_and_in_small_pieces(tmp_path, monkeypatch, nam
     original = write_moe_qwen(tmp_path / "original", vocab_size=2048)
     source = open_target(str(quantize(original, tmp_path / "coded", {EVERY_MATRIX: "fp8-blocks"}, QWEN)[0]))
     whole = dict(source.stored())[name]
-    part = Share.of(source.config, SimpleNamespace(rank=0, size=rank_count)).stored(name, whole)
+    part = RankShare.of(source.config, SimpleNamespace(rank=0, size=rank_count)).stored(name, whole)
     widened_rows = []
     expand = ScaleGrid.expand
 
@@ -191,7 +191,7 @@ def test_a_matrix_is_widened_once_and_in_small_pieces(tmp_path, monkeypatch, nam
 
     monkeypatch.setattr(ScaleGrid, "expand", count_and_expand)
     monkeypatch.setattr("dspark.models.engines.packed.weights._PIECE", 1)
-    monkeypatch.setattr(Stack, "__getitem__", refuse_large_reads(Stack.__getitem__))
+    monkeypatch.setattr(StackedTensors, "__getitem__", refuse_large_reads(StackedTensors.__getitem__))
     Panels({name: part}).matrix(name)
     assert part.shape[0] <= sum(widened_rows) <= whole.shape[0]
 

@@ -18,7 +18,7 @@ from safetensors.torch import load_file, save_file
 from dspark import system
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.families import from_hf
 from dspark.models.files import gguf_config
 from dspark.models.files.gguf_source import GgufFile
@@ -113,7 +113,7 @@ def test_a_gguf_may_have_its_table_in_fp8_with_a_scale(model, embedding, tmp_pat
 
     file = tiny_qwen4.write_gguf(model, tmp_path / "a.gguf", table=add_table)
     assert np.array_equal(embedded(file), looked_up(embedding, in_fp8(embedding).float() * 0.25))
-    assert register.choose(open_target(str(file)), Options()).name != "llama.cpp"
+    assert register.choose(open_target(str(file)), ModelEngineOptions()).name != "llama.cpp"
 
 
 @pytest.mark.parametrize("image_id", [None, 270])
@@ -147,7 +147,7 @@ def test_the_table_counts_in_no_plan(model, tmp_path):
     def footprint(rows):
         table = np.ones((rows, 32), np.float32)
         file = tiny_qwen4.write_gguf(model, tmp_path / f"{rows}.gguf", table=lambda w: w.add_tensor(GGUF_TABLE, table))
-        return register.choose(open_target(str(file)), Options()).footprint()
+        return register.choose(open_target(str(file)), ModelEngineOptions()).footprint()
 
     assert footprint(1000) == footprint(10_000)
 
@@ -236,7 +236,7 @@ def test_a_config_is_refused_by_its_field(stated, changes, named):
 def test_a_gguf_is_refused_by_its_key(model, tmp_path, metadata, named):
     source = open_target(str(tiny_qwen4.write_gguf(model, tmp_path / "a.gguf", metadata=metadata)))
     with pytest.raises(ModelConfigError, match=named):
-        register.choose(source, Options(engine="torch", dtype="fp32"))
+        register.choose(source, ModelEngineOptions(engine="torch", dtype="fp32"))
 
 
 def test_a_gguf_with_the_converters_zero_ratios_is_refused_before_any_engine_is_asked(model, tmp_path):

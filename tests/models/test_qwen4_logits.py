@@ -10,7 +10,7 @@ import torch
 
 from dspark.models.description import STREAM_MEAN
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.files.ngram_table import NgramHash, NgramTable
 from dspark.models.files.stored_tensor import as_floats, from_floats
 from dspark.models.segments import FINAL_NORM, Segment
@@ -44,7 +44,7 @@ def saved(tmp_path_factory):
 
 
 def loaded(engine, source):
-    return register.choose(source, Options(engine=engine, dtype="fp32", threads=1)).load(256)
+    return register.choose(source, ModelEngineOptions(engine=engine, dtype="fp32", threads=1)).load(256)
 
 
 def error(model, wanted, cuts=CUTS):
@@ -110,7 +110,7 @@ def test_the_mean_of_a_layers_streams_is_a_tap_too(saved, engine):
 @pytest.mark.usefixtures("with_llama_cpp")
 def test_llama_cpp_gives_that_mean(tmp_path):
     source = open_target(str(qwen4_head.write_gguf(tmp_path)))
-    on_llama_cpp = register.choose(source, Options(engine="llama.cpp", threads=1)).load(256)
+    on_llama_cpp = register.choose(source, ModelEngineOptions(engine="llama.cpp", threads=1)).load(256)
     assert on_llama_cpp.description.tap_streams == ("mean",)
     taps = []
     for target in (loaded("packed", source), on_llama_cpp):

@@ -8,7 +8,7 @@ import pytest
 import xxhash
 
 from dspark import system
-from dspark.app.options.settings import Http
+from dspark.app.options.settings import HttpOptions
 from dspark.app.serving import endpoints
 from dspark.errors import UserError
 from dspark.models.files import file_cache
@@ -133,6 +133,6 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path, monkeypatch):
 def test_the_fingerprint_follows_the_weights_and_not_the_handshake():
     def fingerprint(weights_digest, target_identity):
         facts = {"weights_digest": weights_digest, "target_identity": target_identity}
-        return endpoints.endpoint_settings(Http(), SamplingDefaults(), facts).current_fingerprint()
+        return endpoints.endpoint_settings(HttpOptions(), SamplingDefaults(), facts).current_fingerprint()
 
     assert fingerprint("a", "ends") == fingerprint("a", "whole files") != fingerprint("b", "ends")

@@ -12,7 +12,7 @@ import huggingface_hub.constants
 import pytest
 from typer.testing import CliRunner
 
-from dspark.app.chat.client import ChatError, Client
+from dspark.app.chat.client import ChatClient, ChatError
 from dspark.app.cli import app
 from dspark.app.instances import children, served_models
 from dspark.app.options.settings import ModelOptions
@@ -147,8 +147,8 @@ def test_a_name_means_the_same_in_every_command(machine, name, expected):
 
     commands = {
         "serve, and run alone": lambda: name_of(source.locate(name).files.download()),
-        "run beside the gateway": lambda: served_models.find_name(children.Access(machine.url, None), name),
-        "chat": lambda: Client(machine.url, chosen_model=name).model_card()["id"],
+        "run beside the gateway": lambda: served_models.find_name(children.ServerAccess(machine.url, None), name),
+        "chat": lambda: ChatClient(machine.url, chosen_model=name).model_card()["id"],
         "the gateway": lambda: machine.client.get(f"/v1/models/{quote(name, safe='')}").json()["id"],
     }
     if expected not in (OLLAMA, LM_STUDIO, "tiny:2b"):  # `pull` would check their weights, which they lack

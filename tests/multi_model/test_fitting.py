@@ -5,22 +5,22 @@ from dataclasses import replace
 import pytest
 
 from dspark.app.multi_model.fitting import TrialPlanner, is_compromise
-from dspark.app.options.settings import ModelOptions, Ranks
+from dspark.app.options.settings import ModelOptions, ParallelismOptions
 from dspark.app.serving import model_setup
 from dspark.app.serving.placement import place
 from dspark.errors import UserError
 from dspark.process import host_memory
-from dspark.startup.memory_use import GIB, Memory
-from dspark.startup.plan import Context, ContextLimit, DrafterFallback, GpuLayers, Plan
+from dspark.startup.memory_use import GIB, MemoryAmount
+from dspark.startup.plan import ContextChoice, ContextLimit, DrafterFallback, GpuLayers, MemoryPlan
 
 ALL_LAYERS = GpuLayers(40, 40, "CUDA0", is_planned=True, cpu_moe_layers=0, micro_batch_tokens=512)
-GOOD_PLAN = Plan(
-    context=Context(32_768, 131_072, ContextLimit.MEMORY),
+GOOD_PLAN = MemoryPlan(
+    context=ContextChoice(32_768, 131_072, ContextLimit.MEMORY),
     slots=2,
     kv_pool_tokens=32_768,
     prefix_cache_gib=0,
     needed_prefix_cache_gib=0,
-    peak_usage=Memory(GIB),
+    peak_usage=MemoryAmount(GIB),
     fits=True,
     gpu_layers=ALL_LAYERS,
     draft_gpu_layers=None,
@@ -32,7 +32,7 @@ GOOD_PLAN = Plan(
 @pytest.mark.parametrize(
     "loss",
     [
-        {"context": Context(16_384, 131_072, ContextLimit.MEMORY)},
+        {"context": ContextChoice(16_384, 131_072, ContextLimit.MEMORY)},
         {"slots": 1},
         {"gpu_layers": ALL_LAYERS._replace(offloaded=39)},
         {"gpu_layers": ALL_LAYERS._replace(cpu_moe_layers=1)},
@@ -46,7 +46,9 @@ def test_a_loss_for_lack_of_memory_is_a_compromise(loss):
 
 
 def test_what_the_user_has_asked_for_is_no_compromise():
-    plan = replace(GOOD_PLAN, context=Context(1024, 131_072), slots=1, gpu_layers=ALL_LAYERS._replace(cpu_moe_layers=9))
+    plan = replace(
+        GOOD_PLAN, context=ContextChoice(1024, 131_072), slots=1, gpu_layers=ALL_LAYERS._replace(cpu_moe_layers=9)
+    )
     assert not is_compromise(plan, ModelOptions(max_context=1024, slots=1, n_cpu_moe=9))
 
 
@@ -54,7 +56,12 @@ def test_only_what_no_eviction_remedies_is_an_error(packed_pair, monkeypatch):
     def plan(**options):
         model = ModelOptions(str(packed_pair.target), **options)
         planner = TrialPlanner(
-            options=model, speculative="{}", place=place(Ranks()), workers=1, names_workers=False, draft_shortlist=None
+            options=model,
+            speculative="{}",
+            place=place(ParallelismOptions()),
+            workers=1,
+            names_workers=False,
+            draft_shortlist=None,
         )
         return planner.plan(planner.choose_pair(model_setup.describe(model)))
 

@@ -57,7 +57,7 @@ async def test_a_body_and_its_share_are_released_before_the_answer():
     statuses = []
     app = BodyBudget(route, EndpointSettings(body_budget_bytes=BODY_BYTES, text_reserve_bytes=0))
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
-        address = forwarding.Address(server.sockets[0].getsockname()[1], "")
+        address = forwarding.ModelServerAddress(server.sockets[0].getsockname()[1], "")
         await app(new_scope(), None, another_request)
     assert statuses.count(200) == 2
 
@@ -69,7 +69,7 @@ async def test_a_local_shortage_is_not_blamed_on_the_model(monkeypatch, number, 
 
     monkeypatch.setattr(forwarding, "open_exchange", fail)
     with pytest.raises(ApiError) as refusal:
-        await forwarding.forward(forwarding.Address(0, ""), new_scope(), None)
+        await forwarding.forward(forwarding.ModelServerAddress(0, ""), new_scope(), None)
     assert refusal.value.status == status
 
 

@@ -154,16 +154,16 @@ def test_a_request_cannot_name_a_path_or_an_ambiguous_model(server):
     assert server.client.get("/v1/models/link").is_success  # the next listing then reads the folder again
     for model in ("twin", str(server.folder / "twin" / "other.gguf")):
         with pytest.raises(UserError, match="several models"):
-            served_models.find_name(children.Access(server.url, "one"), model)
+            served_models.find_name(children.ServerAccess(server.url, "one"), model)
 
 
 def test_run_finds_a_model_by_its_name_or_its_path(server, packed_pair):
     complete(server, "first")
-    access = children.Access(server.url, "one")
+    access = children.ServerAccess(server.url, "one")
     for model in ("nickname", str(server.folder / "first"), None):
         assert served_models.find_name(access, model) == "first"
     assert served_models.find_name(access, str(packed_pair.target)) is None
-    assert served_models.find_name(children.Access(server.url, None), "first") is None
+    assert served_models.find_name(children.ServerAccess(server.url, None), "first") is None
     assert dspark("run", "nickname", "Why?", "--api-key=one", "--max-tokens=4").exit_code == 0
 
 

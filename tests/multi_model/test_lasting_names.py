@@ -12,11 +12,11 @@ import pytest
 
 from dspark.app.doctor import model_doctor
 from dspark.app.instances import control, loaded_model, registry
-from dspark.app.multi_model.cards import Cards, FixedContexts
-from dspark.app.multi_model.catalog import Catalog
-from dspark.app.multi_model.discovery import Discovery
+from dspark.app.multi_model.cards import FixedContexts, ModelCards
+from dspark.app.multi_model.catalog import ModelCatalog
+from dspark.app.multi_model.discovery import ModelDiscovery
 from dspark.app.multi_model.options import ModelSection, SeveralModels
-from dspark.app.multi_model.pool import ModelPool, PooledModel, State
+from dspark.app.multi_model.pool import ModelPool, PooledModel, PooledModelState
 from dspark.app.storage import inventory, removal
 from dspark.errors import UserError
 from dspark.hub import model_names
@@ -55,7 +55,7 @@ def machine(hub, home, monkeypatch):  # noqa: F811
     def start(*sections):
         options = SeveralModels(all_models=True, models_dir=home / "models")
         pool = ModelPool(options, None)
-        return SimpleNamespace(pool=pool, catalog=Catalog(Discovery(options, sections), pool))
+        return SimpleNamespace(pool=pool, catalog=ModelCatalog(ModelDiscovery(options, sections), pool))
 
     return SimpleNamespace(
         home=home,
@@ -78,7 +78,7 @@ async def ask(gateway, name):
 
 async def pretend_to_load(gateway, name):
     model = await gateway.catalog.look_up(name)
-    gateway.pool.models[model.name] = PooledModel(model, State.LOADED, SimpleNamespace(model=model))
+    gateway.pool.models[model.name] = PooledModel(model, PooledModelState.LOADED, SimpleNamespace(model=model))
     return model.path
 
 
@@ -205,7 +205,7 @@ async def test_a_removed_model_keeps_all_its_names_while_it_is_loaded(machine):
 async def test_a_card_claims_no_more_context_than_its_model_has(machine):
     put_gguf(machine.folder / "a.gguf")
     gateway = machine.start()
-    card = Cards(gateway.pool, FixedContexts(32_768)).describe(await gateway.catalog.look_up("a"))
+    card = ModelCards(gateway.pool, FixedContexts(32_768)).describe(await gateway.catalog.look_up("a"))
     assert card["max_model_len"] == 8192
 
 
@@ -217,7 +217,7 @@ async def test_the_card_of_a_loaded_model_follows_a_file_of_the_other_kind(machi
     path = machine.folder / "a.gguf"
     path.write_bytes(old_gguf)
     gateway = machine.start()
-    cards = Cards(gateway.pool, FixedContexts())
+    cards = ModelCards(gateway.pool, FixedContexts())
     old_card = cards.describe(await gateway.catalog.look_up("a"))
     await pretend_to_load(gateway, "a")
     gateway.pool.models["a"].server.card = old_card
@@ -230,7 +230,7 @@ async def test_the_card_of_a_loaded_model_follows_a_file_of_the_other_kind(machi
 def test_a_folder_does_not_take_over_the_recorded_name_of_a_server(machine, monkeypatch):
     snapshot = cache_files(machine.cache, "acme/tiny", machine.files)
     machine.write_checkpoint(Path("acme/tiny"))
-    instance = registry.Instance(machine.home, registry.Record(pid=1, port=1, url="", target="acme/tiny"))
+    instance = registry.ServerInstance(machine.home, registry.InstanceRecord(pid=1, port=1, url="", target="acme/tiny"))
     put(machine.home / loaded_model.STAMPS_FILE, json.dumps(loaded_model.stamp_path(snapshot)))
     monkeypatch.setattr(registry, "known", lambda: [instance])
     assert control.matching("./acme/tiny") == []

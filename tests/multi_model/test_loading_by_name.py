@@ -88,7 +88,9 @@ def test_stop_unloads_beside_a_folder_and_a_server_that_have_the_same_name(gatew
         return find_card(access, model)
 
     monkeypatch.setattr(served_models, "find_card", refuse_on_other_server)
-    records = [registry.Record(pid=1, port=1, url=url, target="", has_several_models=True) for url in ("", gateway.url)]
+    records = [
+        registry.InstanceRecord(pid=1, port=1, url=url, target="", has_several_models=True) for url in ("", gateway.url)
+    ]
     instances = [SimpleNamespace(record=one, is_running=lambda: True, is_ready=lambda: True) for one in records]
     assert unloading.unload("coder", instances, None)
     assert read_status(gateway, "coder")["value"] == "unloaded"

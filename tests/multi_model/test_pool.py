@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dspark.app.multi_model.discovery import OfferedModel
-from dspark.app.multi_model.model_server import StartError
+from dspark.app.multi_model.model_server import ModelServerStartError
 from dspark.app.multi_model.options import SeveralModels
 from dspark.app.multi_model.pool import MAX_STARTING_MODELS, RESTART_POLICY, ModelPool
 from dspark.startup.model_summary import ModelSummary
@@ -37,7 +37,7 @@ class FakeServer:
     async def fits_beside(self, others):
         await settle(2)
         if self.model.name == "p":
-            raise StartError("/home/my models/p has no /srv/private/tokenizer.json")
+            raise ModelServerStartError("/home/my models/p has no /srv/private/tokenizer.json")
         return sum(len(server.model.name) for server in [self, *others]) <= self.machine.memory
 
     async def load(self):
@@ -45,9 +45,9 @@ class FakeServer:
         await settle(2)
         await self.machine.may_load.wait()
         if self.model.name == "l":
-            raise StartError("killed")
+            raise ModelServerStartError("killed")
         if self.model.name.startswith("h"):
-            raise StartError(await asyncio.shield(self.ended))
+            raise ModelServerStartError(await asyncio.shield(self.ended))
 
     def stall(self):
         self.is_stalled = True

@@ -19,7 +19,7 @@ import numpy as np
 from gguf import GGMLQuantizationType as Kind
 
 from dspark.app.doctor import known_bits
-from dspark.app.doctor.known_bits import KV_FORMATS, Case, compute_digest
+from dspark.app.doctor.known_bits import KV_FORMATS, KnownBitsCase, compute_digest
 from dspark.models.engines.packed.encoder import PackedEncoder
 from dspark.models.files import encoder_files
 from dspark.models.files.stored_tensor import from_floats
@@ -52,13 +52,21 @@ WITH_EVERY_FORMAT = ("Llama", "Qwen3Moe")
 
 
 def list_cases(family):
-    cases = [Case(family, Kind.BF16, kv_format, "int8", is_long=True) for kv_format in KV_FORMATS]
-    cases += [Case(family, Kind.BF16, "fp32"), Case(family, Kind.Q4_K), Case(family, Kind.Q6_K, "int8")]
+    cases = [KnownBitsCase(family, Kind.BF16, kv_format, "int8", is_long=True) for kv_format in KV_FORMATS]
+    cases += [
+        KnownBitsCase(family, Kind.BF16, "fp32"),
+        KnownBitsCase(family, Kind.Q4_K),
+        KnownBitsCase(family, Kind.Q6_K, "int8"),
+    ]
     if family in WITH_EVERY_FORMAT:
-        cases += [Case(family, kind, "f16") for kind in (Kind.F32, Kind.F16, *QUANTIZED_FORMATS)]
+        cases += [KnownBitsCase(family, kind, "f16") for kind in (Kind.F32, Kind.F16, *QUANTIZED_FORMATS)]
     if family == "Llama":
-        cases += [Case(family, kind, has_int8_activations=False) for kind in QUANTIZED_FORMATS]
-        cases += [Case(family, kind, quantization=bits) for kind in (Kind.BF16, Kind.F16) for bits in ("int8", "int4")]
+        cases += [KnownBitsCase(family, kind, has_int8_activations=False) for kind in QUANTIZED_FORMATS]
+        cases += [
+            KnownBitsCase(family, kind, quantization=bits)
+            for kind in (Kind.BF16, Kind.F16)
+            for bits in ("int8", "int4")
+        ]
     return cases
 
 

@@ -28,7 +28,7 @@ def test_every_family_has_a_digest_of_its_own():
 
 
 def test_the_doctor_finds_the_known_bits():
-    report = machine.Report()
+    report = machine.MachineDiagnosis()
     machine._check_kernels(report)
     assert (report.facts["known_bits"], report.usable) == (True, True)
 
@@ -43,7 +43,7 @@ def test_the_doctor_reports_one_wrong_bit_with_a_remedy(monkeypatch):
         return result
 
     monkeypatch.setattr(PackedTarget, "forward", flip_a_bit)
-    report = machine.Report()
+    report = machine.MachineDiagnosis()
     machine._check_kernels(report)
     assert (report.facts["known_bits"], report.usable) == (False, False)
     assert "(Qwen2 in Q6_K, int8 KV cache)" in report.findings[0]
@@ -58,7 +58,7 @@ def test_the_doctor_reports_a_broken_set_that_the_engine_has_not_chosen(monkeypa
     monkeypatch.setattr("dspark.native.step_library.usable_instructions", lambda: usable)
     monkeypatch.setattr("dspark.models.engines.packed.weights.best_instructions", lambda: chosen)
     monkeypatch.setattr(known_bits, "list_differences", lambda name: ["a case"] if name == broken else [])
-    report = machine.Report()
+    report = machine.MachineDiagnosis()
     machine._check_kernels(report)
     assert (report.facts["known_bits"], report.usable) == (False, False)
     assert report.findings[0].startswith(f"the {broken} kernels compute other bits")

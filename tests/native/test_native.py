@@ -10,9 +10,9 @@ from dspark import native
 from dspark.native import kernels, step_library
 from dspark.sampling.apportionment import allocate_rows, softmax64, top_indices_rows
 from dspark.sampling.audit import AuditPlan, audit_rows
-from dspark.sampling.block_verification import Branch
+from dspark.sampling.block_verification import VerificationBranch
 from dspark.sampling.dense import dense_row, pack_dense_rows, validate_dense_reply
-from dspark.sampling.dyadic import MASS, Row, RowError, draw, pack_rows, sparse_rows, validate_reply
+from dspark.sampling.dyadic import MASS, ProposalRow, RowError, draw, pack_rows, sparse_rows, validate_reply
 from dspark.sampling.exponential import exponentiate
 from dspark.sampling.philox import Domain, Keys
 from dspark.sampling.processors import LogitsError, SamplingPolicy, process, target_row
@@ -22,17 +22,17 @@ from .compiler import COMPILER, compiled
 
 pytestmark = pytest.mark.system
 
-NUMPY = native.Choice(None, "a test")
+NUMPY = native.LibraryChoice(None, "a test")
 
 
 @pytest.fixture(scope="module", params=["this CPU", "every CPU"], autouse=True)
-def library(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[native.Choice]:
+def library(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[native.LibraryChoice]:
     """Built here from the source, without a warning: with the clones for newer CPUs, and without them."""
     if COMPILER is None:
         pytest.skip("no C compiler")
     options = [] if request.param == "this CPU" else ["-DDSPARK_NO_CLONES"]
     path = compiled(tmp_path_factory.mktemp("native"), *options)
-    chosen = native.Choice(native.ROWS.open(path), request.param)
+    chosen = native.LibraryChoice(native.ROWS.open(path), request.param)
     with native.using(chosen):
         yield chosen
 
@@ -48,7 +48,7 @@ def outcome(call: Callable[..., object], *arguments: object) -> object:
 def _frozen(value: object) -> object:
     if isinstance(value, np.ndarray):
         return (value.dtype.str, value.shape, value.tobytes())
-    if isinstance(value, Row):
+    if isinstance(value, ProposalRow):
         return _frozen([value.ids, value.counts])
     if isinstance(value, list | tuple):
         return [_frozen(item) for item in value]
@@ -273,7 +273,7 @@ def test_exponentials_of_memory_that_cannot_be_written_are_left_to_numpy() -> No
 # --- block verification ----------------------------------------------------------------------------------
 
 
-def branches_of(seed: int) -> Iterator[Branch]:
+def branches_of(seed: int) -> Iterator[VerificationBranch]:
     """Weights at both ends, and rows under, over and far from their target."""
     rng = np.random.default_rng(seed)
     vocab = int(rng.choice([2, 40, 900]))
@@ -281,8 +281,8 @@ def branches_of(seed: int) -> Iterator[Branch]:
     draft = (logits + rng.standard_normal(vocab) * rng.choice([0, 1, 9])).astype(np.float32)
     tickets, (row,) = target_row(logits, SamplingPolicy()), sparse_rows(draft[np.newaxis], None, [1.0], 256)
     for weight in (0, 1, 2**36, int(rng.integers(2**60)), TOTAL - 1, TOTAL):
-        yield Branch(weight, tickets, row, STANDARD)
-        yield Branch(weight, one_hot_tickets(vocab, int(row.ids[-1])), row, STANDARD)
+        yield VerificationBranch(weight, tickets, row, STANDARD)
+        yield VerificationBranch(weight, one_hot_tickets(vocab, int(row.ids[-1])), row, STANDARD)
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -292,7 +292,7 @@ def test_what_a_prefix_keeps_by_going_on_is_what_python_says(seed: int) -> None:
         assert found is not None
         words = [int(low) | int(high) << 64 for low, high in found.tolist()]
         with native.using(NUMPY):
-            judge = Branch(branch.weight, branch.tickets, branch.row, STANDARD)
+            judge = VerificationBranch(branch.weight, branch.tickets, branch.row, STANDARD)
             assert words == [*judge._shares, judge._going_on]
         assert branch._going_on == judge._going_on
 
@@ -312,7 +312,7 @@ def test_the_token_behind_a_prefix_is_the_first_whose_cumulative_mass_is_above_t
         assert kernels.block_token(tickets, ids, weight, shares, reached) is None
         for coin in (0, 2**63, 2**64 - 1) if reached else ():
             with native.using(NUMPY):
-                expected = Branch(weight, tickets, branch.row, STANDARD).correction(coin)
+                expected = VerificationBranch(weight, tickets, branch.row, STANDARD).correction(coin)
             assert branch.correction(coin) == expected
 
 
@@ -408,7 +408,7 @@ def test_zeros_are_dropped_in_order() -> None:
     assert [array.tolist() for array in kept] == [[1, 4, 5], [5, 2, 9]]
 
 
-def _packed(row: Row, vocab: int) -> np.ndarray:
+def _packed(row: ProposalRow, vocab: int) -> np.ndarray:
     q = np.full((1, vocab + 3), 5, np.float32)
     pack_dense_rows([row], vocab, q)
     return q

@@ -12,7 +12,7 @@ from dspark.sampling.philox import Domain, Keys
 pytestmark = pytest.mark.system
 
 
-@pytest.fixture(params=[native.choice(), native.Choice(None, "numpy")], ids=["built", "numpy"], autouse=True)
+@pytest.fixture(params=[native.choice(), native.LibraryChoice(None, "numpy")], ids=["built", "numpy"], autouse=True)
 def _choice(request):
     with native.using(request.param):
         yield

@@ -19,7 +19,7 @@ def test_counts_are_those_of_numpy(support, temperature):
     smooth = np.random.default_rng(support).normal(0, 3, 12289).astype(np.float32)
     for logits in (smooth, smooth.round(), np.where(smooth > 9, smooth, np.float32(-np.inf))):
         places, counts = kernels.sparse_row(logits, temperature, support)
-        with native.using(native.Choice(None, "numpy")):
+        with native.using(native.LibraryChoice(None, "numpy")):
             wanted = sparse_row(logits, None, temperature, support)
         assert (places.tolist(), counts.tolist()) == (wanted.ids.tolist(), wanted.counts.tolist())
         ids = np.arange(3 * logits.size, dtype=np.int32)[::3]

@@ -4,7 +4,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from dspark.models.config import DecoderConfig, DeltaNet, Experts
+from dspark.models.config import DecoderConfig, DeltaNet, MoeConfig
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.native import step_library
@@ -18,7 +18,7 @@ CONFIGS = {
     "dense": DENSE,
     # Rings that wrap, one with a window of more than a split. One KV head leaves only splits and queries to share.
     "windows": replace(DENSE, layers=3, kv_heads=1, windows=(41, 0, KV_SPLIT + 9), sinks=True),
-    "experts": replace(DENSE, experts=Experts(8, 3, 64)),
+    "experts": replace(DENSE, experts=MoeConfig(8, 3, 64)),
     "recurrent": replace(DENSE, delta_net=DeltaNet((0,), 2, 6, 32, 64, 4), attention_gate=True),
 }
 

@@ -16,7 +16,7 @@ from dspark.app.cli import app
 from dspark.errors import UserError
 from dspark.offline.run_batch import server_client
 from dspark.offline.run_batch.input_file import open_input
-from dspark.offline.run_batch.job import Job
+from dspark.offline.run_batch.job import BatchFileJob
 from dspark.offline.run_batch.output_file import OutputFile
 from tests.embeddings.models import write_bert
 from tests.support.processes import wait_until
@@ -182,7 +182,7 @@ def test_only_the_ids_of_a_batch_take_memory(tmp_path):
     class InstantClient:
         def exchange(self, requests, on_reply):
             for key, _ in requests:
-                on_reply(key, server_client.Reply(200, {"text": "x" * 2000}, ""))
+                on_reply(key, server_client.InProcessReply(200, {"text": "x" * 2000}, ""))
 
     def measure_peak_bytes(line_count):
         source = tmp_path / "in.jsonl"
@@ -190,7 +190,7 @@ def test_only_the_ids_of_a_batch_take_memory(tmp_path):
         tracemalloc.start()
         for _ in range(2):
             with open_input(source) as lines, closing(OutputFile(tmp_path / f"{line_count}.jsonl")) as replies:
-                Job(lines, replies).run(InstantClient())
+                BatchFileJob(lines, replies).run(InstantClient())
         _, peak_bytes = tracemalloc.get_traced_memory()
         tracemalloc.stop()
         return peak_bytes

@@ -19,7 +19,7 @@ from dspark.targets.source import open_target
 from dspark_proto import spoken_versions
 from dspark_proto.transports import Security, endpoint, open_client, open_server, zmq, zmq_monitor
 from dspark_spark.drafting.draft_link import DraftLink
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_workers.server import run_step
 from tests.support.link_keys import Keys
 from tests.support.processes import wait_until
@@ -245,7 +245,7 @@ def test_a_running_verifier_takes_new_keys(parts, own_keys, scheme, monkeypatch)
 
 def test_the_alarm_follows_the_certificates_file(own_keys, monkeypatch):
     monkeypatch.setattr(certificates, "CHECK_INTERVAL_S", 0.01)
-    files, alarms = own_keys.tls_of("expired", "future").tls, Metrics(1).alarms
+    files, alarms = own_keys.tls_of("expired", "future").tls, ServerMetrics(1).alarms
     with certificates.watch_expiry(files, alarms):
         assert "expired.pem ended on 2020-02-01 00:00 UTC" in alarms.raised["certificate_ending"]
         end_timestamp = alarms.registry.get_sample_value("dspark:certificate_end_timestamp_seconds")

@@ -14,7 +14,7 @@ import yaml
 from dspark.app.diagnostics import pool_table
 from dspark.app.router.metrics import RouterMetrics
 from dspark.app.router.scheduler import RouterScheduler
-from dspark.bench.endpoint_view import Metrics
+from dspark.bench.endpoint_view import MetricsReading
 from dspark.errors import UserError
 from dspark_spark import ui
 from dspark_workers import health
@@ -40,7 +40,7 @@ def answer(deployment):
 
 
 def test_worker_trace_and_answer_count_the_same_rounds(deployment, answer):
-    metrics = Metrics.parse(httpx.get(f"{deployment.worker_url}/metrics").text)
+    metrics = MetricsReading.parse(httpx.get(f"{deployment.worker_url}/metrics").text)
     slices = [one for one in deployment.client.get("/trace").json()["traceEvents"] if one["ph"] == "X"]
     rounds = [one for one in slices if one["name"] == "round"]
     drafted = sum(one["name"] == "drafter" for one in slices)
@@ -85,7 +85,7 @@ def test_no_ui_leaves_the_trace(deployment, packed_pair):
 
 
 def test_a_workers_routes_follow_its_life(parts):
-    rig, seen = build_pool_rig(parts, 1), health.Health(4)
+    rig, seen = build_pool_rig(parts, 1), health.WorkerHealth(4)
 
     def codes():
         return [seen.answer(path)[0] for path in ("/health", "/ready")]
@@ -103,7 +103,10 @@ def test_a_workers_routes_follow_its_life(parts):
 
 def test_a_taken_health_port_names_the_option(deployment):
     taken = httpx.URL(deployment.worker_url).port
-    with pytest.raises(UserError, match=f"--http-port {taken}"), health.served(health.Health(1), "127.0.0.1", taken):
+    with (
+        pytest.raises(UserError, match=f"--http-port {taken}"),
+        health.served(health.WorkerHealth(1), "127.0.0.1", taken),
+    ):
         pass
 
 

@@ -46,7 +46,7 @@ def test_a_crash_is_json_and_repeats_are_written_at_the_end():
 
 
 def test_the_newest_state_is_summed_up_last_and_a_quiet_window_forgives():
-    repeats = logs.Repeats()
+    repeats = logs.RepeatedLineFilter()
     assert sum(repeats.admits(record(text)) for text in ["lost", "back"] * 4 + ["lost"]) == 6
     assert [one.getMessage() for one in repeats.end_window()] == ["back (repeated 1 time)", "lost (repeated 2 times)"]
     assert not repeats.admits(record("lost"))
@@ -60,7 +60,7 @@ def test_a_stalled_reader_holds_nobody_up(monkeypatch):
     monkeypatch.setattr(logs, "sys", SimpleNamespace(stderr=stalled))
     monkeypatch.setattr(logs, "QUEUE_LINES", 5)
     monkeypatch.setattr(logs, "FLUSH_S", 60)
-    writer = logs.Writer()
+    writer = logs.QueuedLogWriter()
     for number in range(100):
         writer.handle(record(str(number)))
     reading.set()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dspark.soak.report import Sample, as_text, evaluate
+from dspark.soak.report import SoakSample, as_text, evaluate
 
 pytestmark = pytest.mark.system
 
@@ -12,7 +12,7 @@ def day(leak_kib=0, fade=0.0, restart=None, alarm="drafts_resting", proposals=10
     for minute in range(1440):
         size, started = 300_000 + 5000 * min(minute, 10) + leak_kib * minute, float(minute > (restart or 1440))
         by_process = {"rss_kib": {"a": 400_000 - 10 * minute}, "memory_kib": {"a": size}, "started": {"a": started}}
-        samples.append(Sample(60 * minute, minute, proposals * minute, accepted, alarms=[alarm], **by_process))
+        samples.append(SoakSample(60 * minute, minute, proposals * minute, accepted, alarms=[alarm], **by_process))
         accepted += proposals * (0.6 - fade * minute / 1440)
     return samples
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from dspark.app.chat.markdown import Layout
+from dspark.app.chat.markdown import MarkdownLayout
 from tests.page.node import run_script
 
 EXAMPLES = tomllib.loads((Path(__file__).parents[1] / "support" / "markdown_examples.toml").read_text("utf-8"))
@@ -31,7 +31,7 @@ def with_tags(pieces):
 
 class Terminal:
     def lay_out(self, text):
-        return Layout(text, bytes(len(text)), Console(), 300).lines
+        return MarkdownLayout(text, bytes(len(text)), Console(), 300).lines
 
     def show(self, texts):
         def pieces(line):

@@ -4,8 +4,8 @@ from dataclasses import astuple
 
 import pytest
 
-from dspark.app.chat.answer import Answer
-from dspark.app.chat.timing import Stopwatch, Timing
+from dspark.app.chat.answer import ChatAnswer
+from dspark.app.chat.timing import AnswerStopwatch, AnswerTiming
 from tests.page.node import run_script
 
 SCRIPT = """
@@ -45,9 +45,9 @@ CASES = {
 
 @pytest.mark.parametrize(("streams", "expected"), CASES.values(), ids=CASES)
 def test_the_terminal(streams, expected):
-    timing = Timing()
+    timing = AnswerTiming()
     began_s = 100
-    stopwatch = Stopwatch(timing, began_s)
+    stopwatch = AnswerStopwatch(timing, began_s)
     for stream in streams:
         for seconds, event in stream:
             stopwatch.follow(event, began_s + seconds)
@@ -61,7 +61,7 @@ def test_the_page():
 
 
 def test_the_terminal_shows_no_rate_for_one_token():
-    assert Answer("a", 1, Timing(wait_s=3.0)).summary() == "1 tokens, waited 3.0 s, no drafts"
+    assert ChatAnswer("a", 1, AnswerTiming(wait_s=3.0)).summary() == "1 tokens, waited 3.0 s, no drafts"
 
 
 def test_the_page_shows_the_wait_and_marks_a_result_of_an_earlier_release():

@@ -13,9 +13,9 @@ from typer.testing import CliRunner
 from dspark.app import cli
 from dspark.pairing import sockets
 from dspark.pairing.addresses import HostAddress
-from dspark.pairing.guest import Connected, Guest
-from dspark.pairing.host import Host
-from dspark.pairing.store import Store
+from dspark.pairing.guest import Connected, PairingGuest
+from dspark.pairing.host import PairingHost
+from dspark.pairing.store import PairingStore
 from dspark_proto.join.messages import DRAFTS
 from tests.support.processes import wait_until
 
@@ -77,7 +77,7 @@ def says_back(connected, text=b"round"):
 class Joiner:
     def __init__(self, store, host, typed, services):
         self.events = queue.SimpleQueue()
-        self.guest = Guest(store, services, self.events.put)
+        self.guest = PairingGuest(store, services, self.events.put)
         self.guest.start(host, typed)
 
     def next(self, kind):
@@ -88,11 +88,11 @@ class Joiner:
 
 class Machines:
     def __init__(self, folder, stack):
-        self.first, self.second = Store(folder / "first"), Store(folder / "second")
+        self.first, self.second = PairingStore(folder / "first"), PairingStore(folder / "second")
         self.folder, self.place, self._stack = folder, free_place(), stack
 
     def host(self, services=None, **options):
-        return self._stack.enter_context(closing(Host(self.first, self.place, services or {}, **options)))
+        return self._stack.enter_context(closing(PairingHost(self.first, self.place, services or {}, **options)))
 
     def join(self, code=None, place=None, store=None, services=None):
         store = store or self.second

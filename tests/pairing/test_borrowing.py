@@ -7,18 +7,18 @@ from functools import partial
 import pytest
 
 from dspark.app.joining import borrowing, lending, paired_machines
-from dspark.app.options.settings import Joining, Lend, ModelOptions, Ranks
+from dspark.app.options.settings import JoiningOptions, LendOptions, ModelOptions, ParallelismOptions
 from dspark.app.serving import placement
 from dspark.errors import UserError
 from dspark.models.engines.engine import AUTO_LAYERS
 from dspark.models.engines.llama_cpp.rpc import servers, wire
 from dspark.pairing.guest import Connected
-from dspark.pairing.store import Store
+from dspark.pairing.store import PairingStore
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.startup import memory, spread
 from dspark.startup.memory_use import GIB
 from dspark_proto.join.messages import MEMORY
-from dspark_proto.join.task import File, Piece, Task
+from dspark_proto.join.task import Task, TaskFile, TaskFilePiece
 from tests.pairing.conftest import echo, run_pairings
 from tests.support.processes import wait_until
 
@@ -29,14 +29,17 @@ def test_only_a_model_that_does_not_fit_waits_for_a_lender_that_was_here_before(
     machines, tmp_path, monkeypatch, capsys
 ):
     machine = ModelOptions(write_gguf(tmp_path / "model.gguf"), dtype="packed", threads=1, n_gpu_layers=AUTO_LAYERS)
-    place, free = placement.place(Ranks()), [1 << 20]
+    place, free = placement.place(ParallelismOptions()), [1 << 20]
     monkeypatch.setattr(memory, "free_memory", lambda device, total=False: free[0])
     monkeypatch.setattr(servers, "lenders", {})
 
     def described(host, **changes):
-        return borrowing.describe(replace(machine, **changes), place, host, Joining())[0]
+        return borrowing.describe(replace(machine, **changes), place, host, JoiningOptions())[0]
 
-    with lending.open_services(Lend(), machine) as unasked, lending.open_services(Lend(lend=True), machine) as services:
+    with (
+        lending.open_services(LendOptions(), machine) as unasked,
+        lending.open_services(LendOptions(lend=True), machine) as services,
+    ):
         host, drafter = machines.paired(guest_services=unasked)
         assert described(host) == machine
         drafter.guest.close()
@@ -68,9 +71,12 @@ def test_a_lent_gpu_gets_no_drafter_and_the_first_machine_says_what_it_does(mach
     monkeypatch.setattr(spread, "divide", lambda *_: next(divisions))
     monkeypatch.setattr(borrowing, "say", said.append)
     monkeypatch.setattr(borrowing, "RETRY_INTERVAL_S", 0)
-    with lending.open_services(Lend(lend=True), machine) as services:
+    with lending.open_services(LendOptions(lend=True), machine) as services:
         host, lender = machines.paired(guest_services=services)
-        name, arguments = host.guests[0].name, (machine, placement.place(Ranks()), host, Joining(lenders=1))
+        name, arguments = (
+            host.guests[0].name,
+            (machine, placement.place(ParallelismOptions()), host, JoiningOptions(lenders=1)),
+        )
         assert borrowing.describe(*arguments)[0].rpc == ""
         assert borrowing.describe(*arguments)[0].rpc == name
         servers.close_all()
@@ -92,17 +98,20 @@ def test_a_broken_lender_blocks_no_other_and_a_full_or_revoked_one_is_explained(
     machine = ModelOptions(write_gguf(tmp_path / "model.gguf"), dtype="packed", threads=1, n_gpu_layers=AUTO_LAYERS)
     monkeypatch.setattr(servers, "lenders", {})
     monkeypatch.setattr(spread, "MAX_DRAFTER_RESERVE_BYTES", 1 << 20)
-    third = Store(tmp_path / "third")
+    third = PairingStore(tmp_path / "third")
     third.add("host", machines.first.public_key, "first")
     machines.first.set_allowed(machines.first.add("guest", third.public_key, "healthy"), [MEMORY])
     host, _ = machines.paired(guest_services={MEMORY: refuse})
-    with lending.open_services(Lend(lend=True), machine) as services:
+    with lending.open_services(LendOptions(lend=True), machine) as services:
         healthy = machines.join(place=machines.place, store=third, services=services)
         wait_until(lambda: all(guest.services for guest in host.guests))
-        assert borrowing.describe(machine, placement.place(Ranks()), host, Joining(lenders=1))[0].rpc == "healthy"
+        assert (
+            borrowing.describe(machine, placement.place(ParallelismOptions()), host, JoiningOptions(lenders=1))[0].rpc
+            == "healthy"
+        )
         servers.close_all()
 
-        weights = File(name="a.gguf", size=9, pieces=(Piece(offset=0, size=9, digest=bytes(32)),))
+        weights = TaskFile(name="a.gguf", size=9, pieces=(TaskFilePiece(offset=0, size=9, digest=bytes(32)),))
         host.set_task(Task(number=5, target="model", target_files=(weights,)))
         assert "RAM to the target" in healthy.next(Task).reason
 
@@ -134,19 +143,19 @@ def test_a_missing_lender_is_explained_by_its_link(machines, monkeypatch):
 def test_options_of_lending_that_cannot_be_had_name_the_remedy(tmp_path, monkeypatch):
     with (
         pytest.raises(UserError, match="--lenders 1: no machine is paired: add --invite"),
-        paired_machines.listen(Joining(lenders=1)),
+        paired_machines.listen(JoiningOptions(lenders=1)),
     ):
         pass
     with (
         pytest.raises(UserError, match="--lenders: give the --secret-file"),
-        paired_machines.listen_with_secret(Joining(lenders=1), None),
+        paired_machines.listen_with_secret(JoiningOptions(lenders=1), None),
     ):
         pass
     monkeypatch.setenv("DSPARK_LLAMA_CPP", "0")
     with (
         pytest.raises(UserError, match="--lend: DSPARK_LLAMA_CPP=0"),
-        lending.open_services(Lend(lend=True), ModelOptions()),
+        lending.open_services(LendOptions(lend=True), ModelOptions()),
     ):
         pass
     with pytest.raises(UserError, match="--secret-file is for `dspark join HOST --lend`"):
-        lending.secret_store(Lend(secret_file=tmp_path), ["host"])
+        lending.secret_store(LendOptions(secret_file=tmp_path), ["host"])

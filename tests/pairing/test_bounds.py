@@ -12,7 +12,7 @@ from dspark.pairing import incoming, link, listening
 from dspark.pairing.guest import Connected
 from dspark_proto.join import messages as m
 from dspark_proto.join import session
-from dspark_proto.join.session import Session
+from dspark_proto.join.session import JoinSession
 from tests.pairing.conftest import PATIENCE_S, bare_guest, dial, echo, says_back
 from tests.support.processes import wait_until
 
@@ -66,7 +66,7 @@ def peer(machines):
         machines.first.add("guest", machines.second.public_key, "second")
         host = machines.host({m.PIECE: service})
         dealer = stack.enter_context(bare_guest(machines, rcvhwm=1, rcvbuf=1 << 16))
-        guest = Session(dealer.send, [], 0, is_host=False)
+        guest = JoinSession(dealer.send, [], 0, is_host=False)
         guest.receive(dealer.recv(), 0)
         wait_until(lambda: host.guests[0].address)
         yield host, dealer, guest, streams

@@ -10,7 +10,7 @@ import pytest
 
 from dspark.app.joining.compute import planning
 from dspark.app.joining.compute.model_sizes import LayoutObstacles
-from dspark.app.options.settings import ModelOptions, Ranks
+from dspark.app.options.settings import ModelOptions, ParallelismOptions
 from dspark.app.serving import common_kv, model_setup, placement
 from dspark.models.engines.layer_ranges import LayerCost, ModelCosts
 from dspark.process import host_memory
@@ -80,11 +80,11 @@ def test_a_small_guest_limits_the_caches_of_a_large_host(target):
 
 
 def test_node_zero_leaves_the_context_open_until_the_nodes_are_measured(resolve_on_small_host, monkeypatch):
-    place = placement.place(Ranks(nnodes=2, pipeline_parallel_size=2, master_addr="127.0.0.1"), {})
+    place = placement.place(ParallelismOptions(nnodes=2, pipeline_parallel_size=2, master_addr="127.0.0.1"), {})
     model = resolve_on_small_host(place)
     assert model.planned.context_tokens < model.max_context
 
-    other_replicas = common_kv.Advice(common_kv.KvSettings(context_tokens=2048, is_int8=False))
+    other_replicas = common_kv.ReplicaKvAdvice(common_kv.KvSettings(context_tokens=2048, is_int8=False))
     monkeypatch.setenv(common_kv.VARIABLE, other_replicas.as_variables()[common_kv.VARIABLE])
     assert resolve_on_small_host(place).max_context == 2048
 

@@ -76,7 +76,7 @@ def test_a_guest_works_ahead_unless_its_rank_is_running(monkeypatch):
     runner = mock.MagicMock()
     runner.return_value.task = task
     monkeypatch.setattr(joined, "DraftTaskRunner", runner)
-    monkeypatch.setattr(joined, "Guest", mock.Mock())
+    monkeypatch.setattr(joined, "PairingGuest", mock.Mock())
     monkeypatch.setattr(service, "ComputeService", mock.Mock())
     client = joined.JoinClient(mock.Mock(), mock.Mock(), mock.Mock(), compute=True)
     client._host = mock.Mock()

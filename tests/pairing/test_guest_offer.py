@@ -144,7 +144,7 @@ def test_a_signal_starts_the_departure_and_ctrl_c_ends_it(monkeypatch, capsys, i
 
     compute = mock.Mock(leave=leave)
     monkeypatch.setattr(service, "ComputeService", lambda *arguments: compute)
-    monkeypatch.setattr(joined, "Guest", mock.Mock())
+    monkeypatch.setattr(joined, "PairingGuest", mock.Mock())
     monkeypatch.setattr(joined.JoinClient, "step", interrupt)
     with pytest.raises(KeyboardInterrupt):
         joined.run(mock.Mock(), [], None, ModelOptions(), 1, {}, compute=True)

@@ -117,7 +117,7 @@ def client(monkeypatch):
         return mock.Mock(task=task, run=run)
 
     monkeypatch.setattr(joined, "DraftTaskRunner", make_runner)
-    monkeypatch.setattr(joined, "Guest", mock.Mock())
+    monkeypatch.setattr(joined, "PairingGuest", mock.Mock())
     monkeypatch.setattr(joined, "time", mock.Mock())
     monkeypatch.setattr(service, "ComputeService", mock.Mock())
     made = joined.JoinClient(mock.Mock(), ModelOptions(), cache, compute=True)

@@ -14,7 +14,7 @@ from dspark.app.joining.compute.layer_files import LayerFiles
 from dspark.app.joining.offering import TaskPublisher
 from dspark.app.joining.task_runner import model_path
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.segments import Segment
 from dspark.targets.source import open_target
 from tests.parallel.threads import needs_native
@@ -37,7 +37,7 @@ def download(files, task, folder):
 
 
 def run_stage(path, layers):
-    engine = register.choose(open_target(str(path)), Options(threads=1, pipeline_stages=2))
+    engine = register.choose(open_target(str(path)), ModelEngineOptions(threads=1, pipeline_stages=2))
     stage = engine.load_stage(64, layers)
     residual = np.random.default_rng(0).normal(size=(5, stage.input_width)).astype(np.float32)
     return stage.forward(stage.new_cache(1, 64), [Segment(0, 0, [3, 4, 5, 6, 7])], residual=residual).residual.tobytes()

@@ -14,7 +14,7 @@ from dspark.app.options.settings import ComputeMode
 from dspark.startup.cache_limits import CacheLimits
 from dspark.startup.memory_use import CacheShape
 from dspark.startup.stage_caches import CacheSizes
-from dspark_spark.engine.batch import Batch
+from dspark_spark.engine.batch import ForwardBatch
 from tests.pairing.layouts import GIB, GIGABIT, MODEM, SIZES, WIFI, fit_baseline, make_machine, make_planner
 from tests.parallel import pipelines
 
@@ -116,11 +116,11 @@ class Requests:
 
     def answer(self, name, *, prefill_s, drafting_s, pass_s):
         sequence = SimpleNamespace(computed=0, request=SimpleNamespace(request_id=name))
-        self.run_pass(Batch([], [(sequence, 256)]), prefill_s)
+        self.run_pass(ForwardBatch([], [(sequence, 256)]), prefill_s)
         for step in range(40):
             sequence.computed = 256 + 3 * step
             self.now_s += drafting_s
-            self.run_pass(Batch([(sequence, SimpleNamespace(tokens=[5, 6, 7]))], []), pass_s)
+            self.run_pass(ForwardBatch([(sequence, SimpleNamespace(tokens=[5, 6, 7]))], []), pass_s)
         self.now_s += 100
 
 

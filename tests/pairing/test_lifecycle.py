@@ -15,11 +15,11 @@ from dspark.app.options.settings import ModelOptions
 from dspark.errors import UserError
 from dspark.pairing import codes, guest, invitation_requests, ports
 from dspark.pairing.guest import Connected, Disconnected
-from dspark.pairing.host import Host
-from dspark.pairing.store import Store, fingerprint
+from dspark.pairing.host import PairingHost
+from dspark.pairing.store import PairingStore, fingerprint
 from dspark_proto.join import pairing
 from dspark_proto.join.messages import MEMORY
-from dspark_proto.join.task import File, Task
+from dspark_proto.join.task import Task, TaskFile
 from tests.pairing.conftest import echo, free_place, listens, run_pairings, says_back
 from tests.support.processes import wait_until
 
@@ -53,7 +53,7 @@ def test_a_given_port_excludes_the_same_users_other_servers(machines):
     named = free_place()
     joiner = machines.join(place=named)
     assert isinstance(joiner.next((Connected, Disconnected)), Disconnected)
-    with closing(Host(machines.first, named, {})):
+    with closing(PairingHost(machines.first, named, {})):
         assert joiner.next(Connected).address == named
 
 
@@ -86,7 +86,7 @@ def test_a_missing_folder_suspends_the_link_and_revokes_nothing(machines, side, 
 
 def test_after_a_lost_key_join_needs_no_name_and_revoking_names_the_other_entry(machines, monkeypatch, capsys):
     for home in ("lost", "new"):
-        machines.first = Store(machines.folder / home)
+        machines.first = PairingStore(machines.folder / home)
         host, joiner = machines.paired()
         joiner.guest.close()
         host.close()
@@ -105,7 +105,7 @@ def test_after_a_lost_key_join_needs_no_name_and_revoking_names_the_other_entry(
 
 
 def test_revoking_a_name_leaves_none_of_its_keys_paired(tmp_path):
-    store = Store(tmp_path)
+    store = PairingStore(tmp_path)
     names = ["laptop", "laptop", "laptop", "node-1", "node-2"]
     old, middle, new, *_ = (store.add("guest", bytes([number]) * 32, name) for number, name in enumerate(names))
     refusal = str(run_pairings(store, "--revoke", middle.name).exception)
@@ -150,7 +150,7 @@ def test_a_task_of_a_later_release_fails_and_lending_goes_on(machines):
         wait_until(lambda: host.guests and host.guests[0].services)
         assert machines.first.pairings()[0].release == __version__
         with host.open(host.guests[0].key, MEMORY) as lent:
-            unknown = File.model_construct(name="novel.json", size=0, pieces=())
+            unknown = TaskFile.model_construct(name="novel.json", size=0, pieces=())
             host.set_task(Task.model_construct(number=7, target="model", target_files=(unknown,)))
             wait_until(lambda: client.step() or client.status.phase == host.guests[0].status.phase == "failed")
             assert "install the same release" in host.guests[0].status.reason

@@ -18,18 +18,18 @@ from dspark.errors import UserError
 from dspark.pairing import discovery, guest, host, invitation, sockets
 from dspark.pairing.addresses import HostAddress
 from dspark.pairing.guest import Connected
-from dspark.pairing.link import Link
-from dspark.pairing.store import Store
-from dspark.process.logs import Repeats
+from dspark.pairing.link import PairedLink
+from dspark.pairing.store import PairingStore
+from dspark.process.logs import RepeatedLineFilter
 from dspark_proto.join import messages as m
 from dspark_proto.join import pairing
 from dspark_proto.join.fields import JoinError
-from dspark_proto.join.pairing import Code, Party
-from dspark_proto.join.session import STREAMS_MAX, Session
+from dspark_proto.join.pairing import PairingCode, Party
+from dspark_proto.join.session import STREAMS_MAX, JoinSession
 from tests.pairing.conftest import PATIENCE_S, bare_guest, dial, echo, says_back
 from tests.support.processes import wait_until
 
-CODE, OWN = Code(7, ("copper", "violin")), Party(b"g" * 32, "second")
+CODE, OWN = PairingCode(7, ("copper", "violin")), Party(b"g" * 32, "second")
 
 
 def failing(*_, **__):
@@ -79,8 +79,8 @@ async def test_streams_that_were_closed_with_bytes_unread_are_bounded_and_end_wi
             await asyncio.sleep(0)
         return sum(one.fileno() >= 0 for one in unread[1::2])
 
-    link = Link(lambda frame: True, {m.PIECE: service}, lambda message: None, is_host=True)
-    peer = Session(link.receive, [], 0, is_host=False)
+    link = PairedLink(lambda frame: True, {m.PIECE: service}, lambda message: None, is_host=True)
+    peer = JoinSession(link.receive, [], 0, is_host=False)
     peer.peer = m.Hello(version=1, services=(m.PIECE,))
     for _ in range(STREAMS_MAX + 9):
         peer.send(stream := peer.open(m.PIECE), bytes(m.DATA_BYTES_MAX))
@@ -96,8 +96,8 @@ async def test_streams_that_were_closed_with_bytes_unread_are_bounded_and_end_wi
 async def test_a_socket_that_has_broken_costs_its_own_stream():
     sent, broken = [], socket.socket()
     broken.close()
-    link = Link(lambda frame: not sent.append(m.decode(frame[4:])), {}, lambda message: None, is_host=True)
-    Session(link.receive, [m.DRAFTS], 0, is_host=False)
+    link = PairedLink(lambda frame: not sent.append(m.decode(frame[4:])), {}, lambda message: None, is_host=True)
+    JoinSession(link.receive, [m.DRAFTS], 0, is_host=False)
     link.attach(broken, m.DRAFTS)
     for _ in range(5):
         await asyncio.sleep(0)
@@ -123,15 +123,15 @@ def test_a_guest_s_faults_are_summed_up_in_the_log(machines, caplog):
     first = machines.host()
     for stream in range(1, 10):
         with bare_guest(machines) as dealer:
-            Session(dealer.send, [], 0, is_host=False, release=__version__).tell(m.Close(stream=stream))
+            JoinSession(dealer.send, [], 0, is_host=False, release=__version__).tell(m.Close(stream=stream))
             wait_until(lambda stream=stream: f"stream {stream}" in str(first.guests[0].disconnect_reason))
-    assert sum(map(Repeats().admits, caplog.records)) == 6
+    assert sum(map(RepeatedLineFilter().admits, caplog.records)) == 6
 
 
 def test_a_hello_that_was_held_up_on_an_old_connection_does_not_end_the_guest(machines):
     _, joiner = machines.paired()
     with bare_guest(machines) as late:
-        Session(late.send, [], 0, is_host=False)
+        JoinSession(late.send, [], 0, is_host=False)
         joiner.next(Connected)
 
 
@@ -147,7 +147,7 @@ def test_a_guest_that_is_closed_just_as_its_call_is_answered_ends(machines, monk
         await asyncio.sleep(PATIENCE_S)
 
     monkeypatch.setattr(discovery, "searching", slow_to_end)
-    second = guest.Guest(machines.second, {}, lambda event: None)
+    second = guest.PairingGuest(machines.second, {}, lambda event: None)
     second.start(machines.second.pairings()[0], None)
     assert is_answered.wait(PATIENCE_S)
     ending = threading.Thread(target=second.close, daemon=True)
@@ -217,7 +217,7 @@ def test_a_guest_that_cannot_note_an_address_keeps_its_link(machines, monkeypatc
     def refuse(*_):
         raise UserError("no space left")
 
-    monkeypatch.setattr(Store, "update", refuse)
+    monkeypatch.setattr(PairingStore, "update", refuse)
     machines.paired()
 
 
@@ -241,11 +241,11 @@ def test_a_disk_that_fails_for_a_moment_revokes_nobody(machines, monkeypatch):
 
 
 def test_a_guest_that_makes_its_host_take_notes_does_not_outlive_its_revoking(machines, monkeypatch):
-    store, write = machines.first, Store._write
+    store, write = machines.first, PairingStore._write
     known = store.add("guest", b"1" * 32, "laptop")
     store.update(noted := known.model_copy(update={"offers": ("memory",)}))
     assert store.pairings() == [noted]
-    monkeypatch.setattr(Store, "_write", lambda *given: (store.revoke(known), write(*given)))
+    monkeypatch.setattr(PairingStore, "_write", lambda *given: (store.revoke(known), write(*given)))
     store.update(noted)
     assert store.pairings() == []
     monkeypatch.undo()
@@ -257,7 +257,7 @@ def test_two_first_starts_at_once_get_one_key(machines, monkeypatch):
 
     def overtaken():
         monkeypatch.setattr(zmq, "curve_keypair", make)
-        theirs.append(Store(machines.first.folder).keys)
+        theirs.append(PairingStore(machines.first.folder).keys)
         return make()
 
     monkeypatch.setattr(zmq, "curve_keypair", overtaken)

@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from dspark.app.joining.compute import oversized
-from dspark.app.options.settings import ComputeMode, Joining
+from dspark.app.options.settings import ComputeMode, JoiningOptions
 from dspark.parallel import paired
 from dspark.process import host_memory, progress
 from dspark.startup.request import MemoryRequest
@@ -18,7 +18,7 @@ def test_a_server_that_cannot_be_the_last_stage_says_so_and_waits_for_nobody(mon
     engine = pipelines.open_engine(pipelines.make_source(pipelines.FAMILIES["smollm3"]))
     engine.name = "packed"
     monkeypatch.setattr(host_memory, "memory_limits", lambda: [1000])
-    joining = replace(Joining(), compute=ComputeMode.STAGES)
+    joining = replace(JoiningOptions(), compute=ComputeMode.STAGES)
     assert oversized.wait_for_guests(mock.Mock(), engine, MemoryRequest(), joining, has_image_encoder=False) is None
     assert "the server itself needs" in "".join(capsys.readouterr())
 
@@ -45,7 +45,7 @@ def test_a_forced_layout_waits_a_while_if_other_programs_hold_the_memory(monkeyp
     guests = mock.Mock(host=mock.Mock(code=None, guests=[asleep]))
     report_wait = mock.Mock()
     with mock.patch.object(oversized, "say") as say:
-        joining = replace(Joining(), compute=mode)
+        joining = replace(JoiningOptions(), compute=mode)
         split = oversized.wait_for_guests(
             guests, engine, MemoryRequest(), joining, report_wait, has_image_encoder=False
         )

@@ -4,7 +4,7 @@ import pytest
 
 from dspark.pairing.pacing import MAX_QUEUEING_DELAY_S, TransferPacer
 from dspark_proto.join.messages import DRAFTS, WINDOW_BYTES
-from dspark_proto.join.session import Session
+from dspark_proto.join.session import JoinSession
 
 
 class SimulatedLink:
@@ -12,8 +12,8 @@ class SimulatedLink:
         self.now_s = 0.0
         self.to_guest = []
         self.to_host = []
-        self.host = Session(self.to_guest.append, [], self.now_s, is_host=True)
-        self.guest = Session(self.to_host.append, [DRAFTS], self.now_s, is_host=False)
+        self.host = JoinSession(self.to_guest.append, [], self.now_s, is_host=True)
+        self.guest = JoinSession(self.to_host.append, [DRAFTS], self.now_s, is_host=False)
         self.pacer = TransferPacer(self.host)
         self.deliver_frames()
         self.drafts_stream = self.host.open(DRAFTS)

@@ -10,21 +10,21 @@ from typer.testing import CliRunner
 
 from dspark.app import cli
 from dspark.app.joining import inviting
-from dspark.app.options.settings import Joining
+from dspark.app.options.settings import JoiningOptions
 from dspark.errors import UserError
 from dspark.pairing import codes, ports
 from dspark.pairing.addresses import HostAddress, parse_address
 from dspark.pairing.guest import Connected, Disconnected
-from dspark.pairing.store import FOLDER_VARIABLE, Store
+from dspark.pairing.store import FOLDER_VARIABLE, PairingStore
 from dspark_proto.join import pairing
-from dspark_proto.join.pairing import Code
+from dspark_proto.join.pairing import PairingCode
 from tests.pairing.conftest import free_place, listens
 from tests.pairing.relays import spoil_pairing
 from tests.support.processes import wait_until
 
 
 def wrong(code):
-    return Code(code.number, ("zebra" if code.words[0] != "zebra" else "wolf", code.words[1]))
+    return PairingCode(code.number, ("zebra" if code.words[0] != "zebra" else "wolf", code.words[1]))
 
 
 def test_a_code_leaves_each_other_s_keys_and_later_starts_need_none(machines):
@@ -50,7 +50,7 @@ def test_a_used_code_pairs_nobody_else(machines):
     first = machines.host(invite=True)
     code = first.code
     machines.join(code).next(Connected)
-    third = Store(machines.folder / "third")
+    third = PairingStore(machines.folder / "third")
     assert "pairings --invite" in str(machines.join(code, store=third).next(UserError))
     assert (len(machines.first.pairings()), third.pairings()) == (1, [])
 
@@ -72,7 +72,7 @@ def test_noise_and_silent_clients_cost_no_try(machines):
             client.shutdown(socket.SHUT_WR)
             with suppress(ConnectionResetError):
                 assert client.recv(99) == b""
-    other = Code(first.code.number + 1, first.code.words)
+    other = PairingCode(first.code.number + 1, first.code.words)
     assert "another number" in str(machines.join(other).next(UserError))
     with socket.create_connection(address):
         assert "tries left: 2" in str(machines.join(wrong(first.code)).next(UserError))
@@ -140,7 +140,7 @@ def test_another_machine_at_the_host_s_address_gets_no_link(machines):
     first, joiner = machines.paired()
     joiner.guest.close()
     first.close()
-    machines.first = Store(machines.folder / "impostor")
+    machines.first = PairingStore(machines.folder / "impostor")
     machines.first.add("guest", machines.second.keys[0], "second")
     impostor = machines.host()
     assert "does not answer" in machines.join().next(Disconnected).reason
@@ -155,7 +155,7 @@ def test_a_second_join_on_one_machine_ends_the_first(machines):
 
 def test_without_invitation_and_pairing_nothing_listens_or_is_written(machines, monkeypatch):
     monkeypatch.setenv(FOLDER_VARIABLE, str(machines.first.folder))
-    with inviting.hosting(Joining(join_listen=str(machines.place)), {}) as opened:
+    with inviting.hosting(JoiningOptions(join_listen=str(machines.place)), {}) as opened:
         assert opened is None
         assert not listens(*machines.place)
     assert not machines.first.folder.exists()
@@ -164,7 +164,7 @@ def test_without_invitation_and_pairing_nothing_listens_or_is_written(machines, 
 @pytest.mark.parametrize("offset", [0, 1])
 def test_a_port_in_use_is_named(machines, monkeypatch, offset):
     monkeypatch.setenv(FOLDER_VARIABLE, str(machines.first.folder))
-    hosting = inviting.hosting(Joining(True, str(machines.place)), {})
+    hosting = inviting.hosting(JoiningOptions(True, str(machines.place)), {})
     taken = socket.create_server((machines.place.host, machines.place.port + offset))
     with taken, pytest.raises(UserError, match=r"--join-listen .* end the program"), hosting:
         pass
@@ -194,7 +194,7 @@ def test_a_folder_that_others_can_write_to_is_refused(machines):
     ["7-copper-violin", " 7 Copper VIOLIN\n", "07_copper_violin", "7\u2013copper\u2013violin", "7 - copper - violin"],
 )
 def test_a_code_is_read_as_people_type_it(typed):
-    code = Code(7, ("copper", "violin"))
+    code = PairingCode(7, ("copper", "violin"))
     assert (codes.parse_host_and_code(typed), codes.parse_host_and_code(f"my-pc:9 {typed}")) == (
         (None, code),
         ("my-pc:9", code),

@@ -8,11 +8,11 @@ import pytest
 import zeroconf
 
 from dspark.app.joining import inviting
-from dspark.app.options.settings import Joining
+from dspark.app.options.settings import JoiningOptions
 from dspark.pairing import dialing, discovery, guest, networks
 from dspark.pairing.addresses import HostAddress
 from dspark.pairing.guest import Connected, Disconnected
-from dspark.pairing.host import Host
+from dspark.pairing.host import PairingHost
 from dspark.pairing.store import FOLDER_VARIABLE
 from dspark_proto.join.messages import COMPUTE, MEMORY
 from tests.launcher import hosts
@@ -43,7 +43,7 @@ class Two:
 
     def serve(self, port=7780, **options):
         address = HostAddress("0.0.0.0", port)
-        return self.keep(self.desktop.submit(lambda: Host(self.machines.first, address, {}, **options)).result())
+        return self.keep(self.desktop.submit(lambda: PairingHost(self.machines.first, address, {}, **options)).result())
 
     def join(self, host, given=None, service=MEMORY):
         joiner = self.laptop.submit(Joiner, self.machines.second, host, given, {service: echo}).result()
@@ -144,7 +144,7 @@ def test_a_guest_that_computes_does_not_wait_for_a_route_that_is_gone(two, compu
 @pytest.mark.expensive
 def test_a_guest_that_computes_keeps_a_silent_link_whose_route_works(two, computing, monkeypatch):
     _, stream = computing
-    dial_detour = dialing.Dialer.dial_detour
+    dial_detour = dialing.PairingDialer.dial_detour
     detours = []
 
     async def note_detour(dialer, destination, discovered, current):
@@ -155,7 +155,7 @@ def test_a_guest_that_computes_keeps_a_silent_link_whose_route_works(two, comput
         return detour
 
     monkeypatch.setattr(dialing, "HANDSHAKE_TIMEOUT_S", 60)
-    monkeypatch.setattr(dialing.Dialer, "dial_detour", note_detour)
+    monkeypatch.setattr(dialing.PairingDialer, "dial_detour", note_detour)
     monkeypatch.setattr(guest, "SILENCE_S", -1)
     two.laptop.sh("ip link set wlan0 up")
     wait_until(lambda: detours)
@@ -226,7 +226,7 @@ def test_a_server_that_is_away_from_its_address_starts_and_listens_once_it_is_ba
     first, second = two.machines.first, two.machines.second
     first.add("guest", second.public_key, "laptop")
     monkeypatch.setenv(FOLDER_VARIABLE, str(first.folder))
-    hosting = inviting.hosting(Joining(join_listen="10.1.0.7"), {})
+    hosting = inviting.hosting(JoiningOptions(join_listen="10.1.0.7"), {})
     two.desktop.submit(two.machines._stack.enter_context, hosting).result()
     two.desktop.sh("ip addr add 10.1.0.7/24 dev eth0")
     two.join(second.add("host", first.public_key, "desktop"), HostAddress("10.1.0.7")).next(Connected)
@@ -235,7 +235,7 @@ def test_a_server_that_is_away_from_its_address_starts_and_listens_once_it_is_ba
 def test_the_best_routes_stay_among_many_candidates(monkeypatch):
     kinds = [("tailscale0", 10000), ("Wi-Fi", 1200), ("en0", 0), ("enp3s0", 1000), ("Ethernet 2", 2500)]
     interfaces = [
-        networks.Interface(networks.rank_interface(*kind), [ipaddress.IPv4Interface(f"10.{net}.0.2/24")])
+        networks.NetworkInterface(networks.rank_interface(*kind), [ipaddress.IPv4Interface(f"10.{net}.0.2/24")])
         for net, kind in enumerate(kinds)
     ]
     monkeypatch.setattr(networks, "list_interfaces", lambda: interfaces)

@@ -18,7 +18,7 @@ from dspark.app.joining.drafting_guests import DraftingGuests
 from dspark.app.joining.joined import JoinClient
 from dspark.app.joining.offering import TaskPublisher
 from dspark.app.joining.task_cache import TaskCache
-from dspark.app.options.settings import Drafting, ModelOptions, Remembering
+from dspark.app.options.settings import AnswerMemoryOptions, DraftingOptions, ModelOptions
 from dspark.app.serving import standalone
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.mtp.stored import head_of, with_shared_matrices
@@ -62,7 +62,7 @@ class Two:
         is_new = not self._machines.first.pairings()
         self.host = self._serving.enter_context(closing(self._machines.host({PIECE: self._counted}, invite=is_new)))
         offered = self.offer.publish(
-            self.host, standalone.resolve_model(options, self.pair), Drafting(**drafting), Remembering()
+            self.host, standalone.resolve_model(options, self.pair), DraftingOptions(**drafting), AnswerMemoryOptions()
         )
         self._serving.enter_context(offered)
 

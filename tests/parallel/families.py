@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from dspark.models.config import DeltaNet, Experts, HyperConnections, Indexer, Ngrams
+from dspark.models.config import DeltaNet, HyperConnections, IndexerConfig, MoeConfig, NgramConfig
 from dspark.models.engines.packed import quantize
 from dspark.models.families import from_hf
 from dspark.models.files.stored_tensor import as_floats, from_floats
@@ -13,7 +13,7 @@ from tests.models.random_sources import source_of
 
 TINY = from_hf(hf_config(hidden_size=96, head_dim=32))
 DENSE = replace(TINY, heads=8, kv_heads=4, intermediate_size=160, vocab_size=301, layers=2, max_context=1024)
-MOE = Experts(count=6, active=3, width=96)
+MOE = MoeConfig(count=6, active=3, width=96)
 DELTA_NET = DeltaNet(layers=(0,), key_heads=3, value_heads=6, key_dim=32, value_dim=32, convolution=4)
 HYBRID = replace(DENSE, delta_net=DELTA_NET, attention_gate=True, qk_norm=True, rotary_dim=8)
 GEMMA3 = replace(DENSE, output_norms=True, gelu=True, embedding_scale=8.0, windows=(9, 0), window_rope_theta=1e4)
@@ -32,8 +32,8 @@ FAMILIES = {
         delta_net=replace(DELTA_NET, sigmoid_gate=True),
         experts=replace(MOE, shared_gate=True),
         hyper_connections=HyperConnections(streams=4, rank=32),
-        ngrams=Ngrams(layer=0, size=3, heads_per_size=2, head_dim=32, convolution=4, end_id=11, image_id=11),
-        indexer=Indexer(heads=4, head_dim=32, block_tokens=4, budget_tokens=16),
+        ngrams=NgramConfig(layer=0, size=3, heads_per_size=2, head_dim=32, convolution=4, end_id=11, image_id=11),
+        indexer=IndexerConfig(heads=4, head_dim=32, block_tokens=4, budget_tokens=16),
     ),
     "gpt-oss": replace(
         DENSE,

@@ -4,7 +4,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from types import SimpleNamespace
 
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.packed.engine import PackedEngine
 from dspark_spark.stages import follower
 from dspark_spark.stages.pipeline import Pipeline
@@ -46,7 +46,7 @@ def make_source(config, suppressed_ids=()):
 
 
 def open_engine(source, **options):
-    return PackedEngine(source, Options(threads=1, role="verifier", **options))
+    return PackedEngine(source, ModelEngineOptions(threads=1, role="verifier", **options))
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from gguf import GGMLQuantizationType as Kind
 
 from dspark.errors import GroupBrokenError
 from dspark.models.engines.packed.target import PackedTarget
-from dspark.models.engines.shares import Share, compact_bytes_per_token
+from dspark.models.engines.shares import RankShare, compact_bytes_per_token
 from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.native import step_library
@@ -55,7 +55,7 @@ def shared(tmp_path_factory):
         with groups_of(len(weights), backend) as groups:
             models = []
             for group in groups:
-                share = Share.of(config, group, compact=True, weights=weights)
+                share = RankShare.of(config, group, compact=True, weights=weights)
                 options = {"stored": stored, "ngram_table": table_of(config)} | (
                     second if second and group.rank == 1 else {}
                 )
@@ -194,7 +194,7 @@ def test_cuts_keep_the_blocks_of_a_k_quant_unless_there_are_too_few(shared, widt
     blocks[..., :4] = np.float16([1e-4, 7e-4]).view(np.uint8)
     name = "model.layers.0.mlp.down_proj.weight"
     stored = tensors_of(config) | {name: StoredTensor(Kind.Q4_K, blocks.reshape(96, -1), (96, width))}
-    shares = [Share.of(config, SimpleNamespace(rank=rank, size=2), compact=True) for rank in range(2)]
+    shares = [RankShare.of(config, SimpleNamespace(rank=rank, size=2), compact=True) for rank in range(2)]
     parts = [share.aligned_to(stored).packed(stored)[name] for share in shares]
     assert [(part.shape[1], part.kind) for part in parts] == [(count, kind) for count in columns]
     assert np.array_equal(np.hstack([as_floats(part) for part in parts]), as_floats(stored[name]))

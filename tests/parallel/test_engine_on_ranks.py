@@ -13,7 +13,7 @@ from dspark.targets.source import open_target
 from dspark_spark.chat.reasoning import MarkerReasoningParser, MarkerState, Phase, RequestReasoning
 from dspark_spark.chat.reasoning_budget import make_reasoning_budget
 from dspark_spark.ranks import group_target, rank
-from dspark_spark.ranks.rank import Rank
+from dspark_spark.ranks.rank import TensorParallelRank
 from tests.parallel.hard_requests import DRY, ODD_THEN_EVEN, PENALTIES, XTC
 from tests.parallel.threads import last_to_finish, leading
 from tests.support.rig import build_rig, load_parts, plain_settings
@@ -65,7 +65,7 @@ def test_same_tokens_and_acceptance_without_moving_a_row(tiny_pair, parts, size,
     wanted = answers(parts, REQUESTS)
     assert all(len(ids) == 16 for ids, *_ in wanted)
     assert 0 < wanted[1][3].accepted < wanted[1][3].verified
-    with on_ranks(tiny_pair, parts, size, sampler) as split, patch.object(Rank, "fetch", None):
+    with on_ranks(tiny_pair, parts, size, sampler) as split, patch.object(TensorParallelRank, "fetch", None):
         assert answers(split, REQUESTS) == wanted
 
 
@@ -88,7 +88,7 @@ def test_a_thought_ends_at_its_budget_as_on_one_rank_without_drafts(tiny_pair, p
     requests = [budget, {"temperature": 0.3, "lane": "match", **budget}]
     wanted = [ids for ids, *_ in answers(parts, [{"speculate": False, **fields} for fields in requests])]
     assert [parts.tokenizer.decode(ids[4:13]) for ids in wanted] == ["\n</think>"] * 2
-    with on_ranks(tiny_pair, parts) as split, patch.object(Rank, "fetch", None):
+    with on_ranks(tiny_pair, parts) as split, patch.object(TensorParallelRank, "fetch", None):
         assert [ids for ids, *_ in answers(split, requests)] == wanted
 
 
@@ -126,7 +126,9 @@ def test_each_rank_saves_its_share_of_a_prefix_and_drops_it(tiny_pair, parts):
 
 
 def test_a_rank_that_still_computes_when_rank_0_stops_has_not_failed(tiny_pair, parts, monkeypatch):
-    monkeypatch.setattr(Rank, "forward", last_to_finish(Rank.forward, lambda rank: rank.group))
+    monkeypatch.setattr(
+        TensorParallelRank, "forward", last_to_finish(TensorParallelRank.forward, lambda rank: rank.group)
+    )
     with on_ranks(tiny_pair, parts) as split:
         heartbeats = split.model._rank.group.heartbeats
     assert heartbeats.reason == STOPPED

@@ -13,14 +13,14 @@ from gguf import GGMLQuantizationType as Kind
 from dspark.models.engines.on_torch.loading import read_weights
 from dspark.models.engines.on_torch.target import TorchTarget
 from dspark.models.engines.packed.target import PackedTarget
-from dspark.models.engines.shares import Share
+from dspark.models.engines.shares import RankShare
 from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.ranks import group_target, stored_shares
 from tests.models.random_sources import table_of
 from tests.parallel.families import FAMILIES, PROMPT, relative_error, tensors_of
@@ -76,7 +76,9 @@ def serve(model, files=None):
     settings = plain_settings(1, CONTEXT, 32, enable_prefix_caching=True, prefix_cache_gib=0.05)
     lookup = PromptLookupSettings(searches_request_text=False)
     return Rig(
-        None, EngineRunner(Engine(model, Tokens(), settings, lookup_settings=lookup, files=files), Metrics(8)), None
+        None,
+        EngineRunner(Engine(model, Tokens(), settings, lookup_settings=lookup, files=files), ServerMetrics(8)),
+        None,
     )
 
 
@@ -117,7 +119,7 @@ def test_torch_ranks_keep_experts_in_fp4(group_of):
     experts = [name for name in stored if ".experts." in name and name.endswith("weight")]
     for name in experts:
         stored[name] = StoredTensor(Kind.MXFP4, gguf.quantize(as_floats(stored[name]), Kind.MXFP4), stored[name].shape)
-    share = Share.of(config, SimpleNamespace(rank=1, size=2))
+    share = RankShare.of(config, SimpleNamespace(rank=1, size=2))
     local = dict(read_weights(source_of(config, stored), keep_codes=True, share=share))
     assert {local[name].dtype for name in experts} == {torch.uint8}
     with group_of(config, compact=False, stored=[stored] * 2) as model:

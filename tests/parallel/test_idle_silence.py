@@ -11,11 +11,11 @@ import pytest
 
 from dspark.errors import GroupBrokenError
 from dspark.parallel import paired
-from dspark.parallel.system import System
+from dspark.parallel.system import RankSystem
 from dspark_spark.engine.target_tasks import outlast_idle_silence
 from dspark_spark.ranks.group_target import GroupTarget
 from dspark_spark.stages import messages
-from dspark_spark.stages.relay import Relay
+from dspark_spark.stages.relay import StageRelay
 
 STEP_DEADLINE_S = 8
 
@@ -24,7 +24,7 @@ STEP_DEADLINE_S = 8
 def clock(monkeypatch):
     """A list with the time of all groups."""
     now_s = [0.0]
-    monkeypatch.setattr(System, "now_s", lambda _system: now_s[0])
+    monkeypatch.setattr(RankSystem, "now_s", lambda _system: now_s[0])
     return now_s
 
 
@@ -62,7 +62,7 @@ def test_a_request_gives_a_silent_stage_the_step_deadline_from_its_own_start(clo
     monkeypatch.setattr("dspark_spark.stages.relay._POLL_S", 0)
     monkeypatch.setattr("dspark.parallel.heartbeats._MAX_TURN_S", 1000)
     with group_with_a_silent_stage() as group:
-        relay = Relay(group)
+        relay = StageRelay(group)
         relay.on_wait = pass_a_second
         clock[0] = 60
         with pytest.raises(GroupBrokenError, match="rank 1 on b has been silent for 8 s"):
@@ -81,7 +81,7 @@ def test_a_trial_pass_waits_for_a_silent_stage_until_a_request_arrives(clock, mo
     monkeypatch.setattr("dspark_spark.stages.relay._POLL_S", 0)
     monkeypatch.setattr("dspark.parallel.heartbeats._MAX_TURN_S", 1000)
     with group_with_a_silent_stage() as group:
-        relay = Relay(group)
+        relay = StageRelay(group)
         relay.on_wait = pass_a_second
         model = SimpleNamespace(outlast_silence_while=partial(setattr, relay, "is_idle"))
         outlast_idle_silence(SimpleNamespace(model=model, busy=False, has_arrivals=lambda: clock[0] >= arrival_s))

@@ -10,7 +10,7 @@ from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.engine.settings import EngineSettings
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.parallel.pipelines import FAMILIES, LAYERS, divide_evenly, make_source, open_engine, pipeline_of
 from tests.parallel.threads import needs_native
 
@@ -27,7 +27,7 @@ def running_on_two_stages(family, **options):
     with pipeline_of(2, lambda: open_engine(source)) as pipeline:
         target = pipeline.load(open_engine(source), CONTEXT_TOKENS + 8, divide_evenly(LAYERS, 2))
         settings = EngineSettings(2, CONTEXT_TOKENS, CHUNK_TOKENS, **({"enable_prefix_caching": False} | options))
-        runner = EngineRunner(Engine(target, TOKENIZER, settings), Metrics(0))
+        runner = EngineRunner(Engine(target, TOKENIZER, settings), ServerMetrics(0))
         steps = []
         runner.on_pass = lambda batch, _seconds: steps.append(
             {sequence.request.request_id: chunk for sequence, chunk in batch.prefilling}

@@ -13,9 +13,9 @@ from dspark.models import saved
 from dspark.models.config import ModelConfigError
 from dspark.models.description import STREAM_MEAN
 from dspark.models.engines import layer_ranges, register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.packed.network import PackedNetwork
-from dspark.models.files.stored_tensor import Stack
+from dspark.models.files.stored_tensor import StackedTensors
 from dspark.models.segments import FINAL_NORM, ImageSpan, Segment
 from dspark.startup.memory_use import CacheShape
 from dspark.targets.source import open_target
@@ -120,7 +120,7 @@ def test_every_published_family_has_those_bits_from_its_files(tmp_path):
         family_cases.random_model(case._replace(fields=fields)).save_pretrained(tmp_path / name)
 
         def make_engine(folder=tmp_path / name):
-            return register.choose(open_target(str(folder)), Options(threads=1, pipeline_stages=2))
+            return register.choose(open_target(str(folder)), ModelEngineOptions(threads=1, pipeline_stages=2))
 
         if name == "gemma4-small":
             with pytest.raises(ModelConfigError, match="num_kv_shared_layers"):
@@ -234,7 +234,7 @@ def test_a_stage_reads_and_holds_only_its_own_tensors(layers):
     tensors = dict(source.stored())
     for name, tensor in tensors.items():
         if not layer_ranges.holds_tensor(config, layers, name):
-            tensors[name] = replace(tensor, storage=Stack(1, tensor.shape[0], refuse))
+            tensors[name] = replace(tensor, storage=StackedTensors(1, tensor.shape[0], refuse))
     source.stored = tensors.items
     engine = open_engine(source)
     stage = engine.load_stage(POSITIONS, layers)
@@ -260,4 +260,4 @@ def test_a_stage_reads_and_holds_only_its_own_tensors(layers):
 def test_what_cannot_be_cut_is_refused_by_name(changes, options, message):
     source = make_source(replace(FAMILIES["qwen2"], **changes))
     with pytest.raises(ModelConfigError, match=rf"^--pipeline-parallel-size \d.*{message}"):
-        register.choose(source, Options(**{"pipeline_stages": 2} | options))
+        register.choose(source, ModelEngineOptions(**{"pipeline_stages": 2} | options))

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from dspark.models.description import Description
+from dspark.models.description import ModelDescription
 from dspark.models.segments import ImageSpan, Segment
 from dspark.sampling.target_shards import FindCandidates
 from dspark_spark.ranks import plans
@@ -11,7 +11,7 @@ from dspark_spark.ranks.plan_checks import PlanChecker, PlanError
 
 pytestmark = pytest.mark.system
 
-SHARE = Description(1, 50, 1, True, max_context=4096, even_passes=True, position_bytes=1000, cache_grows=True)
+SHARE = ModelDescription(1, 50, 1, True, max_context=4096, even_passes=True, position_bytes=1000, cache_grows=True)
 
 
 def admit(*sent):

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 import numpy as np
 import pytest
 
-from dspark.models.engines.shares import Share
+from dspark.models.engines.shares import RankShare
 from dspark.models.files.stored_tensor import as_floats, from_floats
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.native import step_library
@@ -29,7 +29,7 @@ def two_ranks(tmp_path_factory):
             caches = {}
             for group, library, kernels in zip(groups, libraries, instructions, strict=True):
                 with library:
-                    model = packed(config, stored=stored, share=Share.of(config, group), instructions=kernels)
+                    model = packed(config, stored=stored, share=RankShare.of(config, group), instructions=kernels)
                 caches[model] = model.new_cache(2, 128)
 
             def forward(*segments, **options):

@@ -10,11 +10,11 @@ from dspark.drafters import draft_model
 from dspark.drafters.blocks.checkpoint_network import load_drafter
 from dspark.drafters.blocks.sharded import ShardedNetwork
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
-from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings
+from dspark.drafters.kind import DraftChain, DraftPolicy, LoadSettings
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import ModelDrafter
 from dspark.drafters.small_model.sharded import ShardedModel
-from dspark.models.engines.shares import Share
+from dspark.models.engines.shares import RankShare
 from dspark.models.files.stored_tensor import from_floats
 from dspark.parallel.heartbeats import STOPPED
 from dspark.random_models.tiny_pair import drafter_weights, write_drafter, write_target
@@ -57,7 +57,7 @@ def test_same_tokens_and_rows(tmp_path, size, dtype, head, within):
             group.close()
 
     with groups_of(size) as groups:
-        shares = [load(str(group.rank), Share.of(checkpoint.config, group)) for group in groups]
+        shares = [load(str(group.rank), RankShare.of(checkpoint.config, group)) for group in groups]
         tokens, *numbers = on_all(groups, work)[0]
     wanted_tokens, *wanted = drafts(load("whole", None), checkpoint)
     assert tokens == wanted_tokens
@@ -87,7 +87,7 @@ def test_a_draft_model_on_ranks_gives_the_logits_of_one(tmp_path, size, dtype, w
             drafter.open(slot, None)
             drafter.add_tokens(slot, 0, text)
             drafter.catch_up()
-            chains = [Chain(n, 2, POLICIES[0], [9, slot]) for n in range(slot + 1)]
+            chains = [DraftChain(n, 2, POLICIES[0], [9, slot]) for n in range(slot + 1)]
             drafter.begin(chains)
             found += [output.logits.copy() for output in drafter.next_logits(chains)]
         return np.array(found)

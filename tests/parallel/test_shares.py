@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.shares import Share, check_ranks
+from dspark.models.engines.shares import RankShare, check_ranks
 from dspark.models.families import from_hf
 from dspark.models.segments import Segment
 from dspark.random_models.tiny_pair import hf_config
@@ -57,7 +57,7 @@ def test_shares_give_the_logits_of_the_whole(tmp_path, config, size, backend, dt
             return load_for_serving(source_of(config), device="cpu", **options)[0]
 
     with groups_of(size, backend) as groups:
-        parts = on_all([load(str(group.rank), Share.of(config, group)) for group in groups], logits_of)
+        parts = on_all([load(str(group.rank), RankShare.of(config, group)) for group in groups], logits_of)
     np.testing.assert_allclose(np.concatenate(parts, axis=1), logits_of(load("whole", None)), rtol=0, atol=within)
 
 
@@ -73,7 +73,7 @@ def test_ranks_that_predict_different_rows_still_gather_the_same_ones(tmp_path):
         return model.forward(model.new_cache(1, 8), [Segment(0, 0, [300, 0, 7])], logit_rows=[row]).logits[0].copy()
 
     with groups_of(2, "shm") as groups:
-        models = [load(str(group.rank), Share.of(NINE, group)) for group in groups]
+        models = [load(str(group.rank), RankShare.of(NINE, group)) for group in groups]
         first, second = on_all(range(2), lambda rank: logits_at(models[rank], 1 + rank))
     whole = load("whole", None)
     assert np.array_equal(first, logits_at(whole, 1)[: len(first)])
@@ -82,7 +82,7 @@ def test_ranks_that_predict_different_rows_still_gather_the_same_ones(tmp_path):
 
 def test_every_query_head_is_on_one_rank_beside_its_keys():
     for size in range(1, 10):
-        shares = [Share.of(NINE, SimpleNamespace(rank=rank, size=size)) for rank in range(size)]
+        shares = [RankShare.of(NINE, SimpleNamespace(rank=rank, size=size)) for rank in range(size)]
         assert [head for share in shares for head in share.heads] == list(range(9))
         assert all({head // 3 for head in share.heads} == set(share.kv_heads) != set() for share in shares)
     with pytest.raises(ModelConfigError, match="give at most 9"):
@@ -91,7 +91,7 @@ def test_every_query_head_is_on_one_rank_beside_its_keys():
 
 def test_shares_follow_the_weights_and_leave_no_rank_empty():
     def sizes(weights):
-        shares = [Share.of(NINE, SimpleNamespace(rank=rank, size=2), weights=weights) for rank in range(2)]
+        shares = [RankShare.of(NINE, SimpleNamespace(rank=rank, size=2), weights=weights) for rank in range(2)]
         return [(len(share.heads), len(share.mlp), len(share.predicted)) for share in shares]
 
     assert sizes((3, 2)) == [(6, 96, 181), (3, 64, 120)]
@@ -104,4 +104,4 @@ def test_shares_follow_the_weights_and_leave_no_rank_empty():
 
 def test_packed_weights_refuse_more_ranks_than_blocks():
     with pytest.raises(ModelConfigError, match="fewer ranks"):
-        Share.of(NINE, SimpleNamespace(rank=0, size=5)).packed({})
+        RankShare.of(NINE, SimpleNamespace(rank=0, size=5)).packed({})

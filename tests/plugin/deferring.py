@@ -5,7 +5,7 @@ vLLM imports this module before it builds the speculator, if `--worker-extension
 
 from types import SimpleNamespace
 
-from dspark.models.engines.on_torch.staging import Staging
+from dspark.models.engines.on_torch.staging import DeviceStaging
 from dspark_vllm.proposer import Proposer
 
 _build = Proposer.__init__
@@ -30,4 +30,4 @@ def catch_up_aloud(proposer, drafter):
 
 Proposer.__init__ = build_with_copies
 Proposer._catch_up = catch_up_aloud
-Staging.start_download = lambda staging, *tensors: tuple(tensor.clone() for tensor in tensors)
+DeviceStaging.start_download = lambda staging, *tensors: tuple(tensor.clone() for tensor in tensors)

@@ -11,10 +11,10 @@ from dspark_proto import prefix_digest
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.tap_store import TapStore
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_vllm import metrics_relay
 from dspark_vllm.batch_drafter import BatchDrafter
-from dspark_vllm.pair import Pair
+from dspark_vllm.pair import PluginModelPair
 from dspark_vllm.proposer import Proposer
 from tests.lab.fake_vllm import input_batch, request_data
 from tests.support.rig import Wire, check_link_idle
@@ -54,7 +54,7 @@ class Runner:
         self.link = DraftLink("memory", parts.parameters(step_deadline_ms=50), 50, self.wire, self.clock)
         while not self.link.up:
             self.link.pump()
-        config, self.pair = parts.drafter.config, Pair(None, None, parts.drafter)
+        config, self.pair = parts.drafter.config, PluginModelPair(None, None, parts.drafter)
         store = TapStore(stored, 128, cached) if config.tap_width else None
         self.client = DraftClient(parts.drafter, self.link, store, window=worker_context)
         self.running, self.texts, self.computed, self.drafts, self.messages = {}, {}, {}, {}, []
@@ -66,7 +66,7 @@ class Runner:
             Proposer(SLOTS, DEPTH, torch.device(device), cast, q, SUPPORT, **options)
             for cast, q in zip(casts, self.q, strict=True)
         ]
-        metrics = Metrics(DEPTH)
+        metrics = ServerMetrics(DEPTH)
         self.drafter = BatchDrafter(
             self.client,
             metrics,

@@ -10,14 +10,14 @@ import pytest
 import torch
 
 from dspark import native
-from dspark.sampling.dyadic import MASS, Row, RowError
+from dspark.sampling.dyadic import MASS, ProposalRow, RowError
 from dspark_proto import MessageType
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.proposals import read_tokens
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_vllm import metrics_relay
-from dspark_vllm.options import Options
+from dspark_vllm.options import PluginOptions
 from dspark_vllm.requests import new_request
 from tests.benchmarks import plugin_step
 from tests.lab.fake_vllm import request_data
@@ -34,7 +34,9 @@ def another_token(proposal):
 
 
 def another_sum(proposal):
-    return replace(proposal, rows=[*proposal.rows[:-1], Row(proposal.rows[-1].ids, proposal.rows[-1].counts + 1)])
+    return replace(
+        proposal, rows=[*proposal.rows[:-1], ProposalRow(proposal.rows[-1].ids, proposal.rows[-1].counts + 1)]
+    )
 
 
 @pytest.fixture
@@ -166,7 +168,7 @@ def test_rows_of_several_widths_and_depths_land_in_their_own_places(parts, monke
     temperatures = {"a": 0.01, "b": 1.0, "c": 0.5, "d": 1.0}
     for slot, (name, temperature) in enumerate(temperatures.items()):
         runner.add(name, slot, PROMPT[slot:], temperature=temperature, max_tokens=4 if name == "b" else 99)
-    with native.using(native.choice() if compiled else native.Choice(None, "test")):
+    with native.using(native.choice() if compiled else native.LibraryChoice(None, "test")):
         drafts = runner.step(d=37, b=39, a=40, c=38)
         drafts = dict(zip("dbac", drafts, strict=True))
     assert sorted(len(proposal.tokens) for proposal in sent) == [2, 4, 4, 4]
@@ -227,7 +229,7 @@ def test_pings_go_out_while_vllm_is_idle(runner):
 def test_the_front_end_shows_the_series_of_all_engines_that_live(runner, tmp_path_factory, monkeypatch):
     directory = tmp_path_factory.mktemp("m")
     monkeypatch.setenv(metrics_relay.DIRECTORY, str(directory))
-    front, other = metrics_relay.RelayedSeries(directory), Metrics(DEPTH)
+    front, other = metrics_relay.RelayedSeries(directory), ServerMetrics(DEPTH)
 
     def accepted():
         (family,) = (one for one in front.collect() if one.name == "dspark:spec_decode_num_accepted_tokens")
@@ -235,8 +237,8 @@ def test_the_front_end_shows_the_series_of_all_engines_that_live(runner, tmp_pat
 
     runner.add("a", 0)
     runner.step(a=40)
-    with metrics_relay.offered(runner.series, Options()):
-        with metrics_relay.offered(metrics_relay.DraftingSeries(other, runner.client.contexts, 1), Options()):
+    with metrics_relay.offered(runner.series, PluginOptions()):
+        with metrics_relay.offered(metrics_relay.DraftingSeries(other, runner.client.contexts, 1), PluginOptions()):
             runner.step(a=3)
             runner.drafter.publish()
             assert accepted() == {"0": 3, "1": 0}

@@ -8,7 +8,7 @@ import torch
 
 from dspark.models.segments import FINAL_NORM
 from dspark_spark.drafting.link.kept_texts import KeptTexts
-from dspark_vllm.pair import Pair
+from dspark_vllm.pair import PluginModelPair
 from dspark_vllm.requests import PrefixOwners, shortest_shared_hit
 from tests.plugin.runner import PROMPT, Runner, taps_of
 from tests.support.scribe import DRAFTS, with_scribe
@@ -116,5 +116,5 @@ def test_a_hit_has_an_owner_only_where_all_kinds_of_layers_agree():
     [((FINAL_NORM,), [], "n"), ((2, FINAL_NORM), [3], "an"), ((0, 2), [1, 3], "aa"), ((), [], "")],
 )
 def test_vllm_is_asked_for_layers_only(parts, layers, asked, taps):
-    pair = Pair(None, None, replace(parts.drafter, config=SimpleNamespace(target_layer_ids=layers)))
+    pair = PluginModelPair(None, None, replace(parts.drafter, config=SimpleNamespace(target_layer_ids=layers)))
     assert (pair.aux_layers, "".join(pair.taps(["a"] * len(asked) or None, "n"))) == (asked, taps)

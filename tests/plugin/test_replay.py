@@ -86,7 +86,7 @@ def test_a_full_disk_ends_the_recording_and_not_vllm(parts, tmp_path, monkeypatc
     def full(*_):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(recording.Writer, "add", full)
+    monkeypatch.setattr(recording.RecordingWriter, "add", full)
     record(parts, tmp_path / "rounds", rounds=1).check()
     with pytest.raises(UserError, match=r"has no round: .* temperature 0"):
         recording.read(tmp_path / "rounds")

@@ -10,10 +10,10 @@ import pytest
 from dspark.errors import UserError
 from dspark.random_models import tiny_hybrid
 from dspark.startup import drafter_choice
-from dspark.startup.siblings import Sibling
+from dspark.startup.siblings import SiblingDraftModel
 from dspark_spark.drafting.connect import connect
 from dspark_vllm import versions
-from dspark_vllm.options import Options, field_names, parse
+from dspark_vllm.options import PluginOptions, field_names, parse
 from dspark_vllm.pair import find_pair
 from tests.drafters.blocks.outside_drafters import SECOND, DFlash
 
@@ -73,7 +73,7 @@ def test_the_targets_mtp_head_is_named_or_chosen_and_needs_no_layer_of_vllm(tmp_
 @pytest.mark.parametrize("field", ["drafter", "model", None])
 def test_a_draft_model_is_named_or_chosen_as_a_worker_chooses(sibling_pair, monkeypatch, field):
     small, said = str(sibling_pair.drafter), []
-    monkeypatch.setattr(drafter_choice, "small_models", lambda target: [Sibling(small, 1, ())])
+    monkeypatch.setattr(drafter_choice, "small_models", lambda target: [SiblingDraftModel(small, 1, ())])
     drafter = find_pair(
         spec(sibling_pair, **{"drafter": None} | ({field: small} if field else {})), said.append
     ).drafter
@@ -138,7 +138,7 @@ def test_the_entry_point_imports_nothing_heavy_and_survives_a_vllm_without_the_h
 
 def test_the_reference_has_every_option():
     page = (ROOT / "docs/reference/vllm-plugin.md").read_text("utf-8")
-    assert [name for name in Options.model_fields if f"`{name}`" not in page] == []
+    assert [name for name in PluginOptions.model_fields if f"`{name}`" not in page] == []
 
 
 @pytest.mark.parametrize(("method", "warnings"), [("standard", 0), ("block", 0), ("synthetic", 1), ("fly", 1)])

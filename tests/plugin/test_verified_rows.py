@@ -39,18 +39,18 @@ def vllm(tmp_path, monkeypatch):
 
 
 def test_only_the_engine_without_workers_asks_for_no_drafts_and_has_graphs_for_that(vllm):
-    schedulers, sign = [vllm(), vllm(engine=1), vllm(method=None), vllm(by_size=None)], outage.Outage(0)
+    schedulers, sign = [vllm(), vllm(engine=1), vllm(method=None), vllm(by_size=None)], outage.OutageFlag(0)
     for up, own in ((False, 0), (True, DEPTH), (False, 0)):
         sign.tell(up)
         assert [scheduler.schedule(2) for scheduler in schedulers] == [own, DEPTH, DEPTH, DEPTH]
     assert [1 in one.vllm_config.get_decode_cudagraph_query_lens(5) for one in schedulers] == [True, True, False, False]
-    outage.Outage(0).tell(True)  # after a crash
+    outage.OutageFlag(0).tell(True)  # after a crash
     assert schedulers[0].schedule(1) == DEPTH
 
 
 def test_where_the_scheduler_cannot_be_told_the_log_says_so_once(caplog, monkeypatch):
     monkeypatch.delenv(metrics_relay.DIRECTORY, raising=False)
-    sign = outage.Outage(0)
+    sign = outage.OutageFlag(0)
     for up in (False, True, False):
         sign.tell(up)
     outage.patch_vllm(object, object)

@@ -8,7 +8,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.testclient import TestClient
 
-from dspark.app.options.settings import Http
+from dspark.app.options.settings import HttpOptions
 from dspark.app.serving import access, endpoints
 from dspark.errors import UserError
 from dspark.process import api_keys
@@ -20,7 +20,7 @@ LONG_KEY = "3f9a1c77e0b2d4f68be01d5ac3947f20"
 
 @contextmanager
 def opened(**options):
-    endpoint = endpoints.open_endpoint(Http(port=0, **options))
+    endpoint = endpoints.open_endpoint(HttpOptions(port=0, **options))
     try:
         yield endpoint.http
     finally:
@@ -46,7 +46,7 @@ def test_the_variable_is_the_key_unless_an_option_gives_one(monkeypatch, tmp_pat
 
 def test_a_server_without_a_port_needs_no_key(monkeypatch):
     monkeypatch.setenv("VLLM_API_KEY", "hush")
-    assert not endpoints.open_endpoint(Http(), transport=print).http.api_key
+    assert not endpoints.open_endpoint(HttpOptions(), transport=print).http.api_key
 
 
 def test_the_ready_lines_name_the_variable_but_not_its_value(monkeypatch, capsys):
@@ -61,20 +61,20 @@ def test_the_ready_lines_name_the_variable_but_not_its_value(monkeypatch, capsys
 def test_a_malformed_hash_is_refused(monkeypatch):
     monkeypatch.setenv("VLLM_API_KEY", "sha256:12")
     with pytest.raises(UserError, match="VLLM_API_KEY: write 64 hex digits"):
-        endpoints.open_endpoint(Http(port=0))
+        endpoints.open_endpoint(HttpOptions(port=0))
 
 
 def test_an_endpoint_beyond_loopback_gets_a_private_key_that_it_keeps(monkeypatch, tmp_path, capsys):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    assert access.guard(Http(), ["127.0.0.1", "::1"]).api_key_file is None
-    assert access.guard(Http(no_api_key=True), ["0.0.0.0"]).api_key_file is None
-    assert access.guard(Http(api_key=["mine"]), ["0.0.0.0"]).api_key_file is None
+    assert access.guard(HttpOptions(), ["127.0.0.1", "::1"]).api_key_file is None
+    assert access.guard(HttpOptions(no_api_key=True), ["0.0.0.0"]).api_key_file is None
+    assert access.guard(HttpOptions(api_key=["mine"]), ["0.0.0.0"]).api_key_file is None
     assert list(tmp_path.iterdir()) == []
 
-    http = access.guard(Http(), ["127.0.0.1", "192.0.2.7"])
+    http = access.guard(HttpOptions(), ["127.0.0.1", "192.0.2.7"])
     key = api_keys.key_to_send(http.api_key_file)
     assert (len(key), stat.S_IMODE(http.api_key_file.stat().st_mode)) == (64, 0o600)
-    assert api_keys.key_to_send(access.guard(Http(), ["0.0.0.0"]).api_key_file) == key
+    assert api_keys.key_to_send(access.guard(HttpOptions(), ["0.0.0.0"]).api_key_file) == key
     said = capsys.readouterr().out
     assert str(http.api_key_file) in said
     assert "plain HTTP" in said
@@ -91,7 +91,7 @@ def test_a_key_that_cannot_be_stored_refuses_the_start(monkeypatch, tmp_path):
     (tmp_path / "file").touch()
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "file"))
     with pytest.raises(UserError, match="give --api-key-file"):
-        access.guard(Http(), ["0.0.0.0"])
+        access.guard(HttpOptions(), ["0.0.0.0"])
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from dspark import system
 from dspark.models.engines.footprint import Footprint
 from dspark.process import host_memory
 from dspark.startup import memory
-from dspark.startup.memory_use import GIB, Memory
+from dspark.startup.memory_use import GIB, MemoryAmount
 from tests.process.sysctls import mock_sysctls
 
 ON_GPU = Footprint(max_context=2048, on_gpu=True)
@@ -71,7 +71,7 @@ def test_the_page_cache_takes_nothing_from_a_dgx_spark(monkeypatch, cuda_free_gi
     mock_gpu(monkeypatch, free_gib=cuda_free_gib, total_gib=121, is_integrated=1)
     for count in (1, 2):
         ram_bytes = count * available_gib * GIB
-        assert memory.memory_for([ON_GPU], "cuda", count) == Memory(ram_bytes, ram_bytes, is_unified=True)
+        assert memory.memory_for([ON_GPU], "cuda", count) == MemoryAmount(ram_bytes, ram_bytes, is_unified=True)
     assert memory.free_memory("cuda", total=True) == 121 * GIB
 
 
@@ -79,7 +79,7 @@ def test_the_page_cache_takes_nothing_from_a_dgx_spark(monkeypatch, cuda_free_gi
 def test_the_hosts_ram_adds_nothing_to_dedicated_vram(monkeypatch, is_integrated, hip):
     mock_host(monkeypatch, total_gib=64, available_gib=60, sysctls={})
     mock_gpu(monkeypatch, free_gib=7, total_gib=24, is_integrated=is_integrated, hip=hip)
-    assert memory.memory_for([ON_GPU], "cuda", 2) == Memory(60 * GIB, 14 * GIB)
+    assert memory.memory_for([ON_GPU], "cuda", 2) == MemoryAmount(60 * GIB, 14 * GIB)
 
 
 @pytest.mark.skipif(not system.IS_POSIX, reason="Windows has no madvise")

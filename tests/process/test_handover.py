@@ -11,7 +11,7 @@ import typer.main
 
 from dspark.app import cli
 from dspark.app.options import file_options
-from dspark.app.options.settings import Link
+from dspark.app.options.settings import LinkOptions
 from dspark.app.serving import link_keys
 from dspark.errors import UserError
 from dspark.process import api_keys, handover
@@ -74,7 +74,7 @@ def test_an_empty_pipe_of_keys_and_a_piped_certificate_are_refused(piped, tmp_pa
     with pytest.raises(UserError, match="it has no key"):
         api_keys.read_api_keys(piped(""))
     with pytest.raises(UserError, match=r"--tls-ca /dev/fd/.* cannot be piped"):
-        link_keys.link_security(Link(tls_ca=piped("ca"), tls_certificate=tmp_path, tls_key=tmp_path))
+        link_keys.link_security(LinkOptions(tls_ca=piped("ca"), tls_certificate=tmp_path, tls_key=tmp_path))
 
 
 def test_a_redirected_file_is_still_watched_and_checked_for_its_mode(tmp_path):

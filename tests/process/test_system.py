@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 
 from dspark import system
-from dspark.app.chat.client import Client
+from dspark.app.chat.client import ChatClient
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.packed.cache import PackedCache
 from dspark_proto.capture.writer import CaptureWriter
@@ -101,7 +101,7 @@ def test_ctrl_c_ends_the_chats_wait_for_a_silent_server():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         (server := threading.Thread(target=interrupt)).start()
         with pytest.raises(KeyboardInterrupt):
-            Client(f"http://127.0.0.1:{listener.getsockname()[1]}").model()
+            ChatClient(f"http://127.0.0.1:{listener.getsockname()[1]}").model()
         done.set()
         server.join()
     assert was_heard == [True]

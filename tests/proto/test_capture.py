@@ -27,7 +27,7 @@ from dspark_proto.capture import (
     read_frames,
 )
 from dspark_proto.capture.anchors import ANCHORS
-from dspark_proto.capture.checks import LADDER, Verdict
+from dspark_proto.capture.checks import LADDER, FrameCheckVerdict
 from dspark_proto.capture.records import ENTRY_BYTES, HEADER_BYTES, NOTE_BYTES_MAX
 from dspark_proto.checksums import body_checksum, crc32c
 from dspark_proto.limits import FRAME_BYTES_MAX
@@ -219,10 +219,10 @@ def test_the_first_failed_check_is_the_codecs_refusal(vector: dict[str, Any]) ->
     assert found.fault is not None
     assert (found.fault.code, found.fault.where) == (caught.value.code, caught.value.where)
     verdicts = [check.verdict for check in found.checks]
-    at = verdicts.index(Verdict.FAILED)
+    at = verdicts.index(FrameCheckVerdict.FAILED)
     assert found.checks[at].rung.code is caught.value.code
-    assert set(verdicts[:at]) <= {Verdict.PASSED}
-    assert set(verdicts[at + 1 :]) <= {Verdict.NOT_REACHED}
+    assert set(verdicts[:at]) <= {FrameCheckVerdict.PASSED}
+    assert set(verdicts[at + 1 :]) <= {FrameCheckVerdict.NOT_REACHED}
     text = "\n".join(explain_frame(frame))
     assert vector["error"] in text
     assert "a receiver stops here" in text

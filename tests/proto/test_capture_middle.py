@@ -38,7 +38,7 @@ from dspark_proto.capture import (
     examine,
     parse_rule,
 )
-from dspark_proto.capture.faults import Action, apply
+from dspark_proto.capture.faults import FaultAction, apply
 from dspark_proto.messages import Ping
 from dspark_proto.transports.inproc import InprocServer
 from dspark_proto.transports.tcp import TcpClient, TcpServer
@@ -219,7 +219,7 @@ def test_a_rule_that_cannot_be_read_is_refused(text: str) -> None:
 
 def test_a_rule_is_read_whole() -> None:
     rule = parse_rule("corrupt,dir=down,type=row,slot=2,conn=1,nth=3,every=2,p=0.25,where=body,fix=1")
-    assert (rule.action, rule.type) == (Action.CORRUPT, MessageType.ROW)
+    assert (rule.action, rule.type) == (FaultAction.CORRUPT, MessageType.ROW)
     assert (rule.direction, rule.slot, rule.conn, rule.nth, rule.every, rule.p) == (DOWN, 2, 1, 3, 2, 0.25)
     assert (rule.where, rule.fix) == ("body", 1)
 

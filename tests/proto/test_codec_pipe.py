@@ -116,7 +116,7 @@ def test_stderr_is_shown_with_the_case_that_caused_it(few: Path) -> None:
 def test_one_timeout_is_no_verdict(few: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def slow(self: object, request: dict[str, Any], timeout_s: float) -> dict[str, Any]:
         if timeout_s < 2:
-            raise process.TesteeError(process.Failure.TIMEOUT, "a busy machine")
+            raise process.TesteeError(process.CodecPipeFailure.TIMEOUT, "a busy machine")
         return answer(request)
 
     monkeypatch.setattr(process.PipeProcess, "ask", slow)

@@ -7,12 +7,12 @@ from wire_pairs import MS, OPEN, compatibility, connect, counted, first_item, pa
 
 from dspark_proto import ErrorCode, Key, ProtocolError, RemoteProtocolError, SlotState, decode_frame, encode_frame
 from dspark_proto.connection_state import ConnectionState
-from dspark_proto.drafter.credit import ContextCredit
-from dspark_proto.drafter.handshake import Handshake
-from dspark_proto.drafter.liveness import Liveness
-from dspark_proto.drafter.replies import Replies
-from dspark_proto.drafter.rounds import Rounds
-from dspark_proto.drafter.slot_table import SlotTable
+from dspark_proto.drafter.credit import DrafterCredit
+from dspark_proto.drafter.handshake import DrafterHandshake
+from dspark_proto.drafter.liveness import DrafterLiveness
+from dspark_proto.drafter.replies import DrafterReplies
+from dspark_proto.drafter.rounds import DrafterRounds
+from dspark_proto.drafter.slot_table import DrafterSlotTable
 from dspark_proto.events import PeerSilent
 from dspark_proto.limits import SILENT_HEARTBEATS_WORKER
 from dspark_proto.messages import Step
@@ -35,28 +35,28 @@ def shared():
 @pytest.fixture
 def table(shared):
     """Slot 0 is open."""
-    table = SlotTable(shared)
+    table = DrafterSlotTable(shared)
     table.start(shared.terms())
     table.on_open(table[0], decode_frame(encode_frame(OPEN, Key(0, 1))).prefix, OPEN)
     return table
 
 
 def test_the_handshake_drops_the_old_terms_even_for_a_hello_that_it_refuses(shared):
-    handshake = Handshake(shared)
+    handshake = DrafterHandshake(shared)
     (event,) = handshake.on_hello(hello_message(parameters(101, compatibility(vocab_size=999)), 1))
     assert (event.code, shared.negotiated) == (ErrorCode.INCOMPATIBLE, None)
     assert decode_frame(handshake.reject()).message.field == "vocab_size"
 
 
 def test_liveness_gives_a_silent_verifier_up_once(shared):
-    liveness, patience = Liveness(shared), shared.terms().heartbeat_ms * MS * SILENT_HEARTBEATS_WORKER
+    liveness, patience = DrafterLiveness(shared), shared.terms().heartbeat_ms * MS * SILENT_HEARTBEATS_WORKER
     liveness.heard_ns = 7
     assert [liveness.expire(patience + ns) for ns in (6, 7, 8)] == [None, PeerSilent(patience), None]
     assert (shared.state, shared.negotiated) == (DrafterState.LOST, None)
 
 
 def test_credit_comes_back_for_consumed_rows_and_for_refused_ones(shared, table):
-    credit, sender = ContextCredit(shared), connect()
+    credit, sender = DrafterCredit(shared), connect()
     credit.start(shared.terms())
     sender.open()
     (frame,) = sender.verifier.context(0, 0, 3, taps(3)).frames
@@ -82,14 +82,14 @@ def test_the_slot_table_fails_only_a_generation_that_lost_something(shared, tabl
 
 
 def test_rounds_answer_a_repeated_step_from_the_cache(shared, table):
-    rounds, step = Rounds(shared, table), arrived(encode_frame(Step((first_item(),), ()), Key(0, 1, 1)))
+    rounds, step = DrafterRounds(shared, table), arrived(encode_frame(Step((first_item(),), ()), Key(0, 1, 1)))
     assert [event.items for event in rounds.on_step(*step)] == [(first_item(),)]
     table[0].reply_frames = (b"row", b"completion")
     assert (rounds.on_step(*step), shared.outbox) == ([], [b"row", b"completion"])
 
 
 def test_replies_answer_a_round_once_and_a_dead_one_never(shared, table):
-    replies, reply = Replies(shared, table), reply_arrays() | {"draft_us": 0, "confidences": None}
+    replies, reply = DrafterReplies(shared, table), reply_arrays() | {"draft_us": 0, "confidences": None}
     table[0].start_round(first_item(), b"")
     frames = replies.stream(first_item(), **reply)
     assert [decode_frame(frame).message.NAME for frame in frames] == ["ROW", "COMPLETION"]

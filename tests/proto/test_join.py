@@ -8,20 +8,20 @@ from pydantic import ValidationError
 from dspark_proto.join import messages as m
 from dspark_proto.join import pairing
 from dspark_proto.join.fields import JoinError, shown
-from dspark_proto.join.pairing import Code, Invitation, Party, RefusedError
-from dspark_proto.join.session import STREAMS_MAX, ByeError, Session, farewell, is_hello
+from dspark_proto.join.pairing import Invitation, PairingCode, Party, RefusedError
+from dspark_proto.join.session import STREAMS_MAX, ByeError, JoinSession, farewell, is_hello
 
-CODE, HOST, GUEST = Code(7, ("copper", "violin")), Party(b"h" * 32, "first"), Party(b"g" * 32, "second")
+CODE, HOST, GUEST = PairingCode(7, ("copper", "violin")), Party(b"h" * 32, "first"), Party(b"g" * 32, "second")
 
 
 def pair(invitation, code=CODE, now_s=0):
-    host, guest = pairing.Host(invitation), pairing.Guest(code, GUEST)
+    host, guest = pairing.HostPairingAttempt(invitation), pairing.GuestPairingAttempt(code, GUEST)
     return guest.confirmed(host.answer(guest.prove(host.answer(guest.knock, now_s)), now_s))
 
 
 def test_a_code_pairs_once():
     invitation = Invitation(CODE, HOST, 0)
-    for code, reason in [(Code(8, CODE.words), "number"), (Code(7, ("wolf", "violin")), "code")]:
+    for code, reason in [(PairingCode(8, CODE.words), "number"), (PairingCode(7, ("wolf", "violin")), "code")]:
         with pytest.raises(RefusedError, match=reason):
             pair(invitation, code)
     assert (pair(invitation), invitation.guest, invitation.tries) == (HOST, GUEST, 1)
@@ -30,8 +30,8 @@ def test_a_code_pairs_once():
 
 
 def test_a_guest_takes_no_other_answers():
-    guest = pairing.Guest(CODE, GUEST)
-    assert pairing.offerer(pairing.Host(Invitation(CODE, HOST, 0)).answer(guest.knock, 0)) == HOST
+    guest = pairing.GuestPairingAttempt(CODE, GUEST)
+    assert pairing.offerer(pairing.HostPairingAttempt(Invitation(CODE, HOST, 0)).answer(guest.knock, 0)) == HOST
     with pytest.raises(JoinError, match="no OFFER"):
         guest.prove(guest.knock)
     for share in (bytes(33), b"B" + (2**255 + 1).to_bytes(32, "little")):
@@ -42,8 +42,8 @@ def test_a_guest_takes_no_other_answers():
 
 
 def test_knocks_that_prove_nothing_cannot_time_the_code_for_ever():
-    invitation, knock = Invitation(CODE, HOST, 0), pairing.Guest(CODE, GUEST).knock
-    answers = [type(m.decode(pairing.Host(invitation).answer(knock, 0))) for _ in range(34)]
+    invitation, knock = Invitation(CODE, HOST, 0), pairing.GuestPairingAttempt(CODE, GUEST).knock
+    answers = [type(m.decode(pairing.HostPairingAttempt(invitation).answer(knock, 0))) for _ in range(34)]
     assert answers == [m.Offer] * 32 + [m.Refuse] * 2
     assert not invitation.is_open(0)
 
@@ -75,8 +75,8 @@ def test_a_text_cannot_steer_a_terminal():
 class Ends:
     def __init__(self):
         self.to_guest, self.to_host = [], []
-        self.host = Session(self.to_guest.append, [m.PIECE], 0, is_host=True)
-        self.guest = Session(self.to_host.append, [m.DRAFTS], 0, is_host=False)
+        self.host = JoinSession(self.to_guest.append, [m.PIECE], 0, is_host=True)
+        self.guest = JoinSession(self.to_host.append, [m.DRAFTS], 0, is_host=False)
 
     def carry(self, now_s=0):
         """What both owners are told."""

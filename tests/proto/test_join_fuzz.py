@@ -26,8 +26,8 @@ def test_both_ends_of_pairings_and_links_hold():
 
 
 def wrapped(name, wrapper):
-    honest = getattr(session.Session, name)
-    return session.Session, name, lambda own, *given, **named: wrapper(honest, own, *given, **named)
+    honest = getattr(session.JoinSession, name)
+    return session.JoinSession, name, lambda own, *given, **named: wrapper(honest, own, *given, **named)
 
 
 def any_count(honest, own, frame, now_s):

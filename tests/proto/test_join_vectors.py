@@ -9,7 +9,7 @@ import msgpack
 import pytest
 
 from dspark_proto.join import messages, pairing, task
-from dspark_proto.join.session import ByeError, Session
+from dspark_proto.join.session import ByeError, JoinSession
 from tests.lab.standard import SPECIFICATION
 
 VECTORS = json.loads((SPECIFICATION.parent / "vectors" / "join.json").read_text())["vectors"]
@@ -71,11 +71,15 @@ def test_both_ends_say_the_vectors(vector):
     def end(side, frame, scalar):
         number, *words = vector[f"{side}_code"].split("-")
         said = messages.decode(bytes.fromhex(frame))
-        return pairing.Code(int(number), tuple(words)), pairing.Party(said.key, said.name), int(scalar, 16).to_bytes
+        return (
+            pairing.PairingCode(int(number), tuple(words)),
+            pairing.Party(said.key, said.name),
+            int(scalar, 16).to_bytes,
+        )
 
-    guest = pairing.Guest(*end("guest", vector["messages_hex"][0], vector["x_hex"]))
+    guest = pairing.GuestPairingAttempt(*end("guest", vector["messages_hex"][0], vector["x_hex"]))
     *invited, entropy = end("host", vector["messages_hex"][1], vector["y_hex"])
-    host = pairing.Host(pairing.Invitation(*invited, 0), entropy)
+    host = pairing.HostPairingAttempt(pairing.Invitation(*invited, 0), entropy)
     said = [guest.knock, offer := host.answer(guest.knock, 0), proof := guest.prove(offer), host.answer(proof, 0)]
     assert [one.hex() for one in said] == vector["messages_hex"]
 
@@ -87,8 +91,8 @@ def plain(value):
 
 
 def test_the_link_s_frames_are_a_conversation_that_both_ends_take():
-    guest = Session(lambda frame: None, [messages.DRAFTS], 0, is_host=False)
-    host = Session(lambda frame: None, [messages.PIECE], 0, is_host=True)
+    guest = JoinSession(lambda frame: None, [messages.DRAFTS], 0, is_host=False)
+    host = JoinSession(lambda frame: None, [messages.PIECE], 0, is_host=True)
     kinds = {messages.name_of(kind): kind for kind in (messages.Data, *messages.TYPES.values())}
     for vector in FRAMES:
         frame, message = bytes.fromhex(vector["frame_hex"]), kinds[vector["type"]](**plain(vector["fields"]))

@@ -12,12 +12,12 @@ from dspark_proto.messages import Close
 from dspark_proto.negotiation import accept_message, negotiate
 from dspark_proto.staging import LeaseState
 from dspark_proto.states import VERIFIER_CONNECTION, VerifierState
-from dspark_proto.verifier.credit import ContextCredit
-from dspark_proto.verifier.handshake import Handshake
-from dspark_proto.verifier.leases import Leases
-from dspark_proto.verifier.liveness import Liveness
-from dspark_proto.verifier.rounds import Rounds
-from dspark_proto.verifier.slot_table import SlotTable
+from dspark_proto.verifier.credit import VerifierCredit
+from dspark_proto.verifier.handshake import VerifierHandshake
+from dspark_proto.verifier.leases import ReceiveLeases
+from dspark_proto.verifier.liveness import VerifierLiveness
+from dspark_proto.verifier.rounds import VerifierRounds
+from dspark_proto.verifier.slot_table import VerifierSlotTable
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def shared():
 
 @pytest.fixture
 def leases(shared):
-    leases = Leases(aligned_memory, direct_receive=False)
+    leases = ReceiveLeases(aligned_memory, direct_receive=False)
     leases.start(shared.terms())
     return leases
 
@@ -37,7 +37,7 @@ def leases(shared):
 @pytest.fixture
 def table(shared, leases):
     """Slots 0 and 1 are open."""
-    table = SlotTable(shared, leases)
+    table = VerifierSlotTable(shared, leases)
     table.open(table[0], OPEN)
     table.open(table[1], OPEN)
     return table
@@ -50,7 +50,7 @@ def test_the_state_refuses_a_move_that_its_table_lacks(shared):
 
 
 def test_the_handshake_takes_only_the_answer_to_its_latest_hello(shared):
-    handshake, drafter = Handshake(shared), parameters(201)
+    handshake, drafter = VerifierHandshake(shared), parameters(201)
     hellos = [decode_frame(handshake.start(0, None)).message for _ in range(2)]
     stale, latest = (accept_message(drafter, hello, negotiate(drafter, hello, handshake.version)) for hello in hellos)
     with pytest.raises(RemoteProtocolError, match="STALE_HELLO"):
@@ -62,7 +62,7 @@ def test_the_handshake_takes_only_the_answer_to_its_latest_hello(shared):
 
 
 def test_liveness_counts_silence_from_the_first_unanswered_ping(shared):
-    liveness, heartbeat = Liveness(shared), shared.terms().heartbeat_ms * MS
+    liveness, heartbeat = VerifierLiveness(shared), shared.terms().heartbeat_ms * MS
     liveness.beat(heartbeat - 1)
     assert (shared.outbox, liveness.silence_ends_ns()) == ([], U64_MAX)
     liveness.beat(100 * heartbeat)
@@ -74,7 +74,7 @@ def test_liveness_counts_silence_from_the_first_unanswered_ping(shared):
 
 
 def test_credit_is_shared_by_all_slots_and_only_grows(shared, table):
-    credit = ContextCredit(shared)
+    credit = VerifierCredit(shared)
     credit.start(shared.terms())
     assert [credit.send(table[slot], 0, 5, taps(5), None).rows for slot in (0, 1)] == [5, 3]
     assert [credit.grant(limit) for limit in (10, 10, 9)] == [[CreditGranted(2)], [], []]
@@ -100,7 +100,7 @@ def test_the_slot_table_never_uses_a_generation_again(table):
 
 
 def test_rounds_end_each_at_its_own_deadline(shared, table, leases):
-    rounds = Rounds(shared, table, leases)
+    rounds = VerifierRounds(shared, table, leases)
     for slot, now_ns in ((0, 0), (1, 1)):
         rounds.step([first_item(slot=slot)], now_ns, None, shared.terms())
     assert rounds.expire(STEP_DEADLINE) == [StepTimedOut(0, SESSION, 1, 2, 1)]

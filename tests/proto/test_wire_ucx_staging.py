@@ -138,13 +138,13 @@ def test_the_staging_has_the_rights_of_a_transfer_and_is_mapped_again_after_a_li
 
 
 def test_a_block_stays_out_of_use_until_its_abandoned_transfer_has_ended(mapped):
-    from dspark_proto.transports.ucx_link import Transfer
+    from dspark_proto.transports.ucx_link import UcxTransfer
 
     with closing(open_server("ucx://127.0.0.1:0")) as server:
         link, request = server._link, SimpleNamespace(completed=False)
         peer = link.attach(1)
-        peer.sending.append(Transfer(request, link._sent.take(16 * MIB), 1))
-        peer.receiving.append(Transfer(request, link._received.take(16 * MIB), 1))
+        peer.sending.append(UcxTransfer(request, link._sent.take(16 * MIB), 1))
+        peer.receiving.append(UcxTransfer(request, link._received.take(16 * MIB), 1))
         link.detach(peer)
         server.poll(0)
         assert [pool.take(1, may_grow=False) for pool in (link._sent, link._received)] == [None, None]

@@ -11,7 +11,7 @@ from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.random_models.tiny_pair import byte_tokenizer
 from dspark_spark.engine.api import Delta, TokenLogprob
 from dspark_spark.http import EndpointSettings, build_app
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.requests.tokenizer import spelled
 
 TEMPLATE = (
@@ -74,7 +74,7 @@ async def client_of(app):
 async def language_model(tokenizer=None, image_encoder=None, **settings):
     tokenizer = tokenizer or make_tokenizer()
     engine = LabelEngine(tokenizer)
-    app = build_app(engine, tokenizer, Metrics(0), EndpointSettings(**settings), image_encoder)
+    app = build_app(engine, tokenizer, ServerMetrics(0), EndpointSettings(**settings), image_encoder)
     async with client_of(app) as client:
 
         def post(path, **fields):

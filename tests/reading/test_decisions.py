@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from openai.types import Decision
 
-from dspark.images.interface import Tile
+from dspark.images.interface import ImageTile
 from dspark.models.engines.llama_cpp.engine import LlamaCppEngine
 from dspark.models.text.readout import DECISION_HEAD, Readout
 from dspark.random_models.tiny_gguf import write_gguf
@@ -212,7 +212,7 @@ async def test_an_image_is_prepared_once_for_all_questions():
 
     def prepare(file, scope):
         files.append(bytes(file))
-        return SimpleNamespace(digest=b"1", pieces=(Tile(2, 2),))
+        return SimpleNamespace(digest=b"1", pieces=(ImageTile(2, 2),))
 
     file = plain_file()
     content = [{"type": "input_image", "image_url": data_url(file)}]

@@ -15,7 +15,7 @@ from dspark_spark.engine.embedding_engine import Embedder, EmbeddingEngine
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.admission import RERANK_PATHS
 from dspark_spark.http.embeddings.routes import build_app
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.reading.rig import TEMPLATE, LabelEngine, client_of, error_of, language_model, make_tokenizer
 
 CONTEXT = LabelEngine.max_context
@@ -47,7 +47,7 @@ async def cross_encoder(auto_truncate=False):
 
     pair_format = PairFormat(b"[", b"|", b"]", True)
     sizes = {"dimensions": 1, "max_context": CONTEXT, "pass_tokens": 64, "max_pass_inputs": 8, "weight_bytes": 1}
-    metrics = Metrics(0)
+    metrics = ServerMetrics(0)
     engine = EmbeddingEngine(Embedder(embed=embed, pair_format=pair_format, **sizes), "toy", {}, metrics)
     tokenizer = SimpleNamespace(vocab_size=256, max_token_bytes=4, encode=lambda text, add_special: list(text.encode()))
     engine.start()

@@ -7,7 +7,7 @@ from starlette.datastructures import Headers
 
 from dspark.app.router import scheduler as policy
 from dspark.app.router.model_vote import ServedModel
-from dspark.app.router.scheduler import LoadReport, RouterScheduler, Ticket
+from dspark.app.router.scheduler import LoadReport, RouterScheduler, RoutingTicket
 from dspark.app.router.tickets import read_ticket
 
 
@@ -32,7 +32,7 @@ class Rig:
 
     def submit(self, slots=1, **fields):
         self.now_s += 1e-6
-        ticket = Ticket(slots, arrived_s=self.now_s, **fields)
+        ticket = RoutingTicket(slots, arrived_s=self.now_s, **fields)
         self.scheduler.submit(ticket)
         return ticket
 

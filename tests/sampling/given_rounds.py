@@ -2,13 +2,13 @@
 
 import numpy as np
 
-from dspark.sampling.dyadic import Int64s, Row, draw, sparse_row
+from dspark.sampling.dyadic import Int64s, ProposalRow, draw, sparse_row
 from dspark.sampling.philox import Domain
 from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.verify import Keys
 
 
-def make_round(seed: int, vocab: int, depth: int, keys: Keys) -> tuple[list[Int64s], list[Row], list[int]]:
+def make_round(seed: int, vocab: int, depth: int, keys: Keys) -> tuple[list[Int64s], list[ProposalRow], list[int]]:
     """Target rows under a random policy, and a proposal as the worker makes it."""
     rng = np.random.default_rng(seed)
     policy = SamplingPolicy(float(rng.choice([0.0, 0.5, 1.0, 2.0])), int(rng.choice([0, 3])), 0.9)

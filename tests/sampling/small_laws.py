@@ -5,8 +5,8 @@ from fractions import Fraction
 
 import numpy as np
 
-from dspark.sampling.dyadic import Row
-from dspark.sampling.tickets import Grid
+from dspark.sampling.dyadic import ProposalRow
+from dspark.sampling.tickets import TicketGrid
 from dspark.sampling.verify import verify_ratio
 from tests.lab.oracle import Prefix, SequenceDistribution
 from tests.lab.proof.toys import verdict_distribution
@@ -14,9 +14,9 @@ from tests.lab.proof.toys import verdict_distribution
 Depth = Callable[[Prefix], int]
 
 
-def admitted_law(grid: Grid, p: list[int], q: list[int], depth_of: Depth, longest: int) -> SequenceDistribution:
+def admitted_law(grid: TicketGrid, p: list[int], q: list[int], depth_of: Depth, longest: int) -> SequenceDistribution:
     """Law of one round over position-independent rows; ``depth_of(drafts)`` says how many are verified."""
-    row = Row(np.arange(len(q), dtype=np.int32), np.array(q))
+    row = ProposalRow(np.arange(len(q), dtype=np.int32), np.array(q))
     law: SequenceDistribution = {}
     for drafts in np.ndindex(*[len(q)] * longest):
         share = Fraction(int(np.prod([q[token] for token in drafts])), grid.mass**longest)
@@ -37,5 +37,5 @@ def first_token(law: SequenceDistribution, vocab: int) -> list[Fraction]:
     return [sum((p for tokens, p in law.items() if tokens[0] == v), Fraction(0)) for v in range(vocab)]
 
 
-APPENDIX_A = Grid(mass=2, total=20, coin=2520)
+APPENDIX_A = TicketGrid(mass=2, total=20, coin=2520)
 TARGET, DRAFT = [14, 6], [1, 1]

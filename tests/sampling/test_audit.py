@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dspark.sampling.audit import AuditPlan, AuditReport, DrawAudit, audit_draw, audit_rows
-from dspark.sampling.dyadic import MASS, Row, draw, greedy_row, pack_rows, sparse_row, validate_reply
+from dspark.sampling.dyadic import MASS, ProposalRow, draw, greedy_row, pack_rows, sparse_row, validate_reply
 from dspark.sampling.philox import Domain, Keys
 from tests.lab import oracle
 
@@ -24,20 +24,20 @@ def logits_of(seed: int) -> Logits:
     return (np.random.default_rng(seed).standard_normal((DEPTH, VOCAB)) * 2).astype(np.float32)
 
 
-def draft(logits: Logits, keys: Keys, anchor: int = ANCHOR) -> tuple[list[Row], list[int]]:
+def draft(logits: Logits, keys: Keys, anchor: int = ANCHOR) -> tuple[list[ProposalRow], list[int]]:
     """What a worker does, one row after the other."""
     rows = [sparse_row(row, None, 1.0, SUPPORT) for row in logits]
     return rows, [draw(row, keys.draw24(Domain.PROPOSAL, anchor + 1 + i)) for i, row in enumerate(rows)]
 
 
-def over_the_wire(rows: list[Row], tokens: list[int]):
+def over_the_wire(rows: list[ProposalRow], tokens: list[int]):
     ids, q = np.zeros((DEPTH, SUPPORT), np.int32), np.zeros((DEPTH, SUPPORT), np.float32)
     entries = np.zeros(DEPTH, np.int32)
     pack_rows(rows, SUPPORT, ids, q, entries)
     return validate_reply(np.array(tokens, np.int32), entries, ids, q, VOCAB, DEPTH, SUPPORT)
 
 
-def audit(rows: list[Row], tokens: list[int], keys: Keys = KEYS, anchor: int = ANCHOR) -> AuditReport:
+def audit(rows: list[ProposalRow], tokens: list[int], keys: Keys = KEYS, anchor: int = ANCHOR) -> AuditReport:
     return audit_rows(over_the_wire(rows, tokens), tokens, anchor, keys, AuditPlan(ALL))
 
 
@@ -76,17 +76,17 @@ def test_a_one_entry_row_of_another_token_fails() -> None:
 
 # -- what a checksum cannot see --------------------------------------------------------------------------------
 
-Fault = Callable[[], tuple[list[Row], list[int]]]
+Fault = Callable[[], tuple[list[ProposalRow], list[int]]]
 
 
-def _unrounded() -> tuple[list[Row], list[int]]:
+def _unrounded() -> tuple[list[ProposalRow], list[int]]:
     """The usual bug: Gumbel noise on the logits instead of the rounded row, with the same seed in hand."""
     rows, _ = draft(logits_of(1), KEYS)
     noise = np.random.default_rng(KEYS.round).gumbel(size=(DEPTH, VOCAB))
     return rows, [int(row.ids[(np.log(row.counts) + noise[i][row.ids]).argmax()]) for i, row in enumerate(rows)]
 
 
-def _dense_before_truncation() -> tuple[list[Row], list[int]]:
+def _dense_before_truncation() -> tuple[list[ProposalRow], list[int]]:
     """Inverse CDF over the whole vocabulary with the right number, then the nearest token of the sparse row."""
     rows, tokens = draft(logits_of(2), KEYS), []
     for i, logits in enumerate(logits_of(2)):
@@ -98,23 +98,23 @@ def _dense_before_truncation() -> tuple[list[Row], list[int]]:
     return rows[0], tokens
 
 
-def _shifted_rows() -> tuple[list[Row], list[int]]:
+def _shifted_rows() -> tuple[list[ProposalRow], list[int]]:
     """Row i + 1 declared for token i (the row that the token led to, not the one that it came from)."""
     rows, tokens = draft(logits_of(3), KEYS)
     return [_holding(row, token) for row, token in zip([*rows[1:], rows[0]], tokens, strict=True)], tokens
 
 
-def _holding(row: Row, token: int) -> Row:
+def _holding(row: ProposalRow, token: int) -> ProposalRow:
     """The row with its heaviest entry renamed where it lacks the token, so that the reply stays valid."""
     if row.count(token):
         return row
     ids = row.ids.copy()
     ids[int(row.counts.argmax())] = token
     order = ids.argsort()
-    return Row(ids[order], row.counts[order])
+    return ProposalRow(ids[order], row.counts[order])
 
 
-def _by_probability() -> tuple[list[Row], list[int]]:
+def _by_probability() -> tuple[list[ProposalRow], list[int]]:
     """A CDF over the right counts, most likely first instead of ids ascending."""
     rows, tokens = draft(logits_of(4), KEYS)[0], []
     for i, row in enumerate(rows):
@@ -124,15 +124,15 @@ def _by_probability() -> tuple[list[Row], list[int]]:
     return rows, tokens
 
 
-def _stale() -> tuple[list[Row], list[int]]:
+def _stale() -> tuple[list[ProposalRow], list[int]]:
     """A reply of the round before, sent again under the new key."""
     return draft(logits_of(5), replace(KEYS, round=KEYS.round - 1))
 
 
-def _inclusive() -> tuple[list[Row], list[int]]:
+def _inclusive() -> tuple[list[ProposalRow], list[int]]:
     """First cumulative count not below the number, on a number that lies on an edge."""
     edge = KEYS.draw24(Domain.PROPOSAL, ANCHOR + 1)
-    row = Row(np.array([3, 5], np.int32), np.array([edge, MASS - edge]))
+    row = ProposalRow(np.array([3, 5], np.int32), np.array([edge, MASS - edge]))
     honest, tokens = draft(logits_of(6), KEYS)
     return [row, *honest[1:]], [3, *tokens[1:]]
 

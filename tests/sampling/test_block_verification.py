@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.sampling.block_verification import Branch, verify_block
-from dspark.sampling.dyadic import MASS, Int64s, Row, RowError, RowFault, greedy_row
+from dspark.sampling.block_verification import VerificationBranch, verify_block
+from dspark.sampling.dyadic import MASS, Int64s, ProposalRow, RowError, RowFault, greedy_row
 from dspark.sampling.philox import Domain
-from dspark.sampling.tickets import STANDARD, TOTAL, Grid, ResidualIdentityError, TicketError, one_hot_tickets
-from dspark.sampling.verify import Keys, Kind, Verdict, verify_ratio
+from dspark.sampling.tickets import STANDARD, TOTAL, ResidualIdentityError, TicketError, TicketGrid, one_hot_tickets
+from dspark.sampling.verify import Keys, LastTokenKind, RoundVerdict, verify_ratio
 from tests.lab import oracle
 from tests.lab.proof.block_steps import expected_accepted, production_block
 from tests.lab.proof.toys import Toy, proposals, verdict_distribution
@@ -50,12 +50,12 @@ class PaperToy(Toy):
     def target(self, prefix: tuple[int, ...]) -> Int64s:
         return np.array([4, 8], dtype=np.int64)
 
-    def draft(self, prefix: tuple[int, ...]) -> Row:
-        return Row(np.array([0, 1], dtype=np.int32), np.array([4, 2], dtype=np.int64))
+    def draft(self, prefix: tuple[int, ...]) -> ProposalRow:
+        return ProposalRow(np.array([0, 1], dtype=np.int32), np.array([4, 2], dtype=np.int64))
 
 
 def test_the_papers_example_accepts_11_ninths_and_token_by_token_10_ninths() -> None:
-    toy = PaperToy("paper", Grid(6, 12, 12**2 * 5 * 7 * 11), vocab=2)
+    toy = PaperToy("paper", TicketGrid(6, 12, 12**2 * 5 * 7 * 11), vocab=2)
     assert expected_accepted(toy, 2, block=True) == Fraction(11, 9)
     assert expected_accepted(toy, 2, block=False) == Fraction(10, 9)
     seen = Fraction(0)
@@ -76,19 +76,21 @@ def test_one_draft_is_judged_as_token_by_token() -> None:
 
 
 def test_no_drafts_are_a_plain_sample() -> None:
-    assert verify_block(lambda _: one_hot_tickets(5, 4), [], [], 7, Keys(1, 0, 1)) == Verdict(0, 4, Kind.BONUS)
+    assert verify_block(lambda _: one_hot_tickets(5, 4), [], [], 7, Keys(1, 0, 1)) == RoundVerdict(
+        0, 4, LastTokenKind.BONUS
+    )
 
 
 def test_numbers_are_asked_from_the_longest_prefix_down_and_once() -> None:
     recorder = Recorder(0)  # a coin of 0 keeps whatever has any weight
     target = [one_hot_tickets(5, 3), one_hot_tickets(5, 1), one_hot_tickets(5, 2)]
     verdict = verify_block(target.__getitem__, [greedy_row(3), greedy_row(1)], [3, 1], 10, recorder)
-    assert verdict == Verdict(2, 2, Kind.BONUS)
+    assert verdict == RoundVerdict(2, 2, LastTokenKind.BONUS)
     assert recorder.asked == [(Domain.ACCEPTANCE, 12), (Domain.BONUS, 13)]
 
     recorder = Recorder(0)
     verdict = verify_block(target.__getitem__, [greedy_row(3), greedy_row(0)], [3, 0], 10, recorder)
-    assert verdict == Verdict(1, 1, Kind.CORRECTION)
+    assert verdict == RoundVerdict(1, 1, LastTokenKind.CORRECTION)
     assert recorder.asked == [(Domain.ACCEPTANCE, 11), (Domain.CORRECTION, 12)]
 
 
@@ -100,7 +102,7 @@ def test_rows_behind_a_weight_of_zero_are_not_made() -> None:
         return one_hot_tickets(5, 4)
 
     verdict = verify_block(tickets_at, [greedy_row(1)] * 4, [1] * 4, 10, Keys(3, 0, 1))
-    assert verdict == Verdict(0, 4, Kind.CORRECTION)
+    assert verdict == RoundVerdict(0, 4, LastTokenKind.CORRECTION)
     assert asked == [0]
 
 
@@ -121,15 +123,15 @@ def test_a_wrong_total_is_noticed_at_the_correction(wrong: str) -> None:
     if wrong == "p":
         tickets[2] += 1
     else:
-        row = Row(row.ids.copy(), row.counts + 1)
+        row = ProposalRow(row.ids.copy(), row.counts + 1)
     with pytest.raises(ResidualIdentityError):
         verify_block(lambda _: tickets, [row], [1], 7, Keys(1, 0, 1))
 
 
 def test_a_prefix_that_is_always_continued_has_nothing_to_correct() -> None:
     halves = np.array([TOTAL // 2, TOTAL // 2], dtype=np.int64)
-    row = Row(np.array([0, 1], dtype=np.int32), np.array([MASS // 2, MASS // 2], dtype=np.int64))
-    branch = Branch(TOTAL, halves, row, STANDARD)
+    row = ProposalRow(np.array([0, 1], dtype=np.int32), np.array([MASS // 2, MASS // 2], dtype=np.int64))
+    branch = VerificationBranch(TOTAL, halves, row, STANDARD)
     assert branch.extended(0) == branch.extended(1) == TOTAL
     assert not branch.keeps(0)
     with pytest.raises(TicketError):
@@ -138,11 +140,11 @@ def test_a_prefix_that_is_always_continued_has_nothing_to_correct() -> None:
 
 def test_the_correction_walks_the_whole_vocabulary_in_order() -> None:
     """Every coin of a small grid: supported ids and the gaps between them get the masses that the oracle names."""
-    grid = Grid(8, 16, 16 * 16)
+    grid = TicketGrid(8, 16, 16 * 16)
     tickets = np.array([2, 5, 0, 3, 1, 4, 1], dtype=np.int64)
-    row = Row(np.array([1, 3, 5], dtype=np.int32), np.array([5, 1, 2], dtype=np.int64))
+    row = ProposalRow(np.array([1, 3, 5], dtype=np.int32), np.array([5, 1, 2], dtype=np.int64))
     for weight in range(1, 17):
-        branch = Branch(weight, tickets, row, grid)
+        branch = VerificationBranch(weight, tickets, row, grid)
         q = {token: Fraction(row.count(token), 8) for token in (1, 3, 5)}
         p = [Fraction(int(ticket), 16) for ticket in tickets]
         masses = [int(share * 256) for share in oracle.block_masses(Fraction(weight, 16), p, q, 16)]

@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.sampling.collectives import Group, split_sums
+from dspark.sampling.collectives import SamplingRankGroup, split_sums
 from tests.lab.local_group import GroupError, LocalGroup
 
 SIZES = [1, 2, 3, 4]
 
 
-def run[Result](size: int, work: Callable[[Group], Result]) -> list[Result]:
+def run[Result](size: int, work: Callable[[SamplingRankGroup], Result]) -> list[Result]:
     """``LocalGroup.run`` under a watchdog: a group that hangs fails its test instead of stopping the suite."""
     outcome: list[list[Result] | BaseException] = []
 
@@ -44,7 +44,7 @@ def test_gather_is_in_rank_order_on_every_rank(size: int) -> None:
 
 @pytest.mark.parametrize("size", SIZES)
 def test_every_rank_can_be_the_source_of_a_broadcast(size: int) -> None:
-    def work(group: Group) -> list[float]:
+    def work(group: SamplingRankGroup) -> list[float]:
         mine = np.array([[group.rank + 0.5]])
         return [group.broadcast(mine, source)[0, 0] for source in range(group.size)]
 
@@ -65,7 +65,7 @@ def test_bits_arrive_as_they_were_sent() -> None:
 def test_what_a_rank_receives_is_its_own() -> None:
     """Neither a receiver that writes nor a sender that reuses its array at once reaches another rank."""
 
-    def work(group: Group) -> list[list[int]]:
+    def work(group: SamplingRankGroup) -> list[list[int]]:
         seen = []
         for turn in range(50):
             mine = np.array([10 * turn + group.rank])
@@ -87,7 +87,7 @@ def test_what_a_rank_receives_is_its_own() -> None:
 def test_a_long_conversation_stays_in_step() -> None:
     """A fast rank must not overwrite what a slow one has not read."""
 
-    def work(group: Group) -> int:
+    def work(group: SamplingRankGroup) -> int:
         state = group.rank
         for turn in range(300):
             if (turn + group.rank) % 3 == 0:
@@ -108,7 +108,7 @@ def test_a_long_conversation_stays_in_step() -> None:
 def test_a_failing_rank_ends_all(failing: int) -> None:
     turns = [0, 0, 0]
 
-    def work(group: Group) -> None:
+    def work(group: SamplingRankGroup) -> None:
         for turn in range(5):
             if turn == 2 and group.rank == failing:
                 raise KeyError("boom")
@@ -125,7 +125,7 @@ def test_a_failing_rank_ends_all(failing: int) -> None:
 
 
 def test_a_rank_that_fails_before_its_first_call_ends_all() -> None:
-    def work(group: Group) -> None:
+    def work(group: SamplingRankGroup) -> None:
         if group.rank == 0:
             raise ZeroDivisionError
         group.broadcast(np.zeros(1), 0)
@@ -137,7 +137,7 @@ def test_a_rank_that_fails_before_its_first_call_ends_all() -> None:
 def test_an_error_that_all_ranks_agree_on_is_reported_from_all() -> None:
     """Repeated, because a rank that wakes late must still see the exchange that was complete."""
 
-    def work(group: Group) -> None:
+    def work(group: SamplingRankGroup) -> None:
         total = int(group.all_gather(np.array([group.rank])).sum())
         raise ValueError(f"total {total}")
 
@@ -151,7 +151,7 @@ def test_an_error_that_all_ranks_agree_on_is_reported_from_all() -> None:
 
 @pytest.mark.parametrize("leaver", [0, 1])
 def test_a_rank_that_leaves_early_is_an_error_and_no_hang(leaver: int) -> None:
-    def work(group: Group) -> None:
+    def work(group: SamplingRankGroup) -> None:
         if group.rank != leaver:
             group.all_gather(np.zeros(1))
 
@@ -159,7 +159,7 @@ def test_a_rank_that_leaves_early_is_an_error_and_no_hang(leaver: int) -> None:
         run(2, work)
 
 
-DIFFERENT_CALLS: list[Callable[[Group], object]] = [
+DIFFERENT_CALLS: list[Callable[[SamplingRankGroup], object]] = [
     lambda group: group.all_gather(np.zeros(1)) if group.rank else group.broadcast(np.zeros(1), 0),
     lambda group: group.broadcast(np.zeros(1), group.rank),
     lambda group: group.all_gather(np.zeros(1 + group.rank)),
@@ -169,7 +169,7 @@ DIFFERENT_CALLS: list[Callable[[Group], object]] = [
 
 
 @pytest.mark.parametrize("work", DIFFERENT_CALLS)
-def test_different_calls_are_refused_on_all_ranks(work: Callable[[Group], object]) -> None:
+def test_different_calls_are_refused_on_all_ranks(work: Callable[[SamplingRankGroup], object]) -> None:
     with pytest.raises(GroupError, match=r"different calls: rank 0: .*, rank 1: ") as caught:
         run(2, work)
     assert list(caught.value.failures) == [0, 1]

@@ -13,7 +13,7 @@ from dspark.sampling.dyadic import (
     MASS,
     Float32s,
     Int32s,
-    Row,
+    ProposalRow,
     RowError,
     RowFault,
     allocate,
@@ -24,7 +24,7 @@ from dspark.sampling.dyadic import (
 )
 from dspark.sampling.philox import Domain
 from dspark.sampling.tickets import STANDARD, residual, target_tickets
-from dspark.sampling.verify import Kind, Verdict, verify_ratio
+from dspark.sampling.verify import LastTokenKind, RoundVerdict, verify_ratio
 from tests.lab import oracle
 
 SIZES = [1, 2, 3, 255, 256, 257, 1024, 1025, 49_152, 129_279, 129_280]
@@ -33,14 +33,14 @@ SIZES = [1, 2, 3, 255, 256, 257, 1024, 1025, 49_152, 129_279, 129_280]
 @pytest.fixture(scope="module", params=["numpy", "native"], autouse=True)
 def path(request: pytest.FixtureRequest) -> Iterator[str]:
     """Everything here holds for the numpy code and for the C kernels."""
-    chosen = native.Choice(None, "a test") if request.param == "numpy" else native.choice()
+    chosen = native.LibraryChoice(None, "a test") if request.param == "numpy" else native.choice()
     if request.param == "native" and chosen.library is None:
         pytest.skip(chosen.reason)
     with native.using(chosen):
         yield request.param
 
 
-def content(row: Row) -> tuple[list[int], list[int]]:
+def content(row: ProposalRow) -> tuple[list[int], list[int]]:
     return row.ids.tolist(), row.counts.tolist()
 
 
@@ -128,7 +128,7 @@ class Reply:
         return [content(row) for row in validate_dense_reply(self.tokens, self.q, self.vocab, self.depth)]
 
 
-def reply_of(vocab: int, width: int, spread: float = 2.0, depth: int = 3) -> tuple[Reply, list[Row]]:
+def reply_of(vocab: int, width: int, spread: float = 2.0, depth: int = 3) -> tuple[Reply, list[ProposalRow]]:
     rows = [dense_row(logits_of(vocab, spread, seed), None, 1.0, vocab) for seed in range(depth)]
     q = np.full((depth, width), 9, np.float32)
     pack_dense_rows(rows, vocab, q)
@@ -274,7 +274,7 @@ def test_malformed_replies_are_refused(what: str, damage: Callable[[Reply], None
 
 def test_the_last_column_is_no_token_minus_one() -> None:
     """numpy would read column -1: the last token of an unpadded row."""
-    row = Row(np.array([4], np.int32), np.array([MASS]))
+    row = ProposalRow(np.array([4], np.int32), np.array([MASS]))
     q = np.zeros((1, 5), np.float32)
     pack_dense_rows([row], 5, q)
     assert len(validate_dense_reply(np.array([4], np.int32), q, 5, 1)) == 1
@@ -284,8 +284,8 @@ def test_the_last_column_is_no_token_minus_one() -> None:
 
 
 def test_packing_refuses_what_does_not_fit() -> None:
-    row = Row(np.array([1, 6], np.int32), np.array([1, MASS - 1]))
-    cases: list[tuple[list[Row], int, np.ndarray, RowFault]] = [
+    row = ProposalRow(np.array([1, 6], np.int32), np.array([1, MASS - 1]))
+    cases: list[tuple[list[ProposalRow], int, np.ndarray, RowFault]] = [
         ([row], 6, np.zeros((1, 8), np.float32), RowFault.ID_RANGE),
         ([row], 9, np.zeros((1, 8), np.float32), RowFault.SHAPE),
         ([row, row], 7, np.zeros((1, 8), np.float32), RowFault.SHAPE),
@@ -331,7 +331,7 @@ def test_a_round_over_dense_rows(vocab: int) -> None:
     tokens = reply.tokens.tolist()
     tickets = [target_tickets(logits_of(vocab, 2.0, seed=50 + i).astype(np.float64)) for i in range(3)]
     accepted = verify_ratio(tickets.__getitem__, rows, tokens, 10, Coins(0, 0))
-    assert accepted == Verdict(2, int(np.flatnonzero(tickets[2])[0]), Kind.BONUS)
+    assert accepted == RoundVerdict(2, int(np.flatnonzero(tickets[2])[0]), LastTokenKind.BONUS)
     q = (reply.q[0, :vocab].astype(np.float64) * MASS).astype(np.int64) * STANDARD.scale
     expected = np.maximum(tickets[0] - q, 0)
     assert np.array_equal(residual(tickets[0], rows[0]), expected)
@@ -339,7 +339,7 @@ def test_a_round_over_dense_rows(vocab: int) -> None:
     tickets[0][tokens[0]] = 0
     rejected = verify_ratio(tickets.__getitem__, rows, tokens, 10, Coins(0, 0))
     first = int(np.flatnonzero(np.maximum(tickets[0] - q, 0))[0])
-    assert rejected == Verdict(0, first, Kind.CORRECTION)
+    assert rejected == RoundVerdict(0, first, LastTokenKind.CORRECTION)
 
 
 def test_no_ticket_is_lost_between_weights_and_wire() -> None:

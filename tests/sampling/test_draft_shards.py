@@ -5,7 +5,7 @@ import pytest
 
 from dspark.sampling.draft_shards import merge_best
 from dspark.sampling.dyadic import RowError, sparse_row
-from dspark.sampling.target_shards import Shards
+from dspark.sampling.target_shards import VocabularyShards
 from tests.lab.local_group import LocalGroup
 
 NOISE = np.random.default_rng(0).standard_normal(3001, np.float32)
@@ -20,7 +20,9 @@ ROWS = {
 def merged(logits, count, also=-1, bounds=(0, 5, 1500, 3001)):
     def work(group):
         out = np.zeros_like(logits)
-        merge_best(group, Shards(bounds), logits[bounds[group.rank] : bounds[group.rank + 1]], count, also, out)
+        merge_best(
+            group, VocabularyShards(bounds), logits[bounds[group.rank] : bounds[group.rank + 1]], count, also, out
+        )
         return out
 
     return LocalGroup(len(bounds) - 1).run(work)[0]

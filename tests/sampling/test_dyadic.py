@@ -14,7 +14,7 @@ from dspark.sampling.dyadic import (
     MASS,
     Float32s,
     Float64s,
-    Row,
+    ProposalRow,
     RowError,
     RowFault,
     allocate,
@@ -31,7 +31,7 @@ from tests.lab import oracle
 @pytest.fixture(scope="module", params=["numpy", "native"], autouse=True)
 def path(request: pytest.FixtureRequest) -> Iterator[str]:
     """Everything here holds for the numpy code and for the C kernels."""
-    chosen = native.Choice(None, "a test") if request.param == "numpy" else native.choice()
+    chosen = native.LibraryChoice(None, "a test") if request.param == "numpy" else native.choice()
     if request.param == "native" and chosen.library is None:
         pytest.skip(chosen.reason)
     with native.using(chosen):
@@ -200,7 +200,7 @@ def test_bad_logits_and_policies_are_refused(
     assert refusal.value.code == code
 
 
-def same_rows(some: list[Row], others: list[Row]) -> bool:
+def same_rows(some: list[ProposalRow], others: list[ProposalRow]) -> bool:
     return [(row.ids.tolist(), row.counts.tolist()) for row in some] == [
         (row.ids.tolist(), row.counts.tolist()) for row in others
     ]
@@ -245,7 +245,7 @@ def test_rows_with_few_finite_logits_and_greedy_rows_take_part_in_a_batch() -> N
     batch[2, 99] = -3.0
     batch[3, :] = np.arange(100)
     rows = sparse_rows(batch, None, [1.0, 0.0, 1.0, 1.0], 3)
-    assert same_rows(rows[:1], [Row(np.array([5, 80], np.int32), np.array([MASS // 2, MASS // 2]))])
+    assert same_rows(rows[:1], [ProposalRow(np.array([5, 80], np.int32), np.array([MASS // 2, MASS // 2]))])
     assert same_rows(rows[1:3], [greedy_row(6), greedy_row(99)])
     assert rows[3].ids.tolist() == [97, 98, 99]
     assert sparse_rows(batch[:0], None, [], 3) == []
@@ -314,7 +314,7 @@ def test_draw_equals_the_oracle_at_every_step_of_the_cdf() -> None:
 def test_long_rows_are_drawn_from_by_the_same_rule(entries: int) -> None:
     counts = allocate(softmax64(np.random.default_rng(entries).standard_normal(entries) * 3)) + 1
     counts[counts.argmax()] -= entries
-    row = Row(np.arange(0, 3 * entries, 3, dtype=np.int32), counts)
+    row = ProposalRow(np.arange(0, 3 * entries, 3, dtype=np.int32), counts)
     cumulative = counts.cumsum()
     assert cumulative[-1] == MASS
     for place in {0, 1, 255, 256, 257, 510, entries // 2, entries - 1}:
@@ -335,7 +335,7 @@ def test_greedy_row_is_one_entry() -> None:
 
 
 def test_count_is_zero_outside_the_support() -> None:
-    row = Row(np.array([2, 5], dtype=np.int32), np.array([1, MASS - 1]))
+    row = ProposalRow(np.array([2, 5], dtype=np.int32), np.array([1, MASS - 1]))
     assert [row.count(token) for token in range(7)] == [0, 0, 1, 0, 0, MASS - 1, 0]
 
 

@@ -10,7 +10,7 @@ from dspark import native
 from dspark.sampling.dyadic import Float64s
 from dspark.sampling.exponential import LOWEST, exponentiate
 
-NUMPY = native.Choice(None, "a test")
+NUMPY = native.LibraryChoice(None, "a test")
 LN2 = float(np.log(2))
 
 

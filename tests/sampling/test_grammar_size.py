@@ -24,13 +24,17 @@ def test_too_many_rules_are_refused_with_the_remedy(monkeypatch):
     monkeypatch.setattr(grammar_trial, "_BASE_MEMORY_BYTES", 2**31)
     names = [f"r{number}" for number in range(34_000)]
     source = "\n".join([f"start: {' | '.join(names)}", *(f'{name}: "{name}" | "a" {name}' for name in names)])
-    trial = grammar_trial.GrammarTrial(grammar_trial.Vocabulary([*(bytes([n]) for n in range(256)), b"\xffe"], 256))
+    trial = grammar_trial.GrammarTrial(
+        grammar_trial.GuidanceVocabulary([*(bytes([n]) for n in range(256)), b"\xffe"], 256)
+    )
     with pytest.raises(ValueError, match=r"more than 65,000 rules and words.*make it smaller"):
         trial.translated("lark", source, [TOOL])
 
 
 def test_a_frozen_compiler_costs_one_request(monkeypatch):
-    trial = grammar_trial.GrammarTrial(grammar_trial.Vocabulary([*(bytes([n]) for n in range(256)), b"\xffe"], 256))
+    trial = grammar_trial.GrammarTrial(
+        grammar_trial.GuidanceVocabulary([*(bytes([n]) for n in range(256)), b"\xffe"], 256)
+    )
     expected = trial.translated("regex", "a+", [])
     os.kill(trial._connection.pid, signal.SIGSTOP)
     os.waitpid(trial._connection.pid, os.WUNTRACED)  # until all its threads have stopped, one of them may still answer

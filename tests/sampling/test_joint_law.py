@@ -7,8 +7,8 @@ from itertools import pairwise
 import pytest
 
 from dspark.sampling.philox import Domain
-from dspark.sampling.tickets import STANDARD, Grid
-from dspark.sampling.verify import Kind, Verdict
+from dspark.sampling.tickets import STANDARD, TicketGrid
+from dspark.sampling.verify import LastTokenKind, RoundVerdict
 from tests.lab import oracle
 from tests.lab.proof.tier0 import COLD_DRAFT, GREEDY, ONE_ENTRY, PLAIN, TOP_K, TOP_P
 from tests.lab.proof.toys import MEDIUM, SMALL, Toy, joint_distribution, round_distribution, verdict_distribution
@@ -26,9 +26,9 @@ def test_the_explorer_finds_every_border_and_simple_fractions_in_few_steps(off: 
     coin, tried = MEDIUM.coin, []
     borders = [1, *(coin // 63 * share + off for share in (1, 21, 22, 62)), coin - 1]
 
-    def step(draws) -> Verdict:
+    def step(draws) -> RoundVerdict:
         tried.append(draws.draw64(Domain.BONUS, 0))
-        return Verdict(0, bisect(borders, tried[-1]), Kind.BONUS)
+        return RoundVerdict(0, bisect(borders, tried[-1]), LastTokenKind.BONUS)
 
     law = verdict_distribution(step, coin)
     assert [share * coin for share in law.values()] == [end - start for start, end in pairwise([0, *borders, coin])]
@@ -111,4 +111,4 @@ def test_some_mutants_hide_from_single_token_marginals() -> None:
 
 def test_grid_refuses_a_total_that_mass_does_not_divide() -> None:
     with pytest.raises(ValueError, match="multiple of mass"):
-        Grid(16, 60, 64)
+        TicketGrid(16, 60, 64)

@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.sampling.dyadic import Int64s, Row, draw
+from dspark.sampling.dyadic import Int64s, ProposalRow, draw
 from dspark.sampling.philox import POSITION_NOISE_ROUND, Domain, Keys
 from dspark.sampling.processors import SamplingPolicy, target_row
-from dspark.sampling.tickets import STANDARD, TOTAL, Grid, one_hot_tickets
+from dspark.sampling.tickets import STANDARD, TOTAL, TicketGrid, one_hot_tickets
 from dspark.sampling.verify import (
     Draws,
-    Kind,
-    Verdict,
+    LastTokenKind,
+    RoundVerdict,
     sample_target_only,
     verify_greedy,
     verify_match,
@@ -40,7 +40,7 @@ from tests.lab.proof.toys import (
 TOYS = [PLAIN, TOP_K, TOP_P, GREEDY, ONE_ENTRY]
 
 
-def match(case: Case, draws: Draws) -> Verdict:
+def match(case: Case, draws: Draws) -> RoundVerdict:
     """The code that serves. It is given no row."""
     return verify_match(case.tickets_at, case.tokens, case.anchor_position, draws, case.grid)
 
@@ -112,7 +112,7 @@ PEEKING: list[Rule] = [_only_after_token_zero, _up_to_a_repetition, _while_the_t
 
 
 def cut_by(rule: Rule, step: Step) -> Step:
-    def cut(case: Case, draws: Draws) -> Verdict:
+    def cut(case: Case, draws: Draws) -> RoundVerdict:
         depth = rule(case)
         return step(replace(case, rows=case.rows[:depth], tokens=case.tokens[:depth]), draws)
 
@@ -129,7 +129,7 @@ def test_rules_that_read_the_drafts_keep_the_law(toy: Toy, rule: Rule) -> None:
 @pytest.mark.parametrize("rule", PEEKING)
 @pytest.mark.system
 def test_the_same_rules_break_the_ratio_lane(rule: Rule) -> None:
-    def ratio(case: Case, draws: Draws) -> Verdict:
+    def ratio(case: Case, draws: Draws) -> RoundVerdict:
         return verify_ratio(case.tickets_at, case.rows, case.tokens, case.anchor_position, draws, case.grid)
 
     broken = [
@@ -141,17 +141,17 @@ def test_the_same_rules_break_the_ratio_lane(rule: Rule) -> None:
 
 # -- position-only numbers: safe here and only here ------------------------------------------------------------
 
-COINS = Grid(mass=2, total=20, coin=2520)
-P, Q = np.array([14, 6]), Row(np.arange(2, dtype=np.int32), np.array([1, 1]))
-Decide = Callable[[Prefix], dict[Verdict, Fraction]]
+COINS = TicketGrid(mass=2, total=20, coin=2520)
+P, Q = np.array([14, 6]), ProposalRow(np.arange(2, dtype=np.int32), np.array([1, 1]))
+Decide = Callable[[Prefix], dict[RoundVerdict, Fraction]]
 
 
-def in_ratio(drafts: Prefix) -> dict[Verdict, Fraction]:
+def in_ratio(drafts: Prefix) -> dict[RoundVerdict, Fraction]:
     rows = [Q] * len(drafts)
     return verdict_distribution(lambda draws: verify_ratio(lambda _: P, rows, drafts, 0, draws, COINS), COINS.coin)
 
 
-def in_match(drafts: Prefix) -> dict[Verdict, Fraction]:
+def in_match(drafts: Prefix) -> dict[RoundVerdict, Fraction]:
     return verdict_distribution(lambda draws: verify_match(lambda _: P, drafts, 0, draws, COINS), COINS.coin)
 
 
@@ -266,10 +266,10 @@ def test_rows_are_asked_for_one_after_the_other_and_not_past_a_difference() -> N
         return one_hot_tickets(4, 3)
 
     recorder = Recorder(Keys.for_position_noise(1), [])
-    assert verify_match(tickets_at, [3, 0, 3], 10, recorder) == Verdict(1, 3, Kind.CORRECTION)
+    assert verify_match(tickets_at, [3, 0, 3], 10, recorder) == RoundVerdict(1, 3, LastTokenKind.CORRECTION)
     assert asked == [0, 1]
     assert recorder.asked == [(Domain.TARGET_ONLY, 11), (Domain.TARGET_ONLY, 12)]
-    assert verify_match(tickets_at, [3], 10, recorder) == Verdict(1, 3, Kind.BONUS)
+    assert verify_match(tickets_at, [3], 10, recorder) == RoundVerdict(1, 3, LastTokenKind.BONUS)
 
 
 # -- the text is a function of the seed and of p ---------------------------------------------------------------

@@ -12,11 +12,11 @@ from dspark.sampling.dry import DryPenalty
 from dspark.sampling.grammar import TokenAutomaton
 from dspark.sampling.logit_edits import EditState, LogitEdits, first_state
 from dspark.sampling.processors import SamplingPolicy, target_row
-from dspark.sampling.target_shards import Shards
+from dspark.sampling.target_shards import VocabularyShards
 from tests.lab.proof.shard_steps import LogitsOnThreads, sharded_tickets
 
 VOCAB = 64
-SHARDS = Shards.even(VOCAB, 2)
+SHARDS = VocabularyShards.even(VOCAB, 2)
 LOGITS = np.random.default_rng(0).standard_normal(VOCAB).astype(np.float32)
 PROMPT, GENERATED = (3, 40), (5, 50, 50)
 DECLARED = [field.name for declaration in (SamplingPolicy, LogitEdits) for field in fields(declaration)]

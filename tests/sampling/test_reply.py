@@ -26,7 +26,7 @@ VOCAB, DEPTH, SUPPORT = 100, 3, 8
 @pytest.fixture(scope="module", params=["numpy", "native"], autouse=True)
 def path(request: pytest.FixtureRequest) -> Iterator[str]:
     """Everything here holds for the numpy code and for the C kernels."""
-    chosen = native.Choice(None, "a test") if request.param == "numpy" else native.choice()
+    chosen = native.LibraryChoice(None, "a test") if request.param == "numpy" else native.choice()
     if request.param == "native" and chosen.library is None:
         pytest.skip(chosen.reason)
     with native.using(chosen):

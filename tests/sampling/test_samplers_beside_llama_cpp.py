@@ -28,7 +28,7 @@ CANDIDATE = np.dtype([("id", np.int32), ("logit", np.float32), ("p", np.float32)
 
 @pytest.fixture(scope="module")
 def vocabulary(tmp_path_factory, with_llama_cpp):
-    return library.Vocabulary(Path(write_gguf(tmp_path_factory.mktemp("samplers") / "tiny.gguf")))
+    return library.LlamaVocabulary(Path(write_gguf(tmp_path_factory.mktemp("samplers") / "tiny.gguf")))
 
 
 def read_fields(tokenizer, **fields):
@@ -113,5 +113,5 @@ def test_the_filters_give_the_same_distribution(vocabulary, path):
             ]
             expected += share * softmax64(apply_samplers(samplers, logits))
         policy = sampling_policy(read_fields(tokenizer, xtc_probability=probability, **fields))
-        with native.using(native.Choice(None, "a test")) if path == "numpy" else nullcontext():
+        with native.using(native.LibraryChoice(None, "a test")) if path == "numpy" else nullcontext():
             assert np.allclose(target_row(logits, policy) / TOTAL, expected, rtol=1e-4, atol=1e-15), seed

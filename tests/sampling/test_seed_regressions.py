@@ -7,7 +7,7 @@ from fractions import Fraction
 
 import pytest
 
-from dspark.sampling.tickets import Grid
+from dspark.sampling.tickets import TicketGrid
 from tests.lab import oracle
 from tests.lab.oracle import Prefix
 from tests.sampling.small_laws import APPENDIX_A, DRAFT, TARGET, Depth, admitted_law, first_token
@@ -16,7 +16,7 @@ from tests.sampling.small_laws import APPENDIX_A, DRAFT, TARGET, Depth, admitted
 @pytest.mark.parametrize("vocab", [2, 3, 4])
 def test_selection_bias_is_three_quarters_instead_of_one_half(vocab: int) -> None:
     """q = p uniform; admit the draft only when it is token 0, else go target-only: (2V - 1) / V**2."""
-    grid = Grid(vocab, vocab, vocab)
+    grid = TicketGrid(vocab, vocab, vocab)
     uniform = [1] * vocab
     biased = first_token(admitted_law(grid, uniform, uniform, lambda drafts: int(drafts[0] == 0), 1), vocab)
     assert biased[0] == Fraction(2 * vocab - 1, vocab**2)

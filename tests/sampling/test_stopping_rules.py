@@ -18,19 +18,19 @@ from hypothesis import strategies as st
 from dspark.sampling.stopping_rules import (
     EarlyStop,
     FixedBudget,
-    Load,
     Number,
     PastRound,
     StepCurve,
+    StepLoad,
     StoppingRule,
-    Visible,
+    StoppingRuleInput,
     admit,
     best_budget,
     expected_tokens,
     survivals,
 )
-from dspark.sampling.tickets import Grid
-from dspark.sampling.verify import Draws, Verdict, verify_match
+from dspark.sampling.tickets import TicketGrid
+from dspark.sampling.verify import Draws, RoundVerdict, verify_match
 from tests.lab import oracle
 from tests.lab.fixed_depth import FixedDepth
 from tests.lab.oracle import Prefix, SequenceDistribution
@@ -81,7 +81,7 @@ def stopped_round_distribution(
     return follow(())
 
 
-def verdicts(case: Case) -> dict[Verdict, Fraction]:
+def verdicts(case: Case) -> dict[RoundVerdict, Fraction]:
     """Exact law of the production step; a case follows from toy, prefix and tokens, so each is explored once."""
     return verdicts_of(case.toy, case.prefix, case.tokens)
 
@@ -106,7 +106,7 @@ def stopped_law(toy: Toy, longest: int, length: int, rule: StoppingRule, head: C
 class Uphill:
     """Reads the whole history of confidences: goes on while they do not fall."""
 
-    def admits(self, visible: Visible) -> bool:
+    def admits(self, visible: StoppingRuleInput) -> bool:
         return list(visible.confidences) == sorted(visible.confidences)
 
 
@@ -169,7 +169,7 @@ def test_a_stopped_round_is_the_oracles(head: Confidence) -> None:
 class AsLastTime:
     """One more draft than the last round accepted; one when there was none."""
 
-    def admits(self, visible: Visible) -> bool:
+    def admits(self, visible: StoppingRuleInput) -> bool:
         last = visible.history[-1].accepted if visible.history else 0
         return visible.position <= last + 1
 
@@ -240,14 +240,14 @@ def free_cut(drafts: Prefix) -> int:
 
 @pytest.mark.parametrize("vocab", [2, 3, 4])
 def test_a_free_rule_gives_three_quarters_in_the_ratio_lane_and_a_half_in_the_match_lane(vocab: int) -> None:
-    grid, uniform = Grid(vocab, vocab, vocab), [1] * vocab
+    grid, uniform = TicketGrid(vocab, vocab, vocab), [1] * vocab
     biased = first_token(admitted_law(grid, uniform, uniform, free_cut, 1), vocab)
     assert biased[0] == Fraction(2 * vocab - 1, vocab**2)
     law = [Fraction(0)] * vocab
     for draft in range(vocab):
         kept = (draft,)[: free_cut((draft,))]
 
-        def run(draws: Draws, kept: Prefix = kept) -> Verdict:
+        def run(draws: Draws, kept: Prefix = kept) -> RoundVerdict:
             return verify_match(lambda _: np.array(uniform), kept, 0, draws, grid)
 
         for verdict, share in verdict_distribution(run, grid.coin).items():
@@ -299,7 +299,7 @@ def independent(length: int) -> dict[Both, Fraction]:
 
 
 def budgeted(budget: int) -> Depths:
-    return lambda pair: admit(FixedBudget(budget), pair, Load(2, 2))
+    return lambda pair: admit(FixedBudget(budget), pair, StepLoad(2, 2))
 
 
 @pytest.mark.parametrize("budget", [0, 1, 2, 3])
@@ -309,7 +309,7 @@ def test_two_requests_share_a_fixed_budget_exactly(budget: int, head: Confidence
 
 
 def test_two_requests_under_early_stop_are_exact() -> None:
-    load = Load(2, 2)
+    load = StepLoad(2, 2)
     assert pair_law(lambda pair: admit(EarlyStop(CURVE), pair, load), erratic, 2) == independent(2)
 
 
@@ -336,8 +336,8 @@ def test_a_budget_that_depends_on_this_rounds_confidences_is_seen() -> None:
     """The best budget is right over statistics of the past; over this round's draws it is appendix A again."""
 
     def greedy(pair: Sequence[Sequence[Fraction]]) -> list[int]:
-        budget = best_budget([survivals(chain) for chain in pair], Load(2, 2), A_PAIR)
-        return admit(FixedBudget(budget), pair, Load(2, 2))
+        budget = best_budget([survivals(chain) for chain in pair], StepLoad(2, 2), A_PAIR)
+        return admit(FixedBudget(budget), pair, StepLoad(2, 2))
 
     assert pair_law(greedy, erratic, 2) != independent(2)
 
@@ -352,10 +352,10 @@ A_PAIR = StepCurve({2: Fraction(10), 3: Fraction(17), 4: Fraction(18), 5: Fracti
 class Spy:
     """Records every view; admits what `wanted` says."""
 
-    wanted: Callable[[Visible], bool]
-    seen: list[Visible] = field(default_factory=list)
+    wanted: Callable[[StoppingRuleInput], bool]
+    seen: list[StoppingRuleInput] = field(default_factory=list)
 
-    def admits(self, visible: Visible) -> bool:
+    def admits(self, visible: StoppingRuleInput) -> bool:
         self.seen.append(visible)
         return self.wanted(visible)
 
@@ -380,20 +380,20 @@ def test_a_rule_sees_a_position_only_after_the_one_before_it_was_admitted() -> N
     chains = [Guarded([half, 1, half]), Guarded([Fraction(3, 4), half, 1])]
     spy = Spy(lambda v: (v.request, v.position) in [(1, 1), (0, 1), (0, 2)])
     past = [(PastRound(3, 1),), ()]
-    assert admit(spy, chains, Load(2, 5), past) == [2, 1]
+    assert admit(spy, chains, StepLoad(2, 5), past) == [2, 1]
     assert [(v.request, v.position) for v in spy.seen] == [(1, 1), (0, 1), (0, 2), (1, 2), (0, 3)]
     assert [v.survival for v in spy.seen] == [Fraction(3, 4), half, half, Fraction(3, 8), Fraction(1, 4)]
     assert [v.confidences for v in spy.seen][2:] == [(half, 1), (Fraction(3, 4), half), (half, 1, half)]
     assert [v.admitted for v in spy.seen] == [0, 1, 2, 3, 3]
     assert [v.expected for v in spy.seen] == [0, Fraction(3, 4), Fraction(5, 4), Fraction(7, 4), Fraction(7, 4)]
     assert [v.history for v in spy.seen] == [past[v.request] for v in spy.seen]
-    assert {v.load for v in spy.seen} == {Load(2, 5)}
+    assert {v.load for v in spy.seen} == {StepLoad(2, 5)}
     assert [chain.furthest for chain in chains] == [2, 1]
 
 
 def test_equal_survivals_are_tried_by_position_then_request() -> None:
     spy = Spy(lambda v: True)
-    admit(spy, [[1.0, 1.0], [1.0, 1.0, 0.5], [1.0]], Load(3, 3))
+    admit(spy, [[1.0, 1.0], [1.0, 1.0, 0.5], [1.0]], StepLoad(3, 3))
     order = [(v.position, v.request) for v in spy.seen]
     assert order == [(1, 0), (1, 1), (1, 2), (2, 0), (2, 1), (3, 1)]
 
@@ -403,19 +403,19 @@ def test_what_a_rule_sees_cannot_be_changed_and_holds_no_draft() -> None:
     admit(spy, [[0.5]], ALONE)
     with pytest.raises(AttributeError):
         spy.seen[0].position = 2  # type: ignore[misc]
-    assert not [name for name in Visible._fields if "token" in name or "draft" in name]
+    assert not [name for name in StoppingRuleInput._fields if "token" in name or "draft" in name]
     assert isinstance(spy.seen[0].confidences, tuple)
 
 
 def test_requests_without_drafts_get_none() -> None:
-    assert admit(FixedBudget(5), [[], [0.5], []], Load(3, 3)) == [0, 1, 0]
-    assert admit(FixedDepth(3), [], Load(0, 0)) == []
+    assert admit(FixedBudget(5), [[], [0.5], []], StepLoad(3, 3)) == [0, 1, 0]
+    assert admit(FixedDepth(3), [], StepLoad(0, 0)) == []
 
 
 @pytest.mark.parametrize("wrong", [-0.1, 1.5, float("nan")])
 def test_a_confidence_outside_its_range_is_named(wrong: float) -> None:
     with pytest.raises(ValueError, match="request 1, position 2"):
-        admit(FixedDepth(3), [[0.5, 0.5], [0.5, wrong]], Load(2, 2))
+        admit(FixedDepth(3), [[0.5, 0.5], [0.5, wrong]], StepLoad(2, 2))
 
 
 CHAINS = st.lists(st.lists(st.integers(0, 8).map(lambda n: Fraction(n, 8)), max_size=4), min_size=1, max_size=3)
@@ -442,8 +442,8 @@ def algorithm_1(chains: list[list[Fraction]], curve: StepCurve) -> list[int]:
 @given(chains=CHAINS, steps=st.lists(st.integers(0, 6), min_size=16, max_size=16))
 def test_early_stop_is_algorithm_one(chains: list[list[Fraction]], steps: list[int]) -> None:
     curve = StepCurve({rows: Fraction(20 + sum(steps[:rows])) for rows in range(1, 17)})
-    assert admit(EarlyStop(curve), chains, Load(len(chains), len(chains))) == algorithm_1(chains, curve)
-    rule, load = EarlyStop(curve), Load(len(chains), len(chains) + steps[0])
+    assert admit(EarlyStop(curve), chains, StepLoad(len(chains), len(chains))) == algorithm_1(chains, curve)
+    rule, load = EarlyStop(curve), StepLoad(len(chains), len(chains) + steps[0])
     assert [[rule.depth(chain, load)] for chain in chains] == [admit(rule, [chain], load) for chain in chains]
     with pytest.raises(ValueError, match="is not in"):
         rule.depth([1.5], load)
@@ -452,7 +452,7 @@ def test_early_stop_is_algorithm_one(chains: list[list[Fraction]], steps: list[i
 @settings(max_examples=100, deadline=None, derandomize=True)
 @given(chains=CHAINS, budget=st.integers(0, 12))
 def test_a_fixed_budget_takes_the_best_survivals(chains: list[list[Fraction]], budget: int) -> None:
-    depths = admit(FixedBudget(budget), chains, Load(len(chains), len(chains)))
+    depths = admit(FixedBudget(budget), chains, StepLoad(len(chains), len(chains)))
     taken = sorted((s for c, d in zip(chains, depths, strict=True) for s in survivals(c)[:d]), reverse=True)
     best = sorted((s for c in chains for s in survivals(c)), reverse=True)
     assert taken == best[:budget]
@@ -505,7 +505,7 @@ def test_expected_tokens_counts_the_token_that_always_comes() -> None:
 )
 def test_best_budget_is_the_best(chains: list[list[Fraction]], steps: list[int], rest: int, asking: int) -> None:
     curve = StepCurve({rows: Fraction(20 + sum(steps[:rows])) for rows in range(1, 21)})
-    load = Load(len(chains), len(chains) + rest)
+    load = StepLoad(len(chains), len(chains) + rest)
     every = [survivals(chain) for chain in chains]
     ranked = sorted((s for chain in every for s in chain), reverse=True)
     speeds = [

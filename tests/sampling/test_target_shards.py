@@ -22,8 +22,8 @@ from dspark.sampling.target_shards import (
     ReadLogits,
     ReadSpan,
     ShardError,
-    Shards,
     SumSpans,
+    VocabularyShards,
     pack_ids,
 )
 from dspark.sampling.verify import verify_match, verify_ratio
@@ -47,43 +47,43 @@ def random_row(seed: int, size: int, scale: float = 3.0) -> Float32s:
 
 
 def test_every_token_has_the_owner_that_holds_it() -> None:
-    shards = Shards((0, 0, 3, 3, 5))
+    shards = VocabularyShards((0, 0, 3, 3, 5))
     assert shards.owners(np.arange(5)).tolist() == [1, 1, 1, 3, 3]
 
 
 def test_even_shards_cover_the_vocabulary() -> None:
-    assert Shards.even(129_280, 2).bounds == (0, 64_640, 129_280)
-    assert Shards.even(7, 3).bounds == (0, 2, 4, 7)
-    assert Shards.even(2, 4).bounds == (0, 0, 1, 1, 2)
+    assert VocabularyShards.even(129_280, 2).bounds == (0, 64_640, 129_280)
+    assert VocabularyShards.even(7, 3).bounds == (0, 2, 4, 7)
+    assert VocabularyShards.even(2, 4).bounds == (0, 0, 1, 1, 2)
 
 
 @pytest.mark.parametrize("bounds", [(), (0,), (1, 2), (0, 3, 2)])
 def test_bounds_that_are_no_split_are_refused(bounds: tuple[int, ...]) -> None:
     with pytest.raises(ValueError, match="must ascend from 0"):
-        Shards(bounds)
+        VocabularyShards(bounds)
 
 
 # --- rows --------------------------------------------------------------------------------------------------
 
-ADVERSARIAL: dict[str, tuple[Float32s, Shards]] = {
-    "one rank": (random_row(1, 9), Shards((0, 9))),
-    "ties across the boundary": (row(1, 2, 2, 2, 2, 1), Shards((0, 3, 6))),
-    "all equal": (row(*[0.5] * 7), Shards((0, 2, 5, 7))),
-    "the maximum ties over three shards": (row(0, 3, 1, 3, 1, 3), Shards((0, 1, 4, 6))),
-    "first shard masked": (row(-INF, -INF, 1, 0, 2), Shards((0, 2, 5))),
-    "last shard masked": (row(1, 0, 2, -INF, -INF), Shards((0, 3, 5))),
-    "middle shard masked": (row(1, -INF, -INF, 0), Shards((0, 1, 3, 4))),
-    "first shard empty": (row(1, 0, 2), Shards((0, 0, 3))),
-    "two shards empty": (row(1, 0, 2, 1), Shards((0, 0, 2, 2, 4))),
-    "single token": (row(-INF, -INF, 4, -INF), Shards((0, 2, 4))),
-    "one token each": (row(0, 1, 0, 1), Shards((0, 1, 2, 3, 4))),
-    "odd length": (random_row(2, 131), Shards((0, 65, 131))),
-    "lopsided": (random_row(3, 300), Shards((0, 1, 299, 300))),
-    "flat": (random_row(4, 500, 1e-4), Shards((0, 125, 250, 375, 500))),
-    "far apart": (random_row(5, 400, 60.0), Shards((0, 150, 400))),
-    "larger than a leaf of the sum": (random_row(6, 5000, 2.0), Shards((0, 1111, 3333, 5000))),
-    "weights tie where logits do not": (row(-1e-20, 0, -2e-20, 1e-20), Shards((0, 1, 3, 4))),
-    "beyond every temperature": (row(-3e38, 3e38, 3e38, -3e38), Shards((0, 2, 4))),
+ADVERSARIAL: dict[str, tuple[Float32s, VocabularyShards]] = {
+    "one rank": (random_row(1, 9), VocabularyShards((0, 9))),
+    "ties across the boundary": (row(1, 2, 2, 2, 2, 1), VocabularyShards((0, 3, 6))),
+    "all equal": (row(*[0.5] * 7), VocabularyShards((0, 2, 5, 7))),
+    "the maximum ties over three shards": (row(0, 3, 1, 3, 1, 3), VocabularyShards((0, 1, 4, 6))),
+    "first shard masked": (row(-INF, -INF, 1, 0, 2), VocabularyShards((0, 2, 5))),
+    "last shard masked": (row(1, 0, 2, -INF, -INF), VocabularyShards((0, 3, 5))),
+    "middle shard masked": (row(1, -INF, -INF, 0), VocabularyShards((0, 1, 3, 4))),
+    "first shard empty": (row(1, 0, 2), VocabularyShards((0, 0, 3))),
+    "two shards empty": (row(1, 0, 2, 1), VocabularyShards((0, 0, 2, 2, 4))),
+    "single token": (row(-INF, -INF, 4, -INF), VocabularyShards((0, 2, 4))),
+    "one token each": (row(0, 1, 0, 1), VocabularyShards((0, 1, 2, 3, 4))),
+    "odd length": (random_row(2, 131), VocabularyShards((0, 65, 131))),
+    "lopsided": (random_row(3, 300), VocabularyShards((0, 1, 299, 300))),
+    "flat": (random_row(4, 500, 1e-4), VocabularyShards((0, 125, 250, 375, 500))),
+    "far apart": (random_row(5, 400, 60.0), VocabularyShards((0, 150, 400))),
+    "larger than a leaf of the sum": (random_row(6, 5000, 2.0), VocabularyShards((0, 1111, 3333, 5000))),
+    "weights tie where logits do not": (row(-1e-20, 0, -2e-20, 1e-20), VocabularyShards((0, 1, 3, 4))),
+    "beyond every temperature": (row(-3e38, 3e38, 3e38, -3e38), VocabularyShards((0, 2, 4))),
 }
 POLICIES = [
     SamplingPolicy(),
@@ -105,13 +105,13 @@ POLICIES = [
 CASES = pytest.mark.parametrize(("logits", "shards"), ADVERSARIAL.values(), ids=ADVERSARIAL.keys())
 
 
-def joined_row(logits: Float32s, shards: Shards, policy: SamplingPolicy) -> list[int]:
+def joined_row(logits: Float32s, shards: VocabularyShards, policy: SamplingPolicy) -> list[int]:
     return sharded_tickets(LogitsOnThreads([logits], shards), policy).tolist()
 
 
 @CASES
 @pytest.mark.parametrize("policy", POLICIES, ids=str)
-def test_row_equals_the_whole_row(logits: Float32s, shards: Shards, policy: SamplingPolicy) -> None:
+def test_row_equals_the_whole_row(logits: Float32s, shards: VocabularyShards, policy: SamplingPolicy) -> None:
     assert joined_row(logits, shards, policy) == target_row(logits, policy).tolist()
 
 
@@ -128,7 +128,7 @@ def test_row_equals_the_whole_row_under_any_split(
     logits: list[float], cuts: list[int], temperature: float, top_k: int, top_p: float, min_p: float
 ) -> None:
     logits[0] = max(logits[0], -3.0)
-    shards = Shards((0, *sorted(min(cut, len(logits)) for cut in cuts), len(logits)))
+    shards = VocabularyShards((0, *sorted(min(cut, len(logits)) for cut in cuts), len(logits)))
     policy = SamplingPolicy(temperature, top_k, top_p, min_p)
     assert joined_row(row(*logits), shards, policy) == target_row(row(*logits), policy).tolist()
 
@@ -146,7 +146,7 @@ def turning_point(logits: Float32s, kept: int) -> tuple[float, float]:
 @pytest.mark.parametrize(("size", "scale"), [(2000, 0.05), (2000, 0.3), (700, 0.02), (700, 0.001), (700, 4.0)])
 def test_top_p_turns_at_the_same_bit_as_in_the_whole_row(size: int, scale: float) -> None:
     """There the last bit of a sum decides: a mass that was added in another order must not."""
-    logits, shards = random_row(8, size, scale), Shards((0, size // 3, size // 3 + 1, size))
+    logits, shards = random_row(8, size, scale), VocabularyShards((0, size // 3, size // 3 + 1, size))
     for kept in range(size // 20, size, size // 8):
         for top_p in turning_point(logits, kept):
             policy = SamplingPolicy(1.0, 0, top_p)
@@ -158,7 +158,7 @@ def test_top_p_just_below_one(seed: int) -> None:
     """The largest top_p that is not off; for most of these seeds no prefix of the bucket sums reaches it."""
     logits, policy = random_row(seed, 50, 1.0), SamplingPolicy(1.0, 0, float(np.nextafter(1, 0)))
     for bounds in [(0, 50), (0, 13, 50), (0, 1, 49, 49, 50)]:
-        assert joined_row(logits, Shards(bounds), policy) == target_row(logits, policy).tolist()
+        assert joined_row(logits, VocabularyShards(bounds), policy) == target_row(logits, policy).tolist()
 
 
 EDITS = LogitEdits(
@@ -174,7 +174,7 @@ EDITS = LogitEdits(
 @pytest.mark.parametrize("policy", [SamplingPolicy(0.0), SamplingPolicy(0.8), SamplingPolicy(1.0, 5, 0.9)], ids=str)
 @pytest.mark.parametrize("bounds", [(0, 40), (0, 13, 40), (0, 13, 13, 38, 40)])
 def test_edited_row_equals_the_whole_row(policy: SamplingPolicy, bounds: tuple[int, ...]) -> None:
-    shards, logits = Shards(bounds), random_row(12, 40)
+    shards, logits = VocabularyShards(bounds), random_row(12, 40)
     state = first_state(EDITS, [2, 3, 20, 39], 40)
     assert state is not None
     for token in (20, 20, 5, 12):
@@ -189,7 +189,7 @@ def test_edited_row_equals_the_whole_row(policy: SamplingPolicy, bounds: tuple[i
     "edits", [LogitEdits(allowed_token_ids=(1,), bad_words=((1,),)), LogitEdits(logit_bias={3: 1e39})]
 )
 def test_edits_that_leave_no_distribution_give_no_verdict(policy, edits):
-    split = LogitsOnThreads([row(0, 1, 2, 3)], Shards((0, 2, 4)))
+    split = LogitsOnThreads([row(0, 1, 2, 3)], VocabularyShards((0, 2, 4)))
     assert sharded_tickets(split, policy, first_state(edits, [], 4)) is None
 
 
@@ -198,7 +198,7 @@ def test_a_full_vocabulary(size, monkeypatch):
     monkeypatch.setattr(group_verification, "MAX_SINGLE_IDS", 129_280)
     logits = random_row(9, 129_280, 4.0)
     logits[[64_639, 64_640]] = logits.max()
-    shards = Shards((0, *(64_640 + step for step in range(size - 1)), 129_280))
+    shards = VocabularyShards((0, *(64_640 + step for step in range(size - 1)), 129_280))
     for policy in (SamplingPolicy(0.9), SamplingPolicy(1.0, 0, 0.9)):
         split = LogitsOnThreads([logits], shards)
         assert np.array_equal(sharded_tickets(split, policy), target_row(logits, policy))
@@ -208,7 +208,7 @@ def test_a_full_vocabulary(size, monkeypatch):
 def test_a_nucleus_beyond_one_ranks_candidates_is_not_filled_from_the_other_rank():
     logits = np.concatenate([random_row(1, 140, 0.01), random_row(2, 140, 0.01) - 1])
     policy = SamplingPolicy(top_p=0.7)
-    assert joined_row(logits, Shards((0, 140, 280)), policy) == target_row(logits, policy).tolist()
+    assert joined_row(logits, VocabularyShards((0, 140, 280)), policy) == target_row(logits, policy).tolist()
 
 
 # --- rounds ------------------------------------------------------------------------------------------------
@@ -248,14 +248,14 @@ def make_batch(vocab, policy, verify, count, state=None):
 def test_rounds_equal_those_of_whole_rows(verify, policy, bounds):
     logits, rounds, wanted = make_batch(bounds[-1], policy, verify, 40)
     assert {verdict.accepted for verdict in wanted} == {0, 1, 2, 3}
-    split = LogitsOnThreads(logits, Shards(bounds))
+    split = LogitsOnThreads(logits, VocabularyShards(bounds))
     assert verify_rounds(split, rounds) == wanted
     assert split.fetched_rows == []
 
 
 def shard_of(group, logits, tap):
     """Return one of two ranks' shard, whose collectives pass through `tap`."""
-    shards = Shards.even(logits.shape[1], 2)
+    shards = VocabularyShards.even(logits.shape[1], 2)
     tapped = SimpleNamespace(rank=group.rank, size=2, all_gather=lambda values: group.all_gather(tap(values)))
     return LogitShard(tapped, [shards] * len(logits), lambda index: logits[index, shards.of(group.rank)])
 

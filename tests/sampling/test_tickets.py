@@ -8,14 +8,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.sampling.dyadic import MASS, Row, allocate, greedy_row, softmax64, sparse_row
+from dspark.sampling.dyadic import MASS, ProposalRow, allocate, greedy_row, softmax64, sparse_row
 from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.tickets import (
     STANDARD,
     TOTAL,
-    Grid,
     ResidualIdentityError,
     TicketError,
+    TicketGrid,
     accepts,
     one_hot_tickets,
     pick,
@@ -29,7 +29,7 @@ from tests.lab.proof.toys import SMALL
 COIN = 1 << 64
 
 
-def counts_of(row: Row) -> dict[int, int]:
+def counts_of(row: ProposalRow) -> dict[int, int]:
     return dict(zip(row.ids.tolist(), row.counts.tolist(), strict=True))
 
 
@@ -147,7 +147,7 @@ def test_the_number_of_accepting_coins_is_the_ratio_rounded_up(ticket: int, coun
 
 def test_every_coin_of_a_small_grid() -> None:
     """Acceptance is exact for every ticket and count when the coin resolves the ratio; and it is monotone."""
-    grid = Grid(4, 8, 24)
+    grid = TicketGrid(4, 8, 24)
     for count in range(1, 5):
         for ticket in range(9):
             wins = [accepts(coin, count, ticket, grid) for coin in range(grid.coin)]
@@ -175,7 +175,7 @@ def test_numpy_scalars_do_not_wrap() -> None:
 # --- residual ----------------------------------------------------------------------------------------------
 
 
-def random_case(seed: int) -> tuple[np.ndarray, Row]:
+def random_case(seed: int) -> tuple[np.ndarray, ProposalRow]:
     rng = np.random.default_rng(seed)
     logits = rng.standard_normal(200) * rng.choice([0.3, 3.0, 12.0])
     logits[rng.random(200) < 0.3] = -np.inf
@@ -220,7 +220,7 @@ def test_a_wrong_total_of_q_is_caught() -> None:
     counts = row.counts.copy()
     counts[0] += 1
     with pytest.raises(ResidualIdentityError):
-        residual(tickets, Row(row.ids, counts))
+        residual(tickets, ProposalRow(row.ids, counts))
 
 
 # --- choice ------------------------------------------------------------------------------------------------
@@ -241,7 +241,7 @@ def test_choice_equals_the_oracle_at_every_step_of_the_cdf(seed: int) -> None:
 
 def test_choice_law_over_every_coin_of_a_small_grid() -> None:
     masses = np.array([0, 3, 0, 4, 1, 0])
-    picks = [pick(masses, coin, Grid(4, 8, 40)) for coin in range(40)]
+    picks = [pick(masses, coin, TicketGrid(4, 8, 40)) for coin in range(40)]
     assert np.bincount(picks, minlength=6).tolist() == [0, 15, 0, 20, 5, 0]
     assert picks == sorted(picks)
 
@@ -263,7 +263,7 @@ def test_accept_and_residual_partition_the_target_on_every_pair_of_a_small_grid(
     targets = [(a, b, 16 - a - b) for a in range(0, 17, 2) for b in range(0, 17 - a, 4)]
     for q in drafts:
         ids = np.flatnonzero(q)
-        row = Row(ids.astype(np.int32), np.array(q)[ids])
+        row = ProposalRow(ids.astype(np.int32), np.array(q)[ids])
         for p in targets:
             masses = residual(np.array(p), row, SMALL)
             accepted = [min(p[token], q[token] * SMALL.scale) for token in range(3)]
@@ -274,6 +274,6 @@ def test_accept_and_residual_partition_the_target_on_every_pair_of_a_small_grid(
 
 def test_allocated_rows_meet_the_identity_at_a_small_mass() -> None:
     row_counts = allocate(softmax64(np.array([0.3, 0.1, -2.0])), SMALL.mass)
-    row = Row(np.array([0, 2, 4], dtype=np.int32)[row_counts > 0], row_counts[row_counts > 0])
+    row = ProposalRow(np.array([0, 2, 4], dtype=np.int32)[row_counts > 0], row_counts[row_counts > 0])
     masses = residual(target_tickets(np.arange(5.0), SMALL.total), row, SMALL)
     assert masses.sum() > 0

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from dspark.sampling.dyadic import MASS, Int64s, RowError, RowFault, draw, greedy_row, sparse_row
 from dspark.sampling.philox import Domain
 from dspark.sampling.tickets import STANDARD, TOTAL, ResidualIdentityError, one_hot_tickets
-from dspark.sampling.verify import Keys, Kind, Verdict, sample_target_only, verify_greedy, verify_ratio
+from dspark.sampling.verify import Keys, LastTokenKind, RoundVerdict, sample_target_only, verify_greedy, verify_ratio
 from tests.lab import oracle
 from tests.sampling.given_rounds import Recorder, make_round
 
@@ -48,7 +48,7 @@ def test_positions_and_domains_of_a_fully_accepted_round() -> None:
         return one_hot_tickets(4, index)
 
     verdict = verify_ratio(tickets_at, [greedy_row(0), greedy_row(1)], [0, 1], 10, recorder)
-    assert verdict == Verdict(2, 2, Kind.BONUS)
+    assert verdict == RoundVerdict(2, 2, LastTokenKind.BONUS)
     assert recorder.asked == [(Domain.ACCEPTANCE, 11), (Domain.ACCEPTANCE, 12), (Domain.BONUS, 13)]
     assert rows_asked == [0, 1, 2]
 
@@ -62,14 +62,14 @@ def test_a_rejection_stops_asking_for_target_rows() -> None:
         return one_hot_tickets(4, 3)
 
     verdict = verify_ratio(tickets_at, [greedy_row(3), greedy_row(0), greedy_row(3)], [3, 0, 3], 10, recorder)
-    assert verdict == Verdict(1, 3, Kind.CORRECTION)
+    assert verdict == RoundVerdict(1, 3, LastTokenKind.CORRECTION)
     assert recorder.asked == [(Domain.ACCEPTANCE, 11), (Domain.ACCEPTANCE, 12), (Domain.CORRECTION, 12)]
     assert rows_asked == [0, 1]
 
 
 def test_no_drafts_is_a_bonus_draw() -> None:
     keys = Keys(1, 0, 0)
-    assert verify_ratio(lambda _: one_hot_tickets(5, 4), [], [], 7, keys) == Verdict(0, 4, Kind.BONUS)
+    assert verify_ratio(lambda _: one_hot_tickets(5, 4), [], [], 7, keys) == RoundVerdict(0, 4, LastTokenKind.BONUS)
 
 
 def test_a_token_outside_its_row_is_refused() -> None:
@@ -93,13 +93,13 @@ def test_a_wrong_total_stops_the_round() -> None:
 @pytest.mark.parametrize(
     ("argmax", "tokens", "verdict"),
     [
-        ([5, 6, 7], [5, 6], Verdict(2, 7, Kind.BONUS)),
-        ([5, 6, 7], [5, 9], Verdict(1, 6, Kind.CORRECTION)),
-        ([5, 6, 7], [9, 6], Verdict(0, 5, Kind.CORRECTION)),
-        ([5], [], Verdict(0, 5, Kind.BONUS)),
+        ([5, 6, 7], [5, 6], RoundVerdict(2, 7, LastTokenKind.BONUS)),
+        ([5, 6, 7], [5, 9], RoundVerdict(1, 6, LastTokenKind.CORRECTION)),
+        ([5, 6, 7], [9, 6], RoundVerdict(0, 5, LastTokenKind.CORRECTION)),
+        ([5], [], RoundVerdict(0, 5, LastTokenKind.BONUS)),
     ],
 )
-def test_greedy_lane(argmax: list[int], tokens: list[int], verdict: Verdict) -> None:
+def test_greedy_lane(argmax: list[int], tokens: list[int], verdict: RoundVerdict) -> None:
     assert verify_greedy(argmax, tokens) == verdict
 
 

@@ -20,7 +20,7 @@ import yaml
 
 from dspark.app.launcher import state
 from dspark.app.launcher.backends import AGENT_MODULE
-from dspark.bench.endpoint_view import EndpointView, Metrics
+from dspark.bench.endpoint_view import EndpointView, MetricsReading
 from dspark.bench.processes import RestartableProcess
 from tests.lab.chaos.cluster import Cluster
 from tests.lab.chaos.process_names import ENDPOINT
@@ -70,7 +70,7 @@ class ReplicasView(EndpointView):
             series.update({name: value for name, value in lost_series.items() if name not in counters})
         for counters in self._lost_counters_by_pid.values():
             series.update(counters)
-        return Metrics(dict(series))
+        return MetricsReading(dict(series))
 
 
 @dataclass(eq=False, kw_only=True)

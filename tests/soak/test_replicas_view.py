@@ -2,13 +2,13 @@
 
 from types import SimpleNamespace
 
-from dspark.bench.endpoint_view import Metrics
+from dspark.bench.endpoint_view import MetricsReading
 from tests.soak import replica_cluster
 
 
 def reporting(tokens, running):
     series = {'generation_tokens_total{model="tiny"}': tokens, "num_requests_running": running}
-    return SimpleNamespace(metrics=lambda: Metrics(series))
+    return SimpleNamespace(metrics=lambda: MetricsReading(series))
 
 
 def test_counters_outlive_a_lost_replica_and_gauges_do_not(monkeypatch):

@@ -9,13 +9,13 @@ from typer.testing import CliRunner
 
 from dspark.app import cli
 from dspark.app.launcher import inspection
-from dspark.app.options.settings import ModelOptions, Ranks
+from dspark.app.options.settings import ModelOptions, ParallelismOptions
 from dspark.app.serving import endpoints, model_setup
 from dspark.app.serving.placement import place
 from dspark.hub import download, header_only_model
 from dspark.models.config import ModelConfigError
-from dspark.models.description import Description
-from dspark.models.engines.engine import ModelEngine, Options
+from dspark.models.description import ModelDescription
+from dspark.models.engines.engine import ModelEngine, ModelEngineOptions
 from dspark.models.engines.register import ENGINES
 from dspark.random_models.gguf_writer import announce, new_gguf, stored_bytes
 from dspark.random_models.tiny_pair import write_packable_target
@@ -108,7 +108,7 @@ class MambaEngine(ModelEngine):
         if source.file.container.required("general.architecture") != "mamba":
             raise ModelConfigError("it is no Mamba")
 
-    description = Description(8, 8, 1, False, max_context=8, even_passes=True, position_bytes=1)
+    description = ModelDescription(8, 8, 1, False, max_context=8, even_passes=True, position_bytes=1)
     check_options = weight_bytes = _load = staticmethod(lambda *_: 0)
 
 
@@ -159,7 +159,9 @@ def test_weights_must_fit_as_they_will_be_held(
     publish_large(hub, tmp_path)
     memory(gib * GIB)
     with pytest.raises(ModelConfigError, match=refusal) if refusal else pytest.raises(DownloadBegins):
-        model_setup.open_engine(ModelOptions("org/Tiny", **{"dtype": "packed"} | options), place(Ranks(**ranks), {}))
+        model_setup.open_engine(
+            ModelOptions("org/Tiny", **{"dtype": "packed"} | options), place(ParallelismOptions(**ranks), {})
+        )
 
 
 def test_safetensors_are_counted_with_their_quantisation(hub, tmp_path, no_weights, memory, monkeypatch):
@@ -179,7 +181,7 @@ def test_no_step_of_a_command_downloads_before_the_verdict(hub, tmp_path, no_wei
     memory(1000)
     monkeypatch.setattr("dspark.app.options.settings.Logs.start", lambda *_: None)
     monkeypatch.setattr("dspark.app.serving.cores.prepare", lambda _: None)
-    monkeypatch.setattr(endpoints, "open_endpoint", lambda http, **_: endpoints.Endpoint(http, []))
+    monkeypatch.setattr(endpoints, "open_endpoint", lambda http, **_: endpoints.BoundEndpoint(http, []))
     monkeypatch.setattr("dspark.app.roles.public.register", lambda request, endpoint, target: endpoint)
     assert "was not downloaded" in str(CliRunner().invoke(cli.app, [command, "-hf", "org/Tiny"]).exception)
     memory(GIB)
@@ -197,6 +199,6 @@ def test_preflight_brings_no_whole_gguf_to_a_workers_host(hub, tmp_path, no_weig
 def test_preflight_refuses_only_a_rank_that_its_host_cannot_hold(hub, tmp_path, no_weights, memory, ranks, is_refused):
     publish_large(hub, tmp_path)
     memory(15 * GIB)
-    demands = {"kind": "spark", "ranks": ranks, "options": asdict(Options(ranks=ranks))}
+    demands = {"kind": "spark", "ranks": ranks, "options": asdict(ModelEngineOptions(ranks=ranks))}
     with pytest.raises(ModelConfigError, match="not downloaded") if is_refused else pytest.raises(DownloadBegins):
         inspection._target("org/Tiny:Q4_K_M", "spark", ranks, False, demands)

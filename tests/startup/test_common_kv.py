@@ -8,7 +8,7 @@ import pytest
 
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import common_kv, model_setup
-from dspark.app.serving.common_kv import Advice, KvSettings
+from dspark.app.serving.common_kv import KvSettings, ReplicaKvAdvice
 from dspark.errors import UserError
 from dspark.process import host_memory
 from dspark.random_models.tiny_pair import write_target
@@ -26,7 +26,7 @@ def target(tmp_path_factory):
 def resolve(target, monkeypatch):
     def resolve(free_mib, advice=None, **given):
         monkeypatch.setattr(host_memory, "_reclaimable_bytes_on_macos", lambda: free_mib * MIB)
-        monkeypatch.setenv(common_kv.VARIABLE, (advice or Advice()).as_variables().get(common_kv.VARIABLE, ""))
+        monkeypatch.setenv(common_kv.VARIABLE, (advice or ReplicaKvAdvice()).as_variables().get(common_kv.VARIABLE, ""))
         options = ModelOptions(target=target, **given)
         return model_setup.resolve(options, model_setup.describe(options), '{"method": "suffix"}')
 
@@ -40,8 +40,8 @@ def settings_of(model):
 @pytest.mark.parametrize("settings", [KvSettings(8192, is_int8=False), KvSettings(8192, is_int8=True)])
 def test_a_large_host_takes_the_endpoints_settings_unless_the_user_has_given_others(resolve, settings):
     assert settings_of(resolve(4096)) == KvSettings(MODEL_TOKENS, is_int8=False)
-    assert settings_of(resolve(4096, Advice(settings))) == settings
-    given = resolve(4096, Advice(settings), max_context=512, kv_cache_dtype="f16")
+    assert settings_of(resolve(4096, ReplicaKvAdvice(settings))) == settings
+    given = resolve(4096, ReplicaKvAdvice(settings), max_context=512, kv_cache_dtype="f16")
     assert settings_of(given) == KvSettings(512, is_int8=False)
 
 
@@ -49,18 +49,18 @@ def test_short_memory_overrules_advice_only_for_a_newcomer(resolve, capsys):
     endpoint = KvSettings(MODEL_TOKENS, is_int8=False)
     alone = resolve(32)
     assert settings_of(alone).is_int8
-    assert settings_of(resolve(32, Advice(endpoint, binding_for="other weights"))) == settings_of(alone)
+    assert settings_of(resolve(32, ReplicaKvAdvice(endpoint, binding_for="other weights"))) == settings_of(alone)
     assert "for which this one has too little memory" in capsys.readouterr().out
     weights_digest = alone.pair.engine.source.weights_digest()
-    assert settings_of(resolve(32, Advice(endpoint, binding_for=weights_digest))) == endpoint
+    assert settings_of(resolve(32, ReplicaKvAdvice(endpoint, binding_for=weights_digest))) == endpoint
 
 
 def test_a_context_that_the_model_lacks_is_ignored(resolve):
-    assert resolve(4096, Advice(KvSettings(2 * MODEL_TOKENS, is_int8=False))).max_context == MODEL_TOKENS
+    assert resolve(4096, ReplicaKvAdvice(KvSettings(2 * MODEL_TOKENS, is_int8=False))).max_context == MODEL_TOKENS
 
 
 def test_a_successor_counts_on_the_ram_of_its_predecessor(resolve):
-    assert settings_of(resolve(32, Advice(predecessor_ram_bytes=4064 * MIB))) == settings_of(resolve(4096))
+    assert settings_of(resolve(32, ReplicaKvAdvice(predecessor_ram_bytes=4064 * MIB))) == settings_of(resolve(4096))
 
 
 def test_without_a_launcher_the_first_peer_with_the_same_weights_decides(resolve, monkeypatch):
@@ -74,10 +74,10 @@ def test_without_a_launcher_the_first_peer_with_the_same_weights_decides(resolve
         return nullcontext(BytesIO(json.dumps({"engine": facts}).encode()))
 
     monkeypatch.setattr(common_kv.http_client, "request", request)
-    assert resolve(4096, Advice(peer_urls=("http://down", "http://old", "http://new"))).max_context == 4096
+    assert resolve(4096, ReplicaKvAdvice(peer_urls=("http://down", "http://old", "http://new"))).max_context == 4096
 
 
 @pytest.mark.parametrize("text", ["many", "[]", '{"settings": {"is_int8": true}}'])
 def test_a_malformed_variable_is_named(text):
     with pytest.raises(UserError, match=common_kv.VARIABLE):
-        Advice.read({common_kv.VARIABLE: text})
+        ReplicaKvAdvice.read({common_kv.VARIABLE: text})

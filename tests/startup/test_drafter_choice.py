@@ -8,7 +8,7 @@ import pytest
 
 from dspark.drafters import draft_model, third_party
 from dspark.drafters.blocks import dspark_checkpoint
-from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings
+from dspark.drafters.kind import DraftChain, DraftPolicy, LoadSettings
 from dspark.drafters.register import kind_of
 from dspark.models.config import ModelConfigError, TargetSizes
 from dspark.random_models.gguf_writer import new_gguf
@@ -84,7 +84,7 @@ def test_vocabularies_may_be_padded_differently(tmp_path, target_size, model_siz
     drafter = draft_model.load(model, open_target(str(target)), LoadSettings("cpu", "fp32", 1, 16))
     drafter.open(0, None)
     drafter.add_tokens(0, 0, [5, target_size - 1])
-    chains = [Chain(0, 1, DraftPolicy(0, 1, Lane.GREEDY), [target_size - 1])]
+    chains = [DraftChain(0, 1, DraftPolicy(0, 1, Lane.GREEDY), [target_size - 1])]
     drafter.begin(chains)
     assert len(next(drafter.next_logits(chains)).logits) == len(drafter.draft_ids) == 288
 
@@ -109,7 +109,7 @@ def chosen(target, config="{}"):
 
 
 def with_sibling(monkeypatch, name):
-    monkeypatch.setattr(siblings, "SIBLINGS", (siblings.Sibling(str(name), 1234, ((288, 64, 4),)),))
+    monkeypatch.setattr(siblings, "SIBLINGS", (siblings.SiblingDraftModel(str(name), 1234, ((288, 64, 4),)),))
 
 
 def test_the_drafter_that_ships_comes_first():
@@ -130,7 +130,9 @@ def test_a_sibling_comes_next_and_one_line_says_so(tiny_pair, tmp_path, monkeypa
 def universal_model(stranger_pair, monkeypatch):
     """The tiny target counts as large."""
     monkeypatch.setattr(siblings, "MIN_LAYER_PARAMETERS", 1000)
-    monkeypatch.setattr(siblings, "UNIVERSAL_DRAFT_MODEL", siblings.Sibling(str(stranger_pair.drafter), 7, ()))
+    monkeypatch.setattr(
+        siblings, "UNIVERSAL_DRAFT_MODEL", siblings.SiblingDraftModel(str(stranger_pair.drafter), 7, ())
+    )
     return str(stranger_pair.drafter)
 
 
@@ -161,7 +163,9 @@ def test_a_sibling_that_cannot_be_had_is_a_warning_and_prompt_lookup_takes_over(
 @pytest.fixture
 def gated(hub, monkeypatch):
     """The sibling is for those who have logged in, and its mirror for all."""
-    monkeypatch.setattr(siblings, "SIBLINGS", (siblings.Sibling("maker/Small", 1, ((288, 64, 4),), "open/Small"),))
+    monkeypatch.setattr(
+        siblings, "SIBLINGS", (siblings.SiblingDraftModel("maker/Small", 1, ((288, 64, 4),), "open/Small"),)
+    )
     hub.closed = ["/maker/"]
 
     def answer(request):

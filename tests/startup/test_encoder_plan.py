@@ -7,11 +7,11 @@ import pytest
 
 from dspark.images.interface import NoImageEncoder
 from dspark.images.mmproj import Mmproj
-from dspark.models.engines.device import Device
+from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
 from dspark.startup.encoder_choice import ChosenEncoder, ImageRequest, place
 from dspark.startup.layout import NO_DRAFTER
-from dspark.startup.memory_use import GIB, Memory
+from dspark.startup.memory_use import GIB, MemoryAmount
 from dspark.startup.plan import make_plan
 from dspark.startup.request import MemoryRequest
 
@@ -20,12 +20,12 @@ FILE = Mmproj(Path("mmproj.gguf"), GIB)
 
 def plans(host_gib, vram_gib=0, named=False, mmproj_offload=None):
     """Return the encoder's place, the plan with it, and the plan without it, for a target of 8 GiB."""
-    gpu = Device("GPU0", "a GPU", "gpu", int(vram_gib * GIB), int(vram_gib * GIB), "CUDA")
+    gpu = EngineDevice("GPU0", "a GPU", "gpu", int(vram_gib * GIB), int(vram_gib * GIB), "CUDA")
     offload = Offload([gpu], [OffloadedPart(layers * GIB, layers / 8) for layers in range(9)]) if vram_gib else None
     target = Footprint(
         max_context=32_768, weight_bytes=8 * GIB, position_bytes=1 << 16, has_kv_pool=True, offload=offload
     )
-    plan_with = partial(make_plan, target, Memory(host_gib * GIB), MemoryRequest(), NO_DRAFTER, lambda: None)
+    plan_with = partial(make_plan, target, MemoryAmount(host_gib * GIB), MemoryRequest(), NO_DRAFTER, lambda: None)
     chosen = ChosenEncoder(FILE, ImageRequest(mmproj=FILE.path if named else None, mmproj_offload=mmproj_offload))
     placed, plan = place(chosen, target, plan_with, print)
     where = "nowhere" if isinstance(placed, NoImageEncoder) else "GPU" if placed.on_gpu else "host"

@@ -11,7 +11,7 @@ from dspark.errors import UserError
 from dspark.images import tower_process
 from dspark.images.encoder import MtmdEncoder
 from dspark.images.settings import TowerSettings
-from dspark.models.engines.llama_cpp.library.mtmd import Grid
+from dspark.models.engines.llama_cpp.library.mtmd import TileGrid
 from dspark.random_models.tiny_vision import write_mmproj
 from dspark.startup import encoder_choice, image_limits
 from dspark.startup.image_limits import TokenLimits
@@ -81,5 +81,5 @@ def test_a_given_limit_wins_over_both_of_the_encoders_own(qwen_mmproj, tmp_path,
     """Qwen's own are 8 and 4,096 tokens, and this image would have 16."""
     default = TowerSettings(mmproj=str(qwen_mmproj), target=str(write_indexer_model(tmp_path, "qwen4exp")))
     settings = replace(default, **limit)
-    assert Grid(side, side) in tower_process._load_tower(settings).tokenize(32, 32).pieces
+    assert TileGrid(side, side) in tower_process._load_tower(settings).tokenize(32, 32).pieces
     assert MtmdEncoder(settings)._identity != MtmdEncoder(default)._identity

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.startup import steps
-from dspark.startup.memory_use import Memory
+from dspark.startup.memory_use import MemoryAmount
 from dspark.startup.request import MemoryRequest
 from dspark.startup.speculative import SpeculativeConfig
 from dspark.targets.source import locate
@@ -24,11 +24,18 @@ def write_model(folder, has_key_bias):
 def plan_for_many_sizes(path, **options):
     """Return all that start-up says on machines with 2 to 128 MiB of free memory."""
     lines = []
-    target = steps.describe(locate(str(path)), Options(**options))
+    target = steps.describe(locate(str(path)), ModelEngineOptions(**options))
     pair = steps.choose(target, SpeculativeConfig(num_speculative_tokens=0), lines.append)
     request = MemoryRequest(allows_int8_kv_cache="kv_cache_dtype" not in options)
     for free_bytes in np.geomspace(2 << 20, 128 << 20, 30):
-        steps.fit(pair, request, lines.append, worker_options=Options(), worker_count=0, free=Memory(free_bytes))
+        steps.fit(
+            pair,
+            request,
+            lines.append,
+            worker_options=ModelEngineOptions(),
+            worker_count=0,
+            free=MemoryAmount(free_bytes),
+        )
     return "\n".join(lines)
 
 

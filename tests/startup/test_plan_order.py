@@ -9,10 +9,10 @@ from random import Random
 
 import pytest
 
-from dspark.models.engines.device import Device
+from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
 from dspark.startup.layout import NO_DRAFTER, DrafterCost
-from dspark.startup.memory_use import GIB, Memory
+from dspark.startup.memory_use import GIB, MemoryAmount
 from dspark.startup.plan import make_plan
 from dspark.startup.request import AUTO, MemoryRequest
 
@@ -38,7 +38,7 @@ class Model:
         if self.kind not in kinds:
             return []
         kind, backend = kinds[self.kind]
-        return [Device("GPU0", "a GPU", kind, int(vram_gib * GIB), int(vram_gib * GIB), backend)]
+        return [EngineDevice("GPU0", "a GPU", kind, int(vram_gib * GIB), int(vram_gib * GIB), backend)]
 
     def footprint(self, vram_gib):
         weight_bytes = (self.dense_gib + self.experts_gib) * GIB
@@ -70,7 +70,7 @@ class Model:
             head = replace(head, offload=Offload(target.offload.gpus, parts), vram_overhead_share=0)
         drafter = DrafterCost(workers=[head], is_optional=True, is_target_specific=True)
         int8_target = replace(target, position_bytes=self.position_bytes // 2)
-        free = Memory(host_gib * GIB, vram_gib * GIB)
+        free = MemoryAmount(host_gib * GIB, vram_gib * GIB)
         return make_plan(target, free, request, drafter if self.head_gib else NO_DRAFTER, lambda: int8_target)
 
 
@@ -221,5 +221,5 @@ def test_mapped_experts_need_no_ram_and_keep_what_32k_tokens_leave(kind):
 def test_torch_does_not_spend_unified_memory_twice():
     target = Model("torch").footprint(0)
     for is_unified in (False, True):
-        plan = make_plan(target, Memory(14 * GIB, 14 * GIB, is_unified), MemoryRequest())
+        plan = make_plan(target, MemoryAmount(14 * GIB, 14 * GIB, is_unified), MemoryRequest())
         assert (plan.peak_usage.gpu_bytes / GIB + plan.prefix_cache_gib <= 13) == is_unified

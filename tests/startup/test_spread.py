@@ -5,10 +5,10 @@ from random import Random
 
 import pytest
 
-from dspark.models.engines.device import RAM, RPC, Device
+from dspark.models.engines.device import RAM, RPC, EngineDevice
 from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
 from dspark.startup import spread
-from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory
+from dspark.startup.memory_use import GIB, MARGIN_BYTES, MemoryAmount
 from dspark.startup.plan import make_plan
 from dspark.startup.request import MemoryRequest
 
@@ -16,7 +16,7 @@ REQUEST = MemoryRequest()
 
 
 def device(gib, kind="gpu", backend=RPC):
-    return Device("one", "one", kind, int(gib * GIB), int(gib * GIB), backend)
+    return EngineDevice("one", "one", kind, int(gib * GIB), int(gib * GIB), backend)
 
 
 def model(*gpus):
@@ -53,7 +53,7 @@ def test_no_division_overfills_a_machine_with_the_plan_that_follows():
         own, host = model(*gpus), dice.uniform(4, 40) * GIB
         if counts := spread.divide(own, host, REQUEST):
             own = replace(own, offload=replace(own.offload, layers=sum(counts), split=tuple(counts)))
-            plan, divided = make_plan(own, Memory(host), REQUEST), divided + 1
+            plan, divided = make_plan(own, MemoryAmount(host), REQUEST), divided + 1
             assert plan.peak_usage.host_bytes <= host
             cache = plan.peak_usage.gpu_bytes - sum(counts) * GIB
             for gpu, count in zip(gpus, counts, strict=True):

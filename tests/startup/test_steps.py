@@ -11,8 +11,8 @@ from dspark.app.serving import model_setup, process_setup, worker_setup
 from dspark.models.config import ModelConfigError
 from dspark.random_models import tiny_hybrid
 from dspark.startup import drafter_choice, steps
-from dspark.startup.memory_use import Memory
-from dspark.startup.siblings import Sibling
+from dspark.startup.memory_use import MemoryAmount
+from dspark.startup.siblings import SiblingDraftModel
 from dspark.startup.speculative import model_fingerprint, parse
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import open_outline
@@ -41,7 +41,7 @@ def hello(pair):
 
 @pytest.fixture
 def sibling(monkeypatch):
-    monkeypatch.setattr(drafter_choice, "small_models", lambda _: [Sibling("org/Small", 1, ())])
+    monkeypatch.setattr(drafter_choice, "small_models", lambda _: [SiblingDraftModel("org/Small", 1, ())])
 
 
 @pytest.mark.parametrize("drafter", ["sibling", "head"])
@@ -125,7 +125,7 @@ def test_a_drafter_without_room_is_left_to_other_machines_if_there_are_any(hub, 
             print,
             worker_options=options,
             worker_count=16,
-            free=Memory(size),
+            free=MemoryAmount(size),
             **more,
         )[0]
 

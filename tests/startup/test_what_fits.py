@@ -20,11 +20,11 @@ import pytest
 from dspark.app.doctor import planning
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving.local_worker import free_port
-from dspark.models.engines.device import Device
-from dspark.models.engines.engine import Options
+from dspark.models.engines.device import EngineDevice
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import library, messages
 from dspark.models.engines.llama_cpp.rpc import servers
-from dspark.models.engines.llama_cpp.setup import Setup
+from dspark.models.engines.llama_cpp.setup import LlamaLoadSettings
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.random_models import random_gguf
 from dspark.startup import steps
@@ -140,7 +140,7 @@ def test_a_published_plan_keeps_a_chat_cached_or_warns(hollow, machine, name):
 
 def test_a_long_prompt_takes_few_passes_with_experts_on_the_host(hollow):
     pair, plan, _ = planned(hollow(MOE), "26G", "11G")
-    assert Setup.of(pair.engine.options).micro_batch_tokens == pair.engine.prefill_chunk_tokens()
+    assert LlamaLoadSettings.of(pair.engine.options).micro_batch_tokens == pair.engine.prefill_chunk_tokens()
     target, server = weightless_server(pair, plan)
     server.answer(message(Random(0), 20_000 - len(ANSWER_HEADER)) + ANSWER_HEADER, max_tokens=1)
     print(f"\n{target.rows:,} tokens in {target.passes} passes")
@@ -149,7 +149,9 @@ def test_a_long_prompt_takes_few_passes_with_experts_on_the_host(hollow):
 
 @pytest.mark.parametrize(("requested", "snapshots"), [(None, 3), (4, 4)])
 def test_snapshots_that_the_drafter_does_not_need_leave_their_vram_to_experts(hollow, requested, snapshots):
-    options = Options("llama.cpp", role="verifier", gpus=(Device("CUDA0", "a card", "gpu", GIB, GIB, "CUDA"),))
+    options = ModelEngineOptions(
+        "llama.cpp", role="verifier", gpus=(EngineDevice("CUDA0", "a card", "gpu", GIB, GIB, "CUDA"),)
+    )
     target = steps.describe(locate(str(hollow(MOE))), options)
     pair = steps.choose(target, SpeculativeConfig(num_speculative_tokens=requested), print, local_workers=1)
     assert pair.engine.description.rollback == pair.drafter.depth == snapshots
@@ -213,7 +215,7 @@ def test_the_cpu_reads_about_as_much_as_with_llama_servers_fit(hollow, rpc_addre
     monkeypatch.setattr(messages, "watchers", [lines.append])
     try:
         (device,) = servers.get_proxy(rpc_address).devices
-        library.Model(path, Setup.of(pair.engine.options), [device], headers_only=True)
+        library.LlamaWeights(path, LlamaLoadSettings.of(pair.engine.options), [device], headers_only=True)
     finally:
         servers.close_all()
     ours = host_bytes_per_token(path, "\n".join(lines))

@@ -8,7 +8,7 @@ from itertools import pairwise
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.lab.sim.toy_states import StrictStates
 from tests.support.rig import Rig, plain_settings
 from tests.support.scripted_images import ScriptedEncoder, Seeing, assemble, embed_spans, replace_image_tokens
@@ -104,7 +104,7 @@ class Server(Rig):
         )
         super().__init__(
             None,
-            EngineRunner(Engine(self.model, Tokens(), settings, lookup_settings=copies, files=files), Metrics(8)),
+            EngineRunner(Engine(self.model, Tokens(), settings, lookup_settings=copies, files=files), ServerMetrics(8)),
             None,
         )
 

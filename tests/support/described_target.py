@@ -11,7 +11,7 @@ from dspark.models.rollback import RollbackTracker
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.support.rig import Rig, plain_settings
 from tests.support.state_models import Hashing, Tokens, continuation
 
@@ -116,4 +116,4 @@ def serve(model, files=None, **settings):
     settings = plain_settings(enable_prefix_caching=True, **settings)
     lookup = PromptLookupSettings(depth=min(8, model.description.rollback or 8), searches_request_text=False)
     engine = Engine(model, Tokens(), settings, lookup_settings=lookup, files=files)
-    return _CheckingRig(None, EngineRunner(engine, Metrics(8)), None)
+    return _CheckingRig(None, EngineRunner(engine, ServerMetrics(8)), None)

@@ -7,10 +7,10 @@ import numpy as np
 
 from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
-from dspark.drafters.kind import Chain
+from dspark.drafters.kind import DraftChain
 from dspark.targets.identity import tokenizer_hash
 from dspark_workers.ahead.verifier_stats import CutRates
-from dspark_workers.chain import ChainSampler, Draft
+from dspark_workers.chain import ChainSampler, ProposalBuilder
 from dspark_workers.idle_work import begin_guesses
 
 
@@ -39,7 +39,7 @@ class GivenBlocks:
         drafter.add_taps(0, 0, np.empty((position, 0)))
         if history is not None:
             drafter._histories[0] = copy.deepcopy(history)
-        draft = Draft(Chain(0, depth, policy, [anchor]), position, keys)
+        draft = ProposalBuilder(DraftChain(0, depth, policy, [anchor]), position, keys)
         ChainSampler(drafter, network.config.vocab_size).sample([draft])
         if draft.error is not None:
             raise draft.error

@@ -29,13 +29,13 @@ from dspark_proto.placement import Place
 from dspark_proto.transports.base import PeerFrame
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
-from dspark_spark.drafting.pool_members import Member
+from dspark_spark.drafting.pool_members import PoolMember
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.engine.settings import EngineSettings
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_workers.worker import Worker
 from tests.support.drafts import compatibility
 
@@ -336,12 +336,12 @@ class PoolRig(Rig):
         """The link over `wires[index]`."""
         return next(w.link for w in self.pool._workers if w.link._channel.client is self.wires[index])
 
-    def member(self, wire: Wire, drafter: str = "") -> Member:
+    def member(self, wire: Wire, drafter: str = "") -> PoolMember:
         """What makes the pool use `wire`; its address is "memory N", N its place among the wires."""
         if wire not in self.wires:
             self.wires.append(wire)
         parameters = self.parts.parameters(**self.hello)
-        return Member(f"memory {self.wires.index(wire)}", parameters, self.deadline_ms, lambda: wire, drafter)
+        return PoolMember(f"memory {self.wires.index(wire)}", parameters, self.deadline_ms, lambda: wire, drafter)
 
     def leases(self) -> list[int]:
         """Leases of each worker, in the order of the pool."""
@@ -387,7 +387,7 @@ def build_pool_rig(
     values = {"step_deadline_ms": deadline_ms, "max_slots": settings.slots, "max_in_flight": max(2, settings.slots)}
     pool = DraftPool([], now_ns)
     core = Engine(parts.model, parts.tokenizer, settings, parts.drafter, pool)
-    engine = EngineRunner(core, Metrics(parts.drafter.depth))
+    engine = EngineRunner(core, ServerMetrics(parts.drafter.depth))
     rig = PoolRig(parts, engine, Wire(workers[0]), deadline_ms=deadline_ms, hello=values | hello)
     chosen = wires or [rig.wire, *(Wire(process) for process in workers[1:])]
     rig.wire = chosen[0]
@@ -434,5 +434,5 @@ def build_rig(
     link = DraftLink("memory", parameters, link_deadline_ms or deadline_ms, wire, CLOCK.now_ns)
     drafter = replace(parts.drafter, draft_temperature=draft_temperature)
     core = Engine(parts.model, parts.tokenizer, settings, drafter, link, pass_seconds, copies, answers, files=files)
-    engine = EngineRunner(core, Metrics(drafter.depth))
+    engine = EngineRunner(core, ServerMetrics(drafter.depth))
     return Rig(parts, engine, wire)

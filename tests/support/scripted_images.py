@@ -8,7 +8,7 @@ from itertools import accumulate
 
 import numpy as np
 
-from dspark.images.interface import PromptImage, Tile
+from dspark.images.interface import ImageTile, PromptImage
 from dspark.models.description import MAX_WHOLE_SPAN_TOKENS
 from dspark.models.segments import ImageSpan
 
@@ -30,7 +30,7 @@ class ScriptedEncoder:
     def image(self, name, *grids):
         """Return an image with a tile for each width and height. `name` is its digest, or else a text to hash."""
         digest = name if isinstance(name, bytes) else hashlib.sha256(repr((name, grids)).encode()).digest()
-        return ScriptedImage(self, digest, tuple(Tile(*grid) for grid in grids))
+        return ScriptedImage(self, digest, tuple(ImageTile(*grid) for grid in grids))
 
     def finish_next(self, error=None):
         image, future = self.pending.pop(0)
@@ -46,7 +46,7 @@ class ScriptedEncoder:
 class ScriptedImage:
     encoder: ScriptedEncoder
     digest: bytes
-    tiles: tuple[Tile, ...]
+    tiles: tuple[ImageTile, ...]
 
     @property
     def pieces(self):
@@ -74,7 +74,7 @@ def assemble(parts):
         if isinstance(part, ScriptedImage):
             images.append(PromptImage(len(ids), part))
             for piece in part.pieces:
-                ids += [0] * piece.token_count if isinstance(piece, Tile) else [piece]
+                ids += [0] * piece.token_count if isinstance(piece, ImageTile) else [piece]
         else:
             ids.append(part)
     return tuple(ids), tuple(images)
@@ -104,7 +104,7 @@ def embed_spans(images):
         position = prompt_image.start
         embeddings = iter(prompt_image.image.embeddings())
         for piece in prompt_image.image.pieces:
-            if isinstance(piece, Tile):
+            if isinstance(piece, ImageTile):
                 spans.append(ImageSpan(position, piece.grid_width, piece.grid_height, next(embeddings)))
                 position += piece.token_count
             else:

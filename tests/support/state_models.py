@@ -4,7 +4,7 @@ the tests of the cache share."""
 import numpy as np
 
 from dspark.models import saved
-from dspark.models.description import Description
+from dspark.models.description import ModelDescription
 from dspark.models.segments import ForwardResult
 
 VOCAB, END = 200, 0
@@ -58,7 +58,7 @@ class Hashing:
     def __init__(self, cuts_anywhere=True):
         sizes = {"max_context": 1 << 20, "even_passes": True, "position_bytes": 1, "rollback": None}
         caches = {"copies_prefixes": True, "saves_prefixes": True, "cuts_anywhere": cuts_anywhere}
-        self.description = Description(1, VOCAB, 1, True, **sizes, **caches)
+        self.description = ModelDescription(1, VOCAB, 1, True, **sizes, **caches)
         self.rows, self.longest = 0, 1 << 20
 
     def new_cache(self, slots, length, pool=None):

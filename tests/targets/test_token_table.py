@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from dspark.drafters.translation.vocabulary import Vocabulary
+from dspark.drafters.translation.vocabulary import TranslationVocabulary
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.process import derived_cache
 from dspark.random_models.tiny_gguf import write_gguf
@@ -25,7 +25,7 @@ def empty_cache(tmp_path, monkeypatch):
 @pytest.mark.parametrize("kind", ["llama3", "smollm"])
 def test_a_table_encodes_as_its_byte_level_tokenizer_does(kind):
     expected = vocabulary(kind)
-    from_table = Vocabulary(TokenTable.from_tokenizer(expected.tokenizer), len(expected.pieces))
+    from_table = TranslationVocabulary(TokenTable.from_tokenizer(expected.tokenizer), len(expected.pieces))
     text = f"{TEXT} </think>\n<tool_call>".encode()
     for start in range(len(text)):
         assert from_table.spell(text[start : start + 16]) == expected.spell(text[start : start + 16])

@@ -10,7 +10,7 @@ from safetensors.torch import load_file, save_file
 
 from dspark.drafters.blocks.stored_drafter import target_head
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.files.stored_tensor import as_floats
 from dspark.models.segments import Segment
 from dspark.targets.outline import is_tied, open_outline
@@ -35,7 +35,7 @@ def swap_last_rows(head):
 
 
 def logits(path, engine):
-    model = register.choose(open_target(path), Options(engine=engine, dtype="fp32", threads=1)).load(8)
+    model = register.choose(open_target(path), ModelEngineOptions(engine=engine, dtype="fp32", threads=1)).load(8)
     return model.forward(model.new_cache(1, 8), [Segment(0, 0, [3, 4, 5])]).logits.copy()
 
 

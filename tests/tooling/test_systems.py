@@ -7,7 +7,7 @@ import typer.main
 
 from dspark import system
 from dspark.app import cli, systems
-from dspark.app.options.settings import Ranks
+from dspark.app.options.settings import ParallelismOptions
 from dspark.app.serving.placement import place
 from dspark.errors import UserError
 from tests.windows.sources import EVERYWHERE, ROOT
@@ -86,6 +86,6 @@ def test_the_other_commands_run(on_windows, tmp_path):
 
 
 def test_several_ranks_are_refused(on_windows):
-    assert place(Ranks(), {}).size == 1
+    assert place(ParallelismOptions(), {}).size == 1
     with pytest.raises(UserError, match="--tensor-parallel-size 2 does not run on Windows"):
-        place(Ranks(tensor_parallel_size=2), {})
+        place(ParallelismOptions(tensor_parallel_size=2), {})

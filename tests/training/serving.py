@@ -3,9 +3,9 @@
 from contextlib import closing, contextmanager
 from dataclasses import replace
 
-from dspark.app.options.settings import Decoding, Drafting, Link, WorkerHttp
+from dspark.app.options.settings import DecodingOptions, DraftingOptions, LinkOptions, WorkerHttp
 from dspark.app.serving import worker_setup
-from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
+from dspark.app.serving.verifier_setup import VerifierOptions, VerifierRunner
 from dspark_spark.requests.defaults import SamplingDefaults
 from dspark_workers import server
 from tests.drafters.on_llama_cpp.served import Served, machine_of, started
@@ -19,8 +19,10 @@ _PACKED = {"engine": "packed", "flash_attn": "auto", "max_context": 512} | dict.
 def worker_without_lookup(target, drafter):
     """Build a worker whose drafts all come from the network. A tiny model repeats itself, so lookup would be right."""
     machine = machine_of(target, **_PACKED)
-    drafting = Drafting(stop_below=0.0, copy=False)
-    settings = worker_setup.worker_settings(machine, drafting, Link(), WorkerHttp(), drafter, "tcp://127.0.0.1:0", 1)
+    drafting = DraftingOptions(stop_below=0.0, copy=False)
+    settings = worker_setup.worker_settings(
+        machine, drafting, LinkOptions(), WorkerHttp(), drafter, "tcp://127.0.0.1:0", 1
+    )
     return server.build(settings)
 
 
@@ -31,13 +33,13 @@ def served_with(target, drafter, swaps_to=None):
     assert model.pair.drafter.directory == drafter
     model = replace(model, pair=replace(model.pair, drafts_locally=False))
     with serving(worker_without_lookup(target, swaps_to or drafter)) as address:
-        options = VerifierOptions(decoding=Decoding(draft_deadline_ms=600_000, adaptive_depth=False))
+        options = VerifierOptions(decoding=DecodingOptions(draft_deadline_ms=600_000, adaptive_depth=False))
         if swaps_to is None:
             options = replace(options, worker_addresses=[address])
         else:
             options = replace(options, workers_file=swaps_to.parent / "workers")
             options.workers_file.write_text(f"{address} {swaps_to}\n")
-        spark = Verifier(model, options, SamplingDefaults()).load()
+        spark = VerifierRunner(model, options, SamplingDefaults()).load()
         with closing(spark.engine.link) as link:
             wait_until(lambda: link.pump() or link.up)
             yield Served(spark, model.pair)

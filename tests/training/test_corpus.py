@@ -24,23 +24,23 @@ from dspark.training.instructions import ModelWritten
 from dspark.training.near_copies import NearCopies
 from dspark.training.prompt_file import PromptFile, read_prompt_file
 from dspark.training.served_answers import ServedChats
-from dspark.training.shards import BEST, Conversation, read_shard
+from dspark.training.shards import BEST, ShardSequence, read_shard
 from tests.training.conftest import SETTINGS, Written, no_head, quiet
 
 pytestmark = pytest.mark.system
 
 
-def everything(directory: Path) -> list[Conversation]:
+def everything(directory: Path) -> list[ShardSequence]:
     files = sorted(directory.glob("shard-*.safetensors"))
     return [s for file in files for s in read_shard(file, SETTINGS.tap_layers, SETTINGS.tap_layers, no_head)]
 
 
 @pytest.fixture(scope="module")
-def sequences(written: Written) -> list[Conversation]:
+def sequences(written: Written) -> list[ShardSequence]:
     return everything(written.corpus)
 
 
-def assert_rows_of(s: Conversation, network, *, taps_error: float, rtol: float) -> None:
+def assert_rows_of(s: ShardSequence, network, *, taps_error: float, rtol: float) -> None:
     fed = [Segment(0, 0, s.tokens[:-1].tolist())]
     fresh = network.forward(network.new_cache(1, s.positions), fed, tap_layers=SETTINGS.tap_layers)
     ours, theirs = (taps.float().unflatten(1, (-1, 32)) for taps in (s.taps(), fresh.taps))
@@ -64,7 +64,7 @@ def test_templates_that_cannot_start_or_end_an_instruction_are_refused(tmp_path:
         template_parts(open_target(str(directory)).tokenizer())
 
 
-def test_sequences_have_the_shape_of_a_conversation(written: Written, sequences: list[Conversation]) -> None:
+def test_sequences_have_the_shape_of_a_conversation(written: Written, sequences: list[ShardSequence]) -> None:
     _, turn = template_parts(written.tokenizer)
     assert len(sequences) >= 40
     for s in sequences:
@@ -78,7 +78,7 @@ def test_sequences_have_the_shape_of_a_conversation(written: Written, sequences:
     assert any(s.tokens[: s.answer_start].tolist().count(turn[-1]) > 1 for s in sequences)  # a second turn
 
 
-def test_sequences_vary(written: Written, sequences: list[Conversation]) -> None:
+def test_sequences_vary(written: Written, sequences: list[ShardSequence]) -> None:
     assert len({tuple(s.tokens.tolist()) for s in sequences}) == len(sequences)
     assert {s.temperature for s in sequences} == {0.0, 0.6, 1.0}
     answers = [len(s.tokens) - s.answer_start for s in sequences]
@@ -86,13 +86,13 @@ def test_sequences_vary(written: Written, sequences: list[Conversation]) -> None
     assert max(answers) == SETTINGS.max_answer
 
 
-def test_rows_equal_a_fresh_forward_of_the_tokens(written: Written, sequences: list[Conversation]) -> None:
+def test_rows_equal_a_fresh_forward_of_the_tokens(written: Written, sequences: list[ShardSequence]) -> None:
     """Whatever its slot held before, and whichever rows it shares in its shard: they are those of its own text."""
     for s in sequences:
         assert_rows_of(s, written.model, taps_error=0.013, rtol=2e-3)
 
 
-def test_shared_positions_are_stored_once_in_a_byte_a_value(written: Written, sequences: list[Conversation]) -> None:
+def test_shared_positions_are_stored_once_in_a_byte_a_value(written: Written, sequences: list[ShardSequence]) -> None:
     shard = load_file(written.corpus / "shard-00000.safetensors")
     beginnings = {
         tuple(s.tokens[: n + 1].tolist()) for s in sequences[: len(shard["meta"])] for n in range(s.positions)
@@ -100,7 +100,7 @@ def test_shared_positions_are_stored_once_in_a_byte_a_value(written: Written, se
     assert shard["tap_codes"].nbytes == len(beginnings) * 3 * 64 < len(shard["tap_rows"]) * 3 * 64
 
 
-def test_greedy_answers_are_the_targets_argmax(written: Written, sequences: list[Conversation]) -> None:
+def test_greedy_answers_are_the_targets_argmax(written: Written, sequences: list[ShardSequence]) -> None:
     greedy = [s for s in sequences if s.temperature == 0]
     assert greedy
     for s in greedy:
@@ -111,7 +111,7 @@ def test_greedy_answers_are_the_targets_argmax(written: Written, sequences: list
         torch.testing.assert_close(chosen, rows.max(-1).values, rtol=0, atol=1e-4)
 
 
-def test_progress_counts_what_is_on_disk(written: Written, sequences: list[Conversation]) -> None:
+def test_progress_counts_what_is_on_disk(written: Written, sequences: list[ShardSequence]) -> None:
     progress = read_progress(written.corpus)
     assert progress.sequences == len(sequences)
     assert progress.answer_tokens == sum(len(s.tokens) - s.answer_start for s in sequences) >= 600

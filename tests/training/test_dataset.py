@@ -11,8 +11,8 @@ from safetensors.torch import load_file
 from dspark.errors import UserError
 from dspark.models.engines.on_torch.loading import read_weights
 from dspark.targets.source import open_target
-from dspark.training.dataset import Batch, Corpus, make_batch
-from dspark.training.shards import Answered, Best, Conversation, shard_path, write_shard
+from dspark.training.dataset import Corpus, TrainingBatch, make_batch
+from dspark.training.shards import AnsweredConversation, ShardSequence, TargetTopTokens, shard_path, write_shard
 from tests.training.conftest import Written, no_head
 
 pytestmark = pytest.mark.system
@@ -25,14 +25,16 @@ def corpus(written: Written) -> Corpus:
     return written.read()
 
 
-def batch_of(sequences: list[Conversation], anchors: int, seed: int = 0) -> Batch:
+def batch_of(sequences: list[ShardSequence], anchors: int, seed: int = 0) -> TrainingBatch:
     return make_batch(sequences, anchors, BLOCK, torch.Generator().manual_seed(seed))
 
 
 def corpus_of(directory: Path, conversations: list[tuple[list[int], bool]]) -> Corpus:
     """Each has an answer of one token."""
-    best = Best(torch.zeros(1, 2, dtype=torch.int32), torch.zeros(1, 2).half())
-    answers = [Answered(tokens, torch.zeros(len(tokens) - 1, 4), best, 0, held) for tokens, held in conversations]
+    best = TargetTopTokens(torch.zeros(1, 2, dtype=torch.int32), torch.zeros(1, 2).half())
+    answers = [
+        AnsweredConversation(tokens, torch.zeros(len(tokens) - 1, 4), best, 0, held) for tokens, held in conversations
+    ]
     write_shard(shard_path(directory, 0), answers, 4)
     (directory / "corpus.json").write_text(json.dumps({"progress": {"shards": 1}, "settings": {"tap_layers": [0]}}))
     return Corpus(directory, (0,), no_head)

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from dspark.drafters.blocks import dspark_checkpoint
-from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings
+from dspark.drafters.kind import DraftChain, DraftPolicy, LoadSettings
 from dspark.drafters.on_llama_cpp import kind
 from dspark.errors import UserError
 from dspark.models.files.gguf_container import GgufContainer
@@ -69,7 +69,7 @@ def draft(drafter_kind, location, target, engine, dtype="packed", path=None):
     drafter.open(0, "")
     drafter.add_taps(0, 0, (taps.view(np.uint32) >> 16).astype(np.uint16))
     logits = np.full((4, 288), -np.inf)
-    chain = Chain(0, len(logits), DraftPolicy(1.0, 0, Lane.RATIO), [5])
+    chain = DraftChain(0, len(logits), DraftPolicy(1.0, 0, Lane.RATIO), [5])
     drafter.begin([chain])
     confidences = []
     for position, row in enumerate(logits):

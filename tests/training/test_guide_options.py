@@ -61,7 +61,7 @@ def options_in(text):
 
 
 def fit_phrases_that_gain(text, *_):
-    return phrase_fitting.Fitted(trusting(text), [0.5, 0.5], [0.6, 0.6])
+    return phrase_fitting.FittedPhrases(trusting(text), [0.5, 0.5], [0.6, 0.6])
 
 
 @pytest.fixture(scope="module")

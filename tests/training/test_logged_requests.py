@@ -14,7 +14,7 @@ from safetensors.torch import load_file, save_file
 from starlette.testclient import TestClient
 
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
-from dspark.drafters.draft_window import Window
+from dspark.drafters.draft_window import SlidingDraftWindow
 from dspark.errors import UserError
 from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.engines.packed.target import PackedTarget
@@ -32,7 +32,7 @@ from dspark.training.served_answers import ServedChats
 from dspark.training.writing_targets import PackedWriting, TorchWriting
 from dspark_spark.engine.api import Delta
 from dspark_spark.http import EndpointSettings, build_app
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.training.conftest import SETTINGS, no_head, quiet
 from tests.training.tiny_run import options_for
 
@@ -141,7 +141,7 @@ class RecordingEngine:
 def test_a_request_gets_the_servers_prompt_in_a_log_and_in_a_batch_file(source, path):
     body = {"model": "m", "chat_template_kwargs": {"enable_thinking": False}, **BODIES[path]}
     engine = RecordingEngine(source)
-    app = build_app(engine, source.tokenizer(), Metrics(0), EndpointSettings())
+    app = build_app(engine, source.tokenizer(), ServerMetrics(0), EndpointSettings())
     TestClient(app, base_url="http://localhost").post(path, json=body).raise_for_status()
     assert re.search("forecast.*sleet.*<think></think>$", source.tokenizer().decode(engine.prompt), re.DOTALL)
     chats = ServedChats(source.tokenizer(), source.config)
@@ -253,7 +253,7 @@ def test_long_prompts_keep_the_taps_of_the_window_and_train_on_what_is_served(so
     records = [{"model": "m", "ignore_eos": True, "messages": [{"role": "user", "content": text}]} for text in texts]
     answers = write_corpus(source, tmp_path, records, 600, rows=1, max_answer=150, window_tokens=128)
     assert len(answers) == 4
-    window = Window.with_opening(128)
+    window = SlidingDraftWindow.with_opening(128)
     model = PackedTarget(source.config, dict(source.stored()))
     generator = torch.Generator().manual_seed(0)
     for answer in answers:

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from dspark.training.losses import Teaching, block_losses, position_weights
+from dspark.training.losses import TeacherLabels, block_losses, position_weights
 
 pytestmark = pytest.mark.system
 
@@ -26,7 +26,7 @@ def problem():
     labels[0, 1] = -1
     valid = torch.ones(BLOCKS, ROWS, dtype=torch.bool)
     valid[2, 1:] = False
-    teaching = Teaching(ids.where(ids < VOCAB, -1), probabilities, labels, valid, torch.tensor([True, False] * 2))
+    teaching = TeacherLabels(ids.where(ids < VOCAB, -1), probabilities, labels, valid, torch.tensor([True, False] * 2))
     logits = 2 * torch.randn(BLOCKS, ROWS, VOCAB, generator=g, dtype=torch.float64)
     logits[0, 0, labels[0, 0]] = 9  # a greedy draft that is right
     confidence = torch.randn(BLOCKS, ROWS, generator=g, dtype=torch.float64)
@@ -93,7 +93,7 @@ def test_a_perfect_draft_has_no_loss_and_full_acceptance() -> None:
 @pytest.mark.parametrize("token", [1, -1])
 def test_a_confident_mistake_stays_finite_in_fp32_and_is_corrected_if_it_can_be(token: int) -> None:
     logits, ids = torch.tensor([[[200.0, -200.0]]], requires_grad=True), torch.tensor([[[token]]])
-    teaching = Teaching(ids, torch.ones(1, 1, 1), ids[0], torch.tensor([[True]]), torch.tensor([False]))
+    teaching = TeacherLabels(ids, torch.ones(1, 1, 1), ids[0], torch.tensor([[True]]), torch.tensor([False]))
     loss = block_losses(logits, None, teaching).loss
     assert loss.isfinite()
     assert torch.autograd.grad(loss, logits)[0].flatten().tolist() == ([1, -1] if token == 1 else [0, 0])

@@ -11,9 +11,9 @@ from dspark import native
 from dspark.drafters.blocks.phrases import BREAK, PhraseIndex
 from dspark.drafters.kind import DraftOutput
 from dspark.training import phrase_fitting
-from dspark.training.losses import Teaching
+from dspark.training.losses import TeacherLabels
 from dspark.training.phrase_fitting import corpus_text, fit
-from dspark.training.shards import Best, Conversation
+from dspark.training.shards import ShardSequence, TargetTopTokens
 
 pytestmark = pytest.mark.system
 
@@ -25,9 +25,11 @@ needs_library = pytest.mark.skipif(native.choice().library is None, reason="phra
 
 def conversation(tokens, start, temperature=0.0):
     answer = torch.tensor(tokens[start:])[:, None]
-    best = Best(torch.cat([answer, (answer + 1) % VOCAB], dim=1), torch.tensor([0.95, 0.05]).expand(len(answer), 2))
+    best = TargetTopTokens(
+        torch.cat([answer, (answer + 1) % VOCAB], dim=1), torch.tensor([0.95, 0.05]).expand(len(answer), 2)
+    )
     taps = torch.zeros(len(tokens) - 1, 1)
-    return Conversation(torch.tensor(tokens), start, temperature, False, lambda *_: taps, lambda: best)
+    return ShardSequence(torch.tensor(tokens), start, temperature, False, lambda *_: taps, lambda: best)
 
 
 def language(seed, count):
@@ -43,7 +45,7 @@ def language(seed, count):
 def ignorant(batch):
     labels = batch.block_tokens[0, :, 1:]
     logits = torch.randn(*labels.shape, len(DRAFT_IDS), generator=torch.Generator().manual_seed(int(labels.sum())))
-    return logits, None, Teaching(None, None, labels, None, None)
+    return logits, None, TeacherLabels(None, None, labels, None, None)
 
 
 def test_the_text_has_the_answers_without_prompts_loops_and_quotations():

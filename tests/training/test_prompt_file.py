@@ -5,14 +5,14 @@ import json
 import pytest
 
 from dspark.errors import UserError
-from dspark.training.conversations import Prompt
+from dspark.training.conversations import ConversationPrompt
 from dspark.training.prompt_file import read_prompt_file
 from dspark.training.request_file import read_request_file
 from dspark.training.served_answers import ServedChats
 
 pytestmark = pytest.mark.system
 
-EXPECTED = [Prompt("Be brief.", ("Grüß\u2028dich\nda", "More")), Prompt("", ("Two",))]
+EXPECTED = [ConversationPrompt("Be brief.", ("Grüß\u2028dich\nda", "More")), ConversationPrompt("", ("Two",))]
 SAID = [
     [("system", "Be brief."), ("user", "Grüß\u2028dich\nda"), ("assistant", "Hi"), ("user", "More")],
     [("user", "Two")],
@@ -61,7 +61,9 @@ def test_conversations(tmp_path, text, way):
 @pytest.mark.parametrize("way", SAVED)
 def test_lines_of_text(tmp_path, way):
     texts = ["[urgent] Help", "# What is C#?", '{"a": 1} is what?']
-    assert read_prompts(saved(tmp_path, SAVED[way]("\n".join(texts)))) == [Prompt("", (text,)) for text in texts]
+    assert read_prompts(saved(tmp_path, SAVED[way]("\n".join(texts)))) == [
+        ConversationPrompt("", (text,)) for text in texts
+    ]
 
 
 @pytest.mark.parametrize(
@@ -81,7 +83,7 @@ def test_lines_of_text(tmp_path, way):
     ],
 )
 def test_records(tmp_path, record, turns):
-    assert read_prompts(saved(tmp_path, json.dumps(record), "p.jsonl")) == [Prompt("", turns)]
+    assert read_prompts(saved(tmp_path, json.dumps(record), "p.jsonl")) == [ConversationPrompt("", turns)]
 
 
 @pytest.mark.parametrize("way", SAVED)

@@ -400,7 +400,7 @@ def test_answers_to_the_users_prompts_go_into_the_checkpoint_only_if_asked(targe
     fit = phrase_fitting.fit
     monkeypatch.setattr(phrase_fitting, "fit", lambda text, held_out, *rest: fit(text, held_out * 20, *rest))
     monkeypatch.setattr(phrase_fitting, "STEPS", 2)
-    monkeypatch.setattr(phrase_fitting.Fitted, "gains", True)
+    monkeypatch.setattr(phrase_fitting.FittedPhrases, "gains", True)
     (tmp_path / "prompts.txt").write_text("".join(f"secret {number}\n" for number in range(60)))
     options = replace(options_for(target, tmp_path / "run"), prompts=tmp_path / "prompts.txt", blocks=320)
     checkpoint, vocab = options.output / "checkpoint", open_target(str(target)).config.vocab_size
@@ -418,7 +418,7 @@ def test_answers_to_the_users_prompts_go_into_the_checkpoint_only_if_asked(targe
 @pytest.mark.skipif(native.choice().library is None, reason="phrases need the compiled library")
 @pytest.mark.parametrize(("asked", "after", "kept"), [(None, 0.6, True), (None, 0.4, False), (False, 0.6, False)])
 def test_phrases_of_the_targets_own_prompts_are_kept_if_they_gain(finished, tmp_path, monkeypatch, asked, after, kept):
-    fitted = phrase_fitting.Fitted(trusting([5, 6]), [0.5, 0.5], [after, after])
+    fitted = phrase_fitting.FittedPhrases(trusting([5, 6]), [0.5, 0.5], [after, after])
     monkeypatch.setattr(phrase_fitting, "fit", lambda *_: fitted)
     train(replace(finished, output=shutil.copytree(finished.output, tmp_path / "run"), phrases=asked))
     assert (phrases.read(tmp_path / "run" / "checkpoint", 10) is not None) == kept

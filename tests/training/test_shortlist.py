@@ -5,7 +5,7 @@ import torch
 from torch.nn import functional as F
 
 from dspark.training import shortlist
-from dspark.training.losses import Teaching, block_losses
+from dspark.training.losses import TeacherLabels, block_losses
 
 pytestmark = pytest.mark.system
 
@@ -22,7 +22,7 @@ def problem():
     ids = ids.where(ids < VOCAB, -1)
     valid, greedy = torch.ones(BLOCKS, ROWS, dtype=torch.bool), torch.arange(BLOCKS) % 2 == 0
     logits = (usual + target)[..., :VOCAB] / 2 + 0.5 * torch.randn(BLOCKS, ROWS, VOCAB, generator=g)
-    return logits, Teaching(ids, probabilities, ids[..., 0], valid, greedy)
+    return logits, TeacherLabels(ids, probabilities, ids[..., 0], valid, greedy)
 
 
 def lists(teaching, count=300):

@@ -13,7 +13,7 @@ from dspark.models.engines.on_torch.loading import read_weights
 from dspark.models.families import from_hf
 from dspark.models.segments import Segment
 from dspark.random_models.tiny_pair import drafter_config, hf_config, target_weights
-from dspark.training.dataset import Batch, make_batch
+from dspark.training.dataset import TrainingBatch, make_batch
 from dspark.training.first_weights import with_copied_layers
 from dspark.training.shards import BEST
 from dspark.training.trainer import FROZEN, Trainer, TrainSettings
@@ -26,12 +26,12 @@ def silent(entry: object) -> None:
     """No report."""
 
 
-def batch_of(trainer: Trainer, count: int = 4, anchors: int = 5, seed: int = 0) -> Batch:
+def batch_of(trainer: Trainer, count: int = 4, anchors: int = 5, seed: int = 0) -> TrainingBatch:
     generator = torch.Generator().manual_seed(seed)
     return make_batch(trainer.corpus.training[:count], anchors, trainer.config.block_size, generator)
 
 
-def teacher_of(trainer: Trainer, batch: Batch) -> Tensor:
+def teacher_of(trainer: Trainer, batch: TrainingBatch) -> Tensor:
     """[S*A*B, Vd]."""
     teaching = trainer.drafted(trainer.network, batch)[2]
     known = teaching.probabilities.where(teaching.ids >= 0, 0).flatten(0, 1)
@@ -40,7 +40,7 @@ def teacher_of(trainer: Trainer, batch: Batch) -> Tensor:
     )
 
 
-def logits_of(trainer: Trainer, batch: Batch) -> Tensor:
+def logits_of(trainer: Trainer, batch: TrainingBatch) -> Tensor:
     """[S, A, B, Vd]."""
     with torch.no_grad():
         return trainer.drafted(trainer.network, batch)[0].view(*batch.valid.shape, -1)

@@ -195,7 +195,7 @@ def test_a_run_that_began_with_the_default_taps_resumes_with_them(options, shipp
 @needs_library
 def test_private_phrases_are_kept_only_if_asked(options, shipped, tmp_path, monkeypatch, capsys):
     def fit(text, *_):
-        return phrase_fitting.Fitted(trusting(text), [0.5, 0.5], [0.6, 0.6])
+        return phrase_fitting.FittedPhrases(trusting(text), [0.5, 0.5], [0.6, 0.6])
 
     monkeypatch.setattr(phrase_fitting, "fit", fit)
     private = shutil.copytree(train(options, initial=shipped, phrases=True), tmp_path / "private")

@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from dspark.process import live_line
-from dspark_workers.activity import Activity, Meter
+from dspark_workers.activity import ActivityMeter, WorkerActivity
 from tests.spark.conftest import parts  # noqa: F401
 from tests.support.pool_helpers import PROMPT
 from tests.support.rig import build_rig
@@ -27,7 +27,7 @@ def test_the_worker_counts_what_the_verifier_does_but_for_the_last_round(parts):
 
 def test_the_line_follows_a_request(parts):  # noqa: F811
     worker, now = parts.worker(), [0]
-    meter = Meter(worker, lambda: now[0])
+    meter = ActivityMeter(worker, lambda: now[0])
 
     def line_at(seconds):
         now[0] = seconds * SECOND
@@ -44,7 +44,7 @@ def test_the_line_follows_a_request(parts):  # noqa: F811
 
 
 def test_a_parent_names_the_verifier():
-    told = Activity(["127.0.0.1"], 2, 31.5, 1200)
+    told = WorkerActivity(["127.0.0.1"], 2, 31.5, 1200)
     assert told.line("desk") == "drafting for desk: 2 requests, 31.5 tokens/s, 1,200 draft tokens accepted"
 
 

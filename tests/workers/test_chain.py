@@ -18,7 +18,7 @@ from dspark.sampling.dense import dense_row
 from dspark.sampling.dyadic import MASS, draw, sparse_row
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import CONFIDENCE_MAX, Lane
-from dspark_workers.chain import Proposal
+from dspark_workers.chain import WorkerProposal
 from tests.support.drafts import GivenBlocks
 
 ANCHOR, POSITION, DEPTH = 7, 20, 4
@@ -53,7 +53,7 @@ def drafted(
     round_: int = 1,
     *,
     head: bool = True,
-) -> Proposal:
+) -> WorkerProposal:
     chain = GivenBlocks(network, draft_ids(network.config))
     keys = Keys(seed=1, generation=0, round=round_)
     base = network.base_logits(hidden)

@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 
 from dspark.drafters.answers.memory import START, AnswerMemory
-from dspark.drafters.answers.recall import Recall
+from dspark.drafters.answers.recall import AnswerRecall
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.blocks.compiled import CompiledBlockDrafter
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
 from dspark.drafters.blocks.phrases import FEATURES, HIDDEN, OUTPUTS, PhraseIndex, Phrases, obstacle
-from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings
+from dspark.drafters.kind import DraftChain, DraftPolicy, LoadSettings
 from dspark.models.families import from_hf
 from dspark.models.files.weight_files import PHRASES
 from dspark.models.shapes import EMBED
@@ -22,7 +22,7 @@ from dspark.sampling.dyadic import pack_rows
 from dspark.sampling.philox import Keys
 from dspark.targets.outline import open_outline
 from dspark_proto import Lane
-from dspark_workers.chain import ChainSampler, Draft
+from dspark_workers.chain import ChainSampler, ProposalBuilder
 from dspark_workers.compiled_chain import CompiledSampler
 from dspark_workers.samplers import sampler_for
 from tests.models.stored import from_tensor
@@ -64,7 +64,9 @@ def drafted(network, sampler, seed, broken_slot=None):
         drafter.add_tokens(slot, 0, text)
         taps = random.integers(0x3D00, 0x3F80, (END, network.config.tap_width), np.uint16)
         drafter.add_taps(slot, 0, taps | 0x7FC0 if slot == broken_slot else taps)
-        drafts.append(Draft(Chain(slot, 1 + (seed + slot) % 4, policy, [anchor]), END, Keys(-seed, slot, 7, 1)))
+        drafts.append(
+            ProposalBuilder(DraftChain(slot, 1 + (seed + slot) % 4, policy, [anchor]), END, Keys(-seed, slot, 7, 1))
+        )
     sampler(drafter, VOCAB).sample(drafts)
     return drafts
 
@@ -91,7 +93,7 @@ def remembering(kind):
     """A sampler whose requests have a scope with many answers."""
 
     def make(drafter, vocab):
-        recall = Recall(AnswerMemory(scopes=1, tokens=512), vocab)
+        recall = AnswerRecall(AnswerMemory(scopes=1, tokens=512), vocab)
         recall.memory.add(1, np.array([START, *[*range(12)] * 20], np.int32))
         sampler = kind(drafter, vocab, recall)
 

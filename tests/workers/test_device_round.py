@@ -10,7 +10,7 @@ import torch
 
 from dspark.app.doctor.drafted_rounds import GREEDY, POLICIES, SPARSE, DraftedRounds, distance
 from dspark.drafters.answers.memory import START, AnswerMemory
-from dspark.drafters.answers.recall import Recall
+from dspark.drafters.answers.recall import AnswerRecall
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.blocks import loading as blocks
 from dspark.drafters.blocks.on_device import block_drafter, block_steps
@@ -18,12 +18,12 @@ from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
 from dspark.drafters.kind import DeviceDrafter, LoadSettings
 from dspark.drafters.register import kind_of
 from dspark.drafters.small_model import on_device as model_drafter
-from dspark.models.engines.on_torch.graphs import Graphs
+from dspark.models.engines.on_torch.graphs import StepGraphs
 from dspark.models.shapes import EMBED
 from dspark.random_models.tiny_pair import draft_ids, drafter_config, drafter_weights, write_sibling
 from dspark.sampling.dyadic import RowError
 from dspark.targets.source import open_target
-from dspark_workers.chain import Proposal
+from dspark_workers.chain import WorkerProposal
 from dspark_workers.device_chain import DeviceSampler
 from dspark_workers.samplers import sampler_for
 from tests.lab.fake_cuda import FakeCuda
@@ -143,7 +143,7 @@ def test_remembered_answers_are_mixed_in_as_on_the_host(kind, tiny_pair, target,
     made, where = [], tiny_pair.drafter if kind == "dspark" else sibling
     for device, scope in (("cuda", 1), ("cpu", 1), ("cpu", 2)):
         rounds = loaded(where, target, device, slots=2, length=32, stop_below=0.0)
-        text, recall = rounds.drafter.draft_ids[20:25].tolist(), Recall(AnswerMemory(scopes=1, tokens=64), 288)
+        text, recall = rounds.drafter.draft_ids[20:25].tolist(), AnswerRecall(AnswerMemory(scopes=1, tokens=64), 288)
         recall.memory.add(1, np.array([START, 3, *text] * 4, np.int32))
         sampler = sampler_for(rounds.drafter, 288, 256, recall)
         assert device == "cpu" or sampler.eager_because is None
@@ -161,7 +161,7 @@ def test_remembered_answers_are_mixed_in_as_on_the_host(kind, tiny_pair, target,
             rounds.open(1, prompt)
             own, other = (draft.proposal for draft in rounds.draft([(0, 4, policy), (1, 3, GREEDY)]))
             end = next((at + 1 for at in range(4) if own.tokens[at] != text[at]), 4)
-            made[-1] += [Proposal(own.tokens[:end], list(own.rows)[:end], own.confidences[:end]), other]
+            made[-1] += [WorkerProposal(own.tokens[:end], list(own.rows)[:end], own.confidences[:end]), other]
     assert_same(*made[:2])
     assert made[0][0].tokens == text[:4] != made[2][0].tokens
 
@@ -208,8 +208,8 @@ def test_a_graph_that_fails_or_differs_is_not_used_and_one_line_says_why(change,
 
 
 def test_graphs_that_leave_no_memory_give_way_to_the_eager_round(target, gpu, caplog, monkeypatch):
-    made, init = [], Graphs.__init__
-    monkeypatch.setattr(Graphs, "__init__", lambda graphs, device: made.append(graphs) or init(graphs, device))
+    made, init = [], StepGraphs.__init__
+    monkeypatch.setattr(StepGraphs, "__init__", lambda graphs, device: made.append(graphs) or init(graphs, device))
 
     def beside_graphs(previous):
         if len(made[0]) >= 3:  # those of the first shape

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from dspark.app.options.settings import Http
+from dspark.app.options.settings import HttpOptions
 from dspark.app.serving import connect_hint, default_pair
 from dspark.app.serving.endpoints import announce
 from dspark.errors import UserError
@@ -53,7 +53,7 @@ def test_the_endpoint_says_it_too(
 ) -> None:
     answer = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (found, 8000))]
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: answer)
-    announce(Http(host), "target")
+    announce(HttpOptions(host), "target")
     said = capsys.readouterr().out.splitlines()
     assert [line.startswith("ready: ") for line in said].index(True) == lines - 1
 

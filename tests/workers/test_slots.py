@@ -7,13 +7,13 @@ from torch.nn import functional as F
 
 from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
-from dspark.drafters.draft_window import Window
-from dspark.drafters.kind import Chain, ContextError, DraftPolicy
+from dspark.drafters.draft_window import SlidingDraftWindow
+from dspark.drafters.kind import ContextError, DraftChain, DraftPolicy
 from dspark.models.families import from_hf
 from dspark.models.shapes import EMBED
 from dspark.random_models.tiny_pair import drafter_config, drafter_weights, hf_config, target_weights
 from dspark.training.block_attention import PackedBlockAttention
-from dspark.training.dataset import Batch
+from dspark.training.dataset import TrainingBatch
 from dspark_proto import Lane
 from dspark_workers import slots as slots_module
 from dspark_workers.slots import DraftSlots
@@ -30,14 +30,14 @@ def serving(slots: int = 3, length: int = 32) -> DraftSlots:
 def hidden(state: DraftSlots, slots: list[int], anchors: list[int]) -> torch.Tensor:
     """Hidden rows of a whole block for each slot [slots, B, d]."""
     drafter, policy = state._drafter, DraftPolicy(0, 1, Lane.GREEDY)
-    drafter.begin([Chain(s, CONFIG.block_size, policy, [a]) for s, a in zip(slots, anchors, strict=True)])
+    drafter.begin([DraftChain(s, CONFIG.block_size, policy, [a]) for s, a in zip(slots, anchors, strict=True)])
     return torch.stack([drafter._blocks[slot][1] for slot in slots])
 
 
 def training_hidden(taps: torch.Tensor, anchors: list[int], tokens: list[int]) -> torch.Tensor:
     """Hidden rows of blocks [A, B, d] by the training path, all anchors of one sequence at once."""
     network = DrafterNetwork(CONFIG, WEIGHTS, linear=lambda w: lambda x: F.linear(x, w))
-    batch = Batch(taps[None], torch.tensor([anchors]), *[torch.empty(0)] * 6)
+    batch = TrainingBatch(taps[None], torch.tensor([anchors]), *[torch.empty(0)] * 6)
     context = network.context_rows(batch.taps)
     places = torch.arange(len(taps))[None]
     kv = [network.context_kv(i, context, places) for i in range(CONFIG.layers)]
@@ -103,7 +103,10 @@ def test_a_batch_equals_its_requests_one_by_one() -> None:
         torch.testing.assert_close(together[row], hidden(state, [slot], [anchor])[0], atol=2e-5, rtol=1e-4)
 
 
-@pytest.mark.parametrize("window", [Window(8, 4), Window(16, 8, 3), Window(16, 13), Window(1, 1)])
+@pytest.mark.parametrize(
+    "window",
+    [SlidingDraftWindow(8, 4), SlidingDraftWindow(16, 8, 3), SlidingDraftWindow(16, 13), SlidingDraftWindow(1, 1)],
+)
 def test_a_window_holds_its_opening_and_its_end_whatever_portions_they_came_in(window) -> None:
     random = np.random.default_rng(window.size)
     taps = np.ascontiguousarray(random.standard_normal((200, CONFIG.tap_width), "f4").view(np.uint16)[:, 1::2])

@@ -23,7 +23,7 @@ READINGS = 4
 """The number of readings that the speed is averaged over. A slow target has less than one round per second."""
 
 
-class Activity(NamedTuple):
+class WorkerActivity(NamedTuple):
     """A snapshot of a worker's load.
 
     `tokens_per_s` is the speed of the answers that it drafts for. `accepted` counts draft tokens since the start.
@@ -49,15 +49,15 @@ class Activity(NamedTuple):
         return f"drafting for {who}: {requests if self.requests else 'idle'}{accepted}"
 
 
-class Meter:
-    """Computes a worker's `Activity` from its counters. It runs in another thread than the drafting loop."""
+class ActivityMeter:
+    """Computes a worker's `WorkerActivity` from its counters. It runs in another thread than the drafting loop."""
 
     def __init__(self, worker: Worker, now_ns: Callable[[], int] = time.monotonic_ns) -> None:
         self._worker = worker
         self._now_ns = now_ns
         self._readings = deque([(now_ns(), worker.counters.answer_tokens)], maxlen=READINGS)
 
-    def read(self) -> Activity:
+    def read(self) -> WorkerActivity:
         counters = self._worker.counters
         now = self._now_ns()
         # The protocol has no goodbye message, and a worker keeps a silent verifier for a minute. So only verifiers with
@@ -77,15 +77,15 @@ class Meter:
         self._readings.append((now, tokens))
         speed = (tokens - oldest_tokens) * 1e9 / max(1, now - oldest_ns)
         hosts = sorted({peer.host for peer in peers})
-        return Activity(hosts, requests, speed, counters.accepted_tokens)
+        return WorkerActivity(hosts, requests, speed, counters.accepted_tokens)
 
 
 def shown(worker: Worker) -> AbstractContextManager[None]:
     """Return a context manager that reports the worker's activity, on the terminal or to the parent process."""
-    meter = Meter(worker)
+    meter = ActivityMeter(worker)
 
     def tell_parent() -> None:
-        link.send(link.Event.ACTIVITY, values=meter.read())
+        link.send(link.ChildEvent.ACTIVITY, values=meter.read())
 
     if os.environ.get(TO_PARENT):
         return live_line.repeated(tell_parent)

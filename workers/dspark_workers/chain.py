@@ -20,12 +20,12 @@ from typing import NamedTuple
 
 import numpy as np
 
-from dspark.drafters.answers.recall import Answer, Recall
-from dspark.drafters.kind import MATCH_SUPPORT, Chain, DraftOutput, DraftPolicy, HostDrafter
+from dspark.drafters.answers.recall import AnswerInProgress, AnswerRecall
+from dspark.drafters.kind import MATCH_SUPPORT, DraftChain, DraftOutput, DraftPolicy, HostDrafter
 from dspark.models.segments import Logits
 from dspark.native import step_library
 from dspark.sampling.dense import dense_row
-from dspark.sampling.dyadic import MASS, CertainRows, Int32s, Row, draw, greedy_row, sparse_row, top_indices
+from dspark.sampling.dyadic import MASS, CertainRows, Int32s, ProposalRow, draw, greedy_row, sparse_row, top_indices
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import CONFIDENCE_MAX, SupportPolicy
 
@@ -45,7 +45,7 @@ class DraftedToken(NamedTuple):
     """
 
     token: int
-    row: Row | None
+    row: ProposalRow | None
     confidence_logit: float | None
     alternatives: dict[int, float]
 
@@ -55,16 +55,16 @@ class DraftedToken(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Proposal:
+class WorkerProposal:
     """Drafted tokens (target ids), the row that each was drawn from, and its confidence in units of 2^-24."""
 
     tokens: list[int] = field(default_factory=list)
-    rows: Sequence[Row] = field(default_factory=list)
+    rows: Sequence[ProposalRow] = field(default_factory=list)
     confidences: list[int] = field(default_factory=list)
 
 
 @dataclass(slots=True)
-class Draft:
+class ProposalBuilder:
     """A proposal under construction. It continues `chain`, whose last token is at `anchor_position`.
 
     `drawn` counts the drafts without padding, and `max_drafts` bounds it. `survival` is the probability that all of
@@ -75,12 +75,12 @@ class Draft:
     drafts, or is drawn from the `prepared_outputs`, whose keys are values of `chain.tokens`.
     """
 
-    chain: Chain
+    chain: DraftChain
     anchor_position: int
     keys: Keys
     max_drafts: float = inf
-    answer: Answer | None = None
-    proposal: Proposal = field(init=False)
+    answer: AnswerInProgress | None = None
+    proposal: WorkerProposal = field(init=False)
     drawn: int = 0
     survival: float = 1.0
     error: Exception | None = None
@@ -90,13 +90,13 @@ class Draft:
 
     def __post_init__(self) -> None:
         tokens: list[int] = []
-        self.proposal = Proposal(tokens, CertainRows(tokens) if self.chain.policy.certain else [])
+        self.proposal = WorkerProposal(tokens, CertainRows(tokens) if self.chain.policy.certain else [])
 
     @property
     def needs_tokens(self) -> bool:
         return self.error is None and len(self.proposal.tokens) < self.chain.depth
 
-    def add(self, token: int, row: Row | None, confidence: int) -> None:
+    def add(self, token: int, row: ProposalRow | None, confidence: int) -> None:
         """Append a draft token. A `row` of None means a distribution with all its mass on `token`."""
         self.chain.tokens.append(token)
         self.proposal.tokens.append(token)
@@ -108,7 +108,7 @@ class Draft:
         """Return the 24 random bits that draw this draft of the chain."""
         return self.keys.draw24(Domain.PROPOSAL, self.anchor_position + 1 + index)
 
-    def add_drawn(self, token: int, row: Row | None, confidence_logit: float | None, stop_below: float) -> None:
+    def add_drawn(self, token: int, row: ProposalRow | None, confidence_logit: float | None, stop_below: float) -> None:
         """Add a drawn token, and end the chain if it should stop here."""
         confidence = _confidence(confidence_logit)
         self.add(token, row, confidence)
@@ -143,13 +143,13 @@ class Draft:
 class ChainSampler:
     """Samples the drafts of a batch. `vocab_size` is the target's. `recall` mixes in remembered answers."""
 
-    def __init__(self, drafter: HostDrafter, vocab_size: int, recall: Recall | None = None) -> None:
+    def __init__(self, drafter: HostDrafter, vocab_size: int, recall: AnswerRecall | None = None) -> None:
         self._recall = recall
         self.drafter = drafter
         self._ids = drafter.draft_ids
         self._vocab_size = vocab_size
 
-    def sample(self, drafts: Sequence[Draft]) -> None:
+    def sample(self, drafts: Sequence[ProposalBuilder]) -> None:
         """Finish every draft. A single draft's failure is stored in its `error`; a failure of the drafter is raised."""
         self.drafter.begin([draft.chain for draft in drafts])
         for draft in drafts:
@@ -160,7 +160,7 @@ class ChainSampler:
         self.finish(drafts)
         step_library.park_threads()  # the reply wakes a verifier, which may share these cores
 
-    def _use_prepared_outputs(self, draft: Draft) -> None:
+    def _use_prepared_outputs(self, draft: ProposalBuilder) -> None:
         """Draft without passes up to the first draw. After it, a saved pass would reveal what was drawn."""
         while draft.needs_tokens and not draft.chain.work_is_fixed:
             output = draft.prepared_outputs.get(tuple(draft.chain.tokens))
@@ -168,12 +168,12 @@ class ChainSampler:
                 return
             self.draw_next(draft, output)
 
-    def finish(self, drafts: Sequence[Draft]) -> None:
+    def finish(self, drafts: Sequence[ProposalBuilder]) -> None:
         """Draw all tokens of chains that the drafter has begun."""
         while drafts := [draft for draft in drafts if draft.needs_tokens]:
             self.extend(drafts)
 
-    def extend(self, drafts: Sequence[Draft]) -> None:
+    def extend(self, drafts: Sequence[ProposalBuilder]) -> None:
         """Draw the next token of each draft, after one call of the drafter for all."""
         for draft in drafts:
             is_last = len(draft.proposal.tokens) + 1 == draft.chain.depth
@@ -183,14 +183,16 @@ class ChainSampler:
             self.draw_next(draft, output)
 
     def mix_remembered_answers(
-        self, answer: Answer | None, chain: Chain, output: DraftOutput | None
+        self, answer: AnswerInProgress | None, chain: DraftChain, output: DraftOutput | None
     ) -> DraftOutput | None:
         """Mix remembered answers into the drafter's prediction. The result is valid until the next call."""
         if self._recall is None or answer is None or output is None:
             return output
         return self._recall.mixed(answer, chain, output, self._ids if output.ids is None else output.ids)
 
-    def take_likeliest(self, answer: Answer | None, chain: Chain, output: DraftOutput | None) -> DraftedToken | None:
+    def take_likeliest(
+        self, answer: AnswerInProgress | None, chain: DraftChain, output: DraftOutput | None
+    ) -> DraftedToken | None:
         """Return the likeliest token after `chain` as a draft, if there is one. That takes no random number."""
         output = self.mix_remembered_answers(answer, chain, output)
         if output is None or isnan(output.confidence_logit or 0.0):
@@ -199,14 +201,14 @@ class ChainSampler:
         token = output.token if output.logits is None else ids.item(output.logits.argmax())
         return DraftedToken(token, None, output.confidence_logit, _list_alternatives(output.logits, ids, token))
 
-    def draw_next(self, draft: Draft, output: DraftOutput | None) -> None:
+    def draw_next(self, draft: ProposalBuilder, output: DraftOutput | None) -> None:
         """Add a token to `draft` from the drafter's `output` after it, or end it if there is no output."""
         try:
             self._draw(draft, self.mix_remembered_answers(draft.answer, draft.chain, output))
         except Exception as error:  # the other drafts of the batch go on
             draft.error = error
 
-    def _draw(self, draft: Draft, output: DraftOutput | None) -> None:
+    def _draw(self, draft: ProposalBuilder, output: DraftOutput | None) -> None:
         if output is None:
             draft.pad()
             return
@@ -233,7 +235,7 @@ class ChainSampler:
             alternatives = _list_alternatives(output.logits, ids, token)
             draft.history.append(DraftedToken(token, row, output.confidence_logit, alternatives))
 
-    def _try_fix_length(self, draft: Draft, row: Row, confidence_logit: float | None) -> bool:
+    def _try_fix_length(self, draft: ProposalBuilder, row: ProposalRow, confidence_logit: float | None) -> bool:
         """Fix the chain's length in `ratio` mode, so that it may draw from `row`. Return False to postpone that.
 
         A chain that may end early postpones it as long as that costs nothing. If the duration of the drafter's passes
@@ -249,7 +251,7 @@ class ChainSampler:
         draft.chain.work_is_fixed = True
         return True
 
-    def _row(self, logits: Logits, ids: Int32s, policy: DraftPolicy) -> Row:
+    def _row(self, logits: Logits, ids: Int32s, policy: DraftPolicy) -> ProposalRow:
         """Return the draft distribution for these logits."""
         if policy.ids_only:
             return sparse_row(logits, ids, policy.temperature, MATCH_SUPPORT)

@@ -6,13 +6,13 @@ rows.
 
 from collections.abc import Sequence
 
-from dspark.drafters.answers.recall import Recall
+from dspark.drafters.answers.recall import AnswerRecall
 from dspark.drafters.kind import CompiledDrafter
 from dspark.sampling.chain_draws import ChainDraws
 from dspark.sampling.dyadic import CertainRows
 from dspark.sampling.philox import Domain
 from dspark_proto.limits import DEPTH_MAX
-from dspark_workers.chain import ChainSampler, Draft, Proposal
+from dspark_workers.chain import ChainSampler, ProposalBuilder, WorkerProposal
 
 
 class CompiledSampler(ChainSampler):
@@ -21,16 +21,16 @@ class CompiledSampler(ChainSampler):
     A chain that the C code declines falls back to Python, which samples it or reports the error.
     """
 
-    def __init__(self, drafter: CompiledDrafter, vocab_size: int, recall: Recall | None = None) -> None:
+    def __init__(self, drafter: CompiledDrafter, vocab_size: int, recall: AnswerRecall | None = None) -> None:
         super().__init__(drafter, vocab_size, recall)
         self._draft_source = drafter.native_draft_source
         self._draws = ChainDraws(drafter.draft_ids, DEPTH_MAX)
 
-    def finish(self, drafts: Sequence[Draft]) -> None:
+    def finish(self, drafts: Sequence[ProposalBuilder]) -> None:
         if declined := [draft for draft in drafts if not self._sample_natively(draft)]:
             super().finish(declined)
 
-    def _sample_natively(self, draft: Draft) -> bool:
+    def _sample_natively(self, draft: ProposalBuilder) -> bool:
         """Sample the whole chain in one call. Return False, with `draft` unchanged, if the C code declines it."""
         chain = draft.chain
         policy = draft.chain.policy
@@ -43,7 +43,7 @@ class CompiledSampler(ChainSampler):
         if (drawn := self._draws.draw(draft_source, chain.tokens[0], shape, temperature, philox_inputs)) is None:
             return False
         tokens, rows, confidences = drawn
-        draft.proposal = Proposal(tokens, CertainRows(tokens) if policy.certain else rows, confidences)
+        draft.proposal = WorkerProposal(tokens, CertainRows(tokens) if policy.certain else rows, confidences)
         draft.drawn = len(tokens)
         chain.tokens += tokens
         return True

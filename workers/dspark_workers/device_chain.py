@@ -31,14 +31,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from dspark.drafters.answers.recall import Recall
-from dspark.drafters.kind import MATCH_SUPPORT, DeviceDrafter, Shape
+from dspark.drafters.answers.recall import AnswerRecall
+from dspark.drafters.kind import MATCH_SUPPORT, DeviceDrafter, GpuRoundShape
 from dspark.drafters.round_buffers import rounded_up
-from dspark.models.engines.on_torch.graphs import Graphs, Mode
-from dspark.models.engines.on_torch.staging import Staging, aligned_bytes
+from dspark.models.engines.on_torch.graphs import Mode, StepGraphs
+from dspark.models.engines.on_torch.staging import DeviceStaging, aligned_bytes
 from dspark.sampling import device_rows
-from dspark.sampling.dyadic import MASS, Row, RowError, RowFault
-from dspark_workers.chain import Draft
+from dspark.sampling.dyadic import MASS, ProposalRow, RowError, RowFault
+from dspark_workers.chain import ProposalBuilder
 from dspark_workers.device_recall import DeviceRecall
 from dspark_workers.report import logger
 
@@ -73,7 +73,7 @@ class DeviceSampler:
     graphs, if it does.
     """
 
-    def __init__(self, drafter: DeviceDrafter, max_support: int, recall: Recall | None = None) -> None:
+    def __init__(self, drafter: DeviceDrafter, max_support: int, recall: AnswerRecall | None = None) -> None:
         self._drafter = drafter
         self._buffers = drafter.buffers
         self._recall = recall and DeviceRecall(recall, drafter.buffers, drafter.draft_ids)
@@ -83,8 +83,8 @@ class DeviceSampler:
         self._ids = torch.tensor(drafter.draft_ids, dtype=torch.int64, device=device)
         result_size = self._buffers.depth * max(shape.batch * self._result_columns(shape) for shape in self._shapes())
         self._results = torch.zeros(result_size, dtype=torch.int32, device=device)
-        self._staging = Staging(device, down=aligned_bytes(self._results.nbytes))
-        self.graphs = Graphs(device)
+        self._staging = DeviceStaging(device, down=aligned_bytes(self._results.nbytes))
+        self.graphs = StepGraphs(device)
         started = time.perf_counter()
         if failure := self._capture():
             self.graphs.clear()
@@ -116,10 +116,10 @@ class DeviceSampler:
         return None
 
     @torch.inference_mode()
-    def sample(self, drafts: Sequence[Draft]) -> None:
+    def sample(self, drafts: Sequence[ProposalBuilder]) -> None:
         """Finish every draft. A single draft's failure is stored in its `error`; a failure of the drafter is raised."""
-        sparse: list[Draft] = []
-        dense: list[Draft] = []
+        sparse: list[ProposalBuilder] = []
+        dense: list[ProposalBuilder] = []
         for draft, ready in zip(drafts, self._drafter.ready([draft.chain for draft in drafts]), strict=True):
             if not ready:
                 draft.pad()
@@ -131,21 +131,21 @@ class DeviceSampler:
             for first in range(0, len(group), max_batch):
                 self._sample_batch(group[first : first + max_batch], width)
 
-    def _top_k(self, draft: Draft) -> int:
+    def _top_k(self, draft: ProposalBuilder) -> int:
         """Return the number of tokens in this request's draft distributions, where 1 means the argmax."""
         policy = draft.chain.policy
         if not (policy.ids_only or self._drafter.even_passes):
             return 1  # in `ratio` mode, a pass whose time depends on its token must not follow a draw
         return min(policy.entries or self._vocab_size, self._vocab_size)
 
-    def _width(self, drafts: Sequence[Draft]) -> int:
+    def _width(self, drafts: Sequence[ProposalBuilder]) -> int:
         """Return the smallest static width that holds the top-k of all these requests."""
         return rounded_up(max(map(self._top_k, drafts)), self._widths)
 
     def _batch_sizes(self, width: int) -> list[int]:
         return [n for n in self._buffers.batches if n <= MAX_DENSE_BATCH or width < self._vocab_size]
 
-    def _shapes(self) -> Iterator[Shape]:
+    def _shapes(self) -> Iterator[GpuRoundShape]:
         """Yield shapes, largest first, that cover every span and every width for each batch size.
 
         No graph depends on both the span and the width, so their combinations are not needed.
@@ -154,9 +154,9 @@ class DeviceSampler:
         for batch in reversed(self._buffers.batches):
             widths = [width for width in reversed(self._widths) if batch in self._batch_sizes(width)]
             for n in range(max(len(spans), len(widths))):
-                yield Shape(batch, spans[min(n, len(spans) - 1)], widths[min(n, len(widths) - 1)])
+                yield GpuRoundShape(batch, spans[min(n, len(spans) - 1)], widths[min(n, len(widths) - 1)])
 
-    def _result_columns(self, shape: Shape) -> int:
+    def _result_columns(self, shape: GpuRoundShape) -> int:
         if shape.width == 1:
             return DISTRIBUTION_COLUMN
         if shape.width == self._vocab_size:
@@ -164,7 +164,7 @@ class DeviceSampler:
         return DISTRIBUTION_COLUMN + 2 * shape.width
 
     @torch.inference_mode()
-    def _run_dummy_round(self, shape: Shape, mode: Mode, seed: int) -> bytes:
+    def _run_dummy_round(self, shape: GpuRoundShape, mode: Mode, seed: int) -> bytes:
         """Run a short round on random inputs, and return its raw results for comparison."""
         random = np.random.default_rng(seed)
         records, _ = self._buffers.host_records(shape.batch)
@@ -177,7 +177,7 @@ class DeviceSampler:
         with self.graphs.mode(mode):
             return self._run(shape, min(self._buffers.depth, 3)).tobytes()
 
-    def _sample_batch(self, drafts: Sequence[Draft], width: int) -> None:
+    def _sample_batch(self, drafts: Sequence[ProposalBuilder], width: int) -> None:
         """Stage the requests' records, run the round, and add the results to their drafts."""
         batch = rounded_up(len(drafts), self._buffers.batches)
         span = self._drafter.stage([draft.chain for draft in drafts], batch)
@@ -194,7 +194,7 @@ class DeviceSampler:
                 ]
         if self._recall:
             self._recall.stage(drafts, batch)
-        results = self._run(Shape(batch, span, width), max(draft.chain.depth for draft in drafts))
+        results = self._run(GpuRoundShape(batch, span, width), max(draft.chain.depth for draft in drafts))
         for index, draft in enumerate(drafts):
             valid_drafts = self._drafter.record_drafts(draft.chain, results[:, index, TOKEN_COLUMN].tolist())
             draft.max_drafts = valid_drafts
@@ -203,7 +203,7 @@ class DeviceSampler:
             except Exception as error:  # the others still get their drafts
                 draft.error = error
 
-    def _run(self, shape: Shape, depth: int) -> NDArray[np.int32]:
+    def _run(self, shape: GpuRoundShape, depth: int) -> NDArray[np.int32]:
         """Run a staged round, and return its results [depth, batch, columns], which are valid until the next round."""
         drafter = self._drafter
         size = (self._buffers.depth, shape.batch, self._result_columns(shape))
@@ -224,13 +224,13 @@ class DeviceSampler:
             raise
         return self._staging.download(results[:depth])[0]
 
-    def _predict_first(self, shape: Shape) -> None:
+    def _predict_first(self, shape: GpuRoundShape) -> None:
         self._buffers.position.zero_()
         if self._recall:
             self._recall.begin()
         self._drafter.first(shape)
 
-    def _sample_position(self, shape: Shape, results: torch.Tensor) -> None:
+    def _sample_position(self, shape: GpuRoundShape, results: torch.Tensor) -> None:
         """Sample every request's token at the current position, write the results, and advance the position."""
         buffers = self._buffers
         batch = shape.batch
@@ -262,7 +262,7 @@ class DeviceSampler:
         results.index_copy_(0, buffers.position, torch.cat([scalars, *distribution], dim=1).int()[None])
         buffers.position.add_(1)
 
-    def _unpack_results(self, draft: Draft, results: NDArray[np.int32], width: int) -> None:
+    def _unpack_results(self, draft: ProposalBuilder, results: NDArray[np.int32], width: int) -> None:
         """Add one request's downloaded results [depth, columns] to its draft, until that is complete."""
         ids_only = draft.chain.policy.ids_only or self._top_k(draft) == 1
         # A chain that sends its distributions must not end early, or the time to encode it would depend on the samples.
@@ -285,5 +285,8 @@ class DeviceSampler:
             )
             nonzero = counts.nonzero()
             draft.add_drawn(
-                token, Row(ids[nonzero], counts[nonzero].astype(np.int64)), confidence_logit, self._drafter.stop_below
+                token,
+                ProposalRow(ids[nonzero], counts[nonzero].astype(np.int64)),
+                confidence_logit,
+                self._drafter.stop_below,
             )

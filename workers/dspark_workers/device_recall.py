@@ -15,9 +15,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dspark.drafters.answers.recall import MAX_CANDIDATES, MAX_CONFIDENCE_LOGIT, Recall
+from dspark.drafters.answers.recall import MAX_CANDIDATES, MAX_CONFIDENCE_LOGIT, AnswerRecall
 from dspark.drafters.round_buffers import RoundBuffers
-from dspark_workers.chain import Draft
+from dspark_workers.chain import ProposalBuilder
 
 PATH_TOKEN, LOGIT_INDICES, BOOSTS, MASSES = range(4)
 """The rows of a position's table, which has one column for each candidate.
@@ -32,7 +32,7 @@ class DeviceRecall:
     `begin`, `mix` and `follow` may be captured as CUDA graphs. `draft_ids` maps each logit to the target's token id.
     """
 
-    def __init__(self, recall: Recall, buffers: RoundBuffers, draft_ids: NDArray[np.int32]) -> None:
+    def __init__(self, recall: AnswerRecall, buffers: RoundBuffers, draft_ids: NDArray[np.int32]) -> None:
         self._recall = recall
         self._buffers = buffers
         self._ids = draft_ids
@@ -42,7 +42,7 @@ class DeviceRecall:
         self._tables = torch.zeros_like(self._pinned, device=buffers.device)
         self._on_path = torch.ones(max_batch, dtype=torch.bool, device=buffers.device)
 
-    def stage(self, drafts: Sequence[Draft], batch: int) -> None:
+    def stage(self, drafts: Sequence[ProposalBuilder], batch: int) -> None:
         """Look up each request's path, and write its tables into pinned memory."""
         self._host[:batch] = 0
         for tables, draft in zip(self._host, drafts, strict=False):

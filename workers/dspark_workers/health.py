@@ -45,7 +45,7 @@ _COUNTERS = {
 _USUAL_REFUSALS = ("auth_failed", "auth_required", "auth_unsupported", "bad_version", "curve", "incompatible", "tls")
 
 
-class Health:
+class WorkerHealth:
     """A worker's health state and metrics.
 
     The drafting loop sets `worker` once it listens, reports its progress to `watchdog`, and sets `is_draining`.
@@ -137,7 +137,7 @@ class _Server(ThreadingTCPServer):
     allow_reuse_address = daemon_threads = True
     request_queue_size = CLIENTS_MAX
 
-    def __init__(self, health: Health, host: str, port: int) -> None:
+    def __init__(self, health: WorkerHealth, host: str, port: int) -> None:
         self.health = health
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self._client_permits = threading.Semaphore(CLIENTS_MAX)
@@ -174,7 +174,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def served(health: Health, host: str, port: int | None) -> Iterator[None]:
+def served(health: WorkerHealth, host: str, port: int | None) -> Iterator[None]:
     """Serve the endpoints during a `with` block, unless `port` is None. Raises UserError if it cannot be bound."""
     if port is None:
         yield

@@ -16,8 +16,8 @@ from dspark_workers.ahead.guesses import Guesses
 from dspark_workers.ahead.logit_guesses import LogitGuesses
 from dspark_workers.ahead.sampled_guesses import SampledGuesses, can_draw_ahead
 from dspark_workers.ahead.verifier_stats import CutRates, VerificationTimes
-from dspark_workers.chain import ChainSampler, Draft
-from dspark_workers.peers import Lease, Peer
+from dspark_workers.chain import ChainSampler, ProposalBuilder
+from dspark_workers.peers import VerifierPeer, WorkerLease
 from dspark_workers.report import WorkerCounters, logger
 
 WorkAhead = Literal["auto", "on", "off"]
@@ -53,7 +53,7 @@ class IdleWork:
         self._ahead = ahead if sampler else "off"
         self._times = VerificationTimes()
         self._cut_rates = CutRates()
-        self._guessing: list[Lease] = []  # they take turns
+        self._guessing: list[WorkerLease] = []  # they take turns
         self._due_ns = 0
 
     def on_context(self, now_ns: int) -> None:
@@ -68,13 +68,13 @@ class IdleWork:
     def is_due(self, now_ns: int) -> bool:
         return self.pending and now_ns >= self._due_ns
 
-    def works_ahead_for(self, peer: Peer, requests: int) -> bool:
+    def works_ahead_for(self, peer: VerifierPeer, requests: int) -> bool:
         """Return whether to work ahead for `peer`, given the total number of `requests` on this worker."""
         if self._ahead == "off" or requests > MAX_AHEAD_REQUESTS:
             return False
         return self._ahead == "on" or is_remote_host(peer.host)
 
-    def on_reply(self, lease: Lease, draft: Draft) -> None:
+    def on_reply(self, lease: WorkerLease, draft: ProposalBuilder) -> None:
         """Begin to work ahead of the round that has just been answered, if its chain was marked for that."""
         if self._sampler and draft.chain.remember and draft.drawn:
             lease.guesses = begin_guesses(self._sampler, draft, self._cut_rates)
@@ -84,7 +84,7 @@ class IdleWork:
                 self._due_ns = time.monotonic_ns() + REPLY_LEAVES_NS
         self.pending |= draft.chain.remember or not draft.drawn  # without drafts its context may lag behind
 
-    def on_step(self, lease: Lease, item: StepItem, draft: Draft) -> None:
+    def on_step(self, lease: WorkerLease, item: StepItem, draft: ProposalBuilder) -> None:
         """Give a step's `draft` what has been prepared for it. The step's tokens must not be in the context yet."""
         if (guesses := lease.guesses) is None:
             return
@@ -126,7 +126,7 @@ class IdleWork:
         return False
 
 
-def begin_guesses(sampler: ChainSampler, sent: Draft, cut_rates: CutRates) -> Guesses:
+def begin_guesses(sampler: ChainSampler, sent: ProposalBuilder, cut_rates: CutRates) -> Guesses:
     """Choose the way of working ahead of the round that was `sent`."""
     if can_draw_ahead(sampler.drafter, sent):
         return SampledGuesses(sampler, sent, cut_rates)

@@ -1,7 +1,7 @@
 """Assigns the drafter's KV cache slots to the requests of all connected verifiers.
 
-Each verifier (a `Peer`) numbers its requests with its own `slot` numbers. A `Lease` is the worker's record of one such
-request, and maps it to a *state slot*, which is a slot of the drafter's KV cache.
+Each verifier (a `VerifierPeer`) numbers its requests with its own `slot` numbers. A `WorkerLease` is the worker's
+record of one such request, and maps it to a *state slot*, which is a slot of the drafter's KV cache.
 
 A state slot is either free or belongs to one lease. If none is free, or a request's context cannot be extended, its
 lease has no state slot, and gets no drafts until the verifier sends RESET. Other leases are not affected.
@@ -15,7 +15,7 @@ from dspark.drafters.kind import ContextError
 from dspark_proto import (
     Buffer,
 )
-from dspark_workers.peers import Lease, Peer
+from dspark_workers.peers import VerifierPeer, WorkerLease
 from dspark_workers.report import WorkerCounters, logger
 from dspark_workers.slots import DraftSlots
 
@@ -24,10 +24,10 @@ STALE_NS = 5_000_000_000
 """A verifier silent for this long (it pings every second) loses its state slots when another one needs them."""
 
 
-class Leases:
+class WorkerLeases:
     """Shares the slots of `state` among the leases of `peers`."""
 
-    def __init__(self, state: DraftSlots, peers: dict[bytes, Peer], counters: WorkerCounters) -> None:
+    def __init__(self, state: DraftSlots, peers: dict[bytes, VerifierPeer], counters: WorkerCounters) -> None:
         self._state = state
         self._peers = peers
         self._counters = counters
@@ -51,12 +51,12 @@ class Leases:
                 taken -= sum(lease.state_slot is not None for lease in peer.leases.values())
         return 1000 * taken // self._state.slots
 
-    def state_slot(self, peer: Peer, slot: int) -> int | None:
+    def state_slot(self, peer: VerifierPeer, slot: int) -> int | None:
         """Return the state slot that serves this verifier's slot number `slot`, if any."""
         lease = peer.leases.get(slot)
         return None if lease is None else lease.state_slot
 
-    def place(self, peer: Peer, slot: int, context_start: int, start_digest: bytes, now_ns: int) -> None:
+    def place(self, peer: VerifierPeer, slot: int, context_start: int, start_digest: bytes, now_ns: int) -> None:
         """Give the lease an empty state slot. If there is none, its steps are refused until the next RESET."""
         lease = peer.leases.get(slot)
         if lease is None:
@@ -76,7 +76,9 @@ class Leases:
                 logger.exception("verifier %s: a context could not be opened", peer.host)
                 self.vacate(lease)
 
-    def extend(self, peer: Peer, slot: int, first: int, rows: int, taps: Buffer, token_ids: Buffer | None) -> bool:
+    def extend(
+        self, peer: VerifierPeer, slot: int, first: int, rows: int, taps: Buffer, token_ids: Buffer | None
+    ) -> bool:
         """Append `rows` committed positions to a request's context, from position `first` on.
 
         `taps` are the target's hidden states in bf16. Return False if the lease has no state slot, or has lost it
@@ -103,7 +105,7 @@ class Leases:
         self.vacate(lease)
         return False
 
-    def commit(self, peer: Peer, slot: int, accepted: int) -> bool:
+    def commit(self, peer: VerifierPeer, slot: int, accepted: int) -> bool:
         """Commit the first `accepted` drafts of the last round, whose ids a STEP with taps does not repeat.
 
         Return False if the state slot had to be given up, as `extend` does.
@@ -119,7 +121,7 @@ class Leases:
                 return False
         return True
 
-    def vacate(self, lease: Lease) -> None:
+    def vacate(self, lease: WorkerLease) -> None:
         """Free the lease's state slot; the lease stays."""
         if lease.state_slot is not None:
             try:
@@ -129,23 +131,23 @@ class Leases:
             self.free.append(lease.state_slot)
             lease.state_slot = lease.guesses = None
 
-    def release(self, peer: Peer, slot: int) -> None:
+    def release(self, peer: VerifierPeer, slot: int) -> None:
         """End the lease of the verifier's `slot`, and free its state slot."""
         lease = peer.leases.pop(slot, None)
         if lease is not None:
             self.vacate(lease)
 
-    def release_all(self, peer: Peer) -> None:
+    def release_all(self, peer: VerifierPeer) -> None:
         """End every lease of a verifier."""
         for slot in list(peer.leases):
             self.release(peer, slot)
 
-    def forget(self, peer: Peer) -> None:
+    def forget(self, peer: VerifierPeer) -> None:
         """End the leases of a verifier that is gone, and remove it from `peers`."""
         self.release_all(peer)
         self._peers.pop(peer.name, None)
 
-    def _is_absent(self, peer: Peer, now_ns: int) -> bool:
+    def _is_absent(self, peer: VerifierPeer, now_ns: int) -> bool:
         """Return whether the verifier has been silent for `STALE_NS`, or its connection has ended.
 
         Even a verifier that closes its slots can leave some behind: after a failed reply, its last frames stay unread.

@@ -2,14 +2,14 @@
 
 from dataclasses import dataclass, field
 
-from dspark.drafters.answers.recall import Answer
+from dspark.drafters.answers.recall import AnswerInProgress
 from dspark.drafters.kind import DraftPolicy
 from dspark_proto import DrafterConnection
 from dspark_workers.ahead.guesses import Guesses
 
 
 @dataclass(slots=True)
-class Lease:
+class WorkerLease:
     """The request in a live wire slot: how it drafts, and which state slot it owns.
 
     `state_slot` is None if none was free or the context failed. Steps are then refused until a RESET tries again.
@@ -25,16 +25,16 @@ class Lease:
     drafted: tuple[int, list[int]] = (0, [])
     drawn: int = 0  # how many of those drafts are not padding
     guesses: Guesses | None = None
-    answer: Answer | None = None
+    answer: AnswerInProgress | None = None
 
 
 @dataclass(slots=True)
-class Peer:
+class VerifierPeer:
     """One verifier: its connection, its leases by wire slot, and when it was heard last."""
 
     name: bytes
     connection: DrafterConnection
     heard_ns: int
-    leases: dict[int, Lease] = field(default_factory=dict)
+    leases: dict[int, WorkerLease] = field(default_factory=dict)
     host: str = "local"
     is_probe: bool = False  # `dspark check`

@@ -12,7 +12,7 @@ from dspark_proto import NO_COMMIT, ErrorCode, RemoteProtocolError, StepItem
 from dspark_proto.hello import Hello
 from dspark_proto.negotiation import Mismatch, compatibility_of
 from dspark_proto.transports.base import KnowsHosts, PeerFrame, ServerTransport
-from dspark_workers.peers import Lease, Peer
+from dspark_workers.peers import VerifierPeer, WorkerLease
 
 logger = logging.getLogger(__name__)
 # The conformance harness is refused hundreds of times, and sets up no log.
@@ -45,7 +45,7 @@ class WorkerCounters:
     remembered_answers: int = 0
     refusals: Counter[str] = field(default_factory=Counter)
 
-    def stepped(self, lease: Lease, item: StepItem) -> None:
+    def stepped(self, lease: WorkerLease, item: StepItem) -> None:
         """Count what a step says of the round before it."""
         if first_draft := lease.drafted[0]:
             self.answer_tokens += max(0, item.anchor_position + 1 - first_draft)
@@ -66,7 +66,7 @@ class VerifierLog:
         self.routine_level = logging.INFO  # of verifiers that join, and of the drain at the end
         self._counters = counters
         self._targets: dict[str, str] = {}  # what refused verifiers call their targets, by identity
-        self._latest: dict[str, Peer] = {}  # the connection of each host that was accepted last
+        self._latest: dict[str, VerifierPeer] = {}  # the connection of each host that was accepted last
 
     def follow(self, server: ServerTransport) -> None:
         """Learn hosts and refused keys from the transport, if it is one on a network."""
@@ -74,14 +74,16 @@ class VerifierLog:
             self.origin = server.origin
             server.on_refusal = self.transport_refused
 
-    def joined(self, peer: Peer, hello: Hello | None) -> None:
+    def joined(self, peer: VerifierPeer, hello: Hello | None) -> None:
         """Log that a verifier's HELLO was accepted."""
         peer.is_probe |= hello is not None and (hello.max_slots, hello.max_in_flight) == PROBE_OFFER
         if not peer.is_probe:
             self._latest[peer.host] = peer
         _log_event(self.routine_level, peer, "joined", "accepted", "joined")
 
-    def refused(self, peer: Peer, code: ErrorCode, mismatch: Mismatch | None = None, hello: Hello | None = None) -> str:
+    def refused(
+        self, peer: VerifierPeer, code: ErrorCode, mismatch: Mismatch | None = None, hello: Hello | None = None
+    ) -> str:
         """Log that a verifier's HELLO was refused, and return the remark for the REJECT.
 
         `dspark check` provokes refusals to learn the models' identities, so its refusals are not counted.
@@ -119,7 +121,7 @@ class VerifierLog:
         fields = logs.event("refused", verifier=host, cause=cause)
         logger.warning("verifier %s was refused: %s", host, remedy, extra=fields)
 
-    def lost(self, peer: Peer) -> None:
+    def lost(self, peer: VerifierPeer) -> None:
         """Log that a verifier fell silent. The wire has no goodbye, so one without leases has probably just exited."""
         if is_latest := self._latest.get(peer.host) is peer:
             del self._latest[peer.host]
@@ -132,6 +134,6 @@ class VerifierLog:
             _log_event(logging.DEBUG if is_back else logging.INFO, peer, "lost", "silent", "has left")
 
 
-def _log_event(level: int, peer: Peer, event: str, cause: str, text: str) -> None:
+def _log_event(level: int, peer: VerifierPeer, event: str, cause: str, text: str) -> None:
     fields = logs.event(event, verifier=peer.host, cause=cause)
     logger.log(logging.DEBUG if peer.is_probe else level, "verifier %s %s", peer.host, text, extra=fields)

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from dspark.drafters.answers.recall import Recall
+from dspark.drafters.answers.recall import AnswerRecall
 from dspark.drafters.kind import CompiledDrafter, DeviceDrafter, Drafter
 from dspark_workers.chain import ChainSampler
 from dspark_workers.compiled_chain import CompiledSampler
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def sampler_for(
-    drafter: Drafter, vocab_size: int, max_support: int, recall: Recall | None = None
+    drafter: Drafter, vocab_size: int, max_support: int, recall: AnswerRecall | None = None
 ) -> ChainSampler | DeviceSampler:
     """Return the sampler for `drafter`. No slot may be open yet."""
     if isinstance(drafter, DeviceDrafter):

@@ -20,18 +20,18 @@ from dspark.drafters.answers.folder import AnswerFile
 from dspark.drafters.answers.memory import AnswerMemory
 from dspark.drafters.draft_model import ModelSpec, takes_shortlist
 from dspark.drafters.draft_window import MIN_DRAFT_WINDOW, window_of, with_draft_window
-from dspark.drafters.kind import ColocatedTarget, DrafterSpec, Kind, LoadSettings, drafts_in_passes
+from dspark.drafters.kind import ColocatedTarget, DrafterKind, DrafterSpec, LoadSettings, drafts_in_passes
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
 from dspark.drafters.on_llama_cpp.kind import GraphSpec
 from dspark.drafters.register import kind_of
 from dspark.errors import HungError, UserError
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.packed.quantize import FIVE_BITS
 from dspark.process import certificates, device_health, garbage, logs, progress
 from dspark.process.refusals import ModelNames
 from dspark.startup import memory
-from dspark.startup.plan import Plan, make_plan
+from dspark.startup.plan import MemoryPlan, make_plan
 from dspark.startup.request import AUTO, Auto, MemoryRequest, given_or
 from dspark.targets import token_table
 from dspark.targets.outline import TargetOutline, open_outline
@@ -44,7 +44,7 @@ from dspark_proto.transports.endpoint import scheme_of
 from dspark_proto.transports.inproc import IN_PROCESS
 from dspark_workers import activity
 from dspark_workers.draft_savings import gains_from_five_bits, gains_from_shortlist
-from dspark_workers.health import Health, served
+from dspark_workers.health import WorkerHealth, served
 from dspark_workers.idle_work import WorkAhead
 from dspark_workers.worker import Worker
 
@@ -106,10 +106,10 @@ class WorkerSettings:
     http_host: str = "127.0.0.1"
     http_port: int | None = None
     group: RankGroup | None = None
-    engine_options: Options = field(default_factory=Options)
+    engine_options: ModelEngineOptions = field(default_factory=ModelEngineOptions)
 
 
-def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, DrafterSpec, LoadSettings]:
+def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, DrafterKind, DrafterSpec, LoadSettings]:
     """Return the target, the drafter and how to load it. Raises ModelConfigError if they are incompatible."""
     target = open_outline(settings.target, settings.digest_whole_files, in_parts=True)
     if settings.drafter is None:
@@ -139,7 +139,7 @@ def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, Drafter
     return target, kind, spec, loading
 
 
-def _has_shortlist(kind: Kind, spec: DrafterSpec, loading: LoadSettings) -> bool:
+def _has_shortlist(kind: DrafterKind, spec: DrafterSpec, loading: LoadSettings) -> bool:
     return takes_shortlist(spec.engine(loading.options)) if isinstance(spec, ModelSpec) else kind is mtp
 
 
@@ -185,7 +185,7 @@ def _block_size(spec: DrafterSpec, wanted: int | None) -> int | None:
 
 def plan_drafter(
     spec: DrafterSpec, loading: LoadSettings, *, chooses_context: bool, device_count: int = 1, total: bool = False
-) -> Plan:
+) -> MemoryPlan:
     """Plan the drafter's memory, or raise UserError. `device_count` and `total` are passed to `memory_for`."""
     footprint = spec.footprint(loading.options)
     min_pool_tokens = 1 if chooses_context else loading.length
@@ -263,7 +263,7 @@ def build_beside(
 def _worker(
     settings: WorkerSettings,
     target: TargetOutline,
-    kind: Kind,
+    kind: DrafterKind,
     spec: DrafterSpec,
     loading: LoadSettings,
     at_exit: AtExit,
@@ -332,7 +332,7 @@ def serve(settings: WorkerSettings, on_ready: Callable[[str], None]) -> None:
         if settings.parent_pid is not None:  # any other worker fails its /health, and leaves the rest to its supervisor
             logs.exit_at_once(str(error), error.EXIT_STATUS)
 
-    health = Health(settings.slots, exit_if_restartable)
+    health = WorkerHealth(settings.slots, exit_if_restartable)
     with (
         served(health, settings.http_host, settings.http_port),
         certificates.watch_expiry(settings.security.tls, health.alarms),
@@ -344,7 +344,7 @@ def serve(settings: WorkerSettings, on_ready: Callable[[str], None]) -> None:
             _run(worker, settings, health, on_ready)
 
 
-def _run(worker: Worker, settings: WorkerSettings, health: Health, on_ready: Callable[[str], None]) -> None:
+def _run(worker: Worker, settings: WorkerSettings, health: WorkerHealth, on_ready: Callable[[str], None]) -> None:
     stop = threading.Event()
     abort = threading.Event()
 

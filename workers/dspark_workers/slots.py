@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from dspark.drafters.draft_window import Window
+from dspark.drafters.draft_window import SlidingDraftWindow
 from dspark.drafters.kind import ContextError, DrafterSlots
 from dspark.models.segments import Taps
 
@@ -51,7 +51,7 @@ class DraftSlots:
         drafter: DrafterSlots,
         slots: int,
         length: int,
-        window: Window | None = None,
+        window: SlidingDraftWindow | None = None,
         *,
         reads_tokens: bool = True,
         reads_taps: bool = True,
@@ -60,7 +60,7 @@ class DraftSlots:
         self.length = length
         self.slots = slots
         self._drafter = drafter
-        self._window = window or Window.halving(length)
+        self._window = window or SlidingDraftWindow.halving(length)
         self._reads_tokens = reads_tokens
         self._reads_taps = reads_taps
         self._contexts = [_Context() for _ in range(slots)]

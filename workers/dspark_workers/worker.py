@@ -18,11 +18,11 @@ import numpy as np
 
 from dspark.drafters.answers import on_wire
 from dspark.drafters.answers.memory import AnswerMemory
-from dspark.drafters.answers.recall import Recall
-from dspark.drafters.draft_window import Window
-from dspark.drafters.kind import Chain, Drafter, DraftPolicy
+from dspark.drafters.answers.recall import AnswerRecall
+from dspark.drafters.draft_window import SlidingDraftWindow
+from dspark.drafters.kind import DraftChain, Drafter, DraftPolicy
 from dspark.sampling.dense import pack_dense_rows
-from dspark.sampling.dyadic import CertainRows, Row, pack_rows
+from dspark.sampling.dyadic import CertainRows, ProposalRow, pack_rows
 from dspark.sampling.philox import Keys
 from dspark_proto import (
     NO_COMMIT,
@@ -43,10 +43,10 @@ from dspark_proto import (
     StepItem,
 )
 from dspark_proto.transports.base import LARGE_SEND_BYTES, KnowsConnections, PeerFrame, ServerTransport
-from dspark_workers.chain import ChainSampler, Draft, Proposal
+from dspark_workers.chain import ChainSampler, ProposalBuilder, WorkerProposal
 from dspark_workers.idle_work import IdleWork, WorkAhead
-from dspark_workers.leases import Leases
-from dspark_workers.peers import Lease, Peer
+from dspark_workers.leases import WorkerLeases
+from dspark_workers.peers import VerifierPeer, WorkerLease
 from dspark_workers.report import VerifierLog, WorkerCounters, logger
 from dspark_workers.samplers import sampler_for
 from dspark_workers.slots import DraftSlots
@@ -66,7 +66,7 @@ class Worker:
         *,
         slots: int,
         length: int,
-        window: Window | None = None,
+        window: SlidingDraftWindow | None = None,
         pool: int | None = None,
         ahead: WorkAhead = "auto",
         answers: AnswerMemory | None = None,
@@ -76,19 +76,19 @@ class Worker:
         `window` and `pool` are passed to `DraftSlots`. `answers` stores the answers that the worker has drafted for.
         """
         self._vocab = parameters.compatibility.vocab_size
-        self._recall = Recall(answers, self._vocab) if answers else None
+        self._recall = AnswerRecall(answers, self._vocab) if answers else None
         self.parameters = parameters
         self.counters = WorkerCounters()
         self.log = VerifierLog(self.counters)
-        self.peers: dict[bytes, Peer] = {}
+        self.peers: dict[bytes, VerifierPeer] = {}
         self._chains = sampler_for(drafter, self._vocab, parameters.max_support, self._recall)
         ahead_sampler = self._chains if drafter.works_ahead and type(self._chains) is ChainSampler else None
         self.idle = IdleWork(drafter, ahead_sampler, self.counters, ahead)
         reads_tokens = parameters.compatibility.reads_tokens
         reads_taps = parameters.compatibility.reads_taps
         state = DraftSlots(drafter, slots, length, window, reads_tokens=reads_tokens, reads_taps=reads_taps, pool=pool)
-        self._leases = Leases(state, self.peers, self.counters)
-        self._pending: list[tuple[Peer, StepItem, Lease, Draft]] = []
+        self._leases = WorkerLeases(state, self.peers, self.counters)
+        self._pending: list[tuple[VerifierPeer, StepItem, WorkerLease, ProposalBuilder]] = []
         self._started_ns = 0
         self._draining = False
         self._outbox: list[tuple[bytes, list[memoryview]]] = []
@@ -117,7 +117,9 @@ class Worker:
         for arrival in arrivals:
             peer = self.peers.get(arrival.peer)
             if peer is None:
-                peer = Peer(arrival.peer, DrafterConnection(self.parameters), now_ns, host=self.log.origin(arrival))
+                peer = VerifierPeer(
+                    arrival.peer, DrafterConnection(self.parameters), now_ns, host=self.log.origin(arrival)
+                )
                 self.peers[arrival.peer] = peer
             peer.heard_ns = now_ns
             # All verifiers' slots count: each of them compares workers by it, and sees only its own leases.
@@ -188,7 +190,7 @@ class Worker:
         """Return the time since the first pending step arrived: context, backbone and sampling, without the link."""
         return time.perf_counter_ns() - self._started_ns
 
-    def _send(self, peer: Peer, frames: Sequence[memoryview]) -> None:
+    def _send(self, peer: VerifierPeer, frames: Sequence[memoryview]) -> None:
         """Put frames into the outbox; those of a verifier that follow each other leave in one send."""
         if not frames:
             return
@@ -200,7 +202,7 @@ class Worker:
 
     # -- drafting ----------------------------------------------------------------------------------------------
 
-    def _answer(self, peer: Peer, item: StepItem, draft: Draft) -> Iterator[None]:
+    def _answer(self, peer: VerifierPeer, item: StepItem, draft: ProposalBuilder) -> Iterator[None]:
         """Reply to one step, yielding as `drafting` does. An error fails only this step, and is never repaired."""
         is_large = False
         try:
@@ -221,16 +223,16 @@ class Worker:
         peer.leases[item.slot].drawn = draft.drawn
         self.idle.on_reply(peer.leases[item.slot], draft)
 
-    def _fail(self, peer: Peer, item: StepItem) -> None:
+    def _fail(self, peer: VerifierPeer, item: StepItem) -> None:
         """Refuse a step because of the exception at hand."""
         logger.exception("verifier %s: a draft failed", peer.host)
         self._refuse(peer, item)
 
-    def _refuse(self, peer: Peer, item: StepItem) -> None:
+    def _refuse(self, peer: VerifierPeer, item: StepItem) -> None:
         self.counters.failed_steps += 1
         self._send(peer, peer.connection.fail(item, ErrorCode.DRAFT_FAILED))
 
-    def _reply(self, peer: Peer, item: StepItem, proposal: Proposal) -> Iterator[memoryview]:
+    def _reply(self, peer: VerifierPeer, item: StepItem, proposal: WorkerProposal) -> Iterator[memoryview]:
         support = peer.leases[item.slot].policy.support
         entries, ids, q = self._pack(proposal.rows, support) if support else self._pack_dense(proposal.rows)
         return peer.connection.stream_reply(
@@ -243,7 +245,7 @@ class Worker:
             confidences=proposal.confidences,
         )
 
-    def _pack(self, rows: Sequence[Row], support: int) -> tuple[list[int], Buffer, Buffer]:
+    def _pack(self, rows: Sequence[ProposalRow], support: int) -> tuple[list[int], Buffer, Buffer]:
         """Entries, ids and q of a sparse reply."""
         if support == 1 and type(rows) is CertainRows:
             return rows.on_wire()
@@ -254,7 +256,7 @@ class Worker:
         pack_rows(rows, support, ids, q, entries)
         return entries.tolist(), ids.data.cast("B"), q.data.cast("B")
 
-    def _pack_dense(self, rows: Sequence[Row]) -> tuple[list[int], Buffer, Buffer]:
+    def _pack_dense(self, rows: Sequence[ProposalRow]) -> tuple[list[int], Buffer, Buffer]:
         """Entries, ids (none) and q of a dense reply."""
         q = self._q[: len(rows) * self._vocab].reshape(len(rows), self._vocab)
         pack_dense_rows(rows, self._vocab, q)
@@ -262,7 +264,7 @@ class Worker:
 
     # -- events ------------------------------------------------------------------------------------------------
 
-    def _handle_event(self, event: DrafterEvent, peer: Peer, now_ns: int) -> None:  # noqa: C901 - a flat match
+    def _handle_event(self, event: DrafterEvent, peer: VerifierPeer, now_ns: int) -> None:  # noqa: C901 - a flat match
         """Handle one event. Those that need no action (commits, peer errors) are counted by the connection."""
         match event:
             case StepArrived():
@@ -278,7 +280,7 @@ class Worker:
             case SlotOpened():
                 self._leases.release(peer, event.slot)
                 policy = DraftPolicy(event.draft_temperature_micro / MICRO, int(event.support), event.lane)
-                lease = peer.leases[event.slot] = Lease(policy, event.seed, event.choice, event.session)
+                lease = peer.leases[event.slot] = WorkerLease(policy, event.seed, event.choice, event.session)
                 if self._recall and (scope := on_wire.scope_of(event)) is not None:
                     lease.answer = self._recall.new_answer(scope)
                 self._leases.place(peer, event.slot, event.context_start, event.start_digest, now_ns)
@@ -296,7 +298,7 @@ class Worker:
                 self.log.lost(peer)
                 self._leases.forget(peer)
 
-    def _greet(self, peer: Peer, event: HelloReceived, now_ns: int) -> None:
+    def _greet(self, peer: VerifierPeer, event: HelloReceived, now_ns: int) -> None:
         self._leases.release_all(peer)
         if self._draining:
             self.log.refused(peer, ErrorCode.DRAINING)
@@ -308,7 +310,7 @@ class Worker:
             remark = self.log.refused(peer, event.code, event.mismatch, event.hello)
             self._send(peer, [peer.connection.reject(remark=remark)])
 
-    def _take_steps(self, peer: Peer, items: Sequence[StepItem]) -> None:
+    def _take_steps(self, peer: VerifierPeer, items: Sequence[StepItem]) -> None:
         if not self._pending:
             self._started_ns = time.perf_counter_ns()
         for item in items:
@@ -334,7 +336,7 @@ def _ids(tokens: Buffer) -> list[int]:
     return cast("list[int]", np.frombuffer(tokens, "<i4").tolist())
 
 
-def _record_committed_tokens(lease: Lease, item: StepItem) -> None:
+def _record_committed_tokens(lease: WorkerLease, item: StepItem) -> None:
     """Add a step's committed tokens to the answer, which for a worker begins at the first anchor."""
     if (answer := lease.answer) is None:
         return
@@ -346,10 +348,10 @@ def _record_committed_tokens(lease: Lease, item: StepItem) -> None:
     answer.record(item.anchor_position, (item.anchor_token,))
 
 
-def _begin_draft(peer: Peer, item: StepItem, state_slot: int) -> Draft:
+def _begin_draft(peer: VerifierPeer, item: StepItem, state_slot: int) -> ProposalBuilder:
     lease = peer.leases[item.slot]
     resets = peer.connection.reset_count(item.slot)
     # No two replies share a key: rounds of a request only grow, and a lost generation raises the reset count.
     keys = Keys(seed=lease.seed, generation=resets, round=item.round, choice=lease.choice)
-    chain = Chain(state_slot, item.depth, lease.policy, [item.anchor_token])
-    return Draft(chain, item.anchor_position, keys, answer=lease.answer)
+    chain = DraftChain(state_slot, item.depth, lease.policy, [item.anchor_token])
+    return ProposalBuilder(chain, item.anchor_position, keys, answer=lease.answer)

@@ -4,13 +4,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from dspark.app.chat.timing import Timing
+from dspark.app.chat.timing import AnswerTiming
 
 _TIE_FACTOR = 1.05
 """Rates that differ by less than this factor count as equal."""
 
 
-class Piece(NamedTuple):
+class AnswerPiece(NamedTuple):
     """A part of an answer or of its reasoning, as it arrives."""
 
     text: str
@@ -19,12 +19,12 @@ class Piece(NamedTuple):
 
 
 @dataclass(slots=True)
-class Answer:
+class ChatAnswer:
     """One answer and its statistics, summed over its requests."""
 
     text: str = ""
     tokens: int = 0
-    timing: Timing = field(default_factory=Timing)
+    timing: AnswerTiming = field(default_factory=AnswerTiming)
     reasoning: str = ""
     is_cut: bool = False
     is_stopped: bool = False
@@ -37,7 +37,7 @@ class Answer:
     verified_lookup_drafts: int = 0
     accepted_lookup_drafts: int = 0
 
-    def add_event(self, event: Mapping[str, Any]) -> list[Piece]:
+    def add_event(self, event: Mapping[str, Any]) -> list[AnswerPiece]:
         """Add the text and the counts of a stream's event, and return the pieces to show."""
         if usage := event.get("usage"):
             self._add_counts(usage, event.get("speculation") or {})
@@ -52,10 +52,10 @@ class Answer:
             is_drafted = sum(flags) * 2 >= len(flags)
             if reasoning := choice["delta"].get("reasoning"):
                 self.reasoning += reasoning
-                pieces.append(Piece(reasoning, True, is_drafted))
+                pieces.append(AnswerPiece(reasoning, True, is_drafted))
             if text := choice["delta"].get("content"):
                 self.text += text
-                pieces.append(Piece(text, False, is_drafted))
+                pieces.append(AnswerPiece(text, False, is_drafted))
         return pieces
 
     def _add_counts(self, usage: Mapping[str, Any], speculation: Mapping[str, Any]) -> None:
@@ -78,7 +78,7 @@ class Answer:
         return f"{speed}, {self.accepted_drafts} of {self.verified_drafts} draft tokens accepted{source}"
 
 
-def verdict(alone: Answer, drafted: Answer) -> str:
+def verdict(alone: ChatAnswer, drafted: ChatAnswer) -> str:
     """Compare the decoding of one request without and with drafts, in a sentence."""
     times = f"Decoding took {alone.timing.decode_s:.1f} s without drafts, {drafted.timing.decode_s:.1f} s with them"
     if (alone.reasoning, alone.text) != (drafted.reasoning, drafted.text):

@@ -15,7 +15,7 @@ from dspark.errors import UserError
 
 
 @dataclass(frozen=True, slots=True)
-class Image:
+class AttachedImage:
     """An attached image: the `real_path` of its file, its content as a data URL, and the digest of that URL.
 
     The content is empty if a saved conversation names a digest whose file is lost.
@@ -57,7 +57,7 @@ def real_path(path: Path) -> str:
     return os.path.realpath(os.path.expanduser(path))
 
 
-def read_image(path: Path) -> Image:
+def read_image(path: Path) -> AttachedImage:
     """Read an image file. Raises UserError for a file that no server would take."""
     # Questions without images need not wait for Pillow and numpy.
     from dspark.images.decoding import check_file
@@ -73,7 +73,7 @@ def read_image(path: Path) -> Image:
         raise UserError(f"the image {path} cannot be read: {error.strerror}") from None
     except (ImageError, ValueError, RuntimeError) as error:  # the last two: a null character, or an unknown `~user`
         raise UserError(f"the image {path} cannot be used: {error}") from None
-    return Image(real_path(path), f"data:{media_type};base64,{base64.b64encode(file).decode()}")
+    return AttachedImage(real_path(path), f"data:{media_type};base64,{base64.b64encode(file).decode()}")
 
 
 def read_text_files(paths: Sequence[Path], encoding: str | None) -> list[TextFile]:

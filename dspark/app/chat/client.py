@@ -34,7 +34,7 @@ class _Response(http.client.HTTPResponse):
 
 
 @dataclass(frozen=True, slots=True)
-class Client:
+class ChatClient:
     """Every way in which a request can fail is a ChatError."""
 
     url: str

@@ -9,13 +9,13 @@ from dataclasses import dataclass, field, replace
 from rich.console import Console
 
 from dspark.app.chat import attachments, models, saved, typed_paths
-from dspark.app.chat.answer import Answer, verdict
-from dspark.app.chat.client import ChatError, Client
-from dspark.app.chat.display import Display
-from dspark.app.chat.exchange import Exchange
-from dspark.app.chat.history import History, Question
+from dspark.app.chat.answer import ChatAnswer, verdict
+from dspark.app.chat.client import ChatClient, ChatError
+from dspark.app.chat.display import ChatDisplay
+from dspark.app.chat.exchange import ChatExchange
+from dspark.app.chat.history import ChatHistory, UserQuestion
 from dspark.app.chat.models import ChatModel
-from dspark.app.chat.saved_format import Record
+from dspark.app.chat.saved_format import ChatFileRecord
 from dspark.app.chat.screen import without_echo
 
 
@@ -35,7 +35,7 @@ class ChatOptions:
     shows_statistics: bool = True
     shows_prefill: bool = True
     """Whether a line may show a prefill's progress. A server's log on the same terminal would run into it."""
-    images: Sequence[attachments.Image] = ()
+    images: Sequence[attachments.AttachedImage] = ()
     """The images of the first question."""
     files: Sequence[attachments.TextFile] = ()
     """The text files of the first question."""
@@ -49,7 +49,7 @@ class ChatOptions:
     """Whether the user has named the model, which then replaces that of the `resumed` conversation."""
 
 
-class Conversation:
+class TerminalChat:
     """The turns so far and the endpoint that they go to. `console` shows the answers, and `notes` everything else.
 
     `attached_images` and `attached_files` go with the next question. `saved_chat` is None until the user saves.
@@ -58,12 +58,12 @@ class Conversation:
 
     def __init__(self, options: ChatOptions, console: Console, notes: Console) -> None:
         self.options = options
-        self.display = Display(console, notes)
-        self.client = Client(options.url, options.api_key, options.model, options.has_server_ended)
+        self.display = ChatDisplay(console, notes)
+        self.client = ChatClient(options.url, options.api_key, options.model, options.has_server_ended)
         self.model = ChatModel("")
-        self.history = History(options.system)
+        self.history = ChatHistory(options.system)
         self.think = options.think
-        self.last_answer = Answer()
+        self.last_answer = ChatAnswer()
         self.attached_images = list(options.images)
         self.attached_files = list(options.files)
         self.saved_chat: saved.SavedChat | None = None
@@ -111,7 +111,7 @@ class Conversation:
         self._saved_model = None
         self._has_unsaved_retry = False
         self._unanswered_text = None
-        self.history = History(self._new_system)
+        self.history = ChatHistory(self._new_system)
         self.think = self._new_think
         self.attached_images = []
         self.attached_files = []
@@ -197,10 +197,10 @@ class Conversation:
         self.warn_of_workers()
         self.display.console.print(verdict(*answers), style="bold", markup=False)
 
-    def as_record(self) -> Record:
+    def as_record(self) -> ChatFileRecord:
         """Return what there is to save. This asks nothing of the server, which may be gone."""
         model = self._saved_model or self.model
-        return Record(
+        return ChatFileRecord(
             model=model.name, target=model.target, path_digest=model.path_digest, think=self.think, history=self.history
         )
 
@@ -225,7 +225,7 @@ class Conversation:
         with suppress(ChatError):  # a proxy may pass on /v1 alone
             self.display.report_workers(self.client.engine())
 
-    def is_cut_by_server(self, answer: Answer) -> bool:
+    def is_cut_by_server(self, answer: ChatAnswer) -> bool:
         """Return whether the answer ended at a limit that the user has not asked for."""
         if answer.facts.get("is_base_model") and not answer.facts["is_context_full"]:
             return False  # its text has no end, so a limit is the usual way to stop
@@ -287,10 +287,10 @@ class Conversation:
         if changes:
             self.display.warn(f"From its next turn on, {chat.name!r} has {' and '.join(changes)}.")
 
-    def _build_question(self, text: str) -> Question:
+    def _build_question(self, text: str) -> UserQuestion:
         if self.options.prompt is None:  # the command has checked a single question, and refuses it instead
             self._warn_of_unsent_images(text)
-        return Question(text, tuple(self.attached_images), tuple(self.attached_files))
+        return UserQuestion(text, tuple(self.attached_images), tuple(self.attached_files))
 
     def _warn_of_unsent_images(self, text: str) -> None:
         sent_images = [image for turn in self.history.sent_turns for image in turn.question.images if image.url]
@@ -301,12 +301,16 @@ class Conversation:
                     f"warning: the image {path} is not sent, so the model sees only its name. Use /image FILE."
                 )
 
-    def _build_exchange(self, history: History, question: Question, *, may_continue: bool = True) -> Exchange:
+    def _build_exchange(
+        self, history: ChatHistory, question: UserQuestion, *, may_continue: bool = True
+    ) -> ChatExchange:
         """A single question drops no turns, because a script would never notice."""
         may_drop = self.options.prompt is None
-        return Exchange(self.client, history, question, self.options.max_tokens, may_drop, may_drop and may_continue)
+        return ChatExchange(
+            self.client, history, question, self.options.max_tokens, may_drop, may_drop and may_continue
+        )
 
-    def _stream(self, exchange: Exchange, **fields: object) -> None:
+    def _stream(self, exchange: ChatExchange, **fields: object) -> None:
         """Stream one answer to the console. Ctrl-C stops it, which cancels it at the server."""
         self.last_answer = exchange.answer
         exchange.shows_prefill = self.options.shows_prefill
@@ -324,20 +328,20 @@ class Conversation:
         except KeyboardInterrupt:
             exchange.answer.is_stopped = True
 
-    def _keep(self, exchange: Exchange) -> None:
+    def _keep(self, exchange: ChatExchange) -> None:
         if exchange.answer.text:
             self.history = exchange.history_with_answer()
             self._unanswered_text = None
             self.attached_images = []
             self.attached_files = []
 
-    def _conclude(self, answer: Answer, earlier_history: History) -> None:
+    def _conclude(self, answer: ChatAnswer, earlier_history: ChatHistory) -> None:
         self._report(answer)
         self.display.report_drop(earlier_history, self.history)
         if not answer.is_stopped:
             self.warn_of_workers()
 
-    def _report(self, answer: Answer) -> None:
+    def _report(self, answer: ChatAnswer) -> None:
         if answer.is_stopped:
             self.display.warn("[stopped]")
             return

@@ -8,14 +8,14 @@ from typing import Any
 
 from rich.console import Console
 
-from dspark.app.chat.answer import Piece
-from dspark.app.chat.history import History
-from dspark.app.chat.screen import Plain, Rendered, can_redraw
+from dspark.app.chat.answer import AnswerPiece
+from dspark.app.chat.history import ChatHistory
+from dspark.app.chat.screen import PlainScreen, RenderedScreen, can_redraw
 from dspark.process.streams import escape
 from dspark_spark.monitoring import pool_view
 
 
-class Display:
+class ChatDisplay:
     """The two consoles of a chat, and what has already been said on them. `console` gets only the answers."""
 
     def __init__(self, console: Console, notes: Console) -> None:
@@ -33,16 +33,16 @@ class Display:
     def complain(self, problem: str) -> None:
         self.notes.print(escape(f"dspark: {problem}"), style="red", markup=False, emoji=False)
 
-    def show_answer(self, pieces: Iterable[Piece]) -> None:
+    def show_answer(self, pieces: Iterable[AnswerPiece]) -> None:
         """Show all pieces that arrive, however the stream ends."""
         self._show(pieces, self.console)
 
-    def show_last_turn(self, history: History) -> None:
+    def show_last_turn(self, history: ChatHistory) -> None:
         """Remind the user of where a resumed conversation has stopped."""
         turns = history.turns
         if turns:
             self.note(f"The conversation goes on after turn {len(turns)}:\n> {turns[-1].question.text}")
-            self._show([Piece(turns[-1].answer, is_reasoning=False, is_drafted=False)], self.notes)
+            self._show([AnswerPiece(turns[-1].answer, is_reasoning=False, is_drafted=False)], self.notes)
         if history.dropped_turns:
             self.note(f"When it was saved, the context held the last {len(history.sent_turns)} of these turns.")
 
@@ -52,7 +52,7 @@ class Display:
             self._shown_model_notes.add(text)
             self.note(text)
 
-    def report_drop(self, before: History, after: History) -> None:
+    def report_drop(self, before: ChatHistory, after: ChatHistory) -> None:
         """Say if the model sees other turns than before."""
         if after.dropped_turns == before.dropped_turns:
             return
@@ -79,12 +79,12 @@ class Display:
         if drafting and before != self._idle_workers:
             self.note(f"Drafting now: {', '.join(drafting)}")
 
-    def _show(self, pieces: Iterable[Piece], answer_console: Console) -> None:
+    def _show(self, pieces: Iterable[AnswerPiece], answer_console: Console) -> None:
         for index, (is_reasoning, part) in enumerate(groupby(pieces, lambda piece: piece.is_reasoning)):
             if index:
                 self.notes.print()
             console = self.notes if is_reasoning else answer_console
-            view = (Rendered if can_redraw(console) else Plain)(console, is_reasoning)
+            view = (RenderedScreen if can_redraw(console) else PlainScreen)(console, is_reasoning)
             with closing(view):
                 for piece in part:
                     view.add(piece.text, piece.is_drafted)

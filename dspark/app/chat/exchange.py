@@ -10,10 +10,10 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 
 from dspark.app.chat import prefill_line
-from dspark.app.chat.answer import Answer, Piece
-from dspark.app.chat.client import ChatError, Client
-from dspark.app.chat.history import History, Question, Turn
-from dspark.app.chat.timing import Stopwatch
+from dspark.app.chat.answer import AnswerPiece, ChatAnswer
+from dspark.app.chat.client import ChatClient, ChatError
+from dspark.app.chat.history import ChatHistory, HistoryTurn, UserQuestion
+from dspark.app.chat.timing import AnswerStopwatch
 
 _TOO_LONG_CODES = ("context_length_exceeded", "body_too_large")
 _QUESTION_TOO_LONG = "This question is too long by itself. Shorten it, or start the model with a larger --max-context."
@@ -29,23 +29,23 @@ class ConversationTooLong(ChatError):
 
 
 @dataclass(slots=True)
-class Exchange:
+class ChatExchange:
     """A question on its way to an answer. Afterwards, `history` says which turns had to be dropped for it.
 
     Without `may_drop`, a conversation that does not fit raises `ConversationTooLong`.
     With `may_continue`, an answer that reaches the end of the context goes on after a drop.
     """
 
-    client: Client
-    history: History
-    question: Question
+    client: ChatClient
+    history: ChatHistory
+    question: UserQuestion
     max_tokens: int | None
     may_drop: bool = True
     may_continue: bool = True
     shows_prefill: bool = True
-    answer: Answer = field(default_factory=Answer)
+    answer: ChatAnswer = field(default_factory=ChatAnswer)
 
-    def stream(self, fields: Mapping[str, object]) -> Generator[Piece]:
+    def stream(self, fields: Mapping[str, object]) -> Generator[AnswerPiece]:
         """Yield the answer's pieces, and collect them in `answer`. Every request gets `fields`. Raises ChatError."""
         if self.history.max_context:
             self._restore_turns_if_context_grew(self.client.max_context())
@@ -58,11 +58,11 @@ class Exchange:
             else:
                 self._restore_turns_if_context_grew(max_context)
 
-    def history_with_answer(self) -> History:
-        return replace(self.history, turns=(*self.history.turns, Turn(self.question, self.answer.text)))
+    def history_with_answer(self) -> ChatHistory:
+        return replace(self.history, turns=(*self.history.turns, HistoryTurn(self.question, self.answer.text)))
 
-    def _request_until_complete(self, fields: Mapping[str, object]) -> Iterator[Piece]:
-        stopwatch = Stopwatch(self.answer.timing, time.perf_counter())
+    def _request_until_complete(self, fields: Mapping[str, object]) -> Iterator[AnswerPiece]:
+        stopwatch = AnswerStopwatch(self.answer.timing, time.perf_counter())
         while True:
             try:
                 yield from self._request(fields, stopwatch)
@@ -81,7 +81,7 @@ class Exchange:
                 # The context may have ended inside a character, which the model then writes again.
                 self.answer.text = self.answer.text.rstrip("\ufffd")
                 if self.answer.reasoning and not self.answer.text:  # not every server can continue reasoning
-                    yield Piece(_REASONING_RESTARTS, is_reasoning=True, is_drafted=False)
+                    yield AnswerPiece(_REASONING_RESTARTS, is_reasoning=True, is_drafted=False)
             self.history = self.history.drop_older_half(self.client.max_context())
 
     def _restore_turns_if_context_grew(self, max_context: int | None) -> None:
@@ -89,7 +89,7 @@ class Exchange:
         if earlier_context and (max_context or 0) > earlier_context:
             self.history = self.history.with_all_turns_sent()
 
-    def _request(self, fields: Mapping[str, object], stopwatch: Stopwatch) -> Iterator[Piece]:
+    def _request(self, fields: Mapping[str, object], stopwatch: AnswerStopwatch) -> Iterator[AnswerPiece]:
         messages = [*self.history.as_messages(), self.question.as_message()]
         body = {**fields, "messages": messages}
         if self.answer.text:

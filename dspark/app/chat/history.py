@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from dspark.app.chat.attachments import Image, TextFile
+from dspark.app.chat.attachments import AttachedImage, TextFile
 
 Message = dict[str, Any]
 
@@ -25,11 +25,11 @@ class Attachment(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class UserQuestion:
     """What the user has typed and attached."""
 
     text: str
-    images: tuple[Image, ...] = ()
+    images: tuple[AttachedImage, ...] = ()
     files: tuple[TextFile, ...] = ()
 
     @property
@@ -45,10 +45,10 @@ class Question:
 
 
 @dataclass(frozen=True, slots=True)
-class Turn:
+class HistoryTurn:
     """A question and its answer, without the reasoning."""
 
-    question: Question
+    question: UserQuestion
     answer: str
 
     @property
@@ -57,19 +57,19 @@ class Turn:
 
 
 @dataclass(frozen=True, slots=True)
-class History:
+class ChatHistory:
     """The system prompt and all turns so far.
 
     The first `dropped_turns` are no longer sent, because they did not fit into a context of `max_context` tokens.
     """
 
     system: str | None = None
-    turns: tuple[Turn, ...] = ()
+    turns: tuple[HistoryTurn, ...] = ()
     dropped_turns: int = 0
     max_context: int | None = None
 
     @property
-    def sent_turns(self) -> tuple[Turn, ...]:
+    def sent_turns(self) -> tuple[HistoryTurn, ...]:
         return self.turns[self.dropped_turns :]
 
     def as_messages(self) -> list[Message]:
@@ -84,14 +84,14 @@ class History:
             yield from (Attachment(image.path, image.digest, image.url) for image in turn.question.images)
             yield from (Attachment(file.name, file.digest, file.text) for file in turn.question.files)
 
-    def without_last_turn(self) -> History:
+    def without_last_turn(self) -> ChatHistory:
         turns = self.turns[:-1]
         return replace(self, turns=turns, dropped_turns=min(self.dropped_turns, len(turns)))
 
-    def with_all_turns_sent(self) -> History:
+    def with_all_turns_sent(self) -> ChatHistory:
         return replace(self, dropped_turns=0, max_context=None)
 
-    def drop_older_half(self, max_context: int | None) -> History:
+    def drop_older_half(self, max_context: int | None) -> ChatHistory:
         """Return the history without the older half of the sent turns, of which there must be at least one.
 
         Every drop changes the start of the prompt, and so costs a prefill of all the rest. After a large drop, many

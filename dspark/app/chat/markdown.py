@@ -140,7 +140,7 @@ class _Source:
         return self.styled(f" | {cells}") if cells else Text()
 
 
-class Layout:
+class MarkdownLayout:
     """A Markdown text laid out as terminal lines. `drafted` has a byte of 0 or 1 for each character of the text.
 
     Attributes:

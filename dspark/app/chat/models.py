@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from dspark.app.chat.client import Client
-from dspark.app.chat.saved_format import Record
+from dspark.app.chat.client import ChatClient
+from dspark.app.chat.saved_format import ChatFileRecord
 from dspark.app.instances import registry
 from dspark.app.options.common import DEFAULT_TARGET
 from dspark.errors import UserError
@@ -57,7 +57,7 @@ class ChatModel(NamedTuple):
         return model_names.is_same_model(_resolve(self.target), _resolve(other.target))
 
 
-def identify(client: Client, card: Card, typed_target: str | None = None) -> ChatModel:
+def identify(client: ChatClient, card: Card, typed_target: str | None = None) -> ChatModel:
     """Return the model of a server's card. `typed_target` is the name for which `run` has found or started it."""
     name = card["id"]
     if typed_target:
@@ -78,7 +78,7 @@ def identify(client: Client, card: Card, typed_target: str | None = None) -> Cha
     return ChatModel(name, server.target if server and not server.has_several_models else None)
 
 
-def read_saved(record: Record) -> ChatModel:
+def read_saved(record: ChatFileRecord) -> ChatModel:
     """Return the model of a saved conversation."""
     # Release 0.7.0 stored a target as it was typed, which may be a name that only a server knew.
     if record.target and is_resolved(record.target):
@@ -95,11 +95,11 @@ def is_resolved(name: str) -> bool:
 
     with suppress(UserError):
         resolved = _resolve(name)
-        return os.path.isabs(name) or (resolved.name == name and resolved.store is not model_names.Store.NONE)
+        return os.path.isabs(name) or (resolved.name == name and resolved.store is not model_names.ModelStore.NONE)
     return False
 
 
-def find_card(client: Client, model: ChatModel) -> Card | None:
+def find_card(client: ChatClient, model: ChatModel) -> Card | None:
     """Return the card of a model under any name, or None if the server lacks that model. Raises ChatError.
 
     A server on this machine must have the model's very files, if those are known. One on another machine has its own
@@ -119,7 +119,7 @@ def find_card(client: Client, model: ChatModel) -> Card | None:
     return None if _is_on_this_machine(client) else next(iter(namesakes), None)
 
 
-def _find_server_record(client: Client) -> registry.Record | None:
+def _find_server_record(client: ChatClient) -> registry.InstanceRecord | None:
     """Return the record of the server that `client` asks, if that is one of this user's on this machine."""
     url = client.split_url()
     for instance in registry.running():
@@ -129,11 +129,11 @@ def _find_server_record(client: Client) -> registry.Record | None:
     return None
 
 
-def _is_on_this_machine(client: Client) -> bool:
+def _is_on_this_machine(client: ChatClient) -> bool:
     return client.split_url().hostname in _THIS_MACHINE or _find_server_record(client) is not None
 
 
-def _list_possible_targets(client: Client, card: Card, typed_target: str | None) -> Iterator[str]:
+def _list_possible_targets(client: ChatClient, card: Card, typed_target: str | None) -> Iterator[str]:
     """Yield the names and paths that may mean the files of a card from a server of several models."""
     if typed_target:
         yield typed_target

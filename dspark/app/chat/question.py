@@ -21,7 +21,9 @@ def split_model(first: str | None, rest: Sequence[str]) -> tuple[str | None, Seq
     return None, [first, *rest]
 
 
-def refuse_unsent_files(words: Sequence[str], images: Sequence[attachments.Image], resumed: SavedChat | None) -> None:
+def refuse_unsent_files(
+    words: Sequence[str], images: Sequence[attachments.AttachedImage], resumed: SavedChat | None
+) -> None:
     """Raise UserError if the model would lack an attachment of `resumed`, or an image file that `words` name."""
     visible_paths = {image.path for image in images}
     if resumed:

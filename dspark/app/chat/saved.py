@@ -22,8 +22,8 @@ from pathlib import Path
 from dspark import system
 from dspark.app.chat import saved_format
 from dspark.app.chat.attachment_store import AttachmentStore, write_private
-from dspark.app.chat.history import History
-from dspark.app.chat.saved_format import Record
+from dspark.app.chat.history import ChatHistory
+from dspark.app.chat.saved_format import ChatFileRecord
 from dspark.errors import UserError
 from dspark.process.user_folders import user_folder
 
@@ -44,7 +44,7 @@ class SavedChat:
     """
 
     path: Path
-    record: Record
+    record: ChatFileRecord
     file_digest: bytes
     verified_attachments: Set[str]
 
@@ -61,7 +61,7 @@ def folder() -> Path:
         raise UserError("you have no home folder for saved conversations: set XDG_DATA_HOME") from None
 
 
-def create(record: Record, name: str | None = None) -> SavedChat:
+def create(record: ChatFileRecord, name: str | None = None) -> SavedChat:
     """Save a conversation in a new file, which by default is named after its first question. Raises UserError."""
     with _lock_folder():
         if name and (namesakes := _find_namesakes(name)):
@@ -72,7 +72,7 @@ def create(record: Record, name: str | None = None) -> SavedChat:
         return chat
 
 
-def update(chat: SavedChat, record: Record) -> SavedChat:
+def update(chat: SavedChat, record: ChatFileRecord) -> SavedChat:
     """Save the next state of `chat`, under a new name if its file has changed meanwhile. Raises UserError."""
     with _lock_folder():
         # The file already has the new content if Ctrl-C has interrupted the end of an earlier call.
@@ -168,7 +168,7 @@ def _path_of(name: str) -> Path:
     return folder() / f"{name}.json"
 
 
-def _suggest_name(history: History) -> str:
+def _suggest_name(history: ChatHistory) -> str:
     words = re.findall(r"\w+", history.turns[0].question.text.lower()) if history.turns else []
     name = "-".join(words[:_WORDS_IN_NAME])[:_TITLE_CHARACTERS]
     return name if _is_usable(name) else "chat"
@@ -201,7 +201,7 @@ def _hash_file(path: Path) -> bytes:
         return hashlib.file_digest(file, "sha256").digest()
 
 
-def _write(path: Path, record: Record, verified_attachments: Set[str]) -> SavedChat:
+def _write(path: Path, record: ChatFileRecord, verified_attachments: Set[str]) -> SavedChat:
     """Store the attachments, and only then replace the file, which in format 1 may have their only copy."""
     store = AttachmentStore(folder())
     contents = {digest: content for _, digest, content in record.history.list_attachments() if content}
@@ -212,7 +212,7 @@ def _write(path: Path, record: Record, verified_attachments: Set[str]) -> SavedC
     return SavedChat(path, record, hashlib.sha256(encoded).digest(), set(contents))
 
 
-def _read(path: Path) -> tuple[Record, bytes]:
+def _read(path: Path) -> tuple[ChatFileRecord, bytes]:
     """Return a file's record and its digest. Attachments have only the contents that are in the file itself."""
     try:
         content = path.read_bytes()

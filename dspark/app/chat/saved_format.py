@@ -1,8 +1,8 @@
 """Encodes and decodes the file of a saved conversation.
 
-The file is the JSON of a `Record` with a `version`. In format 1, which release 0.7.0 wrote, each attachment has its
-content. In format 2 it has only its `digest`, under which `attachment_store.py` keeps the content. A file of a later
-format is refused, and so is never rewritten.
+The file is the JSON of a `ChatFileRecord` with a `version`. In format 1, which release 0.7.0 wrote, each attachment has
+its content. In format 2 it has only its `digest`, under which `attachment_store.py` keeps the content. A file of a
+later format is refused, and so is never rewritten.
 """
 
 import json
@@ -10,16 +10,16 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from dspark.app.chat.attachments import Image, TextFile
-from dspark.app.chat.history import History
+from dspark.app.chat.attachments import AttachedImage, TextFile
+from dspark.app.chat.history import ChatHistory
 from dspark.errors import UserError
 
 FORMAT_VERSION = 2
-"""Raise this with any change to the fields of `Record`, or of the classes in it, and keep reading the earlier ones."""
+"""Raise this with any change to `ChatFileRecord`, or of the classes in it, and keep reading the earlier ones."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Record:
+class ChatFileRecord:
     """The content of a file. `model` is the server's name of the model, and `target` the one that `run` takes.
 
     Without a target, `path_digest` may have the digest by which a server on this machine has identified the files.
@@ -29,12 +29,12 @@ class Record:
     target: str | None = None
     path_digest: str | None = None
     think: bool | None = None
-    history: History
+    history: ChatHistory
 
-    def with_contents(self, contents: dict[str, str]) -> Record:
+    def with_contents(self, contents: dict[str, str]) -> ChatFileRecord:
         """Return the record in which each attachment whose digest is in `contents` has that content."""
 
-        def fill_image(image: Image) -> Image:
+        def fill_image(image: AttachedImage) -> AttachedImage:
             return replace(image, url=contents[image.digest]) if image.digest in contents else image
 
         def fill_file(file: TextFile) -> TextFile:
@@ -48,7 +48,7 @@ class Record:
         return replace(self, history=replace(self.history, turns=tuple(turns)))
 
 
-def encode(record: Record) -> bytes:
+def encode(record: ChatFileRecord) -> bytes:
     """Return the file of a record, without the contents of its attachments."""
     fields = asdict(record)
     for turn in fields["history"]["turns"]:
@@ -60,14 +60,14 @@ def encode(record: Record) -> bytes:
     return f"{text}\n".encode(errors="backslashreplace")  # a lone surrogate, as in a file's name, becomes JSON's escape
 
 
-def decode(content: bytes, path: Path) -> Record:
+def decode(content: bytes, path: Path) -> ChatFileRecord:
     """Return the record in a file of any release. Raises UserError, which names `path`."""
     import msgspec  # a chat that resumes nothing need not wait for it
 
     try:
         fields = msgspec.convert(_parse_json(content), dict)
         version = msgspec.convert(fields["version"], int)
-        record = msgspec.convert(fields, Record) if version <= FORMAT_VERSION else None
+        record = msgspec.convert(fields, ChatFileRecord) if version <= FORMAT_VERSION else None
     except KeyError:
         raise UserError(f"{path} is not a saved conversation: it has no version") from None
     except (ValueError, RecursionError, msgspec.ValidationError) as error:

@@ -10,7 +10,7 @@ from rich.segment import ControlType, Segment, Segments
 from rich.style import Style
 
 from dspark import system
-from dspark.app.chat.markdown import Layout, Line, with_draft_style
+from dspark.app.chat.markdown import Line, MarkdownLayout, with_draft_style
 from dspark.process.streams import escape
 
 _REDRAW_PAUSE_FACTOR = 20
@@ -26,7 +26,7 @@ def can_redraw(console: Console) -> bool:
     return console.file.isatty() and console.is_terminal and not console.is_dumb_terminal
 
 
-class Plain:
+class PlainScreen:
     """Prints the text as it arrives, for a pipe or a file."""
 
     def __init__(self, console: Console, is_reasoning: bool) -> None:
@@ -45,7 +45,7 @@ class Plain:
             self._console.print()
 
 
-class Rendered:
+class RenderedScreen:
     """Prints final lines once, and draws the others again below them.
 
     The cursor cannot reach what has scrolled away, so of the lines that may change only one screenful is shown.
@@ -78,7 +78,7 @@ class Rendered:
         width = max(width - 1, 1)  # terminals differ in what they do at the last column
         if not self._printed:  # a new width would move the lines that are counted
             self._width = width
-        layout = Layout(text, drafted, self._console, self._width)
+        layout = MarkdownLayout(text, drafted, self._console, self._width)
         final_lines = max(len(layout.lines) if is_last else layout.final_lines, self._printed)
         max_rows = max(height - 2, 1)
         rows = [row for line in layout.lines[final_lines:][-max_rows:] for row in _rows_of(line, width)][-max_rows:]

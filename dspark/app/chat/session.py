@@ -9,7 +9,7 @@ from rich.text import Text
 
 from dspark.app.chat import piped_text, slash_commands
 from dspark.app.chat.client import ChatError
-from dspark.app.chat.conversation import ChatOptions, Conversation
+from dspark.app.chat.conversation import ChatOptions, TerminalChat
 from dspark.app.chat.exchange import ConversationTooLong
 from dspark.app.chat.markdown import DRAFT_STYLE
 from dspark.app.chat.screen import can_redraw
@@ -27,7 +27,7 @@ def run(options: ChatOptions) -> int:
     # FORCE_COLOR, which many CI systems set, must not put escape sequences into a saved answer.
     console = StyledConsole(force_terminal=None if sys.stdout.isatty() else False)
     notes = StyledConsole(stderr=True, soft_wrap=not sys.stderr.isatty())
-    conversation = Conversation(options, console, notes)
+    conversation = TerminalChat(options, console, notes)
     try:
         conversation.connect()
         if options.prompt is not None:
@@ -51,7 +51,7 @@ def run(options: ChatOptions) -> int:
     return EXIT_FAILED
 
 
-def _answer_once(conversation: Conversation, prompt: str) -> int:
+def _answer_once(conversation: TerminalChat, prompt: str) -> int:
     try:
         if conversation.options.compare:
             conversation.compare(prompt)
@@ -68,7 +68,7 @@ def _answer_once(conversation: Conversation, prompt: str) -> int:
     return EXIT_CUT_OFF if conversation.is_cut_by_server(answer) else 0
 
 
-def _answer_piped_lines(conversation: Conversation) -> int:
+def _answer_piped_lines(conversation: TerminalChat) -> int:
     status = 0
     with suppress(EOFError):
         for line in piped_text.read_lines(conversation.options.encoding):
@@ -83,7 +83,7 @@ def _answer_piped_lines(conversation: Conversation) -> int:
     return status
 
 
-def _chat_at_terminal(conversation: Conversation) -> int:
+def _chat_at_terminal(conversation: TerminalChat) -> int:
     notes = conversation.display.notes
     notes.print("Accepted drafts are ", Text("green", style=DRAFT_STYLE), ". /help lists the commands.", sep="")
     conversation.display.show_last_turn(conversation.history)
@@ -104,19 +104,19 @@ def _chat_at_terminal(conversation: Conversation) -> int:
     return 0
 
 
-def _show_demonstration_note(conversation: Conversation) -> None:
+def _show_demonstration_note(conversation: TerminalChat) -> None:
     """Say if the server calls its loaded model a demonstration. Any other model's note comes with its first answer."""
     if sys.stderr.isatty():
         conversation.display.show_model_note(conversation.client.chat_hints().get("note"))
 
 
-def _warn_of_unsent_attachments(conversation: Conversation) -> None:
+def _warn_of_unsent_attachments(conversation: TerminalChat) -> None:
     names = [image.path for image in conversation.attached_images] + [file.name for file in conversation.attached_files]
     if names:
         conversation.display.warn(f"warning: the chat has ended without an answered question about {', '.join(names)}.")
 
 
-def _try_input(conversation: Conversation, line: str) -> bool:
+def _try_input(conversation: TerminalChat, line: str) -> bool:
     """Handle a line, and return whether that worked. The chat outlasts a refused prompt or a server that restarts."""
     try:
         slash_commands.handle_input(conversation, line)
@@ -130,7 +130,7 @@ def _try_input(conversation: Conversation, line: str) -> bool:
     return True
 
 
-def _try_saving(conversation: Conversation) -> bool:
+def _try_saving(conversation: TerminalChat) -> bool:
     """Save the new turns of a saved conversation. Return False if that fails; the next call then tries again."""
     try:
         conversation.save_new_turns()
@@ -140,7 +140,7 @@ def _try_saving(conversation: Conversation) -> bool:
     return True
 
 
-def _reader(conversation: Conversation) -> Callable[[], str]:
+def _reader(conversation: TerminalChat) -> Callable[[], str]:
     if not can_redraw(conversation.display.console):
         return lambda: conversation.display.notes.input("> ")
     # The import takes a tenth of a second, which single questions and pipes do not pay.

@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable
 
 from dspark.app.chat import attachments, saved, typed_paths
-from dspark.app.chat.conversation import Conversation
+from dspark.app.chat.conversation import TerminalChat
 from dspark.errors import UserError
 
 HELP = """\
@@ -26,7 +26,7 @@ _COMMAND = re.compile(r"/([a-z?]+)(?:\s+(.*))?", re.IGNORECASE)
 _BLOCK_COMMAND = re.compile(r"/(compare|system)\s+(.*)", re.IGNORECASE | re.DOTALL)
 
 
-def handle_input(conversation: Conversation, line: str) -> None:
+def handle_input(conversation: TerminalChat, line: str) -> None:
     """Run the command or ask the question that the user has typed.
 
     Raises EOFError to end the chat, ChatError, or UserError.
@@ -48,7 +48,7 @@ def handle_input(conversation: Conversation, line: str) -> None:
         conversation.ask(line[1:] if line.startswith("//") and not is_block else line)
 
 
-def _attach_files(conversation: Conversation, typed: str) -> None:
+def _attach_files(conversation: TerminalChat, typed: str) -> None:
     """Attach either all of the named text files or none."""
     if not typed:
         conversation.attached_files = []
@@ -60,7 +60,7 @@ def _attach_files(conversation: Conversation, typed: str) -> None:
         conversation.display.note(f"{file.name} goes with the next question.")
 
 
-def _attach_images(conversation: Conversation, typed: str) -> None:
+def _attach_images(conversation: TerminalChat, typed: str) -> None:
     """Attach either all of the named images or none."""
     if not typed:
         conversation.attached_images = []
@@ -72,7 +72,7 @@ def _attach_images(conversation: Conversation, typed: str) -> None:
         conversation.display.note(f"{path.name} goes with the next question.")
 
 
-def _switch_reasoning(conversation: Conversation, typed: str) -> None:
+def _switch_reasoning(conversation: TerminalChat, typed: str) -> None:
     if typed.lower() in ("on", "off"):
         conversation.set_think(typed.lower() == "on")
     elif typed:
@@ -82,7 +82,7 @@ def _switch_reasoning(conversation: Conversation, typed: str) -> None:
     conversation.display.note(f"Reasoning is {states[conversation.think]}.{hint}")
 
 
-def _switch_model(conversation: Conversation, typed: str) -> None:
+def _switch_model(conversation: TerminalChat, typed: str) -> None:
     if typed:
         conversation.switch_model(_unquote(typed))
         conversation.display.note(f"{conversation.model.name} answers from now on. /retry asks it the last question.")
@@ -93,7 +93,7 @@ def _switch_model(conversation: Conversation, typed: str) -> None:
     conversation.display.note("\n".join([*rows, hint]))
 
 
-def _set_system(conversation: Conversation, typed: str) -> None:
+def _set_system(conversation: TerminalChat, typed: str) -> None:
     if typed:
         conversation.set_system(_unquote(typed) or None)
     system = conversation.history.system
@@ -106,7 +106,7 @@ def _set_system(conversation: Conversation, typed: str) -> None:
         )
 
 
-def _save(conversation: Conversation, typed: str) -> None:
+def _save(conversation: TerminalChat, typed: str) -> None:
     name = _unquote(typed)
     chat = conversation.saved_chat
     if chat and (not name or saved.is_same_name(name, chat.name)):
@@ -117,7 +117,7 @@ def _save(conversation: Conversation, typed: str) -> None:
     conversation.display.note(f"Saved as {chat.name!r} in {chat.path.parent}. Each further turn is saved too.")
 
 
-def _resume(conversation: Conversation, typed: str) -> None:
+def _resume(conversation: TerminalChat, typed: str) -> None:
     if not typed:
         raise UserError("name a conversation after /resume: /list shows the names")
     chat = saved.load(_unquote(typed))
@@ -132,7 +132,7 @@ def _unquote(typed: str) -> str:
     return re.sub(r"""^(['"])((?:(?!\1).)*)\1$""", r"\2", typed)
 
 
-def _begin_anew(conversation: Conversation) -> None:
+def _begin_anew(conversation: TerminalChat) -> None:
     chat = conversation.saved_chat
     conversation.begin_anew()
     conversation.display.note(
@@ -140,11 +140,11 @@ def _begin_anew(conversation: Conversation) -> None:
     )
 
 
-def _exit(conversation: Conversation) -> None:
+def _exit(conversation: TerminalChat) -> None:
     raise EOFError
 
 
-_HANDLERS: dict[str, Callable[[Conversation, str], None]] = {
+_HANDLERS: dict[str, Callable[[TerminalChat, str], None]] = {
     "file": _attach_files,
     "image": _attach_images,
     "think": _switch_reasoning,
@@ -152,11 +152,11 @@ _HANDLERS: dict[str, Callable[[Conversation, str], None]] = {
     "system": _set_system,
     "save": _save,
     "resume": _resume,
-    "compare": Conversation.compare,
+    "compare": TerminalChat.compare,
     **dict.fromkeys(("help", "?"), lambda conversation, _: conversation.display.note(HELP)),
 }
-_HANDLERS_WITHOUT_TEXT: dict[str, Callable[[Conversation], None]] = {
-    "retry": Conversation.retry,
+_HANDLERS_WITHOUT_TEXT: dict[str, Callable[[TerminalChat], None]] = {
+    "retry": TerminalChat.retry,
     "list": lambda conversation: conversation.display.note(saved.describe_all()),
     **dict.fromkeys(("new", "clear", "reset"), _begin_anew),
     **dict.fromkeys(("exit", "quit", "bye"), _exit),

@@ -10,7 +10,7 @@ from typing import Any
 
 
 @dataclass(slots=True)
-class Timing:
+class AnswerTiming:
     """The times of an answer, summed over its requests."""
 
     wait_s: float = 0.0
@@ -23,10 +23,10 @@ class Timing:
         return self.decoded_tokens / self.decode_s if self.decoded_tokens > 0 and self.decode_s > 0 else None
 
 
-class Stopwatch:
+class AnswerStopwatch:
     """Follows the streams of one answer, and adds each to `timing` when its usage arrives."""
 
-    def __init__(self, timing: Timing, began_s: float) -> None:
+    def __init__(self, timing: AnswerTiming, began_s: float) -> None:
         self._timing = timing
         self._waiting_since_s = began_s
         self._first_event_tokens = 0

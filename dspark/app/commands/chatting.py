@@ -83,7 +83,7 @@ ListChats = Annotated[
 _OLLAMA_SPELLINGS = {"--think=true": "--think", "--think=false": "--no-think"}
 
 
-class _ChatCommand(help_pages.Command):
+class _ChatCommand(help_pages.PlainHelpCommand):
     """A command whose --image and --file also take the files that directly follow, to which a shell expands `*.png`."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -247,8 +247,8 @@ def _load_saved_chat(name: str | None) -> SavedChat | None:
 class _RunningModel(NamedTuple):
     """A model that a running server offers. `name` is None for a server of one model that was found by its target."""
 
-    instance: registry.Instance
-    access: children.Access
+    instance: registry.ServerInstance
+    access: children.ServerAccess
     name: str | None = None
 
     def describe(self) -> str:
@@ -263,7 +263,7 @@ def _find_saved_model(
     Without a running server, a target of None stands for the default model.
     """
     from dspark.app.chat import models
-    from dspark.app.chat.client import ChatError, Client
+    from dspark.app.chat.client import ChatClient, ChatError
     from dspark.hub import model_names
 
     model = models.read_saved(chat.record)
@@ -280,7 +280,7 @@ def _find_saved_model(
         is_candidate = instance.record.has_several_models or model.target is None
         if is_candidate and _wait_until_ready(instance):
             access = _read_access(instance, api_key, api_key_file)
-            client = Client(access.url, access.api_key)
+            client = ChatClient(access.url, access.api_key)
             with suppress(ChatError):  # it has just stopped, or refuses the key
                 if card := models.find_card(client, model):
                     running = _RunningModel(instance, access, card["id"])
@@ -346,7 +346,9 @@ def _choose_running_model(model: str | None, api_key: str | None, api_key_file: 
     return None
 
 
-def _read_access(instance: registry.Instance, api_key: str | None, api_key_file: Path | None) -> children.Access:
+def _read_access(
+    instance: registry.ServerInstance, api_key: str | None, api_key_file: Path | None
+) -> children.ServerAccess:
     """Return a server's URL with the user's key, or else with one from the server's own key file or variable."""
     if not api_key and instance.record.has_key_from_variable:
         api_key = read_key_variable_to_send()
@@ -354,10 +356,10 @@ def _read_access(instance: registry.Instance, api_key: str | None, api_key_file:
         recorded_file = Path(instance.record.api_key_file)
         # Release 0.6.0 also recorded /dev/stdin, which here holds the question.
         api_key_file = None if settings_files.is_transient(recorded_file) else recorded_file
-    return children.Access(instance.record.url, key_to_send(api_key_file) if api_key_file else api_key)
+    return children.ServerAccess(instance.record.url, key_to_send(api_key_file) if api_key_file else api_key)
 
 
-def _find_server(model: str | None) -> registry.Instance | None:
+def _find_server(model: str | None) -> registry.ServerInstance | None:
     """Return the latest running server of `model` alone, or of any single language model for None.
 
     A server that has loaded older files than those that `model` now names is passed over.
@@ -381,7 +383,7 @@ def _find_server(model: str | None) -> registry.Instance | None:
     return None
 
 
-def _wait_until_ready(instance: registry.Instance) -> bool:
+def _wait_until_ready(instance: registry.ServerInstance) -> bool:
     """Wait for a server that is still starting. Return False if it ends instead."""
     if not instance.is_ready():
         console.note(f"waiting for {instance.describe()}, which is starting")
@@ -435,7 +437,7 @@ def chat(
     attached_images = [attachments.read_image(path) for path in images or ()]
     attached_files = attachments.read_text_files(files or (), encoding)
     key = key_to_send(api_key_file) if api_key_file else api_key
-    access = children.Access(url, key) if key else local_keys.find_access(url)
+    access = children.ServerAccess(url, key) if key else local_keys.find_access(url)
     if words or prompt is not None:
         question.refuse_unsent_files(words or [prompt or ""], attached_images, resumed)
     if words:

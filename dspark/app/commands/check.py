@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from dspark.app.options import binding, common
-from dspark.app.options.settings import Link
+from dspark.app.options.settings import LinkOptions
 from dspark.app.serving import link_keys
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
-    from dspark.app.diagnostics.worker_check import Report
+    from dspark.app.diagnostics.worker_check import WorkerCheckReport
     from dspark.process.refusals import ModelNames
     from dspark_proto import Compatibility
     from dspark_proto.transports import Security
@@ -26,7 +26,7 @@ def register(app: typer.Typer) -> None:
 
 
 def check(
-    link: Link,
+    link: LinkOptions,
     address: Annotated[str, typer.Argument(help="The worker's address as --worker takes it, such as HOST:PORT.")],
     target: Annotated[str | None, typer.Option(help="Fail unless the worker serves this target.")] = None,
     drafter: Annotated[
@@ -63,7 +63,7 @@ def check(
     raise typer.Exit(0 if report.problem is None else 1)
 
 
-def _replayer(path: Path) -> Callable[[Report, Security], None]:
+def _replayer(path: Path) -> Callable[[WorkerCheckReport, Security], None]:
     """Reads the file at once, so that a damaged one is refused whatever the worker does."""
     from dspark.app.diagnostics.replay import replay
     from dspark_vllm import recording

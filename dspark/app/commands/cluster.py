@@ -197,7 +197,7 @@ def _find_cluster(which: str | None) -> ClusterControl | None:
         return None
 
 
-def _find_server(given: str | None, cluster: ClusterControl | None, command: str) -> registry.Instance | None:
+def _find_server(given: str | None, cluster: ClusterControl | None, command: str) -> registry.ServerInstance | None:
     """Return the server that `command` is meant for, or None if it is meant for the `cluster`.
 
     A running cluster comes first, then a running server, then whichever ran last.
@@ -216,7 +216,7 @@ def _find_server(given: str | None, cluster: ClusterControl | None, command: str
     return server
 
 
-def _find_named_server(which: str | None, command: str) -> registry.Instance | None:
+def _find_named_server(which: str | None, command: str) -> registry.ServerInstance | None:
     """Return the server that `which` names, or None if a cluster is meant."""
     from dspark.hub import short_names
 

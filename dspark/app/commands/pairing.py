@@ -10,13 +10,13 @@ from dspark.app import console
 from dspark.app.console import say
 from dspark.app.options import binding, llama_options
 from dspark.app.options.common import Json
-from dspark.app.options.settings import Lend, Logs, ModelOptions
+from dspark.app.options.settings import LendOptions, LogOptions, ModelOptions
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
     from dspark.pairing.addresses import HostAddress
     from dspark.pairing.guest import HostChoice
-    from dspark.pairing.store import Store
+    from dspark.pairing.store import PairingStore
 
 
 def register(app: typer.Typer) -> None:
@@ -30,8 +30,8 @@ def register(app: typer.Typer) -> None:
 def join(
     context: typer.Context,
     options: ModelOptions,
-    lend: Lend,
-    logs: Logs,
+    lend: LendOptions,
+    logs: LogOptions,
     words: Annotated[
         list[str] | None,
         typer.Argument(
@@ -68,7 +68,7 @@ def join(
     The two find each other by themselves, and their link is encrypted. This machine loads what the other one asks for.
     """
     from dspark.app.joining import joined, lending
-    from dspark.pairing.store import Store
+    from dspark.pairing.store import PairingStore
 
     if memory_gib is not None and not compute:
         raise UserError("--memory-gib limits what --compute offers: give both, or neither")
@@ -79,7 +79,7 @@ def join(
     options = llama_options.apply_defaults(options, is_device_given, is_worker=True)
     arguments = words or []
     with lending.open_services(lend, options) as lending_services:
-        store = lending.secret_store(lend, arguments) or Store()
+        store = lending.secret_store(lend, arguments) or PairingStore()
         host, address = _choose_host(store, " ".join(arguments), lends=lend.lend)
         max_memory_gib = math.inf if memory_gib is None else memory_gib
         joined.run(
@@ -87,7 +87,7 @@ def join(
         )
 
 
-def _choose_host(store: Store, arguments: str, *, lends: bool) -> tuple[HostChoice, HostAddress | None]:
+def _choose_host(store: PairingStore, arguments: str, *, lends: bool) -> tuple[HostChoice, HostAddress | None]:
     """Return the code or the stored pairings that `[HOST] [CODE]` selects, and the host's address if it is given.
 
     Raises UserError if the arguments are malformed. A machine that `lends` must select exactly one host, since that
@@ -144,10 +144,10 @@ def pairings(
     """List the machines that this one is paired with, change what they may do, invite another, or revoke a pairing."""
     from dspark.app.joining import inviting, pairing_list
     from dspark.pairing import invitation_requests
-    from dspark.pairing.store import Store
+    from dspark.pairing.store import PairingStore
     from dspark_proto.join.messages import COMPUTE, MEMORY
 
-    store = Store()
+    store = PairingStore()
     changes = [
         (allow_lend, MEMORY, True),
         (deny_lend, MEMORY, False),

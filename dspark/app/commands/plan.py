@@ -68,13 +68,13 @@ def plan(
     """
     from dspark.startup import capacity
 
-    values = {field.name: context.params[field.name] for field in fields(capacity.Setup)}
+    values = {field.name: context.params[field.name] for field in fields(capacity.CapacityInputs)}
     if target is not None:
         values["tap_bytes"], values["depth"] = _of_drafter(context, target)
     for name, value in values.items():
         if not math.isfinite(value):
             raise typer.BadParameter("give a finite number", param_hint=f"--{name.replace('_', '-')}")
-    setup = capacity.Setup(**values | {"groups": min(groups, sessions)})
+    setup = capacity.CapacityInputs(**values | {"groups": min(groups, sessions)})
     result = capacity.plan(setup)
     typer.echo(json.dumps(result, indent=1) if as_json else _report(result))
 

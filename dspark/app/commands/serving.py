@@ -13,16 +13,16 @@ import typer
 
 from dspark.app.options import binding, common, conflicts
 from dspark.app.options.settings import (
-    Decoding,
-    Drafting,
-    Http,
-    Joining,
-    Link,
-    Logs,
+    AnswerMemoryOptions,
+    DecodingOptions,
+    DraftingOptions,
+    HttpOptions,
+    JoiningOptions,
+    LinkOptions,
+    LogOptions,
     ModelOptions,
-    Ranks,
-    Remembering,
-    Shorthands,
+    ParallelismOptions,
+    SpeculativeShorthands,
     WorkerHttp,
 )
 from dspark.app.roles import choice, single
@@ -46,7 +46,7 @@ from dspark.app.serving import (
     unused_gpu,
     worker_setup,
 )
-from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
+from dspark.app.serving.verifier_setup import VerifierOptions, VerifierRunner
 from dspark.models.config import EmbeddingModelError
 from dspark.models.files import kept_files
 from dspark.process import progress
@@ -64,7 +64,13 @@ def register(app: typer.Typer) -> None:
     app.command()(binding.command(serve, defaults={"target": default_pair.TARGET}, without=worker_only))
     not_of_spark = ["curve_clients", "invite", "compute", "headless", *ModelOptions.DRAFT_ONLY]
     app.command()(binding.command(spark, without=not_of_spark))
-    verifier_only = ["curve_server_key", "access_log", "headless", *ModelOptions.TARGET_ONLY, *Ranks.SPARK_ONLY]
+    verifier_only = [
+        "curve_server_key",
+        "access_log",
+        "headless",
+        *ModelOptions.TARGET_ONLY,
+        *ParallelismOptions.SPARK_ONLY,
+    ]
     app.command()(binding.command(worker, without=verifier_only))
 
 
@@ -80,14 +86,14 @@ def serve(context: typer.Context, options: ServeOptions) -> None:
 def spark(
     context: typer.Context,
     parsed: ModelOptions,
-    http: Http,
-    decoding: Decoding,
-    shorthands: Shorthands,
-    remembering: Remembering,
-    link: Link,
-    joining: Joining,
-    ranks: Ranks,
-    logs: Logs,
+    http: HttpOptions,
+    decoding: DecodingOptions,
+    shorthands: SpeculativeShorthands,
+    remembering: AnswerMemoryOptions,
+    link: LinkOptions,
+    joining: JoiningOptions,
+    ranks: ParallelismOptions,
+    logs: LogOptions,
     model: ModelName = None,
     worker: WorkerAddresses = None,
     workers_file: WorkersFile = None,
@@ -144,7 +150,7 @@ def spark(
     resolved = model_setup.resolve(rank_options, target, speculative, place, worker_origin=worker_origin)
     options = VerifierOptions(
         decoding=replace(decoding, speculative=speculative),
-        drafting=Drafting(copy=copy),
+        drafting=DraftingOptions(copy=copy),
         remembering=remembering,
         link=link,
         security=security,
@@ -153,17 +159,19 @@ def spark(
         tp_sampler=ranks.tp_sampler,
         chat_template=endpoint.chat_template,
     )
-    single.run_verifier(Verifier(resolved, options, single.read_sampling_defaults(resolved, http)), place, endpoint)
+    single.run_verifier(
+        VerifierRunner(resolved, options, single.read_sampling_defaults(resolved, http)), place, endpoint
+    )
 
 
 def worker(
     context: typer.Context,
     parsed: ModelOptions,
-    drafting: Drafting,
-    remembering: Remembering,
-    link: Link,
-    ranks: Ranks,
-    logs: Logs,
+    drafting: DraftingOptions,
+    remembering: AnswerMemoryOptions,
+    link: LinkOptions,
+    ranks: ParallelismOptions,
+    logs: LogOptions,
     http: WorkerHttp,
     model: ModelName = None,
     drafter: Annotated[
@@ -203,7 +211,9 @@ def worker(
     process_setup.prepare(options)
     if parent_pid is None and place.rank == 0:
         unused_gpu.mention(options)
-    rank_link = link if place.rank == 0 else Link()  # only rank 0 talks to verifiers, so only its host needs the keys
+    rank_link = (
+        link if place.rank == 0 else LinkOptions()
+    )  # only rank 0 talks to verifiers, so only its host needs the keys
     location = Path(hub.canonical_name(drafter)) if drafter else None  # a path would lose a slash of `https://`
     settings = worker_setup.worker_settings(
         options, drafting, rank_link, http, location, completed(listen), parent_pid, remembering

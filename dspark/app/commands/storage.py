@@ -14,7 +14,7 @@ from dspark.app.serving import default_pair
 from dspark.errors import UserError
 
 
-class _PassThrough(help_pages.Command):
+class _PassThrough(help_pages.PlainHelpCommand):
     """A command whose options belong to another program."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:

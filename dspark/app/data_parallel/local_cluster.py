@@ -21,7 +21,7 @@ from dspark.app.launcher.cluster import (
     ServiceSpec,
 )
 from dspark.app.launcher.role_commands import ClusterLayout, HostSite, RoleCommand
-from dspark.app.options.settings import Http, Logs
+from dspark.app.options.settings import HttpOptions, LogOptions
 from dspark.app.router import control
 from dspark.process import child_processes
 from dspark.process.api_keys import key_digests
@@ -36,8 +36,8 @@ class LocalLayout(ClusterLayout):
     """A layout whose commands are given, instead of following from a cluster file."""
 
     replica_commands: Sequence[RoleCommand] = field(default_factory=list)
-    http: Http
-    logs: Logs
+    http: HttpOptions
+    logs: LogOptions
     folder: Path
 
     def command(self, replica: ReplicaSpec, rank: int, instead: Mapping[str, str] | None = None) -> RoleCommand:
@@ -68,7 +68,12 @@ class LocalLayout(ClusterLayout):
 
 
 def lay_out(
-    target: str, commands: Sequence[RoleCommand], replica_ports: Sequence[int], http: Http, logs: Logs, folder: Path
+    target: str,
+    commands: Sequence[RoleCommand],
+    replica_ports: Sequence[int],
+    http: HttpOptions,
+    logs: LogOptions,
+    folder: Path,
 ) -> LocalLayout:
     """Return the layout of replicas with these commands and loopback ports, behind a router with the options `http`."""
     group = ServiceSpec("replica", SPARK, ((HOST,),) * len(commands), {"--target": (target,)}, ports={}, env={})

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from dspark.app.data_parallel.shares import ReplicaShare
-from dspark.app.options.settings import Joining, ModelOptions
+from dspark.app.options.settings import JoiningOptions, ModelOptions
 from dspark.models.engines.engine import AUTO_LAYERS
 
 
@@ -20,7 +20,7 @@ def replica_arguments(
         "--data-parallel-size": 1,
         "--host": "127.0.0.1",
         "--port": port,
-        "--join-listen": Joining.OFF,
+        "--join-listen": JoiningOptions.OFF,
         "--parent-pid": os.getpid(),
         "--threads": share.threads,
         "--replica-ram-bytes": share.ram_bytes,

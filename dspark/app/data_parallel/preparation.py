@@ -18,7 +18,7 @@ from dspark import system
 from dspark.app.console import say
 from dspark.app.data_parallel.shares import ReplicaShare, divide_cores, divide_gpus, divide_llama_gpus
 from dspark.app.instances import children, lifetime
-from dspark.app.options.settings import Logs, ModelOptions
+from dspark.app.options.settings import LogOptions, ModelOptions
 from dspark.app.serving import model_setup, process_setup
 from dspark.app.serving.placement import RankPlacement
 from dspark.errors import UserError
@@ -43,7 +43,7 @@ class Deployment:
     local_workers: int
     names_workers: bool
     draft_shortlist: int | None
-    logs: Logs
+    logs: LogOptions
 
     def to_json(self) -> str:
         return json.dumps(asdict(self), default=lambda value: AUTO.value if value is AUTO else os.fspath(value))
@@ -183,7 +183,7 @@ def main() -> None:
                 result = asdict(_divide_and_download(deployment))
         except UserError as error:
             result = {"error": str(error)}
-        link.send(link.Event.READY, **result)
+        link.send(link.ChildEvent.READY, **result)
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dspark.errors import UserError
-from dspark.models.engines.device import Device
+from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.engine import ModelEngine
 from dspark.process import nvidia, topology
 
@@ -37,7 +37,7 @@ class ReplicaShare:
 
 
 def divide_cores(
-    cores: Sequence[topology.Core], replica_count: int, devices: Path = Path("/sys/devices")
+    cores: Sequence[topology.PhysicalCore], replica_count: int, devices: Path = Path("/sys/devices")
 ) -> list[list[int]]:
     """Return the logical CPUs of each replica. No two replicas share a physical core.
 
@@ -45,7 +45,7 @@ def divide_cores(
     the other, it gets whole nodes or stays within one. Linux then allocates its memory there too.
     """
 
-    def numa_node(core: topology.Core) -> int:
+    def numa_node(core: topology.PhysicalCore) -> int:
         links = devices.glob(f"system/cpu/cpu{core.cpus[0]}/node[0-9]*")
         return next((int(link.name.removeprefix("node")) for link in links), 0)
 
@@ -72,7 +72,7 @@ def divide_gpus(engine: ModelEngine, replica_count: int) -> list[list[str]]:
     return _assign_gpus(range(torch.cuda.device_count()), engine.options.ranks, replica_count)
 
 
-def divide_llama_gpus(gpus: Sequence[Device], replica_count: int) -> list[list[str]]:
+def divide_llama_gpus(gpus: Sequence[EngineDevice], replica_count: int) -> list[list[str]]:
     """Return the same as `divide_gpus`, for the GPUs that llama.cpp would use."""
     if not gpus:
         return [[] for _ in range(replica_count)]

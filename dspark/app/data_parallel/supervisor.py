@@ -42,7 +42,7 @@ logger = logging.getLogger(__name__)
 
 def serve(
     deployment: Deployment,
-    endpoint: endpoints.Endpoint,
+    endpoint: endpoints.BoundEndpoint,
     arguments: Sequence[str],
     files: Mapping[str, SettingsFile],
     answers_folder: Path | None,
@@ -82,7 +82,7 @@ def serve(
 class ReplicaServer:
     """The main loop. The layout's folder is private to this user, and takes the router's socket and a list of URLs."""
 
-    def __init__(self, layout: local_cluster.LocalLayout, link: ChildLink, endpoint: endpoints.Endpoint) -> None:
+    def __init__(self, layout: local_cluster.LocalLayout, link: ChildLink, endpoint: endpoints.BoundEndpoint) -> None:
         self._layout = layout
         self._link = link
         self._endpoint = endpoint

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from dspark.app.diagnostics.worker_check import CheckError, Report
+from dspark.app.diagnostics.worker_check import CheckError, WorkerCheckReport
 from dspark.drafters.kind import wire_tap_layers
 from dspark_proto import Compatibility, Dtype, HelloParameters, Lane, prefix_digest, spoken_versions
 from dspark_proto.limits import IN_FLIGHT_MIN
@@ -19,7 +19,7 @@ from dspark_proto.transports import Security, open_client
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import DraftLease, DraftRequest
 from dspark_spark.drafting.reply_reader import ReplyReader
-from dspark_vllm.recording import Header, Text
+from dspark_vllm.recording import RecordedRequest, RecordingHeader
 
 MIN_AGREEMENT = 0.8
 """The share of drafts that must agree at each position.
@@ -33,7 +33,9 @@ Drafts = tuple[list[int], list[int]]
 """The draft tokens of one round: vLLM's, and the worker's."""
 
 
-def replay(header: Header, texts: Sequence[Text], report: Report, security: Security) -> None:
+def replay(
+    header: RecordingHeader, texts: Sequence[RecordedRequest], report: WorkerCheckReport, security: Security
+) -> None:
     """Add the agreement to the report of a worker that has passed the check, and the problem if there is one."""
     facts: Mapping[str, Any] = report.facts
     try:
@@ -45,7 +47,7 @@ def replay(header: Header, texts: Sequence[Text], report: Report, security: Secu
         return
     counts = agreement(pairs)
     for position, (agreed, compared) in enumerate(counts, 1):
-        report.facts[f"draft_{position}"] = Share(agreed=agreed, compared=compared)
+        report.facts[f"draft_{position}"] = PartOfTotal(agreed=agreed, compared=compared)
     checked = [counts[0], *(count for count in counts[1:] if count[1] >= MIN_COMPARISONS)]
     if any(agreed < MIN_AGREEMENT * compared for agreed, compared in checked):
         report.problem = (
@@ -56,7 +58,7 @@ def replay(header: Header, texts: Sequence[Text], report: Report, security: Secu
         report.warnings.append(f"a position with under {MIN_COMPARISONS} comparisons says little: record more rounds")
 
 
-class Share(dict[str, int]):
+class PartOfTotal(dict[str, int]):
     """Two numbers in JSON, and words in a text."""
 
     def __str__(self) -> str:
@@ -78,7 +80,7 @@ def agreement(pairs: Sequence[Drafts]) -> list[tuple[int, int]]:
     return counts
 
 
-def _check_fits(facts: Mapping[str, Any], header: Header, texts: Sequence[Text]) -> None:
+def _check_fits(facts: Mapping[str, Any], header: RecordingHeader, texts: Sequence[RecordedRequest]) -> None:
     if (tuple(facts["tap_layers"]), facts["tap_width"]) != (wire_tap_layers(header.layers), header.width):
         raise CheckError(
             f"it reads layers {facts['tap_layers']} of width {facts['tap_width']}, and vLLM's drafter has read "
@@ -110,7 +112,7 @@ def _link(address: str, facts: Mapping[str, Any], security: Security) -> DraftLi
     return DraftLink(address, offer, 1000 * TIMEOUT_S, connect=lambda: open_client(address, security))
 
 
-def _drafts(link: DraftLink, facts: Mapping[str, Any], session: int, text: Text) -> Iterator[Drafts]:
+def _drafts(link: DraftLink, facts: Mapping[str, Any], session: int, text: RecordedRequest) -> Iterator[Drafts]:
     """Yield both sides' drafts for each round, while the text continues as it did in vLLM.
 
     Raise CheckError on failure.

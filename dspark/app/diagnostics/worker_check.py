@@ -47,7 +47,7 @@ class CheckError(Exception):
 
 
 @dataclass(slots=True)
-class Report:
+class WorkerCheckReport:
     """What the check has found; `problem` is None when the worker is fit."""
 
     address: str
@@ -65,7 +65,7 @@ class Report:
         return "\n".join([*lines, *(f"warning: {warning}" for warning in self.warnings)])
 
 
-class Probe:
+class WorkerProbe:
     """One conversation with a worker, which has `timeout_s` for each answer."""
 
     def __init__(self, address: str, client: ClientTransport, offer: HelloParameters, timeout_s: float) -> None:
@@ -163,7 +163,7 @@ def check(
     timeout_s: float,
     expected: tuple[Compatibility, ModelNames] | None = None,
     allow_v1: bool = False,
-) -> Report:
+) -> WorkerCheckReport:
     """Check the worker at `address`, which must serve the `expected` models if they are given.
 
     Raise UserError for an address or keys that cannot be used.
@@ -186,10 +186,10 @@ def check(
         client = open_client(address, security)
     except TransportError as error:
         raise UserError(str(error)) from None
-    report = Report(address)
+    report = WorkerCheckReport(address)
     with closing(client):
         try:
-            report.facts = _facts(Probe(address, client, offer, timeout_s), names)
+            report.facts = _facts(WorkerProbe(address, client, offer, timeout_s), names)
         except CheckError as error:
             report.problem = str(error)
         if path := getattr(client, "path", ""):
@@ -198,7 +198,7 @@ def check(
     return report
 
 
-def _facts(probe: Probe, names: ModelNames | None) -> dict[str, object]:
+def _facts(probe: WorkerProbe, names: ModelNames | None) -> dict[str, object]:
     terms = probe.shake_hands(names)
     times, loads = zip(*(probe.ping() for _ in range(PINGS)), strict=True)
     shown = ("target_identity", "draft_identity", "tokenizer_hash", "token_map_hash", "vocab_size", "tap_layers")
@@ -214,7 +214,7 @@ def _facts(probe: Probe, names: ModelNames | None) -> dict[str, object]:
     }
 
 
-def _look_at_certificates(report: Report, security: Security, theirs: bytes | None) -> None:
+def _look_at_certificates(report: WorkerCheckReport, security: Security, theirs: bytes | None) -> None:
     own = certificates.earliest_expiry(security.tls) if security.tls else None
     if own and (warning := certificates.warning(*own)):
         report.warnings.append(warning)

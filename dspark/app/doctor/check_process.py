@@ -25,11 +25,11 @@ from typing import NoReturn
 import psutil
 
 from dspark.app import interrupts
-from dspark.app.doctor.checks import CannotCheckError, Check, MismatchError, Outcome, Verdict
+from dspark.app.doctor.checks import CannotCheckError, DoctorCheck, DoctorOutcome, DoctorVerdict, MismatchError
 from dspark.errors import UserError
 from dspark.process.calls.child import serve
-from dspark.process.calls.messages import Reply
-from dspark.process.calls.parent import ChildEndedError, ChildError, ChildTimeoutError, Connection
+from dspark.process.calls.messages import CallReply
+from dspark.process.calls.parent import ChildConnection, ChildEndedError, ChildError, ChildTimeoutError
 
 _STACKS_FILE = "stacks.txt"
 _DESCENDANTS_INTERVAL_S = 0.5
@@ -39,30 +39,32 @@ _SHOWN_FRAMES = 8
 _SHOWN_OUTPUT_LINES = 15
 
 
-def run_check(check: Check) -> Outcome:
+def run_check(check: DoctorCheck) -> DoctorOutcome:
     """Run a check in a new process, and return its outcome once that process has ended."""
     last_output: deque[str] = deque(maxlen=_SHOWN_OUTPUT_LINES)
     with TemporaryDirectory(prefix="dspark-check-", ignore_cleanup_errors=True) as folder:
         command = ("dspark.cli", "doctor", "--check-folder", folder)
         environment = {"TMPDIR": folder, "PYTHONUNBUFFERED": "1"}
         try:
-            child = Connection("its process", *command, environment=environment, on_log=last_output.append)
+            child = ChildConnection("its process", *command, environment=environment, on_log=last_output.append)
             outcome = _call_and_kill(child, check)
         except ChildTimeoutError:
             summary = f"it hangs or is too slow, and was stopped after {check.limit_s:.0f} s"
-            outcome = Outcome(Verdict.FAILED, summary, _read_stack(Path(folder, _STACKS_FILE)), has_timed_out=True)
+            outcome = DoctorOutcome(
+                DoctorVerdict.FAILED, summary, _read_stack(Path(folder, _STACKS_FILE)), has_timed_out=True
+            )
         except ChildEndedError as error:
             stack = _read_stack(Path(folder, _STACKS_FILE))
-            outcome = Outcome(Verdict.FAILED, f"its process crashed ({error.cause})", stack)
+            outcome = DoctorOutcome(DoctorVerdict.FAILED, f"its process crashed ({error.cause})", stack)
         except ChildError as error:
-            outcome = Outcome(Verdict.FAILED, str(error))
-    if outcome.verdict is Verdict.PASSED:
+            outcome = DoctorOutcome(DoctorVerdict.FAILED, str(error))
+    if outcome.verdict is DoctorVerdict.PASSED:
         return outcome
     details = [outcome.details.strip(), "\n".join(last_output).strip()]
     return replace(outcome, details="\n\n".join(filter(None, details)))
 
 
-def _call_and_kill(child: Connection, check: Check) -> Outcome:
+def _call_and_kill(child: ChildConnection, check: DoctorCheck) -> DoctorOutcome:
     """Run a check in the child. Then, and on Ctrl-C, kill the child and all that it has started. Raises ChildError.
 
     Its descendants are noted while it lives, because after its crash nothing shows whose they were.
@@ -87,7 +89,7 @@ def _call_and_kill(child: Connection, check: Check) -> Outcome:
                     with suppress(psutil.Error):
                         process.kill()
             child.close()
-    return Outcome(**fields | {"verdict": Verdict(fields["verdict"])})
+    return DoctorOutcome(**fields | {"verdict": DoctorVerdict(fields["verdict"])})
 
 
 def _list_descendants(pid: int) -> list[psutil.Process]:
@@ -110,24 +112,24 @@ def _read_stack(file: Path) -> str:
 def answer_call(folder: Path) -> NoReturn:
     """Run the check that `run_check` asks for. If it crashes or hangs, its stacks go into a file in `folder`."""
 
-    def check(_: bytes, function: str, arguments: dict[str, object], dump_stacks_at_s: float) -> Reply:
+    def check(_: bytes, function: str, arguments: dict[str, object], dump_stacks_at_s: float) -> CallReply:
         with (folder / _STACKS_FILE).open("w", encoding="utf-8") as stacks:
             faulthandler.enable(stacks)
             faulthandler.dump_traceback_later(max(dump_stacks_at_s - time.time(), 0.01), file=stacks)
-            return Reply(asdict(_call(function, arguments)))
+            return CallReply(asdict(_call(function, arguments)))
 
     serve(lambda: {"check": check})
 
 
-def _call(function: str, arguments: dict[str, object]) -> Outcome:
+def _call(function: str, arguments: dict[str, object]) -> DoctorOutcome:
     try:
         seen = resolve_name(function)(**arguments)
     except CannotCheckError as error:
-        return Outcome(Verdict.NOT_CHECKED, str(error))
+        return DoctorOutcome(DoctorVerdict.NOT_CHECKED, str(error))
     except (MismatchError, UserError) as error:
         summary, _, details = str(error).partition("\n")
-        return Outcome(Verdict.FAILED, summary, details)
+        return DoctorOutcome(DoctorVerdict.FAILED, summary, details)
     except Exception as error:  # whatever a GPU does is a finding
         summary = f"{type(error).__name__}: {error}".partition("\n")[0]
-        return Outcome(Verdict.FAILED, summary, traceback.format_exc(limit=-_SHOWN_FRAMES, chain=False))
-    return seen if isinstance(seen, Outcome) else Outcome(Verdict.PASSED, seen)
+        return DoctorOutcome(DoctorVerdict.FAILED, summary, traceback.format_exc(limit=-_SHOWN_FRAMES, chain=False))
+    return seen if isinstance(seen, DoctorOutcome) else DoctorOutcome(DoctorVerdict.PASSED, seen)

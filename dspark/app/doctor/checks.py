@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 
-class Verdict(StrEnum):
+class DoctorVerdict(StrEnum):
     PASSED = "passed"
     FAILED = "FAILED"
     INCONCLUSIVE = "inconclusive"
@@ -24,11 +24,11 @@ class CannotCheckError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Check:
+class DoctorCheck:
     """A call of `function`, which is written as `module:name`, with `arguments` that JSON can hold.
 
-    The function returns what it saw, as a sentence or as an `Outcome`. It raises `CannotCheckError` if it cannot run,
-    and any other exception is a failure.
+    The function returns what it saw, as a sentence or as an `DoctorOutcome`. It raises `CannotCheckError` if it cannot
+    run, and any other exception is a failure.
     """
 
     title: str
@@ -39,10 +39,10 @@ class Check:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class DoctorOutcome:
     """The result of a check. Its texts may quote errors, and so hold paths and names."""
 
-    verdict: Verdict
+    verdict: DoctorVerdict
     summary: str
     details: str = ""
     """The traceback and the last output of a check that has not passed."""
@@ -51,7 +51,7 @@ class Outcome:
     has_timed_out: bool = False
 
 
-def list_torch_checks(device: str) -> list[Check]:
+def list_torch_checks(device: str) -> list[DoctorCheck]:
     """Return the comparisons of a CUDA device with the CPU. They use tiny random models, and download nothing."""
     functions = {
         "rows and draws": "rows",
@@ -65,5 +65,6 @@ def list_torch_checks(device: str) -> list[Check]:
         "rounds of DeepSeek-V4's drafter": "check_deepseek_drafter",
     }
     return [
-        Check(title, f"dspark.app.doctor.device_check:{name}", {"device": device}) for title, name in functions.items()
+        DoctorCheck(title, f"dspark.app.doctor.device_check:{name}", {"device": device})
+        for title, name in functions.items()
     ]

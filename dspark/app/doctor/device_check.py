@@ -23,7 +23,7 @@ from dspark.models.engines.on_torch.attention import lay_out
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
-from dspark.models.engines.on_torch.staging import Staging
+from dspark.models.engines.on_torch.staging import DeviceStaging
 from dspark.models.segments import Segment
 from dspark.random_models import random_v4, tiny_experts
 from dspark.random_models.tiny_pair import write_drafter, write_sibling, write_target, write_target_with_head
@@ -133,7 +133,7 @@ def attention_error(
     cache = KVCache(config, 3, config.max_context, torch.device(device), dtype)
     random = torch.Generator().manual_seed(0)
     error = []
-    staging = Staging(device, grows=True)
+    staging = DeviceStaging(device, grows=True)
     for rows, copy in zip((*on_host.keys, *on_host.values), (*cache.keys, *cache.values), strict=True):
         copy.copy_(rows.normal_(generator=random))
     sinks = torch.linspace(0, 8, heads) if has_sinks else None

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, Drafter, DrafterSpec, DraftPolicy, LoadSettings
+from dspark.drafters.kind import DraftChain, Drafter, DrafterSpec, DraftPolicy, LoadSettings
 from dspark.sampling.philox import Keys
 from dspark.sampling.row import MASS
 from dspark_proto import CONFIDENCE_MAX, Lane
-from dspark_workers.chain import Draft, Proposal
+from dspark_workers.chain import ProposalBuilder, WorkerProposal
 from dspark_workers.samplers import sampler_for
 from dspark_workers.server import MAX_SUPPORT
 from dspark_workers.slots import DraftSlots
@@ -64,16 +64,18 @@ class DraftedRounds:
         self.slots.add_tokens(slot, first, [self._anchors[slot], *tokens[:-1]])
         self._anchors[slot] = tokens[-1]
 
-    def draft(self, requests: Sequence[tuple[int, int, DraftPolicy]]) -> list[Draft]:
+    def draft(self, requests: Sequence[tuple[int, int, DraftPolicy]]) -> list[ProposalBuilder]:
         """One round of these (slot, depth, policy)."""
         drafts = []
         for slot, depth, policy in requests:
             end = self.slots.context_end(slot)
-            drafts.append(Draft(Chain(slot, depth, policy, [self._anchors[slot]]), end, Keys(slot, 0, end)))
+            drafts.append(
+                ProposalBuilder(DraftChain(slot, depth, policy, [self._anchors[slot]]), end, Keys(slot, 0, end))
+            )
         self.sampler.sample(drafts)
         return drafts
 
-    def mixed(self, depth: int, rounds: int) -> list[Proposal]:
+    def mixed(self, depth: int, rounds: int) -> list[WorkerProposal]:
         """Draft batches of changing size, with every policy and depths up to `depth`.
 
         Raise the error of a failed draft.
@@ -94,7 +96,7 @@ class DraftedRounds:
         return proposals
 
 
-def distance(first: Proposal, second: Proposal) -> float:
+def distance(first: WorkerProposal, second: WorkerProposal) -> float:
     """Return the largest total variation distance or difference of confidences, or 1 if the tokens differ."""
     if first.tokens != second.tokens:
         return 1.0

@@ -23,7 +23,7 @@ _SHORT_PASS_TOKENS = (5, 1, 2, 3)
 
 
 @dataclass(frozen=True, slots=True)
-class Case:
+class KnownBitsCase:
     """One of the `hashed_networks`, and how it runs."""
 
     family: str
@@ -45,21 +45,21 @@ class Case:
 
 
 KNOWN_DIGESTS = {
-    Case("Llama", Kind.BF16, quantization="int8", is_long=True): "017cef7c2e3584d9",
-    Case("Qwen2", Kind.Q6_K, "int8"): "f16a8416cfdc006d",
-    Case("Qwen3Moe", Kind.MXFP4, "f16"): "c011a60eac956296",
-    Case("Gemma4", Kind.Q4_K): "1e275f4586644256",
-    Case("Qwen4Moe", Kind.BF16, "fp32"): "af0b7b1a52c63be4",
+    KnownBitsCase("Llama", Kind.BF16, quantization="int8", is_long=True): "017cef7c2e3584d9",
+    KnownBitsCase("Qwen2", Kind.Q6_K, "int8"): "f16a8416cfdc006d",
+    KnownBitsCase("Qwen3Moe", Kind.MXFP4, "f16"): "c011a60eac956296",
+    KnownBitsCase("Gemma4", Kind.Q4_K): "1e275f4586644256",
+    KnownBitsCase("Qwen4Moe", Kind.BF16, "fp32"): "af0b7b1a52c63be4",
 }
 """`python -m tests.native.bit_matrix --record` prints these. Change them only with `engines/arithmetic.py`."""
 
 
-def list_differences(instructions: str) -> list[Case]:
+def list_differences(instructions: str) -> list[KnownBitsCase]:
     """Return the known cases for which this instruction set computes other bits."""
     return [case for case, known in KNOWN_DIGESTS.items() if compute_digest(case, instructions) != known]
 
 
-def compute_digest(case: Case, instructions: str) -> str:
+def compute_digest(case: KnownBitsCase, instructions: str) -> str:
     """Run a case, and return a digest of all that it computes and would store."""
     token_count = 544 if case.is_long else 32  # whole panels, so that no saved byte is padding
     tokens = [position * position // 3 % hashed_networks.VOCAB_SIZE for position in range(token_count)]
@@ -82,7 +82,7 @@ def compute_digest(case: Case, instructions: str) -> str:
     return digest.hexdigest()[:16]
 
 
-def _load(case: Case, instructions: str, positions: int) -> PackedTarget:
+def _load(case: KnownBitsCase, instructions: str, positions: int) -> PackedTarget:
     config = hashed_networks.make_config(case.family, width=64 if case.is_long else 256)
     tensors = hashed_networks.make_tensors(config, case.weight_format)
     return PackedTarget(

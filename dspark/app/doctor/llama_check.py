@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark.app.doctor.checks import MismatchError, Outcome, Verdict
+from dspark.app.doctor.checks import DoctorOutcome, DoctorVerdict, MismatchError
 from dspark.models.engines import register
-from dspark.models.engines.engine import ALL_LAYERS, LLAMA, Options
+from dspark.models.engines.engine import ALL_LAYERS, LLAMA, ModelEngineOptions
 from dspark.models.segments import Segment
 from dspark.native import step_library
 from dspark.random_models import random_gguf, tiny_gguf
@@ -54,13 +54,13 @@ def run(gpu: int | None) -> Iterator[tuple[str, bool, str]]:
         like = random_gguf.named("qwen3-30b-a3b", None)
         tiny = replace(like, vocab=1024, tied=True, thinks=False, metadata={**like.metadata, **SIZES})
         random_gguf.write(file, tiny, "Q4_K_M", lambda line: None, vocabulary=tiny_gguf.make_vocabulary("gpt-2"))
-        on_cpu = _results(file, Options(LLAMA, n_gpu_layers=0))
+        on_cpu = _results(file, ModelEngineOptions(LLAMA, n_gpu_layers=0))
         if gpu is not None:
-            other = _results(file, Options(LLAMA, n_gpu_layers=ALL_LAYERS, tensor_split="0," * gpu + "1"))
+            other = _results(file, ModelEngineOptions(LLAMA, n_gpu_layers=ALL_LAYERS, tensor_split="0," * gpu + "1"))
         elif step_library.library() is not None:
-            other = _results(file, Options("packed", dtype="packed"))
+            other = _results(file, ModelEngineOptions("packed", dtype="packed"))
         else:  # without dspark's kernels, llama.cpp's other implementation of attention is the only reference
-            other = _results(file, Options(LLAMA, n_gpu_layers=0, flash_attn="off"))
+            other = _results(file, ModelEngineOptions(LLAMA, n_gpu_layers=0, flash_attn="off"))
     for name, wanted, found in zip(PASSES, on_cpu, other, strict=True):
         logits, taps = map(_distance, found, wanted, strict=True)
         yield (
@@ -70,12 +70,12 @@ def run(gpu: int | None) -> Iterator[tuple[str, bool, str]]:
         )
 
 
-def tabulate_comparisons(gpu: int | None) -> Outcome:
+def tabulate_comparisons(gpu: int | None) -> DoctorOutcome:
     """Run all comparisons as one `Check`, whose table has a row for each."""
     results = list(run(gpu))
     rows = [[name, seen if passed else f"FAILED: {seen}"] for name, passed, seen in results]
-    verdict = Verdict.PASSED if all(passed for _, passed, _ in results) else Verdict.FAILED
-    return Outcome(verdict, f"{len(rows)} passes were compared", table=[["pass", "what it saw"], *rows])
+    verdict = DoctorVerdict.PASSED if all(passed for _, passed, _ in results) else DoctorVerdict.FAILED
+    return DoctorOutcome(verdict, f"{len(rows)} passes were compared", table=[["pass", "what it saw"], *rows])
 
 
 def check_gpu(gpu: int) -> str:
@@ -91,7 +91,7 @@ def _distance(found: Rows, wanted: Rows) -> float:
     return float(np.max(np.linalg.norm(found - wanted, axis=1) / np.linalg.norm(wanted, axis=1)))
 
 
-def _results(file: Path, options: Options) -> list[tuple[Rows, Rows]]:
+def _results(file: Path, options: ModelEngineOptions) -> list[tuple[Rows, Rows]]:
     """Logits and taps of each pass."""
     model = register.choose(open_target(str(file)), options).load(64)
     cache = model.new_cache(2, 64)

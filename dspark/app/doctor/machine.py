@@ -17,7 +17,7 @@ from dspark.app.instances import registry
 from dspark.app.serving import cores, ports
 from dspark.errors import UserError
 from dspark.models.engines import register
-from dspark.models.engines.engine import AUTO, AUTO_LAYERS, Options
+from dspark.models.engines.engine import AUTO, AUTO_LAYERS, ModelEngineOptions
 from dspark.models.engines.llama_cpp import llama_install
 from dspark.native import step_library
 from dspark.process import packages
@@ -50,7 +50,7 @@ _LABELS = {
 
 
 @dataclass
-class Report:
+class MachineDiagnosis:
     """Facts, choices, transports (what works, or why not), findings; `usable` is False when a role cannot start."""
 
     facts: dict[str, object] = field(default_factory=dict)
@@ -62,11 +62,11 @@ class Report:
     usable: bool = True
 
 
-def examine(device: str = "cpu", engine: str = AUTO) -> Report:
+def examine(device: str = "cpu", engine: str = AUTO) -> MachineDiagnosis:
     """Look at the machine, in a second or two. A GPU is checked with tiny models, each in a process of its own."""
     chosen = cores.choose()
     cores.prepare(chosen)
-    report = Report()
+    report = MachineDiagnosis()
     report.facts = {
         "dspark": __version__,
         "python": platform.python_version(),
@@ -106,16 +106,16 @@ def examine(device: str = "cpu", engine: str = AUTO) -> Report:
     return report
 
 
-def engine_options(device: str, engine: str) -> Options:
+def engine_options(device: str, engine: str) -> ModelEngineOptions:
     """Return the engine options of a `dspark serve` that is given only `--device` and `--engine`."""
-    return Options(engine, device, cores.choose_dtype("auto", device, engine), n_gpu_layers=AUTO_LAYERS)
+    return ModelEngineOptions(engine, device, cores.choose_dtype("auto", device, engine), n_gpu_layers=AUTO_LAYERS)
 
 
 def _memory_gib() -> float:
     return round(psutil.virtual_memory().total / 2**30, 1)
 
 
-def _check_packages(report: Report) -> None:
+def _check_packages(report: MachineDiagnosis) -> None:
     for name, purpose in _PACKAGES.items():
         if importlib.util.find_spec(name) is not None:
             continue
@@ -126,7 +126,7 @@ def _check_packages(report: Report) -> None:
             report.facts[name] = f"none; needed only for {purpose}"
 
 
-def _check_kernels(report: Report) -> None:
+def _check_kernels(report: MachineDiagnosis) -> None:
     from dspark.models.engines.packed.weights import best_instructions
 
     report.facts["target_pass"] = best_instructions() if step_library.library() else "torch"
@@ -142,7 +142,7 @@ def _check_kernels(report: Report) -> None:
         report.findings.append("one core only: worker and verifier take turns on it")
 
 
-def _check_known_bits(report: Report, instructions: str) -> None:
+def _check_known_bits(report: MachineDiagnosis, instructions: str) -> None:
     from dspark.app.doctor import known_bits
 
     differences = known_bits.list_differences(instructions)
@@ -156,7 +156,7 @@ def _check_known_bits(report: Report, instructions: str) -> None:
         report.usable = False
 
 
-def _check_torch(report: Report) -> None:
+def _check_torch(report: MachineDiagnosis) -> None:
     if not packages.has("torch"):
         report.facts["torch"] = (
             f"none; --device cuda, training and other dtypes need `{packages.install_remedy('torch')}`"
@@ -185,7 +185,7 @@ def _check_torch(report: Report) -> None:
         report.findings.append("this CPU has no native bf16: --dtype auto takes fp32, bf16 would be slower")
 
 
-def _check_transports(report: Report) -> None:
+def _check_transports(report: MachineDiagnosis) -> None:
     """A frame there and back on each; only the default one is a finding when it fails, the others are choices."""
     from dspark.app.doctor import transport_check
 
@@ -196,7 +196,7 @@ def _check_transports(report: Report) -> None:
         report.usable = False
 
 
-def _check_device(report: Report, device: str) -> None:
+def _check_device(report: MachineDiagnosis, device: str) -> None:
     from dspark.process.device_health import check_device
 
     try:
@@ -209,7 +209,7 @@ def _check_device(report: Report, device: str) -> None:
     for check in checks.list_torch_checks(device):
         name = check.title
         outcome = _run_check(check)
-        if outcome.verdict is checks.Verdict.PASSED:
+        if outcome.verdict is checks.DoctorVerdict.PASSED:
             report.device[name] = outcome.summary
         else:
             report.device[name] = f"FAILED: {outcome.summary}"
@@ -217,7 +217,7 @@ def _check_device(report: Report, device: str) -> None:
             report.usable = False
 
 
-def _run_check(check: checks.Check) -> checks.Outcome:
+def _run_check(check: checks.DoctorCheck) -> checks.DoctorOutcome:
     """Run a check in a process of its own, and show its verdict at once."""
     with exit_on_signals():
         outcome = check_process.run_check(replace(check, limit_s=_CHECK_LIMIT_S))
@@ -225,7 +225,7 @@ def _run_check(check: checks.Check) -> checks.Outcome:
     return outcome
 
 
-def _check_llama(report: Report, gpu: int) -> None:
+def _check_llama(report: MachineDiagnosis, gpu: int) -> None:
     """Its devices, and one of its GPUs against the CPU. It is optional, so only a GPU that goes unused is a finding."""
     from dspark.app.serving.unused_gpu import explain_missing_gpu
     from dspark.models.engines.llama_cpp import library
@@ -256,20 +256,20 @@ def _check_llama(report: Report, gpu: int) -> None:
     _compare_results(report, gpu, gpus[gpu].name)
 
 
-def _compare_results(report: Report, gpu: int | None, name: str) -> None:
+def _compare_results(report: MachineDiagnosis, gpu: int | None, name: str) -> None:
     """Compare a GPU of llama.cpp with its CPU or, if `gpu` is None, its CPU with dspark's own engine."""
     reference = "dspark's own engine" if gpu is None else "the CPU"
     remedy = "use another build" if gpu is None else "update its driver, or give --device cpu"
     print(f"checking llama.cpp's {name} against {reference} ...", file=sys.stderr, flush=True)
-    outcome = _run_check(checks.Check(name, "dspark.app.doctor.llama_check:tabulate_comparisons", {"gpu": gpu}))
+    outcome = _run_check(checks.DoctorCheck(name, "dspark.app.doctor.llama_check:tabulate_comparisons", {"gpu": gpu}))
     rows = outcome.table[1:] or [["a tiny model", f"FAILED: {outcome.summary}"]]
     report.llama_cpp |= {f"{name}, {what}": seen for what, seen in rows}
-    if outcome.verdict is not checks.Verdict.PASSED:
+    if outcome.verdict is not checks.DoctorVerdict.PASSED:
         report.findings.append(f"llama.cpp's {name} fails against {reference}: {remedy}")
         report.usable = False
 
 
-def _check_port(report: Report, port: int) -> None:
+def _check_port(report: MachineDiagnosis, port: int) -> None:
     for instance in registry.running():
         if instance.record.port == port:
             report.facts["running_server"] = instance.describe()
@@ -282,7 +282,7 @@ def _check_port(report: Report, port: int) -> None:
         taken.close()
 
 
-def as_json(report: Report) -> str:
+def as_json(report: MachineDiagnosis) -> str:
     return json.dumps(asdict(report), indent=1)
 
 
@@ -294,7 +294,7 @@ def _format_value(value: object) -> str:
     return str(value)
 
 
-def as_text(report: Report) -> str:
+def as_text(report: MachineDiagnosis) -> str:
     lines = []
     sections: tuple[tuple[str, Mapping[str, object]], ...] = (
         ("this machine", report.facts),

@@ -4,16 +4,16 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from dspark.app.doctor.machine import Report, engine_options
+from dspark.app.doctor.machine import MachineDiagnosis, engine_options
 from dspark.drafters.blocks import phrases
 from dspark.drafters.mtp import companion
 from dspark.errors import UserError
 from dspark.hub import cache_digests, gguf_names, hub, hub_cache, model_names, wrong_names
-from dspark.hub.stores import Store
+from dspark.hub.stores import ModelStore
 from dspark.models.config import add_path_to_errors, read_json
 from dspark.models.engines import register
 from dspark.models.engines.decoders import DecoderEngine
-from dspark.models.engines.engine import AUTO, Options
+from dspark.models.engines.engine import AUTO, ModelEngineOptions
 from dspark.models.files import holes, safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.gguf_source import GgufFile
@@ -28,20 +28,20 @@ from dspark_proto.limits import VOCAB_MAX
 _LOCAL_FILE_REMEDY = "copy or download it again"
 
 
-def examine(model: str, device: str = "cpu", engine: str = AUTO) -> Report:
+def examine(model: str, device: str = "cpu", engine: str = AUTO) -> MachineDiagnosis:
     """Check a model's files without downloading any, and put a verdict on each into `facts`.
 
     Raise UserError for a model that is not on this machine.
     """
     resolved = model_names.resolve(model)
-    is_cached = resolved.store is Store.HUB
+    is_cached = resolved.store is ModelStore.HUB
     model = resolved.name if is_cached else model
     path = resolved.find_path()
     if path is None and is_cached:
         raise UserError(f"{model}: it is neither on this disk nor in the hub's cache: `dspark pull {model}` fetches it")
     if path is None:
         raise UserError(f"{model}: {wrong_names.explain(model)}")
-    report = Report()
+    report = MachineDiagnosis()
     folder = path if path.is_dir() else path.parent
     for file in _files(path):
         problem = _problem(file)
@@ -70,7 +70,7 @@ def _remedy(model: str, file: Path) -> str:
     return f"unless you have edited it, run `{command}`"
 
 
-def _ask_engines(report: Report, path: Path, options: Options) -> None:
+def _ask_engines(report: MachineDiagnosis, path: Path, options: ModelEngineOptions) -> None:
     """Add to the report which engine serves the model.
 
     A refusal is a finding, unless the files are a drafter and no engine was named.
@@ -109,7 +109,7 @@ def _ask_engines(report: Report, path: Path, options: Options) -> None:
             report.usable = False
 
 
-def _add_chat_format(report: Report, source: TargetSource) -> None:
+def _add_chat_format(report: MachineDiagnosis, source: TargetSource) -> None:
     """Add the formats of tool calls and reasoning that a server would find in the chat template, and its warnings."""
     from dspark_spark.chat.format_detection import detect_chat_format
 
@@ -121,7 +121,7 @@ def _add_chat_format(report: Report, source: TargetSource) -> None:
             report.findings += chat_format.warnings
 
 
-def _describe_embedding_model(source: TargetSource, options: Options) -> dict[str, str]:
+def _describe_embedding_model(source: TargetSource, options: ModelEngineOptions) -> dict[str, str]:
     """Return the report's choices for an embedding model. Raises UserError if its sizes or tokenizer are unusable."""
     model = register.choose_embedding_model(source, options, DEFAULT_EMBEDDING_CONTEXT_TOKENS)
     model.read_tokenizer()
@@ -135,7 +135,7 @@ def _is_drafter(path: Path) -> bool:
     return False
 
 
-def as_text(report: Report) -> str:
+def as_text(report: MachineDiagnosis) -> str:
     verdicts = report.facts | report.choices
     width = max(map(len, verdicts), default=0)
     lines = [f"{name:{width}}  {verdict}" for name, verdict in verdicts.items()]

@@ -3,18 +3,18 @@
 import re
 from dataclasses import replace
 
-from dspark.app.doctor.machine import Report
+from dspark.app.doctor.machine import MachineDiagnosis
 from dspark.app.options import llama_options
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup, process_setup
 from dspark.errors import UserError
-from dspark.models.engines.device import Device
+from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.engine import AUTO, LLAMA
 from dspark.process.host_memory import free_bytes
 from dspark.startup import encoder_choice, steps
-from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory
-from dspark.startup.pair import Pair
-from dspark.startup.plan import Plan
+from dspark.startup.memory_use import GIB, MARGIN_BYTES, MemoryAmount
+from dspark.startup.pair import ModelPair
+from dspark.startup.plan import MemoryPlan
 from dspark.startup.speculative import SpeculativeConfig
 from dspark.targets.source import GgufSource, locate
 
@@ -22,11 +22,11 @@ SHARED = "shared"
 _UNIT_BYTES = {"M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
 
 
-def examine(options: ModelOptions, memory: str | None, gpu_memory: str | None) -> Report:
+def examine(options: ModelOptions, memory: str | None, gpu_memory: str | None) -> MachineDiagnosis:
     """Report the plan for a machine with the sizes that the user typed. Raises UserError."""
     lines: list[str] = []
     pair, plan = plan_for_machine(options, memory, gpu_memory, lines.append)
-    report = Report()
+    report = MachineDiagnosis()
     report.facts = _describe_plan(pair, plan, has_gpu=gpu_memory is not None)
     report.findings += [line.removeprefix("warning: ") for line in lines if line.startswith("warning: ")]
     report.usable = plan.fits
@@ -35,11 +35,11 @@ def examine(options: ModelOptions, memory: str | None, gpu_memory: str | None) -
 
 def plan_for_machine(
     options: ModelOptions, memory: str | None, gpu_memory: str | None, say: steps.Say
-) -> tuple[Pair, Plan]:
+) -> tuple[ModelPair, MemoryPlan]:
     """Choose the drafter and plan the memory as `dspark serve` would there, without reading any weights."""
     host_bytes = free_bytes() if memory is None else _parse_size("--memory", memory)
     gpus = () if gpu_memory is None else (_make_gpu(gpu_memory, host_bytes),)
-    free = Memory(host_bytes, gpus[0].free, gpus[0].shares_memory) if gpus else Memory(host_bytes)
+    free = MemoryAmount(host_bytes, gpus[0].free, gpus[0].shares_memory) if gpus else MemoryAmount(host_bytes)
     located = locate(options.target)
     if gpus and options.engine == AUTO:
         if isinstance(located.source, GgufSource):
@@ -62,7 +62,7 @@ def plan_for_machine(
     )
 
 
-def _describe_plan(pair: Pair, plan: Plan, has_gpu: bool) -> dict[str, object]:
+def _describe_plan(pair: ModelPair, plan: MemoryPlan, has_gpu: bool) -> dict[str, object]:
     """Return the report's facts. `--json` prints them, so their keys and values are released."""
     if plan.gpu_layers:
         layers = f"{plan.gpu_layers.offloaded} of {plan.gpu_layers.total}"
@@ -89,7 +89,7 @@ def _describe_plan(pair: Pair, plan: Plan, has_gpu: bool) -> dict[str, object]:
     }
 
 
-def _make_gpu(size: str, host_bytes: int) -> Device:
+def _make_gpu(size: str, host_bytes: int) -> EngineDevice:
     """Return the GPU that --gpu-memory describes.
 
     One with unified memory is limited only by the host's RAM, unless `shared:SIZE` gives it Metal's working set.
@@ -97,10 +97,10 @@ def _make_gpu(size: str, host_bytes: int) -> Device:
     kind, has_size, working_set = size.partition(":")
     if has_size and kind.strip().lower() == SHARED:
         working_set_bytes = _parse_size("--gpu-memory", working_set)
-        return Device("MTL0", "a hypothetical Mac", "gpu", working_set_bytes, working_set_bytes, "MTL")
+        return EngineDevice("MTL0", "a hypothetical Mac", "gpu", working_set_bytes, working_set_bytes, "MTL")
     is_shared = size.strip().lower() == SHARED
     vram_bytes = host_bytes + MARGIN_BYTES if is_shared else _parse_size("--gpu-memory", size)
-    return Device("GPU0", "a hypothetical GPU", "igpu" if is_shared else "gpu", vram_bytes, vram_bytes, "")
+    return EngineDevice("GPU0", "a hypothetical GPU", "igpu" if is_shared else "gpu", vram_bytes, vram_bytes, "")
 
 
 def _parse_size(option: str, size: str) -> int:

@@ -3,14 +3,14 @@
 import msgspec
 from starlette.types import Send
 
-from dspark.app.forwarding.exchange import Exchange
+from dspark.app.forwarding.exchange import ForwardedExchange
 from dspark_spark.requests.errors import ANTHROPIC_PATH, JSON_TYPE, ApiError
 from dspark_spark.requests.paths import plain_path
 
 _END_OF_EVENT = b"\n\n"
 
 
-async def pass_on_head(exchange: Exchange, send: Send) -> None:
+async def pass_on_head(exchange: ForwardedExchange, send: Send) -> None:
     """Send the client the status and the headers of an answer."""
     if exchange.headers.get(b"content-type") == b"application/json":  # a replica may be another server, such as vLLM
         exchange.headers[b"content-type"] = JSON_TYPE.encode()
@@ -18,7 +18,7 @@ async def pass_on_head(exchange: Exchange, send: Send) -> None:
     await send({"type": "http.response.start", "status": exchange.status, "headers": headers})
 
 
-async def pass_on(exchange: Exchange, send: Send, path: str, error: ApiError) -> bool:
+async def pass_on(exchange: ForwardedExchange, send: Send, path: str, error: ApiError) -> bool:
     """Send the client an answer that has begun. If it breaks off, end it with `error`, in the form of `path`'s API.
 
     Only whole events are sent, since the error could not be read after a part of one. Returns whether the answer

@@ -23,7 +23,7 @@ _PIECE_BYTES = 256 * 1024
 Headers = Iterable[tuple[bytes, bytes]]
 
 
-class Exchange(asyncio.Protocol):
+class ForwardedExchange(asyncio.Protocol):
     """A request that is being sent, and its answer. The parser calls the methods whose names begin with `on_`.
 
     A stream of events is read in parts. Any other answer is collected whole, so that its failure can still be answered
@@ -56,7 +56,7 @@ class Exchange(asyncio.Protocol):
         self._can_write.set()
 
     @classmethod
-    def on(cls, transport: asyncio.Transport) -> Exchange:
+    def on(cls, transport: asyncio.Transport) -> ForwardedExchange:
         """Return a new exchange on an open connection, which its earlier protocol no longer hears of."""
         previous = transport.get_protocol()
         exchange = cls()
@@ -192,8 +192,8 @@ class Exchange(asyncio.Protocol):
             self._arrival.set_exception(TimeoutError(f"the server has been silent for {self.max_silence_s:g} s"))
 
 
-async def open_exchange(port: int, method: str, target: bytes, headers: Headers) -> Exchange:
+async def open_exchange(port: int, method: str, target: bytes, headers: Headers) -> ForwardedExchange:
     """Connect to a loopback port, and send a request's head. Raises OSError."""
-    _, exchange = await asyncio.get_running_loop().create_connection(Exchange, LOOPBACK, port)
+    _, exchange = await asyncio.get_running_loop().create_connection(ForwardedExchange, LOOPBACK, port)
     exchange.write_head(method, target, headers)
     return exchange

@@ -17,11 +17,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dspark.app.installing import staging
-from dspark.app.installing.staging import AttemptFailedError, Stage, say
+from dspark.app.installing.staging import AttemptFailedError, StagedAddon, say
 from dspark.errors import UserError
 from dspark.models.engines.llama_cpp import library, llama_install
 from dspark.models.engines.llama_cpp.library import cuda_runtime
-from dspark.models.engines.llama_cpp.llama_install import CPU, CUDA, GUIDE, METAL, ROCM, VULKAN, Backend
+from dspark.models.engines.llama_cpp.llama_install import CPU, CUDA, GUIDE, METAL, ROCM, VULKAN, LlamaBuildBackend
 from dspark.process import nvidia, packages
 
 BACKENDS = {"cpu": CPU, "cuda": CUDA, "metal": METAL, "rocm": ROCM, "vulkan": VULKAN}
@@ -38,14 +38,14 @@ _GPU_SWITCH = re.compile(rf"-D\s*GGML_({'|'.join(llama_install.GPU_LIBRARIES)})(
 
 
 @dataclass(frozen=True, slots=True)
-class Wheel:
+class LlamaWheel:
     """An official wheel, in the folder `index_folder` of `INDEX`. `runtime` lists the NVIDIA packages that it needs."""
 
-    backend: Backend
+    backend: LlamaBuildBackend
     index_folder: str
     runtime: tuple[str, ...] = ()
 
-    def install(self, stage: Stage) -> None:
+    def install(self, stage: StagedAddon) -> None:
         """Download the wheel. Raises AttemptFailedError."""
         say(f"downloading llama.cpp's prebuilt wheel for {self.backend.name} ({self.index_folder})")
         index = f"{(os.environ.get(MIRROR) or INDEX).rstrip('/')}/{self.index_folder}"
@@ -62,13 +62,13 @@ class Wheel:
 
 
 @dataclass(frozen=True, slots=True)
-class Build:
+class LlamaSourceBuild:
     """A build from source. `user_arguments` are CMake options, which come after dspark's and so take precedence."""
 
-    backend: Backend
+    backend: LlamaBuildBackend
     user_arguments: str = ""
 
-    def install(self, stage: Stage) -> None:
+    def install(self, stage: StagedAddon) -> None:
         """Compile the binding. Raises AttemptFailedError."""
         if not self.backend.can_build():
             raise AttemptFailedError(f"compiling it for {self.backend.name} needs {self.backend.toolkit}")
@@ -126,15 +126,15 @@ def install(
         )
 
 
-def gpu_backends() -> list[Backend]:
+def gpu_backends() -> list[LlamaBuildBackend]:
     """Return the back ends that could use this machine's GPU, the best first."""
     best = llama_install.detect_backend()
     return [backend for backend in (best, llama_install.fallback_backend(best)) if backend and backend is not CPU]
 
 
 def plan_attempts(
-    backends: Sequence[Backend], *, build: bool = False, cuda_version: nvidia.CudaVersion | None = None
-) -> list[Wheel | Build]:
+    backends: Sequence[LlamaBuildBackend], *, build: bool = False, cuda_version: nvidia.CudaVersion | None = None
+) -> list[LlamaWheel | LlamaSourceBuild]:
     """Return the attempts in their order: for each back end, first its wheels and then a build from source.
 
     `build` leaves out the wheels, and so does CMAKE_ARGS. Only the first build gets the GPU switches in that variable,
@@ -143,35 +143,35 @@ def plan_attempts(
     user_arguments = os.environ.get("CMAKE_ARGS", "").strip()
     without_gpu_switches = _GPU_SWITCH.sub("", user_arguments).strip()
     allows_wheels = not build and not user_arguments
-    attempts: list[Wheel | Build] = []
+    attempts: list[LlamaWheel | LlamaSourceBuild] = []
     for backend in backends:
         if allows_wheels:
             attempts += _wheels(backend, cuda_version)
         if backend is CPU and METAL in backends:
             continue  # the binding forces Metal on, so this build would repeat the one that has failed
-        attempts.append(Build(backend, user_arguments))
+        attempts.append(LlamaSourceBuild(backend, user_arguments))
         if backend is CPU and user_arguments != without_gpu_switches:
-            attempts.append(Build(CPU, without_gpu_switches))
+            attempts.append(LlamaSourceBuild(CPU, without_gpu_switches))
         if backend.can_build():
             user_arguments = without_gpu_switches
     return attempts
 
 
-def _wheels(backend: Backend, cuda_version: nvidia.CudaVersion | None) -> list[Wheel]:
+def _wheels(backend: LlamaBuildBackend, cuda_version: nvidia.CudaVersion | None) -> list[LlamaWheel]:
     """Return the official wheels to try. CUDA 13 has dropped older GPUs, so a wheel for CUDA 12 follows it."""
     if backend is not CUDA:
         rocm = "hip-radeon" if platform.system() == "Windows" else "rocm72"
-        return [Wheel(backend, {CPU: "cpu", METAL: "metal", VULKAN: "vulkan", ROCM: rocm}[backend])]
+        return [LlamaWheel(backend, {CPU: "cpu", METAL: "metal", VULKAN: "vulkan", ROCM: rocm}[backend])]
     max_version = cuda_version or nvidia.driver_cuda_version()
     if max_version is None:
         say("nvidia-smi names no version of CUDA, so no wheel can be chosen for it: --cuda-version names one")
         return []
     newest_minor = {major: minor for major, minor in _CUDA_WHEELS if (major, minor) <= max_version}
     majors: list[int] = [major for major in (13, 12) if major in newest_minor] or list(newest_minor)
-    return [Wheel(CUDA, f"cu{major}{newest_minor[major]}", cuda_runtime.requirements(major)) for major in majors]
+    return [LlamaWheel(CUDA, f"cu{major}{newest_minor[major]}", cuda_runtime.requirements(major)) for major in majors]
 
 
-def install_first_working(attempts: Sequence[Wheel | Build], *, check: bool = True) -> bool:
+def install_first_working(attempts: Sequence[LlamaWheel | LlamaSourceBuild], *, check: bool = True) -> bool:
     """Make the attempts in order until one succeeds, and return whether any did."""
     for attempt in attempts:
         try:

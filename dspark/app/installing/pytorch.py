@@ -10,7 +10,7 @@ from importlib import metadata
 from pathlib import Path
 
 from dspark.app.installing import staging
-from dspark.app.installing.staging import AttemptFailedError, Stage, say
+from dspark.app.installing.staging import AttemptFailedError, StagedAddon, say
 from dspark.errors import UserError
 from dspark.process import addons, nvidia, packages
 
@@ -73,7 +73,7 @@ def _is_in_environment() -> bool:
     return bool(spec and spec.origin and not Path(spec.origin).is_relative_to(addons.root()))
 
 
-def _download(stage: Stage, index: str | None) -> None:
+def _download(stage: StagedAddon, index: str | None) -> None:
     """Install torch from `index`, and its dependencies from the user's usual index, since a mirror may lack them."""
     try:
         stage.install("--no-deps", packages.TORCH, index=index)
@@ -84,7 +84,7 @@ def _download(stage: Stage, index: str | None) -> None:
     stage.install("--upgrade", *dependencies)  # without the option, pip warns that the folder `bin` exists
 
 
-def _check(stage: Stage, on_gpu: bool) -> None:
+def _check(stage: StagedAddon, on_gpu: bool) -> None:
     try:
         staging.check("torch", stage.root, on_gpu=on_gpu)
     except AttemptFailedError as error:

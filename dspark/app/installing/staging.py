@@ -38,7 +38,7 @@ def say(line: str) -> None:
     print(f"install: {line}", file=sys.stderr, flush=True)
 
 
-class Stage:
+class StagedAddon:
     """An add-on that is being installed. `root` is laid out like `addons.root()`, and has only this add-on."""
 
     def __init__(self, root: Path, name: str) -> None:
@@ -93,10 +93,10 @@ def _run(command: Sequence[str], environment: Mapping[str, str]) -> int:
 
 
 @contextmanager
-def staged(name: str) -> Iterator[Stage]:
+def staged(name: str) -> Iterator[StagedAddon]:
     """Yield an empty stage, which replaces the add-on `name` if the block succeeds. Raises UserError."""
     root = addons.root()
-    stage = Stage(root / STAGING_FOLDER, name)
+    stage = StagedAddon(root / STAGING_FOLDER, name)
     try:
         _check_replaceable(addons.folder(name))
         root.mkdir(parents=True, exist_ok=True)
@@ -135,7 +135,7 @@ def _check_replaceable(destination: Path) -> None:
         raise UserError(f"{destination} holds what dspark has not installed, such as {examples}: {remedy}")
 
 
-def _swap_in(stage: Stage, destination: Path) -> None:
+def _swap_in(stage: StagedAddon, destination: Path) -> None:
     """Move the staged add-on to `destination`. A rename cannot replace a folder, so the earlier one moves away."""
     earlier = stage.root / "earlier"
     try:

@@ -17,7 +17,7 @@ from dspark.app.instances.log_view import LogView
 from dspark.errors import UserError
 from dspark.process import child_processes, handover, logs, temporary_folder
 from dspark.process.children.child import Child
-from dspark.process.children.link import Event, Message
+from dspark.process.children.link import ChildEvent, Message
 from dspark.process.signals import exit_on_signals
 from dspark_proto.transports.settings_files import SettingsFile
 
@@ -25,7 +25,7 @@ STOP_TIMEOUT_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
-class Access:
+class ServerAccess:
     """The URL of a server, and the API key to send to it."""
 
     url: str
@@ -78,7 +78,7 @@ def start_in_background(arguments: Sequence[str], files: Mapping[str, SettingsFi
 @contextmanager
 def private_server(
     arguments: Sequence[str], *, shows_progress: bool, verbose: bool, meanwhile: Callable[[], object] = lambda: None
-) -> Iterator[Access]:
+) -> Iterator[ServerAccess]:
     """Run a server for this process alone during the block. Raise SystemExit with its status if it fails to start.
 
     It shares this process's standard error, where it draws the progress of a download and explains a failure.
@@ -93,9 +93,9 @@ def private_server(
 
     def show_notice(message: Message) -> None:
         nonlocal is_ready
-        if message["event"] == Event.READY:
+        if message["event"] == ChildEvent.READY:
             is_ready = True  # later lines would land in the middle of an answer
-        elif message["event"] == Event.NOTICE and not is_ready and (shows_progress or message["is_warning"]):
+        elif message["event"] == ChildEvent.NOTICE and not is_ready and (shows_progress or message["is_warning"]):
             console.note(message["text"])
 
     def explain_hang() -> None:
@@ -108,7 +108,7 @@ def private_server(
             server.on_end = explain_hang
             meanwhile()
             ready = server.wait_ready() or exit_like(server)
-            yield Access(ready["url"], api_key, lambda: server.has_ended)
+            yield ServerAccess(ready["url"], api_key, lambda: server.has_ended)
         finally:
             stop(server)
 

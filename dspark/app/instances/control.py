@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from dspark import system
 from dspark.app.instances import registry
 from dspark.app.instances.log_view import POLL_S, LogView
-from dspark.app.instances.registry import Instance
+from dspark.app.instances.registry import ServerInstance
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ CLEAN_UP_TIMEOUT_S = 60.0
 """The longest wait for a server to end, beyond the --shutdown-timeout that it gives its running requests."""
 
 
-def matching(given: str | None) -> list[Instance]:
+def matching(given: str | None) -> list[ServerInstance]:
     """Return the known servers with this port, URL or model, the oldest first. None matches all of them."""
     instances = registry.known()
     if given is None:
@@ -36,7 +36,7 @@ def matching(given: str | None) -> list[Instance]:
     ]
 
 
-def _find_targets(model: str, instances: Sequence[Instance]) -> list[str]:
+def _find_targets(model: str, instances: Sequence[ServerInstance]) -> list[str]:
     """Return the targets that a name may stand for. For a short name, models that no server has do not count."""
     from dspark.hub import model_names, short_names
 
@@ -57,7 +57,7 @@ def _is_target_of(wanted: ResolvedName, target: str) -> bool:
     return False
 
 
-def choose(candidates: Sequence[Instance], command: str) -> Instance:
+def choose(candidates: Sequence[ServerInstance], command: str) -> ServerInstance:
     """Return the running server among `candidates`, or else the latest. Raise UserError if several run."""
     running = [instance for instance in candidates if instance.is_running()]
     if len(running) > 1:
@@ -66,7 +66,7 @@ def choose(candidates: Sequence[Instance], command: str) -> Instance:
     return (running or candidates)[-1]
 
 
-def show_log(instance: Instance, *, follow: bool, last_lines: int | None, previous: bool) -> None:
+def show_log(instance: ServerInstance, *, follow: bool, last_lines: int | None, previous: bool) -> None:
     """Print a background server's log, or with `previous` that of the one before it on the same port."""
     if previous:
         same_port = matching(str(instance.record.port))
@@ -81,7 +81,7 @@ def show_log(instance: Instance, *, follow: bool, last_lines: int | None, previo
         view.follow(until=lambda: not instance.is_running())
 
 
-def stop(instance: Instance) -> None:
+def stop(instance: ServerInstance) -> None:
     """Let a server finish its requests, and wait until its process has ended."""
     if not instance.is_running():
         if instance.is_locked():

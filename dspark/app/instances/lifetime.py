@@ -21,7 +21,7 @@ MAX_LOG_BYTES = 64 << 20
 
 
 @contextmanager
-def registered(record: registry.Record, background_folder: Path | None) -> Iterator[Callable[[], None]]:
+def registered(record: registry.InstanceRecord, background_folder: Path | None) -> Iterator[Callable[[], None]]:
     """Let other commands find and stop this server during the block, and yield a function that marks it as ready.
 
     `background_folder` is the folder that `dspark serve -d` has made for it. A server in the foreground also runs
@@ -53,7 +53,7 @@ def registered(record: registry.Record, background_folder: Path | None) -> Itera
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def _try_to_publish(record: registry.Record, background_folder: Path | None) -> Path | None:
+def _try_to_publish(record: registry.InstanceRecord, background_folder: Path | None) -> Path | None:
     try:
         folder = background_folder or registry.create_folder()
         registry.publish(folder, record)

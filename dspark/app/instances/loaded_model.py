@@ -27,7 +27,7 @@ def record_for_this_server() -> None:
             (instance.folder / STAMPS_FILE).write_text(json.dumps(_stamp_files(instance.record.target)), "utf-8")
 
 
-def is_outdated(instance: registry.Instance) -> bool:
+def is_outdated(instance: registry.ServerInstance) -> bool:
     """Return whether the name of a ready server's model now stands for other files. A removed model has none."""
     stamps_file = instance.folder / STAMPS_FILE
     try:
@@ -44,7 +44,7 @@ def _stamp_files(target: str) -> dict[str, _Stamp | None]:
     from dspark.hub import model_names
 
     resolved = model_names.resolve_stored(target)
-    path = None if resolved.store is model_names.Store.EMBEDDED else resolved.find_path()
+    path = None if resolved.store is model_names.ModelStore.EMBEDDED else resolved.find_path()
     return stamp_path(path, resolved.name) if path else {}
 
 

@@ -2,13 +2,13 @@
 
 from pathlib import Path
 
-from dspark.app.instances.registry import Instance
+from dspark.app.instances.registry import ServerInstance
 from dspark.errors import UserError
 from dspark.process.api_keys import key_to_send, read_key_variable_to_send
 from dspark_proto.transports import settings_files
 
 
-def read_for_server(instance: Instance) -> str | None:
+def read_for_server(instance: ServerInstance) -> str | None:
     """Return a key from the server's own key file or variable, or None if it has none that can be sent."""
     if instance.record.has_key_from_variable:
         return read_key_variable_to_send()

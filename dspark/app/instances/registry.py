@@ -36,7 +36,7 @@ KEPT_LOGS = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Record:
+class InstanceRecord:
     """What a server tells other commands about itself. `target` is the `canonical_name` of its model."""
 
     pid: int
@@ -58,11 +58,11 @@ class Record:
 
 
 @dataclass(frozen=True, slots=True)
-class Instance:
+class ServerInstance:
     """A server that runs or has run."""
 
     folder: Path
-    record: Record
+    record: InstanceRecord
 
     @property
     def log(self) -> Path:
@@ -131,28 +131,28 @@ def canonical_name(model: str) -> str:
     return os.path.realpath(path) if os.path.exists(path) else hub.canonical_name(model)
 
 
-def known() -> list[Instance]:
+def known() -> list[ServerInstance]:
     """Return all servers that have a record, the oldest first."""
     try:
         folders = sorted(_servers_root().iterdir())
     except OSError, RuntimeError:
         return []
-    names = {field.name for field in fields(Record)}
+    names = {field.name for field in fields(InstanceRecord)}
     instances = []
     for folder in folders:
         with suppress(OSError, ValueError, TypeError):  # it is being written or removed
             stored = dict(json.loads((folder / RECORD_FILE).read_bytes()))
-            record = Record(**{name: value for name, value in stored.items() if name in names})
-            instances.append(Instance(folder, record))
+            record = InstanceRecord(**{name: value for name, value in stored.items() if name in names})
+            instances.append(ServerInstance(folder, record))
     return instances
 
 
-def running() -> list[Instance]:
+def running() -> list[ServerInstance]:
     """Return the servers that are starting or serving, the oldest first."""
     return [instance for instance in known() if instance.is_running()]
 
 
-def find_this_server() -> Instance | None:
+def find_this_server() -> ServerInstance | None:
     """Return the server that this process is, or None if it has no record."""
     return next((instance for instance in running() if instance.record.pid == os.getpid()), None)
 
@@ -176,7 +176,7 @@ def create_folder() -> Path:
     return folder
 
 
-def publish(folder: Path, record: Record) -> None:
+def publish(folder: Path, record: InstanceRecord) -> None:
     """Mark this process as a running server. Raises OSError."""
     # The descriptor is never closed, so that `dspark stop` returns only when the model's memory is free.
     system.try_lock(system.open_private(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT))

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from dspark.app.instances.children import Access
+from dspark.app.instances.children import ServerAccess
 from dspark.errors import UserError
 from dspark.hub import model_names, ollama, stores
 from dspark.process import http_client
@@ -27,7 +27,7 @@ def digest_path(path: Path) -> str:
     return hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest()[:16]
 
 
-def find_name(access: Access, model: str | None) -> str | None:
+def find_name(access: ServerAccess, model: str | None) -> str | None:
     """Return the name to send for `model`, or None if the server lacks it or refuses the key.
 
     For None, that is the server's most recently used language model. Raises UserError as `find_card` does.
@@ -39,7 +39,7 @@ def find_name(access: Access, model: str | None) -> str | None:
     return str(card["id"]) if card else None
 
 
-def find_card(access: Access, model: str) -> dict[str, Any] | None:
+def find_card(access: ServerAccess, model: str) -> dict[str, Any] | None:
     """Return the server's card of the model that the user has named, or None.
 
     The server decides only the names that it lists. Any other means what it would mean without the server.
@@ -72,7 +72,7 @@ def find_card(access: Access, model: str) -> dict[str, Any] | None:
     return next(iter(matches.values()), None)
 
 
-def find_card_to_unload(access: Access, model: str) -> dict[str, Any] | None:
+def find_card_to_unload(access: ServerAccess, model: str) -> dict[str, Any] | None:
     """Return the same as `find_card`, or else the card of a model that only the server still knows by this name.
 
     So a model can be unloaded after its files were removed, and beside an unrelated folder of the same name.
@@ -91,7 +91,7 @@ def find_card_to_unload(access: Access, model: str) -> dict[str, Any] | None:
     return card if _is_listed_name(model, card) or model_names.resolve(model).find_path() is None else None
 
 
-def _get_card(access: Access, model: str) -> dict[str, Any]:
+def _get_card(access: ServerAccess, model: str) -> dict[str, Any]:
     return _get(access, f"/v1/models/{quote(os.fsencode(model))}")
 
 
@@ -100,7 +100,7 @@ def _is_listed_name(model: str, card: dict[str, Any]) -> bool:
     return model.casefold() in map(str.casefold, names)
 
 
-def unload(access: Access, name: str) -> None:
+def unload(access: ServerAccess, name: str) -> None:
     """Have the server unload a model, and wait until its memory is free. Raises UserError."""
     try:
         answer = _request(access, UNLOAD_PATH, {"model": name}, UNLOAD_WAIT_S + TIMEOUT_S)
@@ -110,12 +110,12 @@ def unload(access: Access, name: str) -> None:
         raise UserError(f"{access.url}: {error_fields['message']}")
 
 
-def refuses_key(access: Access) -> bool:
+def refuses_key(access: ServerAccess) -> bool:
     """Return whether the server asks for an API key that `access` lacks."""
     return bool(_get(access, "/version").get("error", {}).get("code") == "invalid_api_key")
 
 
-def _get(access: Access, path: str) -> dict[str, Any]:
+def _get(access: ServerAccess, path: str) -> dict[str, Any]:
     """Return the body of the answer, or an empty one if the server has just stopped."""
     try:
         return _request(access, path, None, TIMEOUT_S)
@@ -123,7 +123,7 @@ def _get(access: Access, path: str) -> dict[str, Any]:
         return {}
 
 
-def _request(access: Access, path: str, body: object, timeout_s: float) -> dict[str, Any]:
+def _request(access: ServerAccess, path: str, body: object, timeout_s: float) -> dict[str, Any]:
     key = (access.api_key or "").strip().encode().decode("latin-1")  # the library sends headers as Latin-1
     with http_client.request(access.url + path, body, headers={"x-api-key": key}, timeout_s=timeout_s) as answer:
         return dict(json.load(answer))

@@ -6,21 +6,21 @@ from typing import NamedTuple
 
 from dspark.app.console import say
 from dspark.app.instances import recorded_keys, served_models
-from dspark.app.instances.children import Access
-from dspark.app.instances.registry import Instance
+from dspark.app.instances.children import ServerAccess
+from dspark.app.instances.registry import ServerInstance
 from dspark.errors import UserError
 
 
 class _Offer(NamedTuple):
     """A model under the name that one server gives it."""
 
-    instance: Instance
-    access: Access
+    instance: ServerInstance
+    access: ServerAccess
     name: str
     has_process: bool
 
 
-def unload(model: str, instances: Sequence[Instance], api_key: str | None) -> bool:
+def unload(model: str, instances: Sequence[ServerInstance], api_key: str | None) -> bool:
     """Unload a model from the one server among `instances` that has it loaded. Return False if none offers it.
 
     Raise UserError if several servers have the model loaded, or if none has and one refuses the name or the key.
@@ -29,7 +29,7 @@ def unload(model: str, instances: Sequence[Instance], api_key: str | None) -> bo
     closed_urls = []
     refusals = []
     for instance in filter(_is_ready_gateway, instances):
-        access = Access(instance.record.url, api_key or recorded_keys.read_for_server(instance))
+        access = ServerAccess(instance.record.url, api_key or recorded_keys.read_for_server(instance))
         try:
             card = served_models.find_card_to_unload(access, model)
         except UserError as refusal:  # another server may still have a model of this name
@@ -59,5 +59,5 @@ def unload(model: str, instances: Sequence[Instance], api_key: str | None) -> bo
     return bool(offers)
 
 
-def _is_ready_gateway(instance: Instance) -> bool:
+def _is_ready_gateway(instance: ServerInstance) -> bool:
     return instance.record.has_several_models and instance.is_running() and instance.is_ready()

@@ -18,16 +18,16 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from dspark.app.console import say
-from dspark.app.options.settings import Joining, ModelOptions
+from dspark.app.options.settings import JoiningOptions, ModelOptions
 from dspark.app.serving import model_setup
 from dspark.app.serving.placement import RankPlacement
 from dspark.errors import UserError
-from dspark.models.engines.device import RAM, RPC, Device
+from dspark.models.engines.device import RAM, RPC, EngineDevice
 from dspark.models.engines.engine import AUTO, AUTO_LAYERS, LLAMA
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.llama_cpp import llama_install
 from dspark.models.engines.llama_cpp.rpc import servers
-from dspark.pairing.host import GuestState, Host
+from dspark.pairing.host import GuestState, PairingHost
 from dspark.pairing.ports import FIRST_CONNECT_TIMEOUT_S
 from dspark.startup import memory, spread
 from dspark.startup.memory_use import GIB
@@ -45,8 +45,8 @@ _LEND_HINT = "run `dspark join --lend` there"
 def describe(
     options: ModelOptions,
     place: RankPlacement,
-    host: Host,
-    joining: Joining,
+    host: PairingHost,
+    joining: JoiningOptions,
     target: DescribedTarget | None = None,
     report_wait: Callable[[str], None] = lambda reason: None,
 ) -> tuple[ModelOptions, DescribedTarget]:
@@ -86,7 +86,7 @@ def describe(
     raise UserError(f"{shortage}, and no lender has come: start again with --invite, or take a smaller model")
 
 
-def _may_offload(options: ModelOptions, target: DescribedTarget, host: Host, joining: Joining) -> bool:
+def _may_offload(options: ModelOptions, target: DescribedTarget, host: PairingHost, joining: JoiningOptions) -> bool:
     """Return whether lenders may be used without --lenders: llama.cpp runs the model, and no layers are placed."""
     if options.rpc or options.tensor_split or options.n_gpu_layers not in (None, 0, AUTO_LAYERS):
         return False
@@ -103,7 +103,7 @@ def _find_obstacle(options: ModelOptions) -> str | None:
     return llama_install.rpc_obstacle()
 
 
-def _wait_for_lenders(host: Host, joining: Joining, shortage: str) -> Iterator[list[GuestState]]:
+def _wait_for_lenders(host: PairingHost, joining: JoiningOptions, shortage: str) -> Iterator[list[GuestState]]:
     """Yield the connected lenders whenever they are worth trying. Stop when no machine is paired or invited."""
     wanted = f"{joining.lenders} lenders" if joining.lenders > 1 else "a lender"
     code = f" {host.code}" if host.code else ""
@@ -131,7 +131,7 @@ def _wait_for_lenders(host: Host, joining: Joining, shortage: str) -> Iterator[l
         time.sleep(POLL_INTERVAL_S)
 
 
-def _connect_lenders(lenders: list[GuestState], host: Host) -> list[GuestState]:
+def _connect_lenders(lenders: list[GuestState], host: PairingHost) -> list[GuestState]:
     """Return the lenders with a working RPC server, and print the errors of the others."""
     servers.close_all()
     working = []
@@ -146,7 +146,7 @@ def _connect_lenders(lenders: list[GuestState], host: Host) -> list[GuestState]:
     return working
 
 
-def _open_memory(host: Host, name: str) -> socket.socket:
+def _open_memory(host: PairingHost, name: str) -> socket.socket:
     """Open a stream to a lender's RPC server. Raises ServerUnreachableError, with the cause, if it cannot lend now."""
     guest = next((guest for guest in host.guests if guest.name == name), None)
     if guest is None:
@@ -171,7 +171,7 @@ def _explain_missing_offer(name: str) -> str:
 
 
 def _try_lenders(
-    lenders: list[GuestState], options: ModelOptions, place: RankPlacement, host: Host, shortage: str
+    lenders: list[GuestState], options: ModelOptions, place: RankPlacement, host: PairingHost, shortage: str
 ) -> tuple[ModelOptions, DescribedTarget] | None:
     """Place the layers on these connected lenders. If they do not suffice, say why and return None."""
     # GPUs are sorted last, because llama.cpp gives the output head to the last device.
@@ -222,7 +222,7 @@ def _divide_layers(model: Footprint, names: list[str], options: ModelOptions, sh
     return replace(options, rpc=",".join(used_names), n_gpu_layers=sum(counts), tensor_split=",".join(split))
 
 
-def _explain_too_little_memory(devices: Sequence[Device]) -> str:
+def _explain_too_little_memory(devices: Sequence[EngineDevice]) -> str:
     lent_devices = [device for device in devices if device.backend == RPC]
     free = " and ".join(f"{device.free / GIB:.1f} GiB on {device.name}" for device in lent_devices)
     explanation = f"with {free}, it does not fit: free memory there, or add a lender"
@@ -235,7 +235,7 @@ def _lends_gpu(name: str) -> bool:
     return servers.get_proxy(name).devices[0].kind != RAM
 
 
-def _reserve(lenders: list[GuestState], host: Host) -> None:
+def _reserve(lenders: list[GuestState], host: PairingHost) -> None:
     """Keep drafters off the lent GPUs. The plan fills them, so a drafter there would make every load fail."""
     say(f"as lenders do, {' and '.join(lender.name for lender in lenders)} can read and change the texts")
     for lender in lenders:
@@ -243,7 +243,9 @@ def _reserve(lenders: list[GuestState], host: Host) -> None:
             host.exclude_from_drafting(lender.key, "the plan gives this machine's GPU to the target")
 
 
-def _set_aside_drafter_ram(lenders: list[GuestState], model: Footprint, options: ModelOptions, host: Host) -> None:
+def _set_aside_drafter_ram(
+    lenders: list[GuestState], model: Footprint, options: ModelOptions, host: PairingHost
+) -> None:
     """Reserve RAM on each lender for a drafter, and let the lender draft only if the drafter fits into it."""
     reserves = spread.drafter_reserves(model, model_setup.memory_request(options))
     for lender in lenders:

@@ -3,9 +3,9 @@
 import logging
 from functools import cache, partial
 
-from dspark.pairing.host import GuestState, Host
+from dspark.pairing.host import GuestState, PairingHost
 from dspark.process import logs
-from dspark.startup.pair import Pair
+from dspark.startup.pair import ModelPair
 from dspark_proto.join.messages import COMPUTE, DRAFTS, Phase, Status
 from dspark_spark.drafting.choice.machines import DraftingMachine
 from dspark_spark.drafting.leases import WorkerStatus
@@ -21,7 +21,7 @@ class DraftingGuests:
     It is not thread-safe.
     """
 
-    def __init__(self, host: Host, pair: Pair) -> None:
+    def __init__(self, host: PairingHost, pair: ModelPair) -> None:
         self._host = host
         self._told_unused: set[bytes] = set()
         self._logged_failures: dict[bytes, str] = {}

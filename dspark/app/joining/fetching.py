@@ -25,7 +25,7 @@ from dspark.models.files.gguf_source import embedded_gguf
 from dspark.models.files.weight_files import INDEX, shards
 from dspark.startup.speculative import SHIPPED
 from dspark_proto.join.messages import PIECE
-from dspark_proto.join.task import WEIGHTS, File, Origin, Piece, Task
+from dspark_proto.join.task import WEIGHTS, HubOrigin, Task, TaskFile, TaskFilePiece
 
 logger = logging.getLogger(__name__)
 
@@ -93,7 +93,7 @@ class TaskDownload:
             if not all(WEIGHTS.fullmatch(name) for name in shards(index.parent)):
                 raise RefusedTaskError(f"its {INDEX} names a file that is not beside it")
 
-    def _find_local_copy(self, file: File, piece: Piece, destination: Path) -> Path | None:
+    def _find_local_copy(self, file: TaskFile, piece: TaskFilePiece, destination: Path) -> Path | None:
         """Look for `piece` in the models that dspark ships, in the folders of all tasks, and in the hub's cache."""
         candidates = [folder / file.name for folder in SHIPPED.values()]
         candidates += self._cache.root.glob(f"*/*/{file.name}")
@@ -107,7 +107,7 @@ class TaskDownload:
                     return path
         return None
 
-    def _download_piece(self, file: File, piece: Piece, partial_path: Path) -> Iterator[int]:
+    def _download_piece(self, file: TaskFile, piece: TaskFilePiece, partial_path: Path) -> Iterator[int]:
         """Download until `partial_path` holds `piece` with the right digest, and yield its length meanwhile."""
         host_mismatches = 0
         while True:
@@ -129,7 +129,9 @@ class TaskDownload:
             if host_mismatches > 1:
                 raise UserError(f"{file.name} arrives with a wrong digest: if it has changed there, serve again")
 
-    def _resume_piece(self, origin: Origin | None, piece: Piece, partial_path: Path) -> Generator[int, None, int]:
+    def _resume_piece(
+        self, origin: HubOrigin | None, piece: TaskFilePiece, partial_path: Path
+    ) -> Generator[int, None, int]:
         """Append a single response to the partial file. Yield the file's growing length, and return its final length.
 
         The request goes to the hub if there is an `origin`, and otherwise to the host.
@@ -150,7 +152,7 @@ class TaskDownload:
                         break
         return length
 
-    def _read_from_hub(self, origin: Origin, piece: Piece, start: int) -> Generator[bytes]:
+    def _read_from_hub(self, origin: HubOrigin, piece: TaskFilePiece, start: int) -> Generator[bytes]:
         """Yield the piece from its byte `start` on. After any error, leave this repository's files to the host."""
         try:
             yield from hub_api.public_part(
@@ -159,11 +161,11 @@ class TaskDownload:
         except Exception as error:  # the errors of the hub's client have no common base class
             self._stop_using_hub(origin, str(hub_api.diagnosis(error)))
 
-    def _stop_using_hub(self, origin: Origin, reason: str) -> None:
+    def _stop_using_hub(self, origin: HubOrigin, reason: str) -> None:
         self._failed_repositories.add(origin.repository)
         logger.debug("fetching %s from the paired machine, because the hub failed: %s", origin.repository, reason)
 
-    def _read_from_host(self, piece: Piece, start: int) -> Generator[bytes]:
+    def _read_from_host(self, piece: TaskFilePiece, start: int) -> Generator[bytes]:
         """Yield the piece from its byte `start` on, and an empty chunk whenever nothing has arrived for a while."""
         with self._open_stream(PIECE, piece.digest, start) as stream, suppress(ConnectionError):
             stream.settimeout(POLL_INTERVAL_S)
@@ -180,13 +182,13 @@ class TaskDownload:
         yield b""
 
 
-def _contains_piece(path: Path, piece: Piece) -> bool:
+def _contains_piece(path: Path, piece: TaskFilePiece) -> bool:
     with suppress(OSError):
         return hash_range(path, piece.offset, piece.size) == piece.digest
     return False
 
 
-def _write_piece(chunks: Iterator[bytes], path: Path, piece: Piece) -> None:
+def _write_piece(chunks: Iterator[bytes], path: Path, piece: TaskFilePiece) -> None:
     with path.open("r+b") as file:
         file.seek(piece.offset)
         file.writelines(chunks)

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from dspark.app.serving.endpoints import Endpoint
+from dspark.app.serving.endpoints import BoundEndpoint
 
 if TYPE_CHECKING:
     from dspark_spark.http.placeholder import PlaceholderServer
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 class FirstWait:
     """A placeholder server on the port of `endpoint`, which starts with the first `report`. /health fails meanwhile."""
 
-    endpoint: Endpoint | None = None
+    endpoint: BoundEndpoint | None = None
     _placeholder: PlaceholderServer | None = None
 
     def report(self, reason: str) -> None:

@@ -9,20 +9,20 @@ from typing import TYPE_CHECKING
 
 from dspark.app import interrupts
 from dspark.app.console import say
-from dspark.app.options.settings import Joining
+from dspark.app.options.settings import JoiningOptions
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
     from dspark.pairing.addresses import HostAddress
-    from dspark.pairing.host import Host
+    from dspark.pairing.host import PairingHost
     from dspark.pairing.link import Service
-    from dspark_proto.join.pairing import Code
+    from dspark_proto.join.pairing import PairingCode
 
 
 @contextmanager
 def hosting(
-    joining: Joining, services: Mapping[str, Service], on_change: Callable[[], None] = lambda: None
-) -> Iterator[Host | None]:
+    joining: JoiningOptions, services: Mapping[str, Service], on_change: Callable[[], None] = lambda: None
+) -> Iterator[PairingHost | None]:
     """Listen during the block, or yield None if no machine can join. Raises UserError for unusable options."""
     host = _open_host(joining, services, on_change)
     try:
@@ -33,34 +33,36 @@ def hosting(
                 host.close()
 
 
-def _open_host(joining: Joining, services: Mapping[str, Service], on_change: Callable[[], None]) -> Host | None:
+def _open_host(
+    joining: JoiningOptions, services: Mapping[str, Service], on_change: Callable[[], None]
+) -> PairingHost | None:
     from dspark.pairing.addresses import parse_address
-    from dspark.pairing.store import Store
+    from dspark.pairing.store import PairingStore
 
-    if joining.join_listen == Joining.OFF:
+    if joining.join_listen == JoiningOptions.OFF:
         return None
     try:
         listening = parse_address(joining.join_listen)
     except UserError as error:
         raise UserError(f"--join-listen {error}") from None
     try:
-        store = Store()
+        store = PairingStore()
         guests = store.pairings("guest")
         if not guests and not joining.invite:
             return None
-        from dspark.pairing.host import Host
+        from dspark.pairing.host import PairingHost
         from dspark.pairing.ports import PortError
 
         try:
-            host = Host(store, listening, services, on_change, invite=joining.invite)
+            host = PairingHost(store, listening, services, on_change, invite=joining.invite)
         except PortError as error:
-            if joining.invite or joining.lenders or (error.is_in_use and joining != Joining()):
+            if joining.invite or joining.lenders or (error.is_in_use and joining != JoiningOptions()):
                 raise
             # The usual causes are a second server on this machine, and a laptop that is away from that network.
             say(f"warning: paired machines cannot join this server until it gets its port: {error}")
-            return Host(store, listening, services, on_change, waits_for_port=True)
+            return PairingHost(store, listening, services, on_change, waits_for_port=True)
     except UserError as error:
-        if joining.invite or joining != Joining():
+        if joining.invite or joining != JoiningOptions():
             raise
         # Nobody asked for pairing, so the server starts anyway.
         say(f"warning: paired machines cannot join this server: {error}")
@@ -71,13 +73,13 @@ def _open_host(joining: Joining, services: Mapping[str, Service], on_change: Cal
     return host
 
 
-def invitation_lines(host: Host) -> list[str]:
+def invitation_lines(host: PairingHost) -> list[str]:
     """Return the lines that tell the user how to join. There are none once the code is used or has expired."""
     code = host.code
     return [] if code is None else format_invitation(host.address, code)
 
 
-def format_invitation(listening: HostAddress, code: Code) -> list[str]:
+def format_invitation(listening: HostAddress, code: PairingCode) -> list[str]:
     from dspark.pairing.addresses import ALL_INTERFACES, DEFAULT_PORT, HostAddress
     from dspark.pairing.discovery import local_addresses
 

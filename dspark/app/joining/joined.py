@@ -22,9 +22,9 @@ from dspark.app.options.settings import ModelOptions
 from dspark.errors import UserError
 from dspark.pairing import permissions
 from dspark.pairing.addresses import HostAddress
-from dspark.pairing.guest import Connected, Disconnected, Event, Guest, HostChoice, Moving
+from dspark.pairing.guest import Connected, Disconnected, Event, HostChoice, Moving, PairingGuest
 from dspark.pairing.link import Service
-from dspark.pairing.store import Store
+from dspark.pairing.store import PairingStore
 from dspark.process import live_line
 from dspark.process.signals import exit_on_signals
 from dspark_proto.join.messages import COMPUTE, DRAFTS, Open, Status, Unused
@@ -39,7 +39,7 @@ PROGRESS_INTERVAL_S = 0.5
 
 
 def run(
-    store: Store,
+    store: PairingStore,
     host: HostChoice,
     address: HostAddress | None,
     options: ModelOptions,
@@ -75,7 +75,7 @@ class JoinClient:
 
     def __init__(
         self,
-        store: Store,
+        store: PairingStore,
         options: ModelOptions,
         cache: TaskCache,
         extra_services: Mapping[str, Service] | None = None,
@@ -103,7 +103,7 @@ class JoinClient:
 
             self._compute = service.ComputeService(options, cache, self._open_stream, lambda: self._host, memory_gib)
             services[COMPUTE] = self._compute.connect
-        self.guest = Guest(store, services, self._events.put)
+        self.guest = PairingGuest(store, services, self._events.put)
 
     def step(self) -> None:
         """Handle the link's events, then advance the task. Raises UserError if the link has failed permanently.

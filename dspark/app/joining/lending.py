@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
 from dspark.app.console import say
-from dspark.app.options.settings import Lend, ModelOptions
+from dspark.app.options.settings import LendOptions, ModelOptions
 from dspark.app.serving import cores
 from dspark.errors import UserError
 from dspark.pairing.link import Service
@@ -23,7 +23,7 @@ TRUST_WARNING = (
 
 
 @contextmanager
-def open_services(lend: Lend, options: ModelOptions) -> Iterator[dict[str, Service]]:
+def open_services(lend: LendOptions, options: ModelOptions) -> Iterator[dict[str, Service]]:
     """Yield the services that --lend adds to a guest, or none without that option.
 
     Raises UserError if llama.cpp's RPC server is not available.
@@ -45,7 +45,7 @@ def open_services(lend: Lend, options: ModelOptions) -> Iterator[dict[str, Servi
         yield {MEMORY: lambda request: lender.connect()}
 
 
-def secret_store(lend: Lend, arguments: list[str]) -> SecretStore | None:
+def secret_store(lend: LendOptions, arguments: list[str]) -> SecretStore | None:
     """Return the pairings that are derived from --secret-file, or None without that option.
 
     `arguments` are the positional arguments of `dspark join`. Raises UserError if the options do not fit together.

@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from dspark import system
-from dspark.app.options.settings import Drafting, Remembering
+from dspark.app.options.settings import AnswerMemoryOptions, DraftingOptions
 from dspark.app.serving import worker_setup
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.errors import UserError
@@ -25,11 +25,11 @@ from dspark_proto.join.fields import PIECE, shown
 
 if TYPE_CHECKING:
     from dspark.app.joining.task_files import Source, Sources
-    from dspark.pairing.host import Host
+    from dspark.pairing.host import PairingHost
     from dspark.pairing.link import Service
-    from dspark.startup.pair import Pair
+    from dspark.startup.pair import ModelPair
     from dspark_proto.join.messages import Open
-    from dspark_proto.join.task import Options, Task
+    from dspark_proto.join.task import Task, TaskWorkerOptions
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +48,7 @@ class _NothingToDraftError(UserError):
 
 
 class TaskPublisher:
-    """The publisher of a host's task. Create the `Host` with its `services`, through which guests download pieces."""
+    """Publishes a host's task. Create the `PairingHost` with its `services`, through which guests download pieces."""
 
     def __init__(self) -> None:
         self.task: Task | None = None
@@ -67,7 +67,9 @@ class TaskPublisher:
             self._weights_by_digest = {}
 
     @contextmanager
-    def publish(self, host: Host, model: ResolvedModel, drafting: Drafting, remembering: Remembering) -> Iterator[None]:
+    def publish(
+        self, host: PairingHost, model: ResolvedModel, drafting: DraftingOptions, remembering: AnswerMemoryOptions
+    ) -> Iterator[None]:
         """Publish the task of drafting for `model` in the background, as soon as a guest connects during the block.
 
         A guest's worker gets the same settings as a local worker.
@@ -83,7 +85,7 @@ class TaskPublisher:
             stop.set()
 
     def _publish_when_needed(
-        self, host: Host, pair: Pair, build_options: Callable[[], Options], stop: threading.Event
+        self, host: PairingHost, pair: ModelPair, build_options: Callable[[], TaskWorkerOptions], stop: threading.Event
     ) -> None:
         """Wait for a guest and publish the task. If it cannot be built, publish the reason and retry later."""
         from dspark_proto.join.task import Task
@@ -112,7 +114,7 @@ class TaskPublisher:
             if not should_retry or stop.wait(RETRY_INTERVAL_S):
                 return
 
-    def _build_task(self, pair: Pair, task_options: Options) -> Task:
+    def _build_task(self, pair: ModelPair, task_options: TaskWorkerOptions) -> Task:
         """Return the task, still without its number, and record where each of its pieces can be read."""
         from dspark.app.joining import task_files
         from dspark.drafters.kind import Portable
@@ -179,12 +181,14 @@ def _send_range(connection: socket.socket, source: Source, offset: int, size: in
         connection.sendall(bytes(remaining_bytes))
 
 
-def _build_task_options(model: ResolvedModel, drafting: Drafting, remembering: Remembering) -> Options:
+def _build_task_options(
+    model: ResolvedModel, drafting: DraftingOptions, remembering: AnswerMemoryOptions
+) -> TaskWorkerOptions:
     """Return the options that a guest's worker must share with the host."""
-    from dspark_proto.join.task import Options
+    from dspark_proto.join.task import TaskWorkerOptions
 
     drafting = worker_setup.drafting_for(model.pair, drafting)
-    return Options(
+    return TaskWorkerOptions(
         slots=model.slots,
         max_context=model.max_context,
         digest_whole_files=model.requested.digest_whole_files,

@@ -13,12 +13,12 @@ from dspark.app.console import say
 from dspark.app.joining import borrowing, inviting
 from dspark.app.joining.first_wait import FirstWait
 from dspark.app.joining.offering import TaskPublisher
-from dspark.app.options.settings import ComputeMode, Joining, ModelOptions
+from dspark.app.options.settings import ComputeMode, JoiningOptions, ModelOptions
 from dspark.app.serving import model_setup
-from dspark.app.serving.endpoints import Endpoint
+from dspark.app.serving.endpoints import BoundEndpoint
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.app.serving.placement import RankPlacement
-from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
+from dspark.app.serving.verifier_setup import VerifierOptions, VerifierRunner
 from dspark.errors import UserError
 from dspark.images.interface import NoImageEncoder
 from dspark_proto.join.messages import COMPUTE
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from dspark.app.joining.compute.negotiation import PairedGuests
     from dspark.app.joining.compute.oversized import FixedSplit
     from dspark.app.joining.drafting_guests import DraftingGuests
-    from dspark.pairing.host import Host
+    from dspark.pairing.host import PairingHost
     from dspark.startup.described_target import DescribedTarget
 
 
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 class PairedMachines:
     """The listener to which paired machines connect, and the drafting task that it offers them."""
 
-    host: Host
-    joining: Joining
+    host: PairingHost
+    joining: JoiningOptions
     publisher: TaskPublisher
     fixed_split: FixedSplit | None = None
     """The guests without which the target does not fit, once `describe_target` has found them."""
@@ -81,7 +81,7 @@ class PairedMachines:
         self.first_wait.report_arrival()
         return described
 
-    def serve(self, verifier: Verifier, place: RankPlacement, endpoint: Endpoint) -> None:
+    def serve(self, verifier: VerifierRunner, place: RankPlacement, endpoint: BoundEndpoint) -> None:
         """Load the target and serve it until a signal, split with the guests where that is worthwhile."""
         from dspark.app.joining.compute.model_sizes import find_obstacles
         from dspark.app.joining.compute.supervisor import ComputeSupervisor
@@ -130,7 +130,7 @@ class PairedMachines:
 
 
 @contextmanager
-def listen(joining: Joining) -> Iterator[PairedMachines | None]:
+def listen(joining: JoiningOptions) -> Iterator[PairedMachines | None]:
     """Listen for paired and invited machines during the block. Yield None if none can connect. Raises UserError."""
     publisher = TaskPublisher()
     with inviting.hosting(joining, publisher.services) as host:
@@ -147,16 +147,16 @@ def listen(joining: Joining) -> Iterator[PairedMachines | None]:
 
 
 @contextmanager
-def listen_with_secret(joining: Joining, secret_file: Path | None) -> Iterator[PairedMachines]:
+def listen_with_secret(joining: JoiningOptions, secret_file: Path | None) -> Iterator[PairedMachines]:
     """Listen for the lenders of `dspark spark`, which have its secret instead of a pairing. Raises UserError."""
     from dspark.pairing.addresses import parse_address
-    from dspark.pairing.host import Host
+    from dspark.pairing.host import PairingHost
     from dspark.pairing.shared_secret import VERIFIER, SecretStore, lender_name
 
     if secret_file is None:
         raise UserError("--lenders: give the --secret-file that they have too, or invite them with `dspark serve`")
     store = SecretStore(secret_file, VERIFIER, "guest", [lender_name(number) for number in range(joining.lenders)])
-    host = Host(store, parse_address(joining.join_listen), {})
+    host = PairingHost(store, parse_address(joining.join_listen), {})
     try:
         yield PairedMachines(host, joining, TaskPublisher())
     finally:

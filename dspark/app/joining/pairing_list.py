@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from dspark.errors import UserError
 from dspark.pairing import permissions
 from dspark.pairing.guest import tell_revoked
-from dspark.pairing.store import Pairing, Store, fingerprint
+from dspark.pairing.store import Pairing, PairingStore, fingerprint
 
 
-def set_permission(store: Store, name: str, service: str, *, is_allowed: bool) -> None:
+def set_permission(store: PairingStore, name: str, service: str, *, is_allowed: bool) -> None:
     """Grant or withdraw the permission of the guest `name` for a service. Raises UserError."""
     option = f"--{'allow' if is_allowed else 'deny'}-{permissions.VERBS[service]}"
     guests = [pairing for pairing in _find(store, name, option) if pairing.role == "guest"]
@@ -20,7 +20,7 @@ def set_permission(store: Store, name: str, service: str, *, is_allowed: bool) -
         store.set_allowed(guest, allowed | {service} if is_allowed else allowed - {service})
 
 
-def revoke(store: Store, name_or_key: str) -> str:
+def revoke(store: PairingStore, name_or_key: str) -> str:
     """Revoke the pairings with a machine, and return the message for the user. Raises UserError."""
     with_key = [pairing for pairing in store.pairings() if fingerprint(pairing.public_key) == name_or_key]
     lines = []
@@ -36,7 +36,7 @@ def revoke(store: Store, name_or_key: str) -> str:
     return "\n".join(dict.fromkeys(lines))  # a machine may be both a host and a guest
 
 
-def _find_with_namesakes(store: Store, name: str) -> list[Pairing]:
+def _find_with_namesakes(store: PairingStore, name: str) -> list[Pairing]:
     """Return the pairings with the machine `name` under all its keys. Raises UserError if the name is ambiguous.
 
     A machine `laptop` that pairs again becomes `laptop-2`, and `laptop` stands for both. But `node-2` and `node-3` may
@@ -53,7 +53,7 @@ def _find_with_namesakes(store: Store, name: str) -> list[Pairing]:
     raise UserError("\n".join(lines))
 
 
-def _find(store: Store, name: str, option: str) -> list[Pairing]:
+def _find(store: PairingStore, name: str, option: str) -> list[Pairing]:
     """Return the pairings with the machine `name`, which may be both a host and a guest of this machine."""
     stored = store.pairings()
     matches = [pairing for pairing in stored if pairing.name == name]

@@ -24,7 +24,7 @@ from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.weight_digests import END_BYTES
 from dspark.models.files.weight_files import is_gguf
 from dspark.models.text.tokenizer_files import tokenizer_file
-from dspark_proto.join.task import BLOCK_BYTES, DESCRIPTIONS, PIECE_BYTES_MAX, File, Origin, Piece
+from dspark_proto.join.task import BLOCK_BYTES, DESCRIPTIONS, PIECE_BYTES_MAX, HubOrigin, TaskFile, TaskFilePiece
 
 CHUNK_BYTES = 1 << 17
 _TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json")
@@ -35,7 +35,7 @@ TensorFilter = Callable[[str], bool]
 """A function that says whether the worker reads the tensor of a given name."""
 Source = Path | bytes
 """A file on this disk, or the content of a file that was generated for the task."""
-Sources = dict[File, Source]
+Sources = dict[TaskFile, Source]
 """The files of a model as the task lists them, each with the source from which the host reads it."""
 
 
@@ -134,20 +134,20 @@ def _name_gguf_shards(path: Path) -> dict[str, Path]:
 
 def _describe_file(
     name: str, source: Source, ranges: list[ByteRange] | None = None, cuts: Collection[int] = ()
-) -> File:
+) -> TaskFile:
     """Return a task's entry for a file, with pieces that cover `ranges`, or by default the whole file."""
     if isinstance(source, bytes):
-        piece = Piece(offset=0, size=len(source), digest=hashlib.sha256(source).digest())
-        return File(name=name, size=len(source), pieces=(piece,))
+        piece = TaskFilePiece(offset=0, size=len(source), digest=hashlib.sha256(source).digest())
+        return TaskFile(name=name, size=len(source), pieces=(piece,))
 
     file_size = source.stat().st_size
     piece_ranges = list(_split_into_pieces(ranges or [(0, file_size)], file_size, cuts))
     digests = _hash_pieces(source, piece_ranges)
     pieces = tuple(
-        Piece(offset=offset, size=size, digest=bytes.fromhex(digest))
+        TaskFilePiece(offset=offset, size=size, digest=bytes.fromhex(digest))
         for (offset, size), digest in zip(piece_ranges, digests, strict=True)
     )
-    return File(name=name, size=file_size, pieces=pieces, origin=_find_hub_origin(source))
+    return TaskFile(name=name, size=file_size, pieces=pieces, origin=_find_hub_origin(source))
 
 
 def _find_needed_ranges(path: Path, is_needed: TensorFilter, identity_bytes: int) -> list[ByteRange]:
@@ -195,7 +195,7 @@ def _hash_pieces(path: Path, ranges: list[ByteRange]) -> list[str]:
         return file_cache.cached(f"sha256 of {ranges}", [file.fileno()], compute).split()
 
 
-def _find_hub_origin(path: Path) -> Origin | None:
+def _find_hub_origin(path: Path) -> HubOrigin | None:
     """Return where the hub has this file, if its path ends in `models--OWNER--NAME/snapshots/COMMIT/FILE`.
 
     Both the hub's cache and a `PartialModel` have that layout.
@@ -206,6 +206,6 @@ def _find_hub_origin(path: Path) -> Origin | None:
     commit, *name_parts = path.parts[path.parts.index("snapshots") + 1 :]
     repository = repository_folder.removeprefix("models--").replace("--", "/", 1)
     try:
-        return Origin(repository=repository, commit=commit, name="/".join(name_parts))
+        return HubOrigin(repository=repository, commit=commit, name="/".join(name_parts))
     except ValidationError:
         return None

@@ -23,7 +23,7 @@ from dspark.app.console import say
 from dspark.app.joining.fetching import POLL_INTERVAL_S, OpenStream, TaskDownload
 from dspark.app.joining.task_cache import RefusedTaskError, TaskCache
 from dspark.app.options import binding
-from dspark.app.options.settings import Drafting, ModelOptions, Remembering, WorkAhead
+from dspark.app.options.settings import AnswerMemoryOptions, DraftingOptions, ModelOptions, WorkAhead
 from dspark.app.serving.local_worker import QUICKEST_SCHEME, LocalWorker, WorkerStartError
 from dspark.drafters.mtp import kind as mtp
 from dspark.errors import UserError
@@ -34,8 +34,8 @@ from dspark.process.children.restart import FailureHistory, RestartPolicy
 from dspark.startup.request import AUTO, Auto, given_or
 from dspark_proto.join.fields import shown
 from dspark_proto.join.messages import Status
-from dspark_proto.join.task import AS_GIVEN, AS_HEAD, File, Task
-from dspark_workers.activity import TO_PARENT, Activity
+from dspark_proto.join.task import AS_GIVEN, AS_HEAD, Task, TaskFile
+from dspark_workers.activity import TO_PARENT, WorkerActivity
 
 logger = logging.getLogger(__name__)
 
@@ -77,7 +77,7 @@ class DraftTaskRunner:
         self._max_context: int | Auto = given_or(options.max_context, task.options.max_context or AUTO)
 
     @property
-    def activity(self) -> Activity | None:
+    def activity(self) -> WorkerActivity | None:
         """The worker's latest report of its activity, or None while no worker is ready. Any thread may read it."""
         worker = self._ready_worker
         return worker.activity if worker else None
@@ -206,7 +206,7 @@ class DraftTaskRunner:
         # The link makes a remote verifier look local, so the worker would not choose to work ahead by itself.
         # On a GPU the choice is left to it, because working ahead would disable its CUDA graphs.
         force_work_ahead = not self._host.address.is_local and options.device == "cpu" and not self._shares_cores
-        drafting = Drafting(
+        drafting = DraftingOptions(
             copy=not task.options.no_copy,
             work_ahead=WorkAhead.ON if force_work_ahead else WorkAhead.AUTO,
             stop_below=task.options.stop_below,
@@ -214,7 +214,7 @@ class DraftTaskRunner:
             draft_shortlist=task.options.draft_shortlist,
             draft_reach=task.options.draft_reach,
         )
-        remembering = Remembering(task.options.remember_answers)
+        remembering = AnswerMemoryOptions(task.options.remember_answers)
         arguments = binding.arguments(
             options, drafting, remembering, without=ModelOptions.TARGET_ONLY + ModelOptions.DRAFT_ONLY
         )
@@ -227,7 +227,7 @@ class DraftTaskRunner:
         return arguments
 
 
-def model_path(folder: Path, files: tuple[File, ...]) -> Path:
+def model_path(folder: Path, files: tuple[TaskFile, ...]) -> Path:
     """Return the path by which a worker opens a model: its first GGUF file, or else its folder.
 
     The path is absolute, so that it cannot be mistaken for a repository on the hub.

@@ -5,7 +5,7 @@ from typing import Any, Protocol
 
 from dspark.app.launcher.cluster import SPARK, ClusterSpec, ReplicaSpec, ServiceSpec
 from dspark.app.launcher.consistency import ReplicaProfile
-from dspark.app.serving.common_kv import Advice
+from dspark.app.serving.common_kv import ReplicaKvAdvice
 
 _DECIDING_OPTIONS = ("--target", "--max-context", "--kv-cache-tokens", "--kv-cache-dtype")
 """A replica is not copied from if the cluster file has changed any of these options since its start."""
@@ -25,16 +25,18 @@ class AdvisedRunner(Protocol):
     def is_serving(self) -> bool: ...
 
 
-def advise(runner: AdvisedRunner, runners: Iterable[AdvisedRunner], wanted: ClusterSpec | None = None) -> Advice:
+def advise(
+    runner: AdvisedRunner, runners: Iterable[AdvisedRunner], wanted: ClusterSpec | None = None
+) -> ReplicaKvAdvice:
     """Return the advice for a replica that is about to start among these `runners`, in a rollout towards `wanted`."""
     service = runner.replica.service
     others = [other for other in runners if other is not runner and other.backend_id is not None]
     if runner.backend_id is None or service.kind != SPARK or not others:
-        return Advice()
+        return ReplicaKvAdvice()
     peers = [other for other in list_serving(others) if wanted is None or _is_current(other.replica.service, wanted)]
     earlier = runner.admitted_profile
     earlier_facts = earlier.facts if earlier and earlier.options == service.options else {}
-    return Advice.from_facts([peer.engine for peer in peers], earlier_facts)
+    return ReplicaKvAdvice.from_facts([peer.engine for peer in peers], earlier_facts)
 
 
 def list_serving[AnyRunner: AdvisedRunner](runners: Iterable[AnyRunner]) -> list[AnyRunner]:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from dspark.app.launcher.advising import list_serving
 from dspark.app.launcher.cluster import SPARK, ClusterSpec
 from dspark.app.launcher.replica_runner import ClusterContext, ReplicaRunner, start_together
-from dspark.app.serving.common_kv import Advice, KvSettings, find_common, takes_advice
+from dspark.app.serving.common_kv import KvSettings, ReplicaKvAdvice, find_common, takes_advice
 
 if TYPE_CHECKING:
     from dspark.app.launcher.changes import ClusterChanges
@@ -34,7 +34,7 @@ async def align_at_launch(shared: ClusterContext) -> None:
 async def restart_with(runners: Sequence[ReplicaRunner], common: KvSettings | None) -> None:
     """Restart replicas that get no requests yet, with these settings. Raises UserError."""
     await asyncio.gather(*(runner.stop() for runner in runners))
-    await start_together(runners, Advice(common))
+    await start_together(runners, ReplicaKvAdvice(common))
 
 
 def find_misaligned(runners: Iterable[ReplicaRunner]) -> tuple[KvSettings | None, list[ReplicaRunner]]:

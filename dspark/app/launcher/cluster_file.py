@@ -108,7 +108,7 @@ class _ClusterFileReader:
         self._secrets = top.section("secrets")
         self._secrets.finish([flag.removeprefix("--").replace("-", "_") for flag in KEY_FILES])
         self._pods: dict[str, dict[str, Any]] = {}
-        self._places: dict[str, dict[str, config_file.Value]] = {}
+        self._places: dict[str, dict[str, config_file.ConfigValue]] = {}
         self._lenders: dict[str, ServiceSpec] = {}
 
     @contextmanager

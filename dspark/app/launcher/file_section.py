@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import yaml
 
 from dspark.app.options import aliases
-from dspark.app.options.config_file import Value
+from dspark.app.options.config_file import ConfigValue
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
@@ -31,20 +31,20 @@ _EXAMPLES = {
 """An example field for each section, or for its named entries, which error messages show."""
 
 
-def written(value: Value) -> str:
+def written(value: ConfigValue) -> str:
     """Return a value's text without expanding `~/`, which means the home on the host that uses it."""
     if value.is_empty:
         raise value.error("it has no value: give one, or delete the line")
     return str(value.node.value) if isinstance(value.node, yaml.ScalarNode) else value.text()
 
 
-def checked_name(name: str, where: Value) -> str:
+def checked_name(name: str, where: ConfigValue) -> str:
     if not NAME.fullmatch(name):
         raise where.error(f"{name!r} cannot be a name: use up to 40 lower-case letters, digits and inner hyphens")
     return name
 
 
-def checked_listen_host(value: Value) -> str:
+def checked_listen_host(value: ConfigValue) -> str:
     """Return the value of a key `host`, which goes into commands and the router's configuration. Raises UserError."""
     host = written(value)
     if not _LISTEN_HOST.fullmatch(host):
@@ -52,14 +52,14 @@ def checked_listen_host(value: Value) -> str:
     return host
 
 
-def _single_line(value: Value) -> str:
+def _single_line(value: ConfigValue) -> str:
     text = written(value)
     if _CONTROL_CHARACTER.search(text):
         raise value.error(f"{text!r} has a line break or another control character: give plain text on one line")
     return text
 
 
-def _example(section: Value) -> str:
+def _example(section: ConfigValue) -> str:
     top_key, *inner_keys = section.field.split(".")
     is_nested_deeper = len(inner_keys) > (1 if top_key in ("groups", "workers", "hosts") else 0)
     return "KEY: VALUE" if is_nested_deeper else _EXAMPLES.get(top_key, "KEY: VALUE")
@@ -72,9 +72,9 @@ class FileSection:
     so that they can hold YAML anchors.
     """
 
-    def __init__(self, value: Value) -> None:
+    def __init__(self, value: ConfigValue) -> None:
         self.value = value
-        self.rest: dict[str, Value] = {}
+        self.rest: dict[str, ConfigValue] = {}
         for spelled, field in value.fields(_example(value)).items():
             key = aliases.canonical_key(spelled)
             if key in self.rest:
@@ -87,7 +87,7 @@ class FileSection:
     def error(self, key: str, text: str) -> UserError:
         return self._all[key].error(text) if key in self._all else self.value.error(f"{key}: {text}")
 
-    def take(self, key: str) -> Value | None:
+    def take(self, key: str) -> ConfigValue | None:
         self._asked.append(key)
         return self.rest.pop(key, None)
 

@@ -32,7 +32,7 @@ from dspark.drafters import draft_model
 from dspark.drafters.blocks import drafter_config
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4
-from dspark.drafters.kind import DrafterSpec, Kind
+from dspark.drafters.kind import DrafterKind, DrafterSpec
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
 from dspark.drafters.register import METHODS, kind_of
@@ -41,7 +41,7 @@ from dspark.hub import hub
 from dspark.hub.model_files import ModelFiles
 from dspark.models.config import read_json
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.shares import check_ranks
 from dspark.models.files.target_source import TargetSource
@@ -52,7 +52,7 @@ from dspark.process.api_keys import read_api_keys
 from dspark.process.host_memory import free_bytes, memory_limits
 from dspark.startup import admission, memory, steps
 from dspark.startup.drafter_choice import default_drafter
-from dspark.startup.memory_use import Memory
+from dspark.startup.memory_use import MemoryAmount
 from dspark.startup.speculative import SHIPPED
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import DirectoryOutline, TargetOutline, open_outline, weights_identity
@@ -246,7 +246,7 @@ def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None
     if not (located.files.is_whole or is_embedding_model or (demands or {}).get("is_spread")):
         ram_bytes = memory.free_memory("cpu", total=True)
         vram_bytes = max((gpu["total"] or ram_bytes for gpu in nvidia.list_gpus()), default=math.inf)
-        admission.admit(steps.describe(located, options), Memory(ranks * ram_bytes, ranks * vram_bytes))
+        admission.admit(steps.describe(located, options), MemoryAmount(ranks * ram_bytes, ranks * vram_bytes))
     source = located.download()
     weight_bytes = _weight_bytes(lambda options: register.choose(source, options).footprint(), demands)
     return {
@@ -258,11 +258,11 @@ def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None
     }
 
 
-def _options_of(demands: Facts | None) -> Options:
-    return Options(**demands["options"]) if demands else Options()
+def _options_of(demands: Facts | None) -> ModelEngineOptions:
+    return ModelEngineOptions(**demands["options"]) if demands else ModelEngineOptions()
 
 
-def _weight_bytes(footprint: Callable[[Options], Footprint], demands: Facts | None) -> Facts:
+def _weight_bytes(footprint: Callable[[ModelEngineOptions], Footprint], demands: Facts | None) -> Facts:
     """Return the size of the weights on the role's device.
 
     It is the size before `--quantization`, which `resources` accounts for.
@@ -311,7 +311,11 @@ def _drafter(name: str, wanted: Facts) -> Facts:
     name = mtp.name_of(wanted["target"]) if name == mtp.METHOD else name
     kind = kind_of(name)
     method = wanted.get("method")
-    inspectors: dict[Kind, _Inspector] = {mtp: _mtp_head, deepseek_v4: _inside_a_model, draft_model: _draft_model}
+    inspectors: dict[DrafterKind, _Inspector] = {
+        mtp: _mtp_head,
+        deepseek_v4: _inside_a_model,
+        draft_model: _draft_model,
+    }
     inspectors[on_llama_cpp] = _on_llama_cpp
     spec, facts = inspectors.get(kind, _checkpoint)(name, wanted)
     facts["tap_layers"] = list(spec.target_layer_ids)

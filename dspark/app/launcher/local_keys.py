@@ -8,26 +8,26 @@ import re
 
 from dspark import system
 from dspark.app.instances import recorded_keys, registry
-from dspark.app.instances.children import Access
+from dspark.app.instances.children import ServerAccess
 
 
-def find_access(url: str) -> Access:
+def find_access(url: str) -> ServerAccess:
     """Return the URL and key of this user's server at `url`, or else `url` without a key."""
     base_url = re.sub(r"(/v1)?/?$", "", url if "://" in url else f"http://{url}")
     base_url = _replace_localhost(base_url)
     for instance in registry.running():
         if _listens_at(instance.record, base_url) and (key := recorded_keys.read_for_server(instance)):
-            return Access(instance.record.url, key)
+            return ServerAccess(instance.record.url, key)
     if system.IS_POSIX and (key := _find_for_cluster(base_url)):
-        return Access(base_url, key)
-    return Access(url, None)
+        return ServerAccess(base_url, key)
+    return ServerAccess(url, None)
 
 
 def _replace_localhost(url: str) -> str:
     return url.replace("://localhost:", "://127.0.0.1:")
 
 
-def _listens_at(record: registry.Record, base_url: str) -> bool:
+def _listens_at(record: registry.InstanceRecord, base_url: str) -> bool:
     if _replace_localhost(record.url) == base_url:
         return True
     if not record.listens_on_all_ipv4:

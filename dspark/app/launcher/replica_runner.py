@@ -16,7 +16,7 @@ from dspark.app.launcher.host_link import HostLink, RoleProcess
 from dspark.app.launcher.offers import RouterOffer
 from dspark.app.launcher.role_commands import ClusterLayout, RoleCommand
 from dspark.app.launcher.state import POLL_S, ClusterFolder
-from dspark.app.serving.common_kv import WEIGHTS_FACT, Advice
+from dspark.app.serving.common_kv import WEIGHTS_FACT, ReplicaKvAdvice
 from dspark.errors import GroupBrokenError, UserError
 from dspark.process import secret_files
 from dspark.process.children.restart import FailureHistory, RestartPolicy
@@ -108,7 +108,7 @@ class ReplicaRunner:
         self._ending: asyncio.Future[Any] | None = None
         self._model_names: tuple[str, ...] | None = None
         self._keys_fingerprint: str | None = None
-        self._first_advice: Advice | None = None
+        self._first_advice: ReplicaKvAdvice | None = None
         self.started_for_drafters: list[str | None] = []
         """What `ClusterLayout.drafters` returned when the current process of this group was started."""
         self._is_loading = False
@@ -170,7 +170,7 @@ class ReplicaRunner:
             "roles": {role: {"host": host, "pid": pids.get(role)} for role, host in self.roles.items()},
         }
 
-    async def start(self, advice: Advice | None = None) -> None:
+    async def start(self, advice: ReplicaKvAdvice | None = None) -> None:
         """Start the replica, return when it is ready, and keep it running from then on.
 
         A failed first start raises UserError without a retry, because the next would fail in the same way. `advice`
@@ -411,7 +411,7 @@ class ReplicaRunner:
                 raise UserError(f"{process.role} (process {process.pid} on {process.link.host.name}) may live: {error}")
 
 
-async def start_together(runners: Collection[ReplicaRunner], advice: Advice | None = None) -> None:
+async def start_together(runners: Collection[ReplicaRunner], advice: ReplicaKvAdvice | None = None) -> None:
     """Start these replicas at once, and return when all are ready. Raises the UserError of the first that fails."""
     starts = [asyncio.create_task(runner.start(advice)) for runner in runners]
     try:

@@ -10,7 +10,7 @@ import typer
 from dspark.app.launcher.cluster import KEY_FILES, LENDER, PLUGIN_FIELDS, SPARK, VLLM, WORKER, is_prompt_lookup
 from dspark.app.launcher.file_section import checked_listen_host, written
 from dspark.app.options import aliases, command_line
-from dspark.app.options.config_file import Value
+from dspark.app.options.config_file import ConfigValue
 from dspark.app.options.file_options import FIXED_FILE_OPTIONS, JSON_OPTIONS
 from dspark.errors import UserError
 from dspark_proto.transports import settings_files
@@ -78,7 +78,9 @@ class RoleOptions:
             return f"no such key: options of `vllm serve` go into `args`, beside {known}, {', '.join(self.by_key)}"
         return hint(key)
 
-    def read(self, shared: Mapping[str, Value], specific: Mapping[str, Value]) -> tuple[OptionValues, dict[str, Value]]:
+    def read(
+        self, shared: Mapping[str, ConfigValue], specific: Mapping[str, ConfigValue]
+    ) -> tuple[OptionValues, dict[str, ConfigValue]]:
         """Return the values of each flag, and its place in the file.
 
         The service's `specific` keys override the `shared` keys. Keys for other kinds of service are skipped.
@@ -96,7 +98,7 @@ class RoleOptions:
                 self._fold(flag, options, places)
         return options, places
 
-    def _fold(self, flag: str, options: OptionValues, places: dict[str, Value]) -> None:
+    def _fold(self, flag: str, options: OptionValues, places: dict[str, ConfigValue]) -> None:
         """Move a shorthand flag into --speculative-config, which the launcher reads."""
         (text,) = options.pop(flag)
         name = _SHORTHANDS[flag]
@@ -108,7 +110,7 @@ class RoleOptions:
         options["--speculative-config"] = (json.dumps(fields),)
         places.setdefault("--speculative-config", places[flag])
 
-    def _parsed(self, key: str, value: Value) -> OptionValues:
+    def _parsed(self, key: str, value: ConfigValue) -> OptionValues:
         flag, option = self.by_key[key]
         texts = [written(item) for item in (value.items() if option.multiple else [value])]
         if flag == "--host":
@@ -131,7 +133,7 @@ class RoleOptions:
         return {option.opts[0]: tuple(texts)} if texts else {}
 
 
-def _check_speculative(text: str, value: Value, kind: str) -> None:
+def _check_speculative(text: str, value: ConfigValue, kind: str) -> None:
     from dspark.hub import short_names
     from dspark.startup import speculative
 

@@ -30,7 +30,7 @@ from dspark.app.launcher.replica_runner import ClusterContext, ReplicaRunner
 from dspark.app.launcher.role_commands import ClusterLayout
 from dspark.app.launcher.router_runner import ABORTED, RouterRunner, add_runner, find_routers, update_backend_id
 from dspark.app.launcher.state import POLL_S
-from dspark.app.serving.common_kv import Advice, KvSettings
+from dspark.app.serving.common_kv import KvSettings, ReplicaKvAdvice
 from dspark.errors import UserError
 
 
@@ -352,7 +352,7 @@ class SupervisedRollout:
         for runner in misaligned:
             await self._wait_for_peers(runner)
             self._shared.say(f"replacing {runner.name}")
-            await self._restart_or_restore(runner, runner.replica, runner.layout, runner.pools, Advice(common))
+            await self._restart_or_restore(runner, runner.replica, runner.layout, runner.pools, ReplicaKvAdvice(common))
         self._warn(*alignment.describe_remaining_difference(self._shared.runners))
 
     async def _restart_or_restore(
@@ -361,7 +361,7 @@ class SupervisedRollout:
         replica: ReplicaSpec,
         layout: ClusterLayout,
         pools: tuple[str, ...],
-        advice: Advice | None = None,
+        advice: ReplicaKvAdvice | None = None,
     ) -> None:
         """Stop a replica, and start it with these settings. If that fails, it gets its old settings back."""
         old_settings = (runner.replica, runner.layout, runner.pools)
@@ -396,7 +396,7 @@ class SupervisedRollout:
         layout: ClusterLayout,
         pools: tuple[str, ...],
         abort: asyncio.Event,
-        advice: Advice | None = None,
+        advice: ReplicaKvAdvice | None = None,
     ) -> None:
         if isinstance(runner, RouterRunner):
             await runner.close_port()
@@ -463,7 +463,7 @@ async def _release_unused(shared: ClusterContext, backend: LaunchBackend) -> Non
             backend.release_host(host)
 
 
-def _advise(shared: ClusterContext, runner: ReplicaRunner) -> Advice:
+def _advise(shared: ClusterContext, runner: ReplicaRunner) -> ReplicaKvAdvice:
     return advising.advise(runner, shared.runners, runner.layout.cluster)
 
 
@@ -473,7 +473,7 @@ def _rename_as_old(runner: ReplicaRunner, taken: Collection[str]) -> None:
         runner.rename(f"{runner.name}-old")
 
 
-def _has_shorter_context(runner: ReplicaRunner, advice: Advice) -> bool:
+def _has_shorter_context(runner: ReplicaRunner, advice: ReplicaKvAdvice) -> bool:
     """Return whether a replica has chosen a shorter context than it was advised to."""
     chosen = KvSettings.of(runner.engine)
     if chosen is None or advice.settings is None or runner.replica.service.max_context:

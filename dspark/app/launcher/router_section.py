@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping
 from dspark.app.launcher.cluster import NO_MOVES, ROUTER, ServiceSpec
 from dspark.app.launcher.file_section import FileSection, checked_listen_host, checked_name
 from dspark.app.launcher.offers import given_names
-from dspark.app.options.settings import Http
+from dspark.app.options.settings import HttpOptions
 from dspark.app.router.control import ACCESS_FLAGS, LIMIT_FLAGS
 
 MAX_ROUTERS = 64
@@ -68,7 +68,7 @@ def _merge_access_rules(groups: list[ServiceSpec]) -> dict[str, tuple[str, ...]]
         if not given or (len(given) < len(groups) and flag == "--allowed-host"):
             continue
         values = tuple(dict.fromkeys(value for values in given for value in values))
-        default = getattr(Http(), flag[2:].replace("-", "_"))
+        default = getattr(HttpOptions(), flag[2:].replace("-", "_"))
         if default and len(given) < len(groups):
             values += (str(default),)
         rules[flag] = (max(values, key=int),) if flag in LIMIT_FLAGS else values

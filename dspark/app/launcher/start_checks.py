@@ -14,22 +14,26 @@ from typing import Any, get_args, get_type_hints
 from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, WORKER, ClusterSpec, ServiceSpec
 from dspark.app.launcher.generated_keys import is_generated
 from dspark.app.options import conflicts, llama_options
-from dspark.app.options.settings import Link, ModelOptions
+from dspark.app.options.settings import LinkOptions, ModelOptions
 from dspark.app.serving import endpoints, link_keys, process_setup
 from dspark.errors import UserError
 from dspark.models.engines import register
-from dspark.models.engines.engine import AUTO, LLAMA, PACKED, Options
+from dspark.models.engines.engine import AUTO, LLAMA, PACKED, ModelEngineOptions
 from dspark.process.api_keys import read_api_keys
 
 NO_SUCH_FILE = "no such file on this host: give the path of a file, never the secret itself"
 """The error for a missing key file. It omits the file's name, which may be the secret itself by mistake."""
-_FOR_ENGINES = {*(field.name for field in fields(Options)), "cpu_moe", *ModelOptions.DRAFT_ONLY} - {"threads"}
+_FOR_ENGINES = {*(field.name for field in fields(ModelEngineOptions)), "cpu_moe", *ModelOptions.DRAFT_ONLY} - {
+    "threads"
+}
 
 
 def check_options(service: ServiceSpec) -> None:
     """Run the checks that need no file, and raise UserError if one fails."""
-    keys: dict[str, Any] = {field.name: service.option(f"--{field.name.replace('_', '-')}") for field in fields(Link)}
-    link_keys.check_key_sets(Link(**keys))
+    keys: dict[str, Any] = {
+        field.name: service.option(f"--{field.name.replace('_', '-')}") for field in fields(LinkOptions)
+    }
+    link_keys.check_key_sets(LinkOptions(**keys))
     if service.transport == "tls+tcp" and not keys["tls_key"]:
         raise UserError("--transport tls+tcp: give tls_ca, tls_certificate and tls_key under `secrets`")
     if service.kind == VLLM:
@@ -47,7 +51,7 @@ def check_options(service: ServiceSpec) -> None:
         endpoints.check_template_variables(variables)
 
 
-def _engine_options(service: ServiceSpec) -> Options:
+def _engine_options(service: ServiceSpec) -> ModelEngineOptions:
     """Return the engine options that a service will have. Raise UserError for options that exclude each other."""
     given: dict[str, Any] = {}
     for field in fields(ModelOptions):
@@ -86,7 +90,7 @@ def check_key_files(names: Mapping[str, str], directory: Path = Path()) -> None:
     if api_keys := paths.pop("--api-key-file", None):
         read_api_keys(api_keys)
     files: dict[str, Any] = {flag[2:].replace("-", "_"): path for flag, path in paths.items()}
-    link_keys.link_security(Link(**files))
+    link_keys.link_security(LinkOptions(**files))
 
 
 def check_generation_config(choice: str, target: str | None, directory: Path, override: str | None) -> None:
@@ -105,7 +109,7 @@ def check_generation_config(choice: str, target: str | None, directory: Path, ov
 class ModelRequirements:
     """What a service requires of its models, as plain data that is sent to the hosts.
 
-    `context` is 0 for the model's default. `options` holds the fields of `Options`.
+    `context` is 0 for the model's default. `options` holds the fields of `ModelEngineOptions`.
     """
 
     kind: str
@@ -124,8 +128,8 @@ class ModelRequirements:
         given = asdict(replace(options, rpc=""))  # a check must not occupy an RPC server, which takes a single client
         return cls(service.kind, options.ranks, service.max_context, depth, method, given, service.is_spread)
 
-    def engine_options(self) -> Options:
-        return Options(**self.options)
+    def engine_options(self) -> ModelEngineOptions:
+        return ModelEngineOptions(**self.options)
 
     def check_target(self, target: str) -> None:
         """Raise UserError if a verifier cannot serve the target. Workers and vLLM take targets of any family."""

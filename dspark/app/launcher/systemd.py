@@ -21,7 +21,7 @@ from dspark.app.launcher.cluster import (
     ReplicaSpec,
 )
 from dspark.app.launcher.role_commands import ClusterLayout, HostSite, comparison_variables, fixed_ports
-from dspark.app.serving.common_kv import MAX_PEER_URLS, Advice
+from dspark.app.serving.common_kv import MAX_PEER_URLS, ReplicaKvAdvice
 from dspark.errors import UserError
 from dspark.process import secret_files
 from dspark_spark.requests import router_protocol
@@ -171,11 +171,11 @@ def _format_command(words: list[str]) -> str:
     return " ".join(_quoted(word.replace("$", "$$")) for word in words)
 
 
-def _advise(layout: ClusterLayout, replica: ReplicaSpec) -> Advice:
+def _advise(layout: ClusterLayout, replica: ReplicaSpec) -> ReplicaKvAdvice:
     """Tell a verifier behind the router which other replicas to ask for their context."""
     verifiers = [other for other in layout.cluster.routed_replicas if other.service.kind == SPARK]
     peers = [other for other in verifiers if other != replica] if replica in verifiers else []
-    return Advice(peer_urls=tuple(map(layout.url, peers[:MAX_PEER_URLS])))
+    return ReplicaKvAdvice(peer_urls=tuple(map(layout.url, peers[:MAX_PEER_URLS])))
 
 
 def _quoted(word: str) -> str:

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from dspark.app.console import say
-from dspark.app.multi_model.discovery import MISSING, Discovery
+from dspark.app.multi_model.discovery import MISSING, ModelDiscovery
 from dspark.app.multi_model.folder_models import MAX_NESTED_FOLDERS
 from dspark.app.multi_model.offered_model import OfferedModel
 from dspark.app.multi_model.options import ModelSection
@@ -12,7 +12,7 @@ from dspark.app.storage import stored_models
 from dspark.errors import UserError
 
 
-def announce(discovery: Discovery, models: Sequence[OfferedModel]) -> None:
+def announce(discovery: ModelDiscovery, models: Sequence[OfferedModel]) -> None:
     """List the models, and say why any is left out. Raises UserError for a section that stands for several."""
     for section in discovery.sections:
         _check_section(section, [model for model in models if model.section is section])

@@ -54,7 +54,7 @@ class _LastLoad:
     """The bodies of its answers on the `DESCRIBING_PATHS`."""
 
 
-class Cards:
+class ModelCards:
     """The descriptions of all models. Only the event loop may use them."""
 
     def __init__(self, pool: ModelPool, fixed_contexts: FixedContexts) -> None:

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from dspark.app.instances.served_models import UNAVAILABLE_CODE
-from dspark.app.multi_model.discovery import Discovery
+from dspark.app.multi_model.discovery import ModelDiscovery
 from dspark.app.multi_model.model_server import ModelServer
 from dspark.app.multi_model.offered_model import OfferedModel
 from dspark.app.multi_model.pool import ModelPool
@@ -30,10 +30,10 @@ _DISK_THREADS = ThreadPoolExecutor(thread_name_prefix="dspark-catalog")
 """The threads that read the disk. A disk that hangs, or a flood of unknown names, must not take those of /metrics."""
 
 
-class Catalog:
-    """The event loop's view of a `Discovery`, completed by the loaded models."""
+class ModelCatalog:
+    """The event loop's view of a `ModelDiscovery`, completed by the loaded models."""
 
-    def __init__(self, discovery: Discovery, pool: ModelPool) -> None:
+    def __init__(self, discovery: ModelDiscovery, pool: ModelPool) -> None:
         self.discovery = discovery
         self._pool = pool
         self._scan_lock = asyncio.Lock()
@@ -129,7 +129,7 @@ class Catalog:
         candidates = candidates or [model for model in self._list_loaded() if model.has_short_form(full_name)]
         if len(candidates) != 1:
             return None
-        # While a model is on the disk, only `Discovery` decides which names it has.
+        # While a model is on the disk, only `ModelDiscovery` decides which names it has.
         with suppress(AmbiguousNameError):
             on_disk = await _read_disk(lambda: self.discovery.find(candidates[0].name))
             if all(model.is_refused for model in on_disk):

@@ -26,7 +26,7 @@ from dspark.app.multi_model.scan_cache import ScanCache
 from dspark.app.multi_model.store_models import StoreModels
 from dspark.errors import UserError
 from dspark.hub import model_names
-from dspark.hub.model_names import AmbiguousNameError, ResolvedName, Store
+from dspark.hub.model_names import AmbiguousNameError, ModelStore, ResolvedName
 from dspark.models.engines.llama_cpp import library
 from dspark.process import addons
 from dspark.startup.model_summary import ModelSummary, summarize
@@ -39,7 +39,7 @@ _VANISHED = (
 _SHADOWED = "a model of `dspark ls` has the same name: rename its folder in --models-dir"
 
 
-class Discovery:
+class ModelDiscovery:
     """The models on disk, also those that cannot be served. Its methods read the disk, and any thread may call them."""
 
     def __init__(self, options: SeveralModels, sections: Sequence[ModelSection]) -> None:
@@ -156,7 +156,7 @@ class Discovery:
             return self._configure([stored])
         if sections := self._match_sections(resolved.name):
             return self._apply_sections(sections)
-        if resolved.store is Store.HUB and resolved.name != name:
+        if resolved.store is ModelStore.HUB and resolved.name != name:
             refusal = f"it stands for {resolved.name}, which the server lacks: run `dspark pull {resolved.name}` there"
             return [OfferedModel(resolved.name, resolved.name, Path(), summary=ModelSummary(refusal=refusal))]
         return []

@@ -12,14 +12,14 @@ from dspark.startup import admission, encoder_choice, memory, speculative, steps
 from dspark.startup.described_target import DescribedTarget
 from dspark.startup.drafter_choice import CompanionTerms
 from dspark.startup.layout import PREFERRED_CONTEXT_TOKENS
-from dspark.startup.memory_use import GIB, Memory
-from dspark.startup.pair import Pair
-from dspark.startup.plan import ContextLimit, Plan
+from dspark.startup.memory_use import GIB, MemoryAmount
+from dspark.startup.pair import ModelPair
+from dspark.startup.plan import ContextLimit, MemoryPlan
 from dspark.startup.request import AUTO
 from dspark.startup.worker_origin import WorkerOrigin
 
 
-class Fit(NamedTuple):
+class MemoryFit(NamedTuple):
     """The planner's verdict on the memory that is free now."""
 
     is_sufficient: bool
@@ -40,7 +40,7 @@ class TrialPlanner:
     draft_shortlist: int | None
     draft_block_size: int | None = None
 
-    def plan(self, pair: Pair) -> Fit:
+    def plan(self, pair: ModelPair) -> MemoryFit:
         """Plan with the memory that is free now. Raises UserError for what no eviction could remedy."""
         device_count = self.place.device_count(self.options.device)
         footprint = pair.engine.footprint()
@@ -56,14 +56,14 @@ class TrialPlanner:
             fitted, plan = self._fit(pair, free=None)
         except UserError:
             _, plan = self._fit(pair, free=installed)  # this raises again unless memory was the cause
-            return Fit(False, _peak_ram_bytes(plan), uses_vram)
+            return MemoryFit(False, _peak_ram_bytes(plan), uses_vram)
         loses_images = type(fitted.encoder) is not type(pair.encoder)
         # On a Mac the planner counts on Metal's whole working set, whatever other processes hold of it.
         exceeds_ram = plan.peak_usage.host_bytes > host_memory.free_bytes()
         is_sufficient = not (loses_images or exceeds_ram or is_compromise(plan, self.options))
-        return Fit(is_sufficient, _peak_ram_bytes(plan), uses_vram)
+        return MemoryFit(is_sufficient, _peak_ram_bytes(plan), uses_vram)
 
-    def choose_pair(self, target: DescribedTarget) -> Pair:
+    def choose_pair(self, target: DescribedTarget) -> ModelPair:
         """Choose the target's drafter and image encoder."""
         pair = steps.choose(
             target,
@@ -76,7 +76,7 @@ class TrialPlanner:
         request = model_setup.image_request(self.options)
         return replace(pair, encoder=encoder_choice.choose(target, request, _say_nothing, has_paired_rank=False))
 
-    def _fit(self, pair: Pair, free: Memory | None) -> tuple[Pair, Plan]:
+    def _fit(self, pair: ModelPair, free: MemoryAmount | None) -> tuple[ModelPair, MemoryPlan]:
         return steps.fit(
             pair,
             model_setup.memory_request(self.options),
@@ -89,7 +89,7 @@ class TrialPlanner:
         )
 
 
-def is_compromise(plan: Plan, options: ModelOptions) -> bool:
+def is_compromise(plan: MemoryPlan, options: ModelOptions) -> bool:
     """Return whether the plan gives up more than spare cache capacity for lack of memory."""
     has_short_context = (
         plan.context.limited_by is ContextLimit.MEMORY and plan.context.tokens < PREFERRED_CONTEXT_TOKENS
@@ -103,7 +103,7 @@ def is_compromise(plan: Plan, options: ModelOptions) -> bool:
     return layers.offloaded < layers.total or (options.n_cpu_moe is AUTO and layers.cpu_moe_layers > 0)
 
 
-def _peak_ram_bytes(plan: Plan) -> int:
+def _peak_ram_bytes(plan: MemoryPlan) -> int:
     return int(plan.peak_usage.host_bytes + plan.prefix_cache_gib * GIB)
 
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from starlette.types import Scope, Send
 
 from dspark.app.forwarding.answers import pass_on
-from dspark.app.forwarding.exchange import LOCAL_SHORTAGES, LOOPBACK, Exchange, open_exchange
+from dspark.app.forwarding.exchange import LOCAL_SHORTAGES, LOOPBACK, ForwardedExchange, open_exchange
 from dspark.app.multi_model.gateway_link import KEY_HEADER, SECRET_HEADER
 from dspark_spark.http.body_budget import body_share
 from dspark_spark.http.middleware import REQUEST_ID_HEADER, access_record
@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 _NO_BODY = memoryview(b"")
 
 
-class Address(NamedTuple):
+class ModelServerAddress(NamedTuple):
     """The loopback port of a model server, and the secret that it asks for."""
 
     port: int
@@ -29,8 +29,8 @@ class Address(NamedTuple):
 
 @asynccontextmanager
 async def _request(
-    address: Address, path: str, extra_headers: Mapping[bytes, bytes], body: memoryview
-) -> AsyncIterator[Exchange]:
+    address: ModelServerAddress, path: str, extra_headers: Mapping[bytes, bytes], body: memoryview
+) -> AsyncIterator[ForwardedExchange]:
     """Send a POST of `body`, or a GET if that is empty. Raises OSError."""
     headers = {
         b"host": LOOPBACK.encode(),
@@ -45,14 +45,14 @@ async def _request(
         yield exchange
 
 
-async def fetch(address: Address, path: str, timeout_s: float) -> bytes:
+async def fetch(address: ModelServerAddress, path: str, timeout_s: float) -> bytes:
     """Return the body of the answer to a GET. Raises OSError."""
     async with asyncio.timeout(timeout_s), _request(address, path, {}, _NO_BODY) as exchange:
         await exchange.wait_for_answer()
         return await exchange.read()
 
 
-async def forward(address: Address, scope: Scope, send: Send, body: memoryview | None = None) -> None:
+async def forward(address: ModelServerAddress, scope: Scope, send: Send, body: memoryview | None = None) -> None:
     """Answer a client's request with the model server's answer. None of the client's own headers is passed on.
 
     Once `body` has been sent, it is released together with its share of the budget, since an answer may take hours.

@@ -8,8 +8,8 @@ from dspark.app import interrupts
 from dspark.app.diagnostics import model_table
 from dspark.app.instances import registry
 from dspark.app.multi_model import announcement, cards, routes
-from dspark.app.multi_model.catalog import Catalog
-from dspark.app.multi_model.discovery import Discovery, OfferedModel
+from dspark.app.multi_model.catalog import ModelCatalog
+from dspark.app.multi_model.discovery import ModelDiscovery, OfferedModel
 from dspark.app.multi_model.model_server import STOP_TIMEOUT_S, ModelServer, server_arguments
 from dspark.app.multi_model.options import ModelSection, SeveralModels
 from dspark.app.multi_model.pool import ModelPool
@@ -22,7 +22,7 @@ from dspark_spark.requests.defaults import SamplingDefaults
 def serve(
     options: SeveralModels,
     sections: Sequence[ModelSection],
-    endpoint: endpoints.Endpoint,
+    endpoint: endpoints.BoundEndpoint,
     *,
     arguments: Sequence[str],
     files: Mapping[str, SettingsFile],
@@ -44,7 +44,7 @@ def serve(
         with suppress(OSError):  # the model server explains the failure
             answers_folder.mkdir(0o700, parents=True)
     pool = ModelPool(options, start_server)
-    catalog = Catalog(Discovery(options, sections), pool)
+    catalog = ModelCatalog(ModelDiscovery(options, sections), pool)
     announcement.announce(catalog.discovery, catalog.scanned)
     settings = endpoints.endpoint_settings(http, SamplingDefaults(), {})
     app = routes.build_app(catalog, pool, settings, fixed_contexts, has_page=http.ui)

@@ -2,7 +2,7 @@
 
 During the start they exchange lines of JSON over the model server's standard input and output:
 
-1. The gateway sends `{"free_ram_bytes"}`, and gets the fields of a `Fit`. It repeats this after each eviction.
+1. The gateway sends `{"free_ram_bytes"}`, and gets the fields of a `MemoryFit`. It repeats this after each eviction.
 2. The gateway sends `{"secret"}`. The model server loads the weights, and answers `{"port"}`.
 
 After that, SIGTERM makes the model server drain, and the end of its input makes it end its requests at once.
@@ -19,14 +19,14 @@ from typing import TYPE_CHECKING, Any
 
 from dspark.app.forwarding.exchange import LOOPBACK
 from dspark.app.multi_model.options import ACCESS_OPTIONS
-from dspark.app.options.settings import Http
+from dspark.app.options.settings import HttpOptions
 from dspark.process import child_processes, host_memory
 from dspark.process.children import link
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
 
-    from dspark.app.multi_model.fitting import Fit
+    from dspark.app.multi_model.fitting import MemoryFit
 
 SECRET_HEADER = b"x-dspark-gateway-secret"
 KEY_HEADER = b"x-dspark-gateway-key"
@@ -35,7 +35,7 @@ _NO_LIMIT = 2**20
 """A model server's limit on requests, which is never reached: the gateway has admitted each of them."""
 
 
-def without_access_rules(http: Http) -> Http:
+def without_access_rules(http: HttpOptions) -> HttpOptions:
     """Return the options without the keys and limits that the gateway enforces."""
     unset: dict[str, Any] = dict.fromkeys(ACCESS_OPTIONS)
     return replace(http, max_requests=_NO_LIMIT, **unset)
@@ -44,7 +44,7 @@ def without_access_rules(http: Http) -> Http:
 class GatewayLink:
     """Takes over standard input and output, so that everything else that is printed goes to the log."""
 
-    def __init__(self, http: Http) -> None:
+    def __init__(self, http: HttpOptions) -> None:
         input_descriptor, self._output_descriptor = child_processes.take_over_pipes()
         # The descriptor stays open: on Windows, closing it would wait for the thread that watches it for its end.
         self._input = os.fdopen(input_descriptor, "rb", closefd=False)
@@ -52,7 +52,7 @@ class GatewayLink:
         self._secret = b""
         self._owes_plan = False
 
-    def wait_for_memory(self, plan: Callable[[], Fit]) -> None:
+    def wait_for_memory(self, plan: Callable[[], MemoryFit]) -> None:
         """Call `plan` as often as the gateway asks, and return when it lets the model load.
 
         If `plan` raises, the next call gives the answer that the gateway is still waiting for.
@@ -68,7 +68,7 @@ class GatewayLink:
             self._answer_with(plan)
         raise SystemExit  # the gateway has ended, or no request wants the model any more
 
-    def _answer_with(self, plan: Callable[[], Fit]) -> None:
+    def _answer_with(self, plan: Callable[[], MemoryFit]) -> None:
         self._owes_plan = True
         self._send(plan()._asdict())
         self._owes_plan = False
@@ -92,7 +92,7 @@ class GatewayLink:
             await app(scope, receive, send)
 
         def report_ready(port: int) -> None:
-            link.send(link.Event.READY)
+            link.send(link.ChildEvent.READY)
             self._send({"port": port})
 
         serve(

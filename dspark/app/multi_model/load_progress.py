@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import psutil
 
-from dspark.process.progress import Stall
+from dspark.process.progress import StallTimer
 
 PROGRESS_BYTES = 2**20
 """The least amount that counts as progress."""
@@ -20,7 +20,7 @@ IDLE_DEADLINE_SHARE = 0.25
 """The share of the progress deadline after which a load has stalled that does not compute either."""
 
 
-class Usage(NamedTuple):
+class LoadResourceUsage(NamedTuple):
     """What the processes of a load have used so far."""
 
     resident_bytes: int
@@ -28,7 +28,7 @@ class Usage(NamedTuple):
     cpu_s: float
 
 
-def measure_usage(processes: Iterable[psutil.Process]) -> Usage:
+def measure_usage(processes: Iterable[psutil.Process]) -> LoadResourceUsage:
     resident_bytes = 0
     read_bytes = 0
     cpu_s = 0.0
@@ -41,7 +41,7 @@ def measure_usage(processes: Iterable[psutil.Process]) -> Usage:
                 counters = process.io_counters()
                 # On Linux, the first counts the reads of mapped files, and the second those from any file system.
                 read_bytes += counters.read_bytes + getattr(counters, "read_chars", 0)
-    return Usage(resident_bytes, read_bytes, cpu_s)
+    return LoadResourceUsage(resident_bytes, read_bytes, cpu_s)
 
 
 class LoadProgress:
@@ -50,10 +50,10 @@ class LoadProgress:
     def __init__(self, now_s: float) -> None:
         self.is_stalled = False
         self._peak_resident_bytes = 0
-        self._without_progress = Stall(now_s)
-        self._idle = Stall(now_s)
+        self._without_progress = StallTimer(now_s)
+        self._idle = StallTimer(now_s)
 
-    def sample(self, now_s: float, usage: Usage, deadline_s: float) -> None:
+    def sample(self, now_s: float, usage: LoadResourceUsage, deadline_s: float) -> None:
         """Update `is_stalled`. `deadline_s` is the progress deadline, which the child reports only after its start."""
         self._peak_resident_bytes = max(self._peak_resident_bytes, usage.resident_bytes)
         progress = (self._peak_resident_bytes + usage.read_bytes) // PROGRESS_BYTES

@@ -22,7 +22,7 @@ from dspark.app import console
 from dspark.app.instances import head_start
 from dspark.app.multi_model import forwarding, load_progress
 from dspark.app.multi_model.discovery import OfferedModel
-from dspark.app.options.settings import Joining
+from dspark.app.options.settings import JoiningOptions
 from dspark.hub.stores import STORED_TARGET_VARIABLE
 from dspark.process import handover, host_memory, logs, progress
 from dspark_proto.transports.settings_files import SettingsFile
@@ -34,13 +34,13 @@ DESCRIBING_PATHS = ("/props", "/tokenizer_info")
 _DESCRIBING_TIMEOUT_S = 5.0
 
 
-class StartError(Exception):
+class ModelServerStartError(Exception):
     """A model server has ended or hung before it was ready. The text says why."""
 
 
 def server_arguments(given: Sequence[str], model: OfferedModel, answers_folder: Path | None) -> list[str]:
     """Return the gateway's `given` arguments of `dspark serve`, completed for one model."""
-    overrides = [f"--target={model.target}", f"--parent-pid={os.getpid()}", f"--join-listen={Joining.OFF}"]
+    overrides = [f"--target={model.target}", f"--parent-pid={os.getpid()}", f"--join-listen={JoiningOptions.OFF}"]
     overrides += [f"--served-model-name={name}" for name in dict.fromkeys(model.names)]
     overrides.append("--no-restart-group")  # the gateway starts a failed model again, when a request wants it
     if model.section and model.section.answers_folder:
@@ -70,7 +70,7 @@ class ModelServer:
         self.model = model
         self.peak_ram_bytes = 0
         self.uses_vram = False
-        self.address = forwarding.Address(port=0, secret=secrets.token_urlsafe())
+        self.address = forwarding.ModelServerAddress(port=0, secret=secrets.token_urlsafe())
         self.card: dict[str, Any] = {}
         """The model's entry in its own /v1/models."""
         self.descriptions: dict[str, bytes] = {}
@@ -161,12 +161,12 @@ class ModelServer:
             watch.cancel()
             self.is_stalled = False
         if reply is None:
-            raise StartError(self.child.explain_end())
+            raise ModelServerStartError(self.child.explain_end())
         return reply
 
     async def _watch_start(self) -> None:
         """Keep `is_stalled` up to date while the process owes a reply, and kill it at the deadline."""
-        waiting = progress.Stall(time.monotonic())
+        waiting = progress.StallTimer(time.monotonic())
         loading = load_progress.LoadProgress(time.monotonic())
         while waiting.duration_s < self._deadline_s:
             await asyncio.sleep(progress.TICK_S)

@@ -10,7 +10,7 @@ import typer
 from typer import Option
 
 from dspark.app.options import binding, conflicts
-from dspark.app.options.settings import Logs
+from dspark.app.options.settings import LogOptions
 from dspark.errors import UserError
 
 NEVER = -1
@@ -67,7 +67,7 @@ _GATEWAY_OPTIONS = (
     *ACCESS_OPTIONS,
     *("host", "port", "max_requests", "client_timeout", "shutdown_timeout", "public_metrics", "ui", "detach"),
     "load_deadline_s",
-    *(field.name for group in (SeveralModels, Logs) for field in fields(group)),
+    *(field.name for group in (SeveralModels, LogOptions) for field in fields(group)),
 )
 _MODEL_OPTIONS = (
     "target",

@@ -27,7 +27,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from dspark.app.multi_model.discovery import OfferedModel
-from dspark.app.multi_model.model_server import ModelServer, StartError
+from dspark.app.multi_model.model_server import ModelServer, ModelServerStartError
 from dspark.app.multi_model.options import NEVER, SeveralModels
 from dspark.process.children.restart import FailureHistory, RestartPolicy
 from dspark_spark.requests.errors import ApiError, unavailable
@@ -46,7 +46,7 @@ Admission = asyncio.Future[ModelServer | ApiError]
 """One request's claim on a model. Its result is the server that will answer, or the reason why none will."""
 
 
-class State(StrEnum):
+class PooledModelState(StrEnum):
     """The state of a model, as /v1/models reports it."""
 
     UNLOADED = "unloaded"
@@ -68,7 +68,7 @@ class PooledModel:
     """A model that has been requested. It has a `server` unless it is unloaded."""
 
     offered: OfferedModel
-    state: State = State.UNLOADED
+    state: PooledModelState = PooledModelState.UNLOADED
     server: ModelServer | None = None
     waiting: dict[Admission, int] = field(default_factory=dict)
     """The waiting requests, each with its number in the order of arrival."""
@@ -92,17 +92,17 @@ class PooledModel:
 
     @property
     def ready_server(self) -> ModelServer | None:
-        return self.server if self.state is State.LOADED else None
+        return self.server if self.state is PooledModelState.LOADED else None
 
     @property
     def is_starting(self) -> bool:
         """Whether it has a process that is not loaded yet, and has not stalled."""
-        return self.state is State.LOADING and self.server is not None and not self.server.is_stalled
+        return self.state is PooledModelState.LOADING and self.server is not None and not self.server.is_stalled
 
     @property
     def is_leaving(self) -> bool:
         """Whether its process is about to end, on the gateway's behalf or by itself."""
-        return self.server is not None and (self.state is State.UNLOADING or not self.server.is_serving)
+        return self.server is not None and (self.state is PooledModelState.UNLOADING or not self.server.is_serving)
 
     @property
     def oldest_arrival(self) -> float:
@@ -186,7 +186,7 @@ class ModelPool:
         if model is None or model.server is None:
             return
         server = model.server
-        if model.state is State.LOADING:
+        if model.state is PooledModelState.LOADING:
             message = f"the model {name!r} was unloaded while it was loading; send the request again"
             self._cancel_start(model, unavailable(message, "model_unloaded", 1))
         model.unload_request_count += 1
@@ -223,7 +223,7 @@ class ModelPool:
 
     def _mark_used(self, model: PooledModel) -> None:
         def unload_if_idle() -> None:
-            if model.state is State.LOADED and not model.running:
+            if model.state is PooledModelState.LOADED and not model.running:
                 self._unload(model, "it is idle")
 
         model.last_used_s = self._clock()
@@ -259,7 +259,7 @@ class ModelPool:
         try:
             server = self._start_server(model.offered)
             model.server = server
-            model.state = State.LOADING
+            model.state = PooledModelState.LOADING
             server.on_stall = self._changed.set
             server.ended.add_done_callback(lambda ended: self._forget_server(model, ended.result()))
             if not await self._wait_for_place(model, server):
@@ -277,7 +277,7 @@ class ModelPool:
             self._unload(model, "it has failed")
             return
         logger.info("%s is loaded", model.offered.name)
-        model.state = State.LOADED
+        model.state = PooledModelState.LOADED
         model.error = None
         model.load_count += 1
         model.loaded_at_s = self._clock()
@@ -352,7 +352,7 @@ class ModelPool:
             # One of its own kind must go anyway, which may also free enough memory.
             placed = _select_same_kind(placed, newcomer)
         stalled = [model.server for model in placed if model.server and model.server.is_stalled]
-        loaded = [model for model in placed if model.state is State.LOADED]
+        loaded = [model for model in placed if model.state is PooledModelState.LOADED]
         idle = [model for model in loaded if not model.running]
         drained = None
         if any(model.is_leaving for model in placed):
@@ -378,19 +378,19 @@ class ModelPool:
             self._admit_if_possible(previous)
 
     def _unload(self, model: PooledModel, reason: str) -> None:
-        if model.server and model.state is not State.UNLOADING:
+        if model.server and model.state is not PooledModelState.UNLOADING:
             logger.info("unloading %s, because %s", model.offered.name, reason)
-            if model.state is State.LOADED:
+            if model.state is PooledModelState.LOADED:
                 model.failures.clear()
-            model.state = State.UNLOADING
+            model.state = PooledModelState.UNLOADING
             model.server.stop()
 
     def _forget_server(self, model: PooledModel, failure: str | None) -> None:
         """Note that a model's process has ended. If it was still loading, `_load` reports its `failure`."""
-        if model.state is State.LOADED and failure is not None:
+        if model.state is PooledModelState.LOADED and failure is not None:
             self._record_failure(model, failure, may_have_evicted=True)
         model.server = None
-        model.state = State.UNLOADED
+        model.state = PooledModelState.UNLOADED
         if model.has_place:
             model.has_place = False
             self._note_changed_places()
@@ -400,7 +400,7 @@ class ModelPool:
         logger.error("%s has failed: %s", model.offered.name, reason)
         delay_s: float = REFUSAL_DELAY_S
         if may_have_evicted:
-            uptime_s = self._clock() - model.loaded_at_s if model.state is State.LOADED else 0
+            uptime_s = self._clock() - model.loaded_at_s if model.state is PooledModelState.LOADED else 0
             delay_s = model.failures.record(RESTART_POLICY, self._clock(), uptime_s) or 0
         model.retry_at_s = self._clock() + delay_s
         model.failure_count += 1
@@ -428,7 +428,7 @@ def _is_at_limit(models: list[PooledModel], newcomer: PooledModel, models_max: i
 
 def _raise_if_ended(server: ModelServer) -> None:
     if server.ended.done():
-        raise StartError(server.ended.result() or "it was stopped")
+        raise ModelServerStartError(server.ended.result() or "it was stopped")
 
 
 def _shutdown_error() -> ApiError:

@@ -16,15 +16,15 @@ from starlette.types import Receive, Scope, Send
 from dspark.app.forwarding import merged_metrics
 from dspark.app.instances import served_models
 from dspark.app.multi_model import descriptors, forwarding, metrics
-from dspark.app.multi_model.cards import Cards, FixedContexts, describe_status
-from dspark.app.multi_model.catalog import Catalog
+from dspark.app.multi_model.cards import FixedContexts, ModelCards, describe_status
+from dspark.app.multi_model.catalog import ModelCatalog
 from dspark.app.multi_model.model_server import DESCRIBING_PATHS
 from dspark.app.multi_model.offered_model import OfferedModel
 from dspark.app.multi_model.pool import ModelPool
 from dspark_spark import ui
 from dspark_spark.http import admission
 from dspark_spark.http.app import guarded_app
-from dspark_spark.http.body import Media, read_json
+from dspark_spark.http.body import MediaHandling, read_json
 from dspark_spark.http.cross_origin import may_come_from_other_site
 from dspark_spark.http.middleware import access_record
 from dspark_spark.http.openapi import ApiDocs
@@ -52,10 +52,10 @@ _AUTOLOAD_VALUES = {"true": True, "1": True, "false": False, "0": False}
 
 
 def build_app(
-    catalog: Catalog, pool: ModelPool, settings: EndpointSettings, fixed_contexts: FixedContexts, *, has_page: bool
+    catalog: ModelCatalog, pool: ModelPool, settings: EndpointSettings, fixed_contexts: FixedContexts, *, has_page: bool
 ) -> Starlette:
     """Build the application, and raise this process's limit on open files for it."""
-    cards = Cards(pool, fixed_contexts)
+    cards = ModelCards(pool, fixed_contexts)
     pool.on_loaded = cards.remember  # a load goes on when its clients have left
     gateway = _GatewayRoutes(catalog, pool, settings, cards, descriptors.ForwardingLimit(settings.max_requests))
     documented = [
@@ -95,17 +95,17 @@ class _Forwarded(Response):
 
 @dataclass(frozen=True, slots=True)
 class _GatewayRoutes:
-    catalog: Catalog
+    catalog: ModelCatalog
     pool: ModelPool
     settings: EndpointSettings
-    cards: Cards
+    cards: ModelCards
     forwarding_limit: descriptors.ForwardingLimit
     unloads: set[asyncio.Task[None]] = field(default_factory=set)
     """The unloads in progress, which go on when their clients have left."""
 
     async def forward_post(self, request: Request) -> Response:
         """Ask the model that the body's `model` names, and load it first if necessary."""
-        body, fields = await read_json(request, self.settings.max_body_bytes, Media.KEPT)
+        body, fields = await read_json(request, self.settings.max_body_bytes, MediaHandling.KEPT)
         name = _require_name(request, fields.get("model"))
         del fields  # a long prompt would be held twice during the lookup
         model = await self.catalog.look_up_for_request(name)
@@ -142,7 +142,7 @@ class _GatewayRoutes:
 
     async def unload(self, request: Request) -> Response:
         """Unload the model that the body's `model` names, once its running requests have finished."""
-        _, fields = await read_json(request, self.settings.max_body_bytes, Media.NONE)
+        _, fields = await read_json(request, self.settings.max_body_bytes, MediaHandling.NONE)
         name = _require_name(request, fields.get("model"))
         # A loaded model's name may have become ambiguous on the disk.
         model = self.catalog.find_loaded(name) or await self.catalog.look_up_for_request(name)
@@ -213,7 +213,7 @@ class _GatewayRoutes:
 
         return _Forwarded(answer)
 
-    def _forward_without_use(self, request: Request, address: forwarding.Address) -> Response:
+    def _forward_without_use(self, request: Request, address: forwarding.ModelServerAddress) -> Response:
         return _Forwarded(lambda send: forwarding.forward(address, request.scope, send))
 
     def _explain_not_loaded(self, name: str) -> ApiError:

@@ -9,9 +9,9 @@ from dspark.app.multi_model.scan_cache import ScanCache
 from dspark.app.storage import hub_items, stored_models
 from dspark.app.storage.items import is_folder
 from dspark.hub import hub_api, hub_cache, lm_studio, ollama
-from dspark.hub.model_names import ResolvedName, Store
+from dspark.hub.model_names import ModelStore, ResolvedName
 
-_LIST_MODELS_OF = {Store.OLLAMA: ollama.list_models, Store.LM_STUDIO: lm_studio.list_models}
+_LIST_MODELS_OF = {ModelStore.OLLAMA: ollama.list_models, ModelStore.LM_STUDIO: lm_studio.list_models}
 
 
 class StoreModels:
@@ -36,7 +36,7 @@ class StoreModels:
             if not files or not all(map(os.path.isfile, files)):
                 return None
             return self._describe_foreign_model(resolved.name, files[0], resolved.store)
-        if resolved.store is not Store.HUB:
+        if resolved.store is not ModelStore.HUB:
             return None
         repository = resolved.name.partition(":")[0]
         models = self._list_repository(repository) if os.path.isdir(hub_api.folder_of(repository)) else []
@@ -55,10 +55,10 @@ class StoreModels:
     def _list_repository(self, repository: str) -> list[OfferedModel]:
         return self._repositories.get(repository, lambda: _read_repository(repository))
 
-    def _describe_foreign_model(self, name: str, file: Path, owner: Store) -> OfferedModel:
+    def _describe_foreign_model(self, name: str, file: Path, owner: ModelStore) -> OfferedModel:
         def read() -> tuple[OfferedModel, list[Path]]:
             summary = stored_models.inspect_foreign_model(name, file, owner).summary
-            manifests = [ollama.find_manifest_file(name)] if owner is Store.OLLAMA else []
+            manifests = [ollama.find_manifest_file(name)] if owner is ModelStore.OLLAMA else []
             # A download of the repository with the same name takes the name over.
             hub_snapshots = hub_api.folder_of(name.partition(":")[0]) / "snapshots"
             return OfferedModel(name, name, file, summary=summary), [file, hub_snapshots, *filter(None, manifests)]

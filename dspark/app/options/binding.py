@@ -20,7 +20,7 @@ from dspark.startup.request import AUTO, Auto
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-    from dspark.app.options.config_file import Value
+    from dspark.app.options.config_file import ConfigValue
 
 PARSED_AUTO = "parsed_auto"
 """The key, in a field's metadata, of the value that its option's parser returns for `auto`, if that is not None."""
@@ -28,7 +28,7 @@ MODEL_SECTIONS = "dspark.model_sections"
 """The key, in a context's `meta`, of the sections under `models` in the --config of `dspark serve`."""
 
 
-class Bundle:
+class OptionBundle:
     """The base of a dataclass that stands for many parameters of a command. Each field is a group or one option."""
 
     __slots__ = ()
@@ -100,7 +100,7 @@ def _check_field_names(names: Iterable[str], groups: Iterable[Any]) -> None:
         raise TypeError(f"these are not fields of the settings: {', '.join(sorted(unknown))}")
 
 
-def file_defaults(context: typer.Context, section: Value, *, without: Collection[str] = ()) -> dict[str, object]:
+def file_defaults(context: typer.Context, section: ConfigValue, *, without: Collection[str] = ()) -> dict[str, object]:
     """Return the values that a section of a file gives a command's options, each checked by the option's parser.
 
     A key is any name of an option, with `-` or `_`. The keys in `without` are skipped. Raises UserError that names the
@@ -164,7 +164,7 @@ _Config = Annotated[
 
 
 def _is_bundle(annotation: object) -> bool:
-    return isinstance(annotation, type) and issubclass(annotation, Bundle)
+    return isinstance(annotation, type) and issubclass(annotation, OptionBundle)
 
 
 def _unbundle(parameter: inspect.Parameter) -> list[inspect.Parameter]:

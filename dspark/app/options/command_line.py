@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from dspark.app.options import aliases, ignored_options
 
 if TYPE_CHECKING:
-    from dspark.app.options.config_file import Value
+    from dspark.app.options.config_file import ConfigValue
 
 ROLES = ("serve", "spark", "worker")
 _FLAG = re.compile(r"--?[A-Za-z]")
@@ -90,7 +90,7 @@ def _ignore_harmless_flag(context: Any, flag: str, value: str | None, remaining:
     return is_ignored
 
 
-def ignore_harmless_key(context: Any, flag: str, value: Value) -> bool:
+def ignore_harmless_key(context: Any, flag: str, value: ConfigValue) -> bool:
     """Return whether the key for `flag` in a `--config` file is ignored."""
     written = value.node.value
     return _is_role(context) and _ignore_if_harmless(context, flag, written if isinstance(written, str) else "")

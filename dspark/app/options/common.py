@@ -7,8 +7,15 @@ from typing import Annotated, Any, get_args
 import typer
 
 from dspark.errors import UserError
-from dspark.models.engines.engine import ALL_LAYERS, AUTO, AUTO_LAYERS, KvCacheDtypeName, Options, QuantizationName
-from dspark.models.engines.llama_cpp.setup import CACHE_TYPES, Setup
+from dspark.models.engines.engine import (
+    ALL_LAYERS,
+    AUTO,
+    AUTO_LAYERS,
+    KvCacheDtypeName,
+    ModelEngineOptions,
+    QuantizationName,
+)
+from dspark.models.engines.llama_cpp.setup import CACHE_TYPES, LlamaLoadSettings
 from dspark.models.engines.register import ENGINES
 
 DEFAULT_SPECULATIVE = "{}"
@@ -91,7 +98,7 @@ def _gpu_layers(value: str) -> int:
 
 def _tensor_split(value: str) -> str:
     try:
-        Setup.of(Options(tensor_split=value))
+        LlamaLoadSettings.of(ModelEngineOptions(tensor_split=value))
     except UserError as error:
         raise typer.BadParameter(error.remedy) from None
     return value

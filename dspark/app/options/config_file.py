@@ -21,7 +21,7 @@ _SPACE_AFTER_COLON = "with a space after the colon"
 
 
 @dataclass(frozen=True, slots=True)
-class Value:
+class ConfigValue:
     """What a file, or a field in it, holds. `field` is the dotted path of its keys, empty for the whole file."""
 
     node: yaml.Node
@@ -38,7 +38,7 @@ class Value:
     def is_empty(self) -> bool:
         return bool(self.node.tag == _NULL)
 
-    def fields(self, example: str = "NAME: VALUE") -> dict[str, Value]:
+    def fields(self, example: str = "NAME: VALUE") -> dict[str, ConfigValue]:
         """Return the fields of a mapping by their keys, with those that `<<` merges in.
 
         Raises UserError for a key that is there twice, and for a value that is no mapping. The latter error shows
@@ -48,12 +48,12 @@ class Value:
             return {}
         if not isinstance(self.node, yaml.MappingNode):
             raise self.error(self._explain_mapping(example))
-        merged: dict[str, Value] = {}
-        direct: dict[str, Value] = {}
+        merged: dict[str, ConfigValue] = {}
+        direct: dict[str, ConfigValue] = {}
         for key, node in self.node.value:
             name = str(key.value)
             field = f"{self.field}.{name}" if self.field else name
-            value = Value(node, self.file, key.start_mark.line + 1, field, name)
+            value = ConfigValue(node, self.file, key.start_mark.line + 1, field, name)
             if name in direct:
                 raise value.error(f"line {direct[name].line} has it too: keep one of them")
             if key.tag == _MERGE:
@@ -74,11 +74,13 @@ class Value:
         remedy = _SPACE_AFTER_COLON if lacks_space else "or indent them below it"
         return f"it takes keys with values, not one value: write {form}, {remedy}"
 
-    def items(self) -> list[Value]:
+    def items(self) -> list[ConfigValue]:
         """The items of a list; a single value counts as a list of one."""
         if not isinstance(self.node, yaml.SequenceNode):
             return [self]
-        return [Value(node, self.file, node.start_mark.line + 1, self.field, self.key) for node in self.node.value]
+        return [
+            ConfigValue(node, self.file, node.start_mark.line + 1, self.field, self.key) for node in self.node.value
+        ]
 
     def text(self) -> str:
         """The value as a shell would hand it over: `~/` is expanded, and a mapping is JSON."""
@@ -107,7 +109,7 @@ class Value:
             return text
 
 
-def read(path: Path, option: str) -> Value:
+def read(path: Path, option: str) -> ConfigValue:
     """Read and parse a whole file. `option` begins every message about it. Raises UserError."""
     try:
         content = settings_files.read(path).content
@@ -116,7 +118,7 @@ def read(path: Path, option: str) -> Value:
     return parse(content, path, option)
 
 
-def parse(content: bytes, path: Path, option: str) -> Value:
+def parse(content: bytes, path: Path, option: str) -> ConfigValue:
     """Parse the `content` of the file at `path`, as `read` does."""
     file = f"{option} {path}"
     try:
@@ -137,7 +139,7 @@ def parse(content: bytes, path: Path, option: str) -> Value:
         ) from None
     except yaml.YAMLError as error:
         raise UserError(f"{file}: it is not valid YAML or JSON: {str(error).splitlines()[0]}") from None
-    return Value(node or yaml.ScalarNode(_NULL, ""), file)
+    return ConfigValue(node or yaml.ScalarNode(_NULL, ""), file)
 
 
 def _visit(node: yaml.Node | None, finished: set[int]) -> None:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from dspark.app.options.settings import Joining
+from dspark.app.options.settings import JoiningOptions
 from dspark.errors import UserError
 
 Values = Mapping[str, Any]
@@ -17,7 +17,7 @@ HAS_FOREIGN_RANKS = "has_foreign_ranks"
 
 
 @dataclass(frozen=True, slots=True)
-class Feature:
+class RequestedFeature:
     """Something that a command can ask for. A message shows the value of `shown_parameter` after its name."""
 
     name: str
@@ -29,11 +29,11 @@ class Feature:
 
 
 @dataclass(frozen=True, slots=True)
-class Conflict:
+class FeatureConflict:
     """Two features that exclude each other."""
 
-    first: Feature
-    second: Feature
+    first: RequestedFeature
+    second: RequestedFeature
     remedy: str
 
 
@@ -42,27 +42,33 @@ def _is_set(parameter: str, *neutral_values: object) -> Callable[[Values], bool]
     return lambda values: bool(values.get(parameter)) and str(values[parameter]) not in map(str, (0, *neutral_values))
 
 
-def _option(parameter: str, *neutral_values: object) -> Feature:
-    return Feature(f"--{parameter.replace('_', '-')}", _is_set(parameter, *neutral_values))
+def _option(parameter: str, *neutral_values: object) -> RequestedFeature:
+    return RequestedFeature(f"--{parameter.replace('_', '-')}", _is_set(parameter, *neutral_values))
 
 
-SEVERAL_MODELS = Feature("several models", _is_set(IS_GATEWAY))
-_PYTHON_API = Feature("an LLM", _is_set(IS_PYTHON_API))
-_REPLICAS = Feature("--data-parallel-size", _is_set("data_parallel_size", 1), "data_parallel_size")
-STAGES = Feature("--pipeline-parallel-size", _is_set("pipeline_parallel_size", 1), "pipeline_parallel_size")
-_COLLECTIVES = Feature("--distributed-backend", _is_set("distributed_backend", "auto", "tcp"), "distributed_backend")
+SEVERAL_MODELS = RequestedFeature("several models", _is_set(IS_GATEWAY))
+_PYTHON_API = RequestedFeature("an LLM", _is_set(IS_PYTHON_API))
+_REPLICAS = RequestedFeature("--data-parallel-size", _is_set("data_parallel_size", 1), "data_parallel_size")
+STAGES = RequestedFeature("--pipeline-parallel-size", _is_set("pipeline_parallel_size", 1), "pipeline_parallel_size")
+_COLLECTIVES = RequestedFeature(
+    "--distributed-backend", _is_set("distributed_backend", "auto", "tcp"), "distributed_backend"
+)
 _NODES = _option("nnodes", 1)
-_TORCHRUN = Feature("torchrun", _is_set(HAS_FOREIGN_RANKS))
+_TORCHRUN = RequestedFeature("torchrun", _is_set(HAS_FOREIGN_RANKS))
 _RPC = _option("rpc")
 _INVITE = _option("invite")
 _LENDERS = _option("lenders")
-_FORCED_COMPUTE = Feature("--compute ranks or stages", _is_set("compute", "auto", "off"), "compute")
-_JOIN_PORT = _option("join_listen", Joining.OFF, Joining().join_listen)
-_NO_JOIN_PORT = Feature(f"--join-listen {Joining.OFF}", lambda values: values.get("join_listen") == Joining.OFF)
-_NUMBERED_DEVICE = Feature("--device cuda:N", lambda values: ":" in values.get("device", ""), "device")
+_FORCED_COMPUTE = RequestedFeature("--compute ranks or stages", _is_set("compute", "auto", "off"), "compute")
+_JOIN_PORT = _option("join_listen", JoiningOptions.OFF, JoiningOptions().join_listen)
+_NO_JOIN_PORT = RequestedFeature(
+    f"--join-listen {JoiningOptions.OFF}", lambda values: values.get("join_listen") == JoiningOptions.OFF
+)
+_NUMBERED_DEVICE = RequestedFeature("--device cuda:N", lambda values: ":" in values.get("device", ""), "device")
 _WORKERS_FILE = _option("workers_file")
-_INVITED_DRAFTER = Feature("--invite", lambda values: _INVITE.is_used(values) and not _LENDERS.is_used(values))
-_NO_PREFIX_CACHE = Feature("--no-enable-prefix-caching", lambda values: values.get("enable_prefix_caching") is False)
+_INVITED_DRAFTER = RequestedFeature("--invite", lambda values: _INVITE.is_used(values) and not _LENDERS.is_used(values))
+_NO_PREFIX_CACHE = RequestedFeature(
+    "--no-enable-prefix-caching", lambda values: values.get("enable_prefix_caching") is False
+)
 
 _OWN_SERVER = "give such a model a server of its own"
 _USE_CLUSTER = "for replicas on several machines, use `dspark launch`"
@@ -71,44 +77,46 @@ _LEAVE_ONE_OUT = "leave one of them out"
 _ONLY_FOR_TENSOR_PARALLELISM = "it is for --tensor-parallel-size, so leave it out"
 
 CONFLICTS = (
-    Conflict(_PYTHON_API, SEVERAL_MODELS, "create one LLM for each, or run `dspark serve --all-models`"),
-    Conflict(_REPLICAS, SEVERAL_MODELS, _OWN_SERVER),
-    Conflict(_NODES, SEVERAL_MODELS, _OWN_SERVER),
-    Conflict(_RPC, SEVERAL_MODELS, _OWN_SERVER),
-    Conflict(_INVITE, SEVERAL_MODELS, _OWN_SERVER),
-    Conflict(_LENDERS, SEVERAL_MODELS, _OWN_SERVER),
-    Conflict(_FORCED_COMPUTE, SEVERAL_MODELS, _OWN_SERVER),
-    Conflict(_JOIN_PORT, SEVERAL_MODELS, _OWN_SERVER),
-    Conflict(_TORCHRUN, SEVERAL_MODELS, "start the server without it"),
-    Conflict(_REPLICAS, _PYTHON_API, "leave it out, or run `dspark serve --data-parallel-size`"),
-    Conflict(_REPLICAS, _NODES, _USE_CLUSTER),
-    Conflict(_REPLICAS, _TORCHRUN, _USE_CLUSTER),
-    Conflict(_REPLICAS, _option("master_port"), "leave it out, so that each replica takes a free port"),
-    Conflict(_REPLICAS, _RPC, "an RPC server works for one client at a time"),
-    Conflict(_REPLICAS, _INVITE, _USE_WORKER),
-    Conflict(_REPLICAS, _LENDERS, _USE_CLUSTER),
-    Conflict(_REPLICAS, _FORCED_COMPUTE, _USE_CLUSTER),
-    Conflict(_REPLICAS, _JOIN_PORT, _USE_WORKER),
-    Conflict(_REPLICAS, _NUMBERED_DEVICE, "give --device cuda, and the GPUs in CUDA_VISIBLE_DEVICES"),
-    Conflict(STAGES, _option("tensor_parallel_size", 1), _LEAVE_ONE_OUT),
-    Conflict(STAGES, _REPLICAS, _USE_CLUSTER),
-    Conflict(STAGES, _RPC, _LEAVE_ONE_OUT),
-    Conflict(STAGES, _LENDERS, _LEAVE_ONE_OUT),
-    Conflict(STAGES, _FORCED_COMPUTE, _LEAVE_ONE_OUT),
-    Conflict(STAGES, _COLLECTIVES, "pipeline stages always use tcp, so leave it out"),
-    Conflict(STAGES, _option("rank_exchange", "auto"), _ONLY_FOR_TENSOR_PARALLELISM),
-    Conflict(STAGES, _option("tp_sampler", "vocabulary"), _ONLY_FOR_TENSOR_PARALLELISM),
-    Conflict(_WORKERS_FILE, _option("worker"), "only the file's workers draft, so leave out --worker"),
-    Conflict(_WORKERS_FILE, _option("workers"), "only the file's workers draft, so leave out --workers"),
-    Conflict(_WORKERS_FILE, _INVITED_DRAFTER, "only the file's workers draft, so leave out --invite or add --lenders"),
-    Conflict(_INVITE, _NO_JOIN_PORT, f"an invitation needs a port, so {_LEAVE_ONE_OUT}"),
-    Conflict(_option("prefix_cache_dir"), _NO_PREFIX_CACHE, _LEAVE_ONE_OUT),
-    Conflict(_option("mmproj"), _option("no_mmproj"), _LEAVE_ONE_OUT),
+    FeatureConflict(_PYTHON_API, SEVERAL_MODELS, "create one LLM for each, or run `dspark serve --all-models`"),
+    FeatureConflict(_REPLICAS, SEVERAL_MODELS, _OWN_SERVER),
+    FeatureConflict(_NODES, SEVERAL_MODELS, _OWN_SERVER),
+    FeatureConflict(_RPC, SEVERAL_MODELS, _OWN_SERVER),
+    FeatureConflict(_INVITE, SEVERAL_MODELS, _OWN_SERVER),
+    FeatureConflict(_LENDERS, SEVERAL_MODELS, _OWN_SERVER),
+    FeatureConflict(_FORCED_COMPUTE, SEVERAL_MODELS, _OWN_SERVER),
+    FeatureConflict(_JOIN_PORT, SEVERAL_MODELS, _OWN_SERVER),
+    FeatureConflict(_TORCHRUN, SEVERAL_MODELS, "start the server without it"),
+    FeatureConflict(_REPLICAS, _PYTHON_API, "leave it out, or run `dspark serve --data-parallel-size`"),
+    FeatureConflict(_REPLICAS, _NODES, _USE_CLUSTER),
+    FeatureConflict(_REPLICAS, _TORCHRUN, _USE_CLUSTER),
+    FeatureConflict(_REPLICAS, _option("master_port"), "leave it out, so that each replica takes a free port"),
+    FeatureConflict(_REPLICAS, _RPC, "an RPC server works for one client at a time"),
+    FeatureConflict(_REPLICAS, _INVITE, _USE_WORKER),
+    FeatureConflict(_REPLICAS, _LENDERS, _USE_CLUSTER),
+    FeatureConflict(_REPLICAS, _FORCED_COMPUTE, _USE_CLUSTER),
+    FeatureConflict(_REPLICAS, _JOIN_PORT, _USE_WORKER),
+    FeatureConflict(_REPLICAS, _NUMBERED_DEVICE, "give --device cuda, and the GPUs in CUDA_VISIBLE_DEVICES"),
+    FeatureConflict(STAGES, _option("tensor_parallel_size", 1), _LEAVE_ONE_OUT),
+    FeatureConflict(STAGES, _REPLICAS, _USE_CLUSTER),
+    FeatureConflict(STAGES, _RPC, _LEAVE_ONE_OUT),
+    FeatureConflict(STAGES, _LENDERS, _LEAVE_ONE_OUT),
+    FeatureConflict(STAGES, _FORCED_COMPUTE, _LEAVE_ONE_OUT),
+    FeatureConflict(STAGES, _COLLECTIVES, "pipeline stages always use tcp, so leave it out"),
+    FeatureConflict(STAGES, _option("rank_exchange", "auto"), _ONLY_FOR_TENSOR_PARALLELISM),
+    FeatureConflict(STAGES, _option("tp_sampler", "vocabulary"), _ONLY_FOR_TENSOR_PARALLELISM),
+    FeatureConflict(_WORKERS_FILE, _option("worker"), "only the file's workers draft, so leave out --worker"),
+    FeatureConflict(_WORKERS_FILE, _option("workers"), "only the file's workers draft, so leave out --workers"),
+    FeatureConflict(
+        _WORKERS_FILE, _INVITED_DRAFTER, "only the file's workers draft, so leave out --invite or add --lenders"
+    ),
+    FeatureConflict(_INVITE, _NO_JOIN_PORT, f"an invitation needs a port, so {_LEAVE_ONE_OUT}"),
+    FeatureConflict(_option("prefix_cache_dir"), _NO_PREFIX_CACHE, _LEAVE_ONE_OUT),
+    FeatureConflict(_option("mmproj"), _option("no_mmproj"), _LEAVE_ONE_OUT),
 )
 """The conflicts, in the order in which they are reported. Nodes come before torchrun, whose test they also meet."""
 
 
-def check(values: Values, only: Feature | None = None) -> None:
+def check(values: Values, only: RequestedFeature | None = None) -> None:
     """Raise UserError for the first conflict among the `values`. With `only`, consider just that feature's."""
     for conflict in CONFLICTS:
         first = conflict.first

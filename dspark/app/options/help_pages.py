@@ -95,7 +95,7 @@ _Entry = tuple[str, str]
 _Sections = dict[str, list[_Entry]]
 
 
-class Command(TyperCommand):
+class PlainHelpCommand(TyperCommand):
     """A command that accepts the aliases of its options, and has plain help pages."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -125,7 +125,7 @@ class Command(TyperCommand):
             _write_sections(formatter, _list_everyday_options(ctx, short_page))
 
 
-class Group(TyperGroup):
+class PlainHelpGroup(TyperGroup):
     """A group of commands with a plain help page. The root lists its commands by topic."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -163,11 +163,11 @@ class Group(TyperGroup):
 
 
 def use_for_commands(*apps: typer.Typer) -> None:
-    """Make every command of `apps` a `Command`. Call this after all of them are registered."""
+    """Make every command of `apps` a `PlainHelpCommand`. Call this after all of them are registered."""
     for app in apps:
         for command in app.registered_commands:
-            if command.cls is None or not issubclass(command.cls, Command):
-                command.cls = Command
+            if command.cls is None or not issubclass(command.cls, PlainHelpCommand):
+                command.cls = PlainHelpCommand
 
 
 def _warn_of_ignored_options(context: Any) -> None:

@@ -6,7 +6,7 @@ from importlib import import_module
 from dspark.app.roles.request import ServeRequest
 
 
-class Role(StrEnum):
+class ProcessRole(StrEnum):
     """A role, whose value names its module. Only that module is imported, because a start waits for every import."""
 
     BACKGROUND = "background"
@@ -29,20 +29,20 @@ class Role(StrEnum):
     """The server of one model at a public port."""
 
 
-def choose_role(request: ServeRequest) -> Role:
+def choose_role(request: ServeRequest) -> ProcessRole:
     """Return the first role whose condition holds. A child repeats its parent's options, so the order matters."""
     options = request.options
     conditions = {
-        Role.BACKGROUND: options.detach and options.background_folder is None,
-        Role.GATEWAY: request.model_sections is not None,
-        Role.FOLLOWER: request.place.rank > 0,
-        Role.GATEWAY_MODEL: options.gateway_model is not None,
-        Role.REPLICAS: options.data_parallel_size > 1,
-        Role.REPLICA: options.replica_ram_bytes is not None,
-        Role.PYTHON_API: request.transport is not None,
-        Role.PRIVATE: options.parent_pid is not None,
+        ProcessRole.BACKGROUND: options.detach and options.background_folder is None,
+        ProcessRole.GATEWAY: request.model_sections is not None,
+        ProcessRole.FOLLOWER: request.place.rank > 0,
+        ProcessRole.GATEWAY_MODEL: options.gateway_model is not None,
+        ProcessRole.REPLICAS: options.data_parallel_size > 1,
+        ProcessRole.REPLICA: options.replica_ram_bytes is not None,
+        ProcessRole.PYTHON_API: request.transport is not None,
+        ProcessRole.PRIVATE: options.parent_pid is not None,
     }
-    return next((role for role, holds in conditions.items() if holds), Role.SERVER)
+    return next((role for role, holds in conditions.items() if holds), ProcessRole.SERVER)
 
 
 def run(request: ServeRequest) -> None:

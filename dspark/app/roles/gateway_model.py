@@ -4,7 +4,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from dspark.app.multi_model import gateway_link
-from dspark.app.multi_model.fitting import Fit, TrialPlanner
+from dspark.app.multi_model.fitting import MemoryFit, TrialPlanner
 from dspark.app.roles import single
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import model_setup, start_checks
@@ -15,7 +15,9 @@ from dspark.startup.described_target import DescribedTarget
 
 def run(request: ServeRequest) -> None:
     gateway = gateway_link.GatewayLink(request.options.http)
-    start = single.Start(request, gateway_link.without_access_rules(request.options.http), transport=gateway.serve)
+    start = single.ServerStartup(
+        request, gateway_link.without_access_rules(request.options.http), transport=gateway.serve
+    )
     start.endpoint = replace(start.endpoint, checks_model_names=False)
     start.configure_process()
     with suppress(EmbeddingModelError):
@@ -24,24 +26,24 @@ def run(request: ServeRequest) -> None:
     _serve_embeddings(start, gateway)
 
 
-def _serve_embeddings(start: single.Start, gateway: gateway_link.GatewayLink) -> None:
+def _serve_embeddings(start: single.ServerStartup, gateway: gateway_link.GatewayLink) -> None:
     """Serve an embedding model. It never has another model evicted for VRAM, since it can run on the CPU."""
     from dspark.app.serving.embedding_server import PROCESS_BYTES
 
     server = start.open_embedding_server()
     model = None
 
-    def plan() -> Fit:
+    def plan() -> MemoryFit:
         nonlocal model
         model = server.plan()
         peak_ram_bytes = PROCESS_BYTES + model.ram_bytes
-        return Fit(peak_ram_bytes <= host_memory.free_bytes(), peak_ram_bytes, uses_vram=bool(model.gpus))
+        return MemoryFit(peak_ram_bytes <= host_memory.free_bytes(), peak_ram_bytes, uses_vram=bool(model.gpus))
 
     gateway.wait_for_memory(plan)
     server.serve(start.endpoint, model)
 
 
-def _wait_for_memory(start: single.Start, gateway: gateway_link.GatewayLink) -> DescribedTarget:
+def _wait_for_memory(start: single.ServerStartup, gateway: gateway_link.GatewayLink) -> DescribedTarget:
     """Check the start, plan as often as the gateway asks, and return the target of the last plan."""
     planner = TrialPlanner(
         options=start.rank_options,
@@ -54,7 +56,7 @@ def _wait_for_memory(start: single.Start, gateway: gateway_link.GatewayLink) -> 
     )
     target: DescribedTarget | None = None
 
-    def plan() -> Fit:
+    def plan() -> MemoryFit:
         nonlocal target
         is_first_plan = target is None
         # It is described anew each time, since an engine measures the free VRAM when it is chosen.

@@ -17,7 +17,7 @@ _WARNING_PREFIXES = ("warning:", "this machine's GPU")
 
 def run(request: ServeRequest) -> None:
     request.context.with_resource(redirect_stdout(_Notices()))
-    start = single.Start(request, request.options.http)
+    start = single.ServerStartup(request, request.options.http)
     start.endpoint = replace(start.endpoint, on_ready=_silence_warnings, prints_ready_lines=False)
     start.choose_model()
     start.configure_process()
@@ -29,7 +29,7 @@ class _Notices(io.StringIO):
 
     def write(self, text: str) -> int:
         for line in filter(None, text.splitlines()):
-            link.send(link.Event.NOTICE, text=line, is_warning=line.startswith(_WARNING_PREFIXES))
+            link.send(link.ChildEvent.NOTICE, text=line, is_warning=line.startswith(_WARNING_PREFIXES))
         return len(text)
 
 

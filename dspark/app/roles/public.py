@@ -6,13 +6,13 @@ from dataclasses import replace
 from dspark import system
 from dspark.app import console
 from dspark.app.instances import lifetime, registry
-from dspark.app.options.settings import Joining
+from dspark.app.options.settings import JoiningOptions
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import endpoints, ports
 from dspark.errors import UserError
 
 
-def register(request: ServeRequest, endpoint: endpoints.Endpoint, target: str | None) -> endpoints.Endpoint:
+def register(request: ServeRequest, endpoint: endpoints.BoundEndpoint, target: str | None) -> endpoints.BoundEndpoint:
     """Let `run`, `status`, `logs` and `stop` find this server, and return an endpoint that reports its readiness.
 
     `target` is None for a server of several models.
@@ -21,7 +21,7 @@ def register(request: ServeRequest, endpoint: endpoints.Endpoint, target: str | 
     port = ports.number(endpoint.sockets)
     key_file = endpoints.key_file_for_clients(http)
     models_dir = request.context.params.get("models_dir")
-    record = registry.Record(
+    record = registry.InstanceRecord(
         pid=os.getpid(),
         port=port,
         url=endpoints.local_url(http.host, port),
@@ -40,15 +40,15 @@ def register(request: ServeRequest, endpoint: endpoints.Endpoint, target: str | 
 
 def has_pairings() -> bool:
     """Return whether any machine is paired with this one as its guest."""
-    from dspark.pairing.store import Store
+    from dspark.pairing.store import PairingStore
 
     try:
-        return bool(Store().pairings("guest"))
+        return bool(PairingStore().pairings("guest"))
     except UserError:
         return True  # the attempt to listen then tells the user what is wrong with them
 
 
 def warn_of_unused_pairings(request: ServeRequest, circumstance: str) -> None:
     """Warn if machines are paired, which this role cannot use. `circumstance` ends the sentence."""
-    if request.options.joining.join_listen != Joining.OFF and has_pairings():
+    if request.options.joining.join_listen != JoiningOptions.OFF and has_pairings():
         console.say(f"warning: paired machines are not used {circumstance}")

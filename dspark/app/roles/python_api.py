@@ -5,7 +5,7 @@ from dspark.app.roles.request import ServeRequest
 
 
 def run(request: ServeRequest) -> None:
-    start = single.Start(request, request.options.http, transport=request.transport)
+    start = single.ServerStartup(request, request.options.http, transport=request.transport)
     start.choose_model()
     start.configure_process()
     start.serve_any_kind()

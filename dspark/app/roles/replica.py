@@ -12,7 +12,7 @@ from dspark.process.children import link
 def run(request: ServeRequest) -> None:
     assert request.options.replica_ram_bytes is not None
     host_memory.assign_share(request.options.replica_ram_bytes)
-    start = single.Start(request, request.options.http)
+    start = single.ServerStartup(request, request.options.http)
     interruption = link.watch_for_interruption(sys.stdin.fileno())
     start.endpoint = replace(start.endpoint, prints_ready_lines=False, interruption=interruption)
     start.choose_model()

@@ -1,7 +1,7 @@
 """The role of `dspark serve --data-parallel-size`, which starts this command again for each replica."""
 
 from dspark.app import systems
-from dspark.app.options.settings import Http, ModelOptions
+from dspark.app.options.settings import HttpOptions, ModelOptions
 from dspark.app.roles import public, single
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import default_pair
@@ -13,7 +13,7 @@ def run(request: ServeRequest) -> None:
     from dspark.app.data_parallel import preparation, supervisor  # Windows cannot import the launcher
 
     public.warn_of_unused_pairings(request, "with --data-parallel-size")
-    start = single.Start(request, request.options.http, lets_machines_join=False)
+    start = single.ServerStartup(request, request.options.http, lets_machines_join=False)
     start.choose_model()
     deployment = preparation.Deployment(
         replica_count=replica_count,
@@ -34,7 +34,7 @@ def run(request: ServeRequest) -> None:
     )
 
 
-def _pass_generated_key(request: ServeRequest, http: Http) -> list[str]:
+def _pass_generated_key(request: ServeRequest, http: HttpOptions) -> list[str]:
     """Return the option with a generated key. Replicas check the keys, and on loopback would generate none."""
     is_generated = http.api_key_file is not None and request.options.http.api_key_file is None
     return [f"--api-key-file={http.api_key_file}"] if is_generated else []

@@ -9,16 +9,16 @@ import typer
 from dspark.app.multi_model.options import ModelSection, SeveralModels, has_several_models, read_sections
 from dspark.app.options import binding, common, conflicts, file_options, help_pages, llama_options
 from dspark.app.options.settings import (
-    Decoding,
-    Drafting,
-    Http,
-    Joining,
-    Link,
-    Logs,
+    AnswerMemoryOptions,
+    DecodingOptions,
+    DraftingOptions,
+    HttpOptions,
+    JoiningOptions,
+    LinkOptions,
+    LogOptions,
     ModelOptions,
-    Ranks,
-    Remembering,
-    Shorthands,
+    ParallelismOptions,
+    SpeculativeShorthands,
 )
 from dspark.app.serving import link_keys, placement
 from dspark.app.serving.placement import RankPlacement
@@ -84,19 +84,19 @@ Detach = Annotated[
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ServeOptions(binding.Bundle):
+class ServeOptions(binding.OptionBundle):
     """All options of `dspark serve`. The hidden ones are given by a parent."""
 
     model_options: ModelOptions
-    http: Http
-    decoding: Decoding
-    shorthands: Shorthands
-    drafting: Drafting
-    remembering: Remembering
-    joining: Joining
-    link: Link
-    ranks: Ranks
-    logs: Logs
+    http: HttpOptions
+    decoding: DecodingOptions
+    shorthands: SpeculativeShorthands
+    drafting: DraftingOptions
+    remembering: AnswerMemoryOptions
+    joining: JoiningOptions
+    link: LinkOptions
+    ranks: ParallelismOptions
+    logs: LogOptions
     several: SeveralModels
     model: ModelName = None
     workers: WorkerCount = 1
@@ -179,7 +179,7 @@ def read_request(context: typer.Context, options: ServeOptions) -> ServeRequest:
     )
 
 
-def find_place(ranks: Ranks, parent_pid: int | None) -> RankPlacement:
+def find_place(ranks: ParallelismOptions, parent_pid: int | None) -> RankPlacement:
     """Return this process's rank. A private child, such as the engine of an `LLM`, is no part of its parent's job."""
     if parent_pid is not None:
         placement.ignore_torchrun()

@@ -5,7 +5,7 @@ from dspark.app.roles.request import ServeRequest
 
 
 def run(request: ServeRequest) -> None:
-    start = single.Start(request, request.options.http)
+    start = single.ServerStartup(request, request.options.http)
     start.choose_model()
     start.endpoint = public.register(request, start.endpoint, start.model.target)
     start.configure_process()

@@ -9,7 +9,14 @@ import typer
 from dspark.app import console
 from dspark.app.installing import offer
 from dspark.app.instances import lifetime, loaded_model
-from dspark.app.options.settings import ComputeMode, Decoding, Drafting, Http, Joining, ModelOptions
+from dspark.app.options.settings import (
+    ComputeMode,
+    DecodingOptions,
+    DraftingOptions,
+    HttpOptions,
+    JoiningOptions,
+    ModelOptions,
+)
 from dspark.app.roles import public
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import (
@@ -26,7 +33,7 @@ from dspark.app.serving import (
 from dspark.app.serving.local_worker import QUICKEST_SCHEME
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.app.serving.placement import RankPlacement
-from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
+from dspark.app.serving.verifier_setup import VerifierOptions, VerifierRunner
 from dspark.models.config import EmbeddingModelError
 from dspark.models.files import kept_files
 from dspark.startup.worker_origin import WorkerOrigin
@@ -40,7 +47,7 @@ if TYPE_CHECKING:
     from dspark_spark.requests.defaults import SamplingDefaults
 
 
-class Start:
+class ServerStartup:
     """A server that is starting. Its methods are the steps, in their order.
 
     The constructor reads the keys and binds the ports, so that a mistake shows before any download. A `transport`
@@ -50,7 +57,7 @@ class Start:
     def __init__(
         self,
         request: ServeRequest,
-        http: Http,
+        http: HttpOptions,
         *,
         transport: endpoints.Transport | None = None,
         lets_machines_join: bool = True,
@@ -133,7 +140,7 @@ class Start:
             drains=not options.single_answer,
         ) as local_workers:
             sampling_defaults = read_sampling_defaults(resolved, self.endpoint.http)
-            verifier = Verifier(resolved, options, sampling_defaults, local_workers, list_paired_machines, late)
+            verifier = VerifierRunner(resolved, options, sampling_defaults, local_workers, list_paired_machines, late)
             run_verifier(verifier, request.place, self.endpoint, paired)
 
     def serve_any_kind(self) -> None:
@@ -189,15 +196,15 @@ class Start:
 def _listen_for_paired_machines(request: ServeRequest, resources: ExitStack) -> PairedMachines | None:
     """Listen until `resources` are closed, or return None if no other machine can connect."""
     joining = request.options.joining
-    has_default_options = joining == Joining()
-    if joining == Joining(join_listen=Joining.OFF) or (has_default_options and not public.has_pairings()):
+    has_default_options = joining == JoiningOptions()
+    if joining == JoiningOptions(join_listen=JoiningOptions.OFF) or (has_default_options and not public.has_pairings()):
         return None
     from dspark.app.joining import paired_machines
 
     return resources.enter_context(paired_machines.listen(joining))
 
 
-def _match_depth_policy(drafting: Drafting, decoding: Decoding) -> Drafting:
+def _match_depth_policy(drafting: DraftingOptions, decoding: DecodingOptions) -> DraftingOptions:
     """Return the worker's options. At a fixed depth, it must not stop early either."""
     if not decoding.adaptive_depth and drafting.stop_below is None:
         return replace(drafting, stop_below=0.0)
@@ -213,7 +220,7 @@ def describe_target(
     return paired.describe_target(options, place)
 
 
-def read_sampling_defaults(model: ResolvedModel, http: Http) -> SamplingDefaults:
+def read_sampling_defaults(model: ResolvedModel, http: HttpOptions) -> SamplingDefaults:
     """Read and print the defaults of a request's sampling parameters."""
     target = model.pair.target
     ignored_keys = endpoints.ignored_by_tokenizer(target.outline)
@@ -224,7 +231,10 @@ def read_sampling_defaults(model: ResolvedModel, http: Http) -> SamplingDefaults
 
 
 def run_verifier(
-    verifier: Verifier, place: RankPlacement, endpoint: endpoints.Endpoint, paired: PairedMachines | None = None
+    verifier: VerifierRunner,
+    place: RankPlacement,
+    endpoint: endpoints.BoundEndpoint,
+    paired: PairedMachines | None = None,
 ) -> None:
     """Load the target and serve it until a signal: over RPC servers, as rank 0 of a group, with a guest, or alone."""
     model = verifier.model

@@ -13,7 +13,7 @@ from dspark.app.router.control import BackendStatus, RouterStatus
 from dspark.app.router.metrics import RouterMetrics
 from dspark.app.router.model_vote import ServedModel
 from dspark.app.router.replica_link import ReplicaLink, UnreachableError
-from dspark.app.router.scheduler import LoadReport, ReplicaState, RouterScheduler, Ticket
+from dspark.app.router.scheduler import LoadReport, ReplicaState, RouterScheduler, RoutingTicket
 from dspark.app.router.stream_journal import JournalBudget
 from dspark_proto.transports.secret_keys import tls_context
 from dspark_spark.requests import router_protocol
@@ -79,7 +79,7 @@ class ReplicaFleet:
         self._links: dict[str, ReplicaLink] = {}
         self._watchers: dict[str, asyncio.Task[None]] = {}
         self._first_reports: dict[str, asyncio.Event] = {}
-        self._placements: dict[Ticket, asyncio.Future[ReplicaLink]] = {}
+        self._placements: dict[RoutingTicket, asyncio.Future[ReplicaLink]] = {}
 
     def set_replicas(self, backends: Iterable[tuple[int, str]]) -> None:
         """Send new requests only to these (backend id, URL) pairs. Running requests are not disturbed."""
@@ -117,13 +117,13 @@ class ReplicaFleet:
             seats=[backends[backend_id] for backend_id in sorted(backends)], waiting_requests=len(self.scheduler.queue)
         )
 
-    def submit(self, ticket: Ticket) -> asyncio.Future[ReplicaLink]:
+    def submit(self, ticket: RoutingTicket) -> asyncio.Future[ReplicaLink]:
         """Queue a ticket, and return the future link to its replica. `release` must follow."""
         placement = self._placements[ticket] = asyncio.get_running_loop().create_future()
         self.scheduler.submit(ticket)
         return placement
 
-    def release(self, ticket: Ticket) -> None:
+    def release(self, ticket: RoutingTicket) -> None:
         self._placements.pop(ticket, None)
         self.scheduler.release(ticket)
 
@@ -131,7 +131,7 @@ class ReplicaFleet:
         """Send a replica nothing until its next report. A dead one would seem idle, and take the whole queue."""
         self.scheduler.record_report(replica, None)
 
-    def _wake(self, ticket: Ticket) -> None:
+    def _wake(self, ticket: RoutingTicket) -> None:
         assert ticket.replica is not None
         self._placements.pop(ticket).set_result(self._links[ticket.replica.url])
         if ticket.slots:
@@ -151,7 +151,7 @@ class ReplicaFleet:
                 problem = str(error) or f"it has not answered for {self.timing.report_timeout_s:g} s"
                 link.close_idle()  # its host may have restarted, and know none of them
                 is_frozen = isinstance(error.__cause__ if isinstance(error, UnreachableError) else error, TimeoutError)
-                if is_frozen and self.scheduler.has_candidate(Ticket(excluded_urls=frozenset({replica.url}))):
+                if is_frozen and self.scheduler.has_candidate(RoutingTicket(excluded_urls=frozenset({replica.url}))):
                     link.abort_unanswered()
             self.scheduler.record_report(replica, report)
             if replica.is_outvoted:

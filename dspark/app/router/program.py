@@ -12,7 +12,7 @@ from pathlib import Path
 import uvicorn
 
 from dspark import system
-from dspark.app.options.settings import Http
+from dspark.app.options.settings import HttpOptions
 from dspark.app.router import control, control_server, discovery, routes, tls
 from dspark.app.router.fleet import ReplicaFleet
 from dspark.app.serving import ports
@@ -46,7 +46,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--access-log", action="store_true")
     parser.add_argument("--parent-pid", type=int, help="a dspark process with which to end")
     # These mean the same as in `dspark serve`.
-    defaults = Http()
+    defaults = HttpOptions()
     parser.add_argument("--api-key-file", type=Path)
     parser.add_argument("--public-metrics", action="store_true")
     for flag in ("--allowed-host", "--allowed-origins"):
@@ -135,7 +135,7 @@ async def _serve(given: argparse.Namespace, secret: str) -> None:
         server.on_signal = begin_drain
         if given.parent_pid:
             server.interruption = link.watch_for_interruption(sys.stdin.fileno())
-        link.send(link.Event.READY)
+        link.send(link.ChildEvent.READY)
         family = listeners[0].family
         following = loop.create_task(discovery.follow_services(fleet, given.service, family)) if given.service else None
         await server.serve(listeners)

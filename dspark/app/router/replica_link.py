@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import cast
 from urllib.parse import urlsplit
 
-from dspark.app.forwarding.exchange import Exchange, Headers
+from dspark.app.forwarding.exchange import ForwardedExchange, Headers
 from dspark.app.router.control import DSPARK_SCHEME
 from dspark_spark.requests import router_protocol
 
@@ -36,11 +36,13 @@ class ReplicaLink:
         self._host_header = (b"host", parts.netloc.encode())
         self._own_headers = [(router_protocol.SECRET_HEADER, secret.encode())] if self.is_dspark else []
         self._tls = tls
-        self._idle: list[Exchange] = []
-        self._unanswered: set[Exchange] = set()
+        self._idle: list[ForwardedExchange] = []
+        self._unanswered: set[ForwardedExchange] = set()
         self._is_closed = False
 
-    async def send(self, method: str, target: bytes, headers: Headers, body: Sequence[bytes | memoryview]) -> Exchange:
+    async def send(
+        self, method: str, target: bytes, headers: Headers, body: Sequence[bytes | memoryview]
+    ) -> ForwardedExchange:
         """Send a whole request, and wait for its answer to begin. `release` must follow. Raises OSError."""
         headers = [*headers, *self._own_headers, (b"content-length", b"%d" % sum(map(len, body)))]
         if all(name != b"host" for name, _ in headers):
@@ -59,7 +61,7 @@ class ReplicaLink:
             self._unanswered.remove(exchange)
         return exchange
 
-    def release(self, exchange: Exchange) -> None:
+    def release(self, exchange: ForwardedExchange) -> None:
         """Keep the connection of a complete answer. Close any other, which tells the replica that its client left."""
         if exchange.is_reusable and not self._is_closed and len(self._idle) < MAX_IDLE_CONNECTIONS:
             self._idle.append(exchange)
@@ -89,16 +91,18 @@ class ReplicaLink:
         self._is_closed = True
         self.close_idle()
 
-    def _take_idle(self) -> Exchange | None:
+    def _take_idle(self) -> ForwardedExchange | None:
         while self._idle:
             if (previous := self._idle.pop()).is_reusable:
-                return Exchange.on(previous.transport)
+                return ForwardedExchange.on(previous.transport)
         return None
 
-    async def _connect(self) -> Exchange:
+    async def _connect(self) -> ForwardedExchange:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                _, exchange = await asyncio.get_running_loop().create_connection(Exchange, self._host, self._port)
+                _, exchange = await asyncio.get_running_loop().create_connection(
+                    ForwardedExchange, self._host, self._port
+                )
                 try:
                     _detect_lost_host(exchange.transport.get_extra_info("socket"))
                     return await self._start_tls(exchange) if self.is_dspark else exchange
@@ -110,13 +114,13 @@ class ReplicaLink:
         except OSError as error:
             raise UnreachableError(*error.args or ["no connection could be made"]) from error
 
-    async def _start_tls(self, clear: Exchange) -> Exchange:
+    async def _start_tls(self, clear: ForwardedExchange) -> ForwardedExchange:
         await clear.write(router_protocol.TLS_REQUEST)
         await clear.wait_for_answer()
         if clear.status != router_protocol.TLS_STATUS:
             raise ConnectionError(f"it lacks {router_protocol.SECRET_VARIABLE}, or is of another release")
         transport = await asyncio.get_running_loop().start_tls(clear.transport, clear, self._tls)
-        return Exchange.on(cast(asyncio.Transport, transport))
+        return ForwardedExchange.on(cast(asyncio.Transport, transport))
 
 
 def _detect_lost_host(connection: socket.socket) -> None:

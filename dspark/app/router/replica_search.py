@@ -6,12 +6,12 @@ import math
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from dspark.app.forwarding.exchange import LOCAL_SHORTAGES, Exchange, Headers
+from dspark.app.forwarding.exchange import LOCAL_SHORTAGES, ForwardedExchange, Headers
 from dspark.app.router.fleet import ReplicaFleet
 from dspark.app.router.loss_guard import LossGuard, LossKind
 from dspark.app.router.metrics import LossReason
 from dspark.app.router.replica_link import ReplicaLink, UnreachableError
-from dspark.app.router.scheduler import MAX_WAIT_S, ReplicaState, Ticket
+from dspark.app.router.scheduler import MAX_WAIT_S, ReplicaState, RoutingTicket
 from dspark.app.router.stream_journal import StreamJournal
 from dspark_spark.requests import router_protocol
 
@@ -31,7 +31,7 @@ class OutgoingRequest:
     target: bytes
     headers: Headers
     body: bytes | memoryview
-    ticket: Ticket
+    ticket: RoutingTicket
     """The pattern for the ticket of each attempt."""
     journal: StreamJournal
     guard: LossGuard
@@ -40,14 +40,14 @@ class OutgoingRequest:
 class ReplicaAttempt:
     """A request at one replica, whose slots it holds until `close` at the latest."""
 
-    def __init__(self, fleet: ReplicaFleet, ticket: Ticket) -> None:
+    def __init__(self, fleet: ReplicaFleet, ticket: RoutingTicket) -> None:
         self.first_data = b""
         """The part of a moved stream's answer that has been read."""
         self._fleet = fleet
-        self._ticket: Ticket | None = ticket
+        self._ticket: RoutingTicket | None = ticket
         self.placement = fleet.submit(ticket)
         self.replica: ReplicaState
-        self.exchange: Exchange
+        self.exchange: ForwardedExchange
         self._link: ReplicaLink | None = None
 
     async def send(self, request: OutgoingRequest) -> None:
@@ -139,7 +139,7 @@ class ReplicaSearch:
             if self._busy_count:
                 await asyncio.sleep(self._timing.retry_interval_s)
 
-    async def _wait_for_slot(self, attempt: ReplicaAttempt, ticket: Ticket) -> bool:
+    async def _wait_for_slot(self, attempt: ReplicaAttempt, ticket: RoutingTicket) -> bool:
         """Return True when the attempt has its replica, or False if no replica has been up for too long."""
         scheduler = self._fleet.scheduler
         candidate_seen_s = scheduler.clock()

@@ -17,13 +17,13 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from dspark.app.forwarding.answers import pass_on, pass_on_head
-from dspark.app.forwarding.exchange import Exchange
+from dspark.app.forwarding.exchange import ForwardedExchange
 from dspark.app.router.client import KEEPALIVE_COMMENT, RouterClient
 from dspark.app.router.fleet import ReplicaFleet
 from dspark.app.router.journaled_answer import JournaledAnswer
 from dspark.app.router.metrics import LossReason, UnmovableReason
 from dspark.app.router.replica_search import OutgoingRequest, ReplicaAttempt, ReplicaSearch
-from dspark.app.router.scheduler import Ticket
+from dspark.app.router.scheduler import RoutingTicket
 from dspark_spark.http.middleware import access_record
 from dspark_spark.http.shutdown import explain_shutdown, interrupt_at_shutdown
 from dspark_spark.http.stream import STREAM_HEADERS
@@ -89,7 +89,7 @@ class RoutedRequest(Response):
         while not search.is_queued:
             await asyncio.sleep(self._fleet.timing.check_after_s)
         headers: dict[str, str] = {}
-        with suppress(OSError), closing(ReplicaAttempt(self._fleet, Ticket())) as check:
+        with suppress(OSError), closing(ReplicaAttempt(self._fleet, RoutingTicket())) as check:
             if check.placement.done() and check.placement.result().is_dspark:
                 marked = [*self._request.headers, (router_protocol.CHECK_HEADER, b"1")]
                 async with asyncio.timeout(self._fleet.timing.max_silence_s):
@@ -145,7 +145,7 @@ class RoutedRequest(Response):
         logger.warning("request %s ends with an error: its replica is lost, and %s", request_id, _REASON_WORDS[reason])
 
 
-async def _read_refusal(exchange: Exchange) -> ApiError:
+async def _read_refusal(exchange: ForwardedExchange) -> ApiError:
     """Return the error in a replica's whole answer."""
     try:
         error = msgspec.json.decode(await exchange.read(), type=ErrorBody).error

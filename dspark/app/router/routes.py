@@ -16,12 +16,12 @@ from dspark.app.router.fleet import ReplicaFleet
 from dspark.app.router.loss_guard import LossGuard
 from dspark.app.router.replica_search import OutgoingRequest
 from dspark.app.router.routed_request import RoutedRequest
-from dspark.app.router.scheduler import Ticket
+from dspark.app.router.scheduler import RoutingTicket
 from dspark.app.router.stream_journal import StreamJournal
 from dspark.app.router.tickets import read_ticket
 from dspark_spark.http.admission import DECISION_PATHS, GENERATING_PATHS, RERANK_PATHS
 from dspark_spark.http.app import guarded_app
-from dspark_spark.http.body import Media, read_body, read_json
+from dspark_spark.http.body import MediaHandling, read_body, read_json
 from dspark_spark.http.middleware import REQUEST_ID_HEADER, access_record
 from dspark_spark.http.missing_routes import OLLAMA_PREFIX, answer_missing_route
 from dspark_spark.http.settings import EndpointSettings
@@ -76,7 +76,7 @@ class _RouterRoutes:
 
     async def generate(self, request: Request) -> Response:
         """Forward a request that needs slots."""
-        body, fields = await read_json(request, self._max_body_bytes, Media.KEPT)
+        body, fields = await read_json(request, self._max_body_bytes, MediaHandling.KEPT)
         ticket = read_ticket(request.headers, fields, len(body))
         headers = [header for header in _forwarded_headers(request) if header[0] != b"content-encoding"]
         return self._route(request, headers, body, ticket, is_stream=fields.get("stream") is True)
@@ -85,8 +85,8 @@ class _RouterRoutes:
         """Forward a request of any other route, which the router need not know."""
         # Only a POST counts against the limits on requests, which bound the memory of small bodies.
         is_post = request.method == "POST"
-        body = await read_body(request, self._max_body_bytes * Media.KEPT.value) if is_post else b""
-        return self._route(request, _forwarded_headers(request), body, Ticket(), is_stream=False)
+        body = await read_body(request, self._max_body_bytes * MediaHandling.KEPT.value) if is_post else b""
+        return self._route(request, _forwarded_headers(request), body, RoutingTicket(), is_stream=False)
 
     async def render_metrics(self, request: Request) -> Response:
         """Report the series of the router and all replicas, or with `?replica=N` only that replica's."""
@@ -111,7 +111,7 @@ class _RouterRoutes:
         request: Request,
         headers: list[tuple[bytes, bytes]],
         body: bytes | memoryview,
-        ticket: Ticket,
+        ticket: RoutingTicket,
         *,
         is_stream: bool,
     ) -> Response:

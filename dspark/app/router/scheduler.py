@@ -41,7 +41,7 @@ class LoadReport:
 
 
 @dataclass(eq=False, slots=True)
-class Ticket:
+class RoutingTicket:
     """One request's claim on a replica."""
 
     slots: int = 0
@@ -108,10 +108,10 @@ class ReplicaState:
 class RouterScheduler:
     """The queue, the replicas and the conversations. `on_placed` is called for each ticket that gets a replica."""
 
-    def __init__(self, on_placed: Callable[[Ticket], None], clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, on_placed: Callable[[RoutingTicket], None], clock: Callable[[], float] = time.monotonic) -> None:
         self.replicas: dict[str, ReplicaState] = {}
         """The replicas by their URLs. A withdrawn replica stays until its last request has ended."""
-        self.queue: list[Ticket] = []
+        self.queue: list[RoutingTicket] = []
         self.homes: OrderedDict[int, str] = OrderedDict()
         """The URL of each conversation's replica, the least recently used first."""
         self.is_stopping = False
@@ -145,13 +145,13 @@ class RouterScheduler:
             replica.peak_slots.append(replica.slots_by_priority.total())
         self._dispatch()
 
-    def submit(self, ticket: Ticket) -> None:
+    def submit(self, ticket: RoutingTicket) -> None:
         """Queue a ticket, and place it at once if it may. `release` must follow."""
         ticket.submitted_s = self.clock()
         bisect.insort(self.queue, ticket, key=lambda queued: (queued.priority, not queued.is_moved, queued.arrived_s))
         self._dispatch()
 
-    def release(self, ticket: Ticket) -> None:
+    def release(self, ticket: RoutingTicket) -> None:
         """Take a ticket out of the queue, or free its slots."""
         replica = ticket.replica
         if replica is None:
@@ -173,7 +173,7 @@ class RouterScheduler:
     def count_ready_replicas(self) -> int:
         return sum(replica.is_up for replica in self.replicas.values())
 
-    def has_candidate(self, ticket: Ticket) -> bool:
+    def has_candidate(self, ticket: RoutingTicket) -> bool:
         """Return whether any replica that is up may take the ticket, now or later."""
         return any(replica.is_up and url not in ticket.excluded_urls for url, replica in self.replicas.items())
 
@@ -211,7 +211,9 @@ class RouterScheduler:
                 self._place(ticket, replica)
         self.queue = waiting
 
-    def _choose(self, ticket: Ticket, up: list[ReplicaState], now_s: float, needs_slot: bool) -> ReplicaState | None:
+    def _choose(
+        self, ticket: RoutingTicket, up: list[ReplicaState], now_s: float, needs_slot: bool
+    ) -> ReplicaState | None:
         takes_second_choice = now_s - ticket.submitted_s >= SECOND_CHOICE_AFTER_S
         candidates = [replica for replica in up if replica.url not in ticket.excluded_urls]
         if not takes_second_choice:
@@ -236,7 +238,7 @@ class RouterScheduler:
                 return None
         return _find_least_loaded(free, ticket)
 
-    def _find_home(self, ticket: Ticket, candidates: list[ReplicaState]) -> ReplicaState | None:
+    def _find_home(self, ticket: RoutingTicket, candidates: list[ReplicaState]) -> ReplicaState | None:
         """Return the replica that has the ticket's prefix, unless following it would pile requests up there."""
         if ticket.conversation is None or not ticket.is_later_turn:
             return None
@@ -249,7 +251,7 @@ class RouterScheduler:
         is_overloaded = home.open_requests >= _OVERLOAD_FACTOR * mean_requests + _OVERLOAD_MARGIN_REQUESTS
         return None if can_pile_up and is_overloaded else home
 
-    def _place(self, ticket: Ticket, replica: ReplicaState) -> None:
+    def _place(self, ticket: RoutingTicket, replica: ReplicaState) -> None:
         ticket.replica = replica
         replica.open_requests += 1
         if ticket.slots:
@@ -265,7 +267,7 @@ class RouterScheduler:
         self._on_placed(ticket)
 
 
-def _find_least_loaded(replicas: list[ReplicaState], ticket: Ticket) -> ReplicaState:
+def _find_least_loaded(replicas: list[ReplicaState], ticket: RoutingTicket) -> ReplicaState:
     """Return the replica with the smallest share of its slots in use, or else with the fewest open requests."""
     slots = {replica: replica.report.slots for replica in replicas if replica.report and replica.report.slots}
     is_by_slots = ticket.slots > 0 and len(slots) == len(replicas)

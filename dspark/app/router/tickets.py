@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 
 from starlette.datastructures import Headers
 
-from dspark.app.router.scheduler import Ticket
+from dspark.app.router.scheduler import RoutingTicket
 from dspark_spark.http.generation import CHOICES_AT_ONCE
 
 SESSION_HEADER = "x-session-id"
@@ -20,7 +20,7 @@ _MAX_OPENING_ITEMS = 16
 """The messages that are read, and the content parts of each."""
 
 
-def read_ticket(headers: Headers, fields: Mapping[str, object], body_bytes: int) -> Ticket:
+def read_ticket(headers: Headers, fields: Mapping[str, object], body_bytes: int) -> RoutingTicket:
     """Return the ticket of a request that needs slots, whose JSON has these `fields`."""
     if session := headers.get(SESSION_HEADER):
         opening, is_later_turn = [session], True
@@ -28,7 +28,7 @@ def read_ticket(headers: Headers, fields: Mapping[str, object], body_bytes: int)
         opening, is_later_turn = _read_opening(fields.get("messages") or fields.get("input"))
     keys = [headers.get("authorization", ""), headers.get("x-api-key", "")]
     digest = hashlib.blake2b("\0".join([*keys, *opening]).encode(errors="replace"), digest_size=8).digest()
-    return Ticket(
+    return RoutingTicket(
         slots=_count_slots(fields),
         priority=_read_integer(fields.get("priority")),
         conversation=int.from_bytes(digest) if opening else None,

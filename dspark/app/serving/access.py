@@ -7,14 +7,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from dspark.app.console import say
-from dspark.app.options.settings import Http
+from dspark.app.options.settings import HttpOptions
 from dspark.errors import UserError
 from dspark.process import secret_files
 from dspark.process.api_keys import read_api_keys
 from dspark.process.user_folders import user_folder
 
 
-def guard(http: Http, bound_ips: Sequence[str]) -> Http:
+def guard(http: HttpOptions, bound_ips: Sequence[str]) -> HttpOptions:
     """Return the options with a generated key if these addresses need one, and tell the user. Raises UserError."""
     if are_loopback(bound_ips):
         return http

@@ -16,7 +16,7 @@ from dspark_spark.chat.reasoning_switches import probe_switches
 from dspark_spark.chat.tools.template_adapter import rendered
 from dspark_spark.http.settings import ChatAdvice, EndpointSettings
 from dspark_spark.requests.defaults import SamplingDefaults
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 FALLBACK_SAMPLING = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05}
 """llama.cpp's defaults. At the API's temperature of 1 without truncation, the same GGUF would seem worse here."""
@@ -44,7 +44,7 @@ def advise(
     return ChatAdvice(DEMONSTRATION_SAMPLING if is_demonstration else FALLBACK_SAMPLING, note)
 
 
-def is_reasoning_default(settings: EndpointSettings, tokenizer: ChatTokenizer) -> bool:
+def is_reasoning_default(settings: EndpointSettings, tokenizer: ServingTokenizer) -> bool:
     """Return whether a server leaves reasoning on for a request that does not switch it."""
     variables = default_variables(settings.default_chat_template_kwargs)
     render = partial(rendered, tokenizer, {"role": "user", "content": "hello"})

@@ -1,8 +1,9 @@
 """Gives the replicas of one endpoint the same context and the same type of KV cache.
 
 Left alone, each replica would choose both from the memory that it finds. One prompt would then fit some replicas and
-not others, and streams could not move. So whoever starts a replica gives it `Advice`: the values of the replicas that
-serve, or the URLs at which to ask for them. The replica adapts its slots and its prefix cache to its memory instead.
+not others, and streams could not move. So whoever starts a replica gives it `ReplicaKvAdvice`: the values of the
+replicas that serve, or the URLs at which to ask for them. The replica adapts its slots and its prefix cache to its
+memory instead.
 
 Invariants:
 
@@ -25,10 +26,10 @@ from dspark.process import http_client
 from dspark.startup.request import AUTO, MemoryRequest, given_or
 
 if TYPE_CHECKING:
-    from dspark.startup.pair import Pair
-    from dspark.startup.plan import Plan
+    from dspark.startup.pair import ModelPair
+    from dspark.startup.plan import MemoryPlan
 
-    Planner = Callable[[Pair, MemoryRequest, Callable[[str], None]], tuple[Pair, Plan]]
+    Planner = Callable[[ModelPair, MemoryRequest, Callable[[str], None]], tuple[ModelPair, MemoryPlan]]
 
 VARIABLE = "DSPARK_COMMON_KV_CACHE"
 WEIGHTS_FACT = "weights_digest"
@@ -75,7 +76,7 @@ def takes_advice(facts: Mapping[str, Any]) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Advice:
+class ReplicaKvAdvice:
     """What a starting replica is told of the other replicas of its endpoint.
 
     Attributes:
@@ -92,7 +93,7 @@ class Advice:
     predecessor_ram_bytes: int = 0
 
     @classmethod
-    def from_facts(cls, peers: Iterable[Mapping[str, Any]], earlier: Mapping[str, Any]) -> Advice:
+    def from_facts(cls, peers: Iterable[Mapping[str, Any]], earlier: Mapping[str, Any]) -> ReplicaKvAdvice:
         """Return the advice for a replica beside these serving `peers`. `earlier` are the facts of its last process."""
         common = find_common(peers)
         if common is None:  # the others may be starting too, and then they choose what they had
@@ -100,7 +101,7 @@ class Advice:
         return cls(common, earlier.get(WEIGHTS_FACT) if common == KvSettings.of(earlier) else None)
 
     @classmethod
-    def read(cls, environment: Mapping[str, str] = os.environ) -> Advice:
+    def read(cls, environment: Mapping[str, str] = os.environ) -> ReplicaKvAdvice:
         """Return the advice in this process's environment. Raises UserError."""
         try:
             fields = json.loads(environment.get(VARIABLE) or "{}")
@@ -116,7 +117,9 @@ class Advice:
         return {VARIABLE: json.dumps(fields, separators=(",", ":"))} if fields else {}
 
 
-def plan_like_peers(make_plan: Planner, pair: Pair, request: MemoryRequest, advice: Advice) -> tuple[Pair, Plan]:
+def plan_like_peers(
+    make_plan: Planner, pair: ModelPair, request: MemoryRequest, advice: ReplicaKvAdvice
+) -> tuple[ModelPair, MemoryPlan]:
     """Plan with the advised settings as far as `request` leaves them open and they fit. Raises UserError."""
     settings = advice.settings or _ask_peers(advice.peer_urls, pair)
     if settings is None:
@@ -148,7 +151,7 @@ def plan_like_peers(make_plan: Planner, pair: Pair, request: MemoryRequest, advi
     return make_plan(pair, request, say)
 
 
-def _ask_peers(urls: Iterable[str], pair: Pair) -> KvSettings | None:
+def _ask_peers(urls: Iterable[str], pair: ModelPair) -> KvSettings | None:
     """Return the settings of the first replica that serves the same weights."""
     for url in urls:
         with suppress(OSError, HTTPException, ValueError, KeyError, TypeError):  # it is down, or no dspark verifier
@@ -159,12 +162,12 @@ def _ask_peers(urls: Iterable[str], pair: Pair) -> KvSettings | None:
     return None
 
 
-def _digest_weights(pair: Pair) -> str | None:
+def _digest_weights(pair: ModelPair) -> str | None:
     """Return the digest of the target's weights, or None if they have yet to be downloaded."""
     return pair.engine.source.weights_digest() if pair.target.located.files.is_whole else None
 
 
-def _with_int8_kv_cache(pair: Pair) -> Pair:
+def _with_int8_kv_cache(pair: ModelPair) -> ModelPair:
     """Return the pair with an 8-bit KV cache if it can have one. Further ranks would not learn of the change.
 
     The memory planner chooses that only for the packed engine, but a user may have given it to a replica on any engine.

@@ -31,7 +31,7 @@ PASSIVE = {"OMP_WAIT_POLICY": "PASSIVE", "GOMP_SPINCOUNT": "20000", "KMP_BLOCKTI
 
 
 @dataclass(frozen=True, slots=True)
-class Placement:
+class CorePlacement:
     """The number of OpenMP threads of each role, and the CPUs that this process may run on."""
 
     threads: int
@@ -44,11 +44,11 @@ class Placement:
         return {**PASSIVE, "OMP_NUM_THREADS": str(self.threads), "MKL_NUM_THREADS": str(self.threads)}
 
 
-_prepared: Placement | None = None
+_prepared: CorePlacement | None = None
 """The placement of this process. After `prepare`, OMP_NUM_THREADS no longer shows whether the user has set it."""
 
 
-def choose(threads: int | None = None, environment: Mapping[str, str] = os.environ) -> Placement:
+def choose(threads: int | None = None, environment: Mapping[str, str] = os.environ) -> CorePlacement:
     """Choose the number of threads: `threads`, else the user's OMP_NUM_THREADS, else `topology.default_threads`.
 
     The replicas of a cluster that share this host divide the last.
@@ -57,10 +57,12 @@ def choose(threads: int | None = None, environment: Mapping[str, str] = os.envir
     requested = threads or (int(wished) if wished.isdigit() else 0)
     if not requested and (replica_count := host_share.count_replicas(environment)) > 1:
         requested = max(1, topology.default_threads() // replica_count)
-    return Placement(requested or topology.default_threads(), tuple(system.allowed_cpus()), is_default=not requested)
+    return CorePlacement(
+        requested or topology.default_threads(), tuple(system.allowed_cpus()), is_default=not requested
+    )
 
 
-def prepare(placement: Placement) -> None:
+def prepare(placement: CorePlacement) -> None:
     """Set up this process. Must be called before torch is imported."""
     global _prepared
     if "torch" in sys.modules:

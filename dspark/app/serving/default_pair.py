@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from dspark.app import console
 from dspark.app.options.common import DEFAULT_TARGET
-from dspark.app.options.settings import Http, ModelOptions
+from dspark.app.options.settings import HttpOptions, ModelOptions
 from dspark.app.serving import process_setup
 from dspark.errors import UserError
 from dspark.models.engines.engine import LLAMA
@@ -21,8 +21,8 @@ EMBEDDED_NAME = "smollm2-135m-instruct"
 
 
 def choose(
-    options: ModelOptions, http: Http, speculative: str, is_given: Callable[[str], bool]
-) -> tuple[ModelOptions, Http]:
+    options: ModelOptions, http: HttpOptions, speculative: str, is_given: Callable[[str], bool]
+) -> tuple[ModelOptions, HttpOptions]:
     """Return the options completed for the default model, which is downloaded, or unchanged if a model is named.
 
     `is_given` tells whether the user has set a parameter.

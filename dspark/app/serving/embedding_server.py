@@ -23,7 +23,7 @@ from dspark.startup.request import given_or
 from dspark.targets.source import locate
 from dspark_spark.engine.embedding_engine import Embedder, EmbeddingEngine
 from dspark_spark.http.embeddings.routes import build_app
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.requests.defaults import SamplingDefaults
 
 PROCESS_BYTES = 192 << 20
@@ -63,7 +63,7 @@ class EmbeddingServer:
         options = process_setup.engine_options(self._options)
         return register.choose_embedding_model(self._located.source, options, max_context)
 
-    def serve(self, endpoint: endpoints.Endpoint, model: EmbeddingModel | None = None) -> None:
+    def serve(self, endpoint: endpoints.BoundEndpoint, model: EmbeddingModel | None = None) -> None:
         """Load the model, by an earlier plan if one is given, and serve it until a signal.
 
         Raises HungError or DeviceFailedError after the engine has failed.
@@ -76,7 +76,7 @@ class EmbeddingServer:
         facts = _describe(model, embedder)
         name = endpoint.http.served_model_name[0] if endpoint.http.served_model_name else model.source.name
         model.source.close()
-        metrics = Metrics(num_speculative_tokens=0)
+        metrics = ServerMetrics(num_speculative_tokens=0)
         engine = EmbeddingEngine(embedder, name, facts, metrics)
         engine.on_hang = endpoints.prepare_exit
         settings = endpoints.endpoint_settings(endpoint.http, SamplingDefaults(), facts)

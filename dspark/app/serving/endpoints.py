@@ -19,7 +19,7 @@ from dspark import __version__
 from dspark.app import console, interrupts
 from dspark.app.console import say
 from dspark.app.options.common import DEFAULT_URL
-from dspark.app.options.settings import Http
+from dspark.app.options.settings import HttpOptions
 from dspark.app.serving import access, common_kv, ports
 from dspark.errors import HungError, UserError, describe_error
 from dspark.process import certificates, device_health, garbage, logs, packages, progress
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from dspark.models.text.tokenizer import ChatTokenizer
     from dspark.targets.outline import SourceOutline
     from dspark_proto.transports import TlsFiles
-    from dspark_spark.build import Spark
+    from dspark_spark.build import LoadedVerifier
     from dspark_spark.http import EndpointSettings
     from dspark_spark.requests.defaults import SamplingDefaults
 
@@ -52,10 +52,10 @@ Transport = Callable[["ASGIApp", Callable[[], bool], Callable[[], None]], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Endpoint:
+class BoundEndpoint:
     """An HTTP endpoint whose options are checked and whose port is bound, but which does not listen yet."""
 
-    http: Http
+    http: HttpOptions
     sockets: list[socket.socket]
     on_signal: Callable[[], None] = lambda: None
     chat_template: str = ""
@@ -76,7 +76,7 @@ class Endpoint:
     on_drain: Callable[[], None] = lambda: None
     """A function that tells the engine of the signal."""
 
-    def duplicate(self, on_signal: Callable[[], None]) -> Endpoint:
+    def duplicate(self, on_signal: Callable[[], None]) -> BoundEndpoint:
         """Return an endpoint on duplicates of the sockets, so that the port stays bound when its server closes them."""
         return replace(self, sockets=[listener.dup() for listener in self.sockets], on_signal=on_signal)
 
@@ -92,7 +92,7 @@ class Endpoint:
             listener.close()
 
 
-def open_endpoint(http: Http, transport: Transport | None = None) -> Endpoint:
+def open_endpoint(http: HttpOptions, transport: Transport | None = None) -> BoundEndpoint:
     """Bind the endpoint's port, and give it an API key if it needs one. Call it before anything is loaded.
 
     Nothing listens on the port before `serve_endpoint`.
@@ -115,7 +115,7 @@ def open_endpoint(http: Http, transport: Transport | None = None) -> Endpoint:
         for listener in sockets:
             listener.close()
         raise
-    return Endpoint(http, sockets, chat_template=template, transport=transport)
+    return BoundEndpoint(http, sockets, chat_template=template, transport=transport)
 
 
 def read_chat_template(file: Path) -> str:
@@ -161,7 +161,7 @@ def parse_override_defaults(override: str) -> dict[str, object]:
     return typed
 
 
-def merge_sampling_options(http: Http) -> str:
+def merge_sampling_options(http: HttpOptions) -> str:
     """Return the --override-generation-config, overridden in turn by --temperature and its kin. Raises UserError."""
     options = {
         "temperature": http.temperature,
@@ -252,7 +252,9 @@ def _select_deciding_facts(engine_facts: Mapping[str, object]) -> dict[str, obje
     return {name: value for name, value in engine_facts.items() if name not in omitted}
 
 
-def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapping[str, object]) -> EndpointSettings:
+def endpoint_settings(
+    http: HttpOptions, defaults: SamplingDefaults, engine_facts: Mapping[str, object]
+) -> EndpointSettings:
     """Return the settings of the HTTP application.
 
     Its fingerprint covers every default that can change an answer. It follows `engine_facts`, which change when the
@@ -265,9 +267,9 @@ def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapp
     if http.repeat_penalty is not None and http.repetition_penalty is None:
         defaults = replace(defaults, repetition_window=DEFAULT_REPEAT_LAST_N)
     changed: dict[str, object] = dict(defaults.changed())
-    if http.reasoning_budget != Http().reasoning_budget:
+    if http.reasoning_budget != HttpOptions().reasoning_budget:
         changed["reasoning_budget"] = http.reasoning_budget
-    if http.default_chat_template_kwargs != Http().default_chat_template_kwargs:
+    if http.default_chat_template_kwargs != HttpOptions().default_chat_template_kwargs:
         changed["default_chat_template_kwargs"] = http.default_chat_template_kwargs
     default_facts = {"defaults": changed} if changed else {}
     hashed_facts: dict[str, object] | None = None
@@ -304,7 +306,7 @@ def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapp
     )
 
 
-def with_model_names(settings: EndpointSettings, endpoint: Endpoint, served_name: str) -> EndpointSettings:
+def with_model_names(settings: EndpointSettings, endpoint: BoundEndpoint, served_name: str) -> EndpointSettings:
     """Return the settings with the names that a request's `model` may have."""
     from dspark.hub.spellings import list_spellings
 
@@ -329,7 +331,9 @@ def _digest_request_defaults(settings: EndpointSettings, tokenizer: ChatTokenize
     return {name: hashlib.sha256(text.encode()).hexdigest()[:12] for name, text in texts.items()}
 
 
-def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults, tls: TlsFiles | None = None) -> None:
+def serve_endpoint(
+    spark: LoadedVerifier, endpoint: BoundEndpoint, defaults: SamplingDefaults, tls: TlsFiles | None = None
+) -> None:
     """Run the engine and the HTTP endpoint until a signal; the first drains, the second ends at once.
 
     Raises SystemExit, with status 1, after the engine has died, DeviceFailedError if its device has, and HungError if
@@ -407,7 +411,7 @@ def prepare_exit(error: HungError) -> None:
 
 
 def listen(
-    app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[], bool], notes: Sequence[str] = ()
+    app: ASGIApp, endpoint: BoundEndpoint, model: str, is_alive: Callable[[], bool], notes: Sequence[str] = ()
 ) -> None:
     """Print the ready lines, and serve `app` on the endpoint's sockets until a signal."""
     from dspark_spark.http import serve
@@ -460,14 +464,14 @@ def listen(
         raise ports.port_in_use(endpoint.http.host, port) from None
 
 
-def report_ready(endpoint: Endpoint, port: int, model: str) -> None:
+def report_ready(endpoint: BoundEndpoint, port: int, model: str) -> None:
     """Tell the registry of servers, and then the parent, that the endpoint listens on `port`."""
     console.outlive_output()
     endpoint.on_ready()
-    link.send(link.Event.READY, url=local_url(endpoint.http.host, port), model=model)
+    link.send(link.ChildEvent.READY, url=local_url(endpoint.http.host, port), model=model)
 
 
-def announce(http: Http, model: str, *last_lines: str, serves_embeddings: bool = False) -> None:
+def announce(http: HttpOptions, model: str, *last_lines: str, serves_embeddings: bool = False) -> None:
     """Print where the endpoint listens, with a warning if the --host name resolves to a loopback address."""
     from dspark_proto.transports.dialer import hides
     from dspark_proto.transports.endpoint import PLAIN_TCP, Address
@@ -485,7 +489,7 @@ def announce(http: Http, model: str, *last_lines: str, serves_embeddings: bool =
     say(*lines, *last_lines)
 
 
-def network_lines(http: Http, bound_ips: Sequence[str]) -> list[str]:
+def network_lines(http: HttpOptions, bound_ips: Sequence[str]) -> list[str]:
     """Return the URLs for other devices and a warning if they need no key, or nothing for a server on loopback."""
     if access.are_loopback(bound_ips):
         return []
@@ -506,17 +510,17 @@ def local_url(host: str, port: int) -> str:
     return f"http://{f'[{host}]' if ':' in host else host}:{port}"
 
 
-def has_key_from_variable(http: Http) -> bool:
+def has_key_from_variable(http: HttpOptions) -> bool:
     """Return whether the only key in the options of an open endpoint is the value of `KEY_VARIABLE`."""
     return http.api_key == [os.environ.get(KEY_VARIABLE, "").strip()]
 
 
-def key_file_for_clients(http: Http) -> Path | None:
+def key_file_for_clients(http: HttpOptions) -> Path | None:
     """Return the --api-key-file, unless it is a pipe, in which a client would find nothing or its own input."""
     return None if http.api_key_file is None or settings_files.is_transient(http.api_key_file) else http.api_key_file
 
 
-def ready_lines(http: Http, model: str) -> list[str]:
+def ready_lines(http: HttpOptions, model: str) -> list[str]:
     """Return the last lines of a start. Programs wait for the first, whose second word is the endpoint's URL."""
     url = local_url(http.host, http.port)
     script = Path(sys.executable).with_name("dspark")  # `make serve` runs it from an environment that is not active
@@ -535,7 +539,7 @@ def ready_lines(http: Http, model: str) -> list[str]:
     ]
 
 
-def _embedding_ready_lines(http: Http, model: str) -> list[str]:
+def _embedding_ready_lines(http: HttpOptions, model: str) -> list[str]:
     url = local_url(http.host, http.port)
     return [f"ready: {url}", f"  OpenAI clients:  {url}/v1 (it generates no text)", f"  the model:       {model}"]
 

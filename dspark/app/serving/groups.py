@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, cast
 
 from dspark import __version__
 from dspark.app.options import binding
-from dspark.app.options.settings import Link, ModelOptions
+from dspark.app.options.settings import LinkOptions, ModelOptions
 from dspark.app.serving import model_setup, process_setup, worker_setup
 from dspark.app.serving.placement import RankPlacement
 from dspark.errors import UserError
@@ -38,7 +38,7 @@ _REMEDIES = {
 
 
 def _rank_process(
-    place: RankPlacement, options: ModelOptions, link: Link, command: list[str], facts: dict[str, str]
+    place: RankPlacement, options: ModelOptions, link: LinkOptions, command: list[str], facts: dict[str, str]
 ) -> RankProcess:
     """Describe this rank, adding to `facts` those that verifiers and workers both compare. Raises UserError."""
     from dspark.app.serving.rank_process import RankProcess
@@ -73,7 +73,7 @@ def _digest(config: object) -> str:
     return hashlib.sha256(repr(config).encode()).hexdigest()[:16]
 
 
-def run_worker(place: RankPlacement, options: ModelOptions, link: Link, settings: WorkerSettings) -> None:
+def run_worker(place: RankPlacement, options: ModelOptions, link: LinkOptions, settings: WorkerSettings) -> None:
     """Run a worker, or one rank of a sharded worker, until it is stopped. Raises GroupBrokenError."""
     if place.size == 1:
         worker_setup.serve_drafts(settings)
@@ -124,7 +124,9 @@ def run_worker(place: RankPlacement, options: ModelOptions, link: Link, settings
             follow(replace(settings, group=group))
 
 
-def verifier_process(place: RankPlacement, options: ModelOptions, engine: ModelEngine, link: Link) -> RankProcess:
+def verifier_process(
+    place: RankPlacement, options: ModelOptions, engine: ModelEngine, link: LinkOptions
+) -> RankProcess:
     """Describe a verifier's rank, with the facts that its group compares."""
     source = engine.source
     facts = {
@@ -149,7 +151,7 @@ def verifier_process(place: RankPlacement, options: ModelOptions, engine: ModelE
     return _rank_process(place, options, link, ["spark", *words], facts)
 
 
-def follow_verifier(place: RankPlacement, options: ModelOptions, link: Link) -> None:
+def follow_verifier(place: RankPlacement, options: ModelOptions, link: LinkOptions) -> None:
     """Run a verifier's rank above 0 until rank 0 stops. Raises GroupBrokenError."""
     options = place.share_of(options)
     process_setup.prepare(options)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dspark.app.options import llama_options
-from dspark.app.options.settings import Drafting, Link, Remembering, WorkerHttp
+from dspark.app.options.settings import AnswerMemoryOptions, DraftingOptions, LinkOptions, WorkerHttp
 from dspark.app.serving import pinned_names, process_setup, worker_setup
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.models.engines.engine import PACKED
@@ -44,7 +44,7 @@ def is_possible(model: ResolvedModel) -> bool:
 class LateDrafter:
     """Holds the `worker` of a model for which `is_possible` is true, and decides when it loads."""
 
-    def __init__(self, model: ResolvedModel, drafting: Drafting, remembering: Remembering) -> None:
+    def __init__(self, model: ResolvedModel, drafting: DraftingOptions, remembering: AnswerMemoryOptions) -> None:
         from dspark_workers.in_process import IndependentWorker
 
         pair = model.pair
@@ -52,7 +52,7 @@ class LateDrafter:
         settings = worker_setup.worker_settings(
             llama_options.for_local_worker(model.child_options),
             worker_setup.drafting_for(pair, drafting),
-            Link(),
+            LinkOptions(),
             WorkerHttp(),
             Path(pinned_names.of_drafter(pair.drafter)),
             IN_PROCESS,

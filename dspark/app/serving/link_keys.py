@@ -4,7 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dspark.app.options.settings import Link
+from dspark.app.options.settings import LinkOptions
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from dspark_proto.transports import Security, TlsFiles
 
 
-def check_key_sets(link: Link) -> None:
+def check_key_sets(link: LinkOptions) -> None:
     """Raise UserError for an incomplete set of CURVE or TLS files."""
     curve = (link.curve_secret_key, link.curve_clients or link.curve_server_key)
     tls = (link.tls_ca, link.tls_certificate, link.tls_key)
@@ -22,7 +22,7 @@ def check_key_sets(link: Link) -> None:
         raise UserError("--tls-*: give all of --tls-ca, --tls-certificate and --tls-key")
 
 
-def check_ranks_have_secret(place: RankPlacement, link: Link) -> None:
+def check_ranks_have_secret(place: RankPlacement, link: LinkOptions) -> None:
     """Raise UserError if ranks would meet beyond loopback without a secret, where anybody could join them."""
     inherits_secret = place.owns_group or place.options.local_rank > 0
     if place.size > 1 and not (inherits_secret or link.secret_file or place.meets_on_loopback):
@@ -32,7 +32,7 @@ def check_ranks_have_secret(place: RankPlacement, link: Link) -> None:
         )
 
 
-def link_security(link: Link) -> Security:
+def link_security(link: LinkOptions) -> Security:
     """What protects the link: a shared secret, CURVE (secret key, peers' public keys), TLS (CA, certificate, key).
 
     Raises UserError for a set that is incomplete, and for a file that cannot be used.

@@ -24,11 +24,11 @@ from dspark.app.serving import pinned_names
 from dspark.errors import UserError, WeightsChangedError
 from dspark.process import logs, progress
 from dspark.process.children.child import Child
-from dspark.process.children.link import Event, Message
+from dspark.process.children.link import ChildEvent, Message
 from dspark.process.children.restart import QUICK_RESTARTS
 from dspark.process.children.supervisor import Supervisor
 from dspark_proto.transports import Security
-from dspark_workers.activity import Activity
+from dspark_workers.activity import WorkerActivity
 
 READY_PREFIX = "worker ready "
 """The beginning of the line for which programs wait that have started a worker themselves."""
@@ -166,7 +166,7 @@ class LocalWorker:
             pinned_psk=secrets.token_hex(32).encode() if with_secret else None, private_network=True
         )
         self._secret_folder = ExitStack()
-        self.activity: Activity | None = None
+        self.activity: WorkerActivity | None = None
         """The worker's report on its last second. It sends one only if `environment` sets `TO_PARENT`."""
 
     @property
@@ -278,11 +278,11 @@ class LocalWorker:
         self._log(logs.relayed(self._name, line))
 
     def _receive(self, message: Message) -> None:
-        if message["event"] == Event.READY:
+        if message["event"] == ChildEvent.READY:
             self._secret_folder.close()
             self.was_ready_since_start = True
-        elif message["event"] == Event.ACTIVITY:
-            self.activity = Activity(*message["values"])
+        elif message["event"] == ChildEvent.ACTIVITY:
+            self.activity = WorkerActivity(*message["values"])
 
     def _note_end(self) -> None:
         self.activity = None

@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from dspark.app.serving.placement import RankPlacement
     from dspark.startup.described_target import DescribedTarget
     from dspark.startup.encoder_choice import ImageRequest
-    from dspark.startup.memory_use import Memory
-    from dspark.startup.pair import Pair
-    from dspark.startup.plan import GpuLayers, Plan
+    from dspark.startup.memory_use import MemoryAmount
+    from dspark.startup.pair import ModelPair
+    from dspark.startup.plan import GpuLayers, MemoryPlan
     from dspark.startup.stage_caches import CacheSizes
 
 
@@ -34,7 +34,7 @@ class ResolvedModel:
     """A target and its drafter, with the engine and every size decided."""
 
     requested: ModelOptions
-    pair: Pair
+    pair: ModelPair
     slots: int
     max_context: int
     kv_pool_tokens: int | None
@@ -139,7 +139,7 @@ def resolve(
     draft_shortlist: int | None = None,
     draft_block_size: int | None = None,
     has_guests: bool = False,
-    free: Memory | None = None,
+    free: MemoryAmount | None = None,
     has_paired_rank: bool = False,
     may_get_stages: bool = False,
 ) -> ResolvedModel:
@@ -202,7 +202,7 @@ def _allow_growth(model: ResolvedModel, workers: int, options: ModelOptions) -> 
 
 def _find_common_context(model: ResolvedModel) -> int:
     """Return the context beyond which a replica would differ from the others of its endpoint."""
-    advice = common_kv.Advice.read()
+    advice = common_kv.ReplicaKvAdvice.read()
     if advice.settings is not None:
         return advice.settings.context_tokens
     return model.max_context if advice.peer_urls else UNLIMITED  # the plan has taken those peers' context
@@ -223,21 +223,21 @@ def _allow_preferred_context(model: ResolvedModel, workers: int) -> ResolvedMode
 
 def fit(
     options: ModelOptions,
-    pair: Pair,
+    pair: ModelPair,
     place: RankPlacement | None = None,
     workers: int = 0,
     has_remote_workers: bool = False,
-    free: Memory | None = None,
+    free: MemoryAmount | None = None,
 ) -> ResolvedModel:
     """Plan the memory for a pair and its local `workers`."""
     from dspark.startup import steps
 
-    advice = common_kv.Advice.read()
+    advice = common_kv.ReplicaKvAdvice.read()
     # A preallocated KV cache takes its RAM while the predecessor still runs, which is safe only if it is no larger.
     can_inherit_ram = advice.predecessor_ram_bytes and (advice.binding_for or pair.engine.footprint().cache_grows)
     inherited_bytes = advice.predecessor_ram_bytes if can_inherit_ram else 0
 
-    def make_plan(pair: Pair, request: MemoryRequest, say: steps.Say) -> tuple[Pair, Plan]:
+    def make_plan(pair: ModelPair, request: MemoryRequest, say: steps.Say) -> tuple[ModelPair, MemoryPlan]:
         fit_pair = partial(
             steps.fit,
             pair,

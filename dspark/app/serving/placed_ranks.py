@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from dspark.app.serving import groups
 from dspark.app.serving.placement import RankPlacement
-from dspark.app.serving.split_server import Parts, PartSource, SplitServer
-from dspark.app.serving.verifier_setup import Verifier
+from dspark.app.serving.split_server import PartSource, SplitServer, TargetPlacement
+from dspark.app.serving.verifier_setup import VerifierRunner
 from dspark.errors import GroupBrokenError, describe_error
 from dspark.parallel.group import RankGroup
 from dspark.parallel.heartbeats import STOPPED
@@ -16,7 +16,7 @@ from dspark.process import logs
 from dspark_spark.stages.pipeline import Pipeline
 
 if TYPE_CHECKING:
-    from dspark_spark.build import Spark
+    from dspark_spark.build import LoadedVerifier
 
 logger = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ class PlacedRanks(PartSource):
     what = "the group of ranks"
     never_gives_up = False
 
-    def __init__(self, place: RankPlacement, verifier: Verifier) -> None:
+    def __init__(self, place: RankPlacement, verifier: VerifierRunner) -> None:
         model = verifier.model
         self.restarts = place.owns_group and place.options.restart_group
         # Replacing a target within its engine has not been shown to work on GPUs, where NCCL may hang in a collective.
@@ -39,7 +39,7 @@ class PlacedRanks(PartSource):
         self._unreported_loss: str | None = None
 
     @contextmanager
-    def form_group(self, server: SplitServer) -> Iterator[Parts]:
+    def form_group(self, server: SplitServer) -> Iterator[TargetPlacement]:
         def is_stuck() -> bool:
             # An engine that is kept goes on with the next group, and its watchdog ends a host that hangs.
             return not self.restarts or (server.is_engine_alive and not self.keeps_engine)
@@ -52,13 +52,13 @@ class PlacedRanks(PartSource):
             with self._process.joined(is_stuck) as group:
                 self._group = group
                 group.heartbeats.draining = server.is_draining
-                yield Parts(Pipeline(group, self._place.local_size) if self._place.is_pipeline else group)
+                yield TargetPlacement(Pipeline(group, self._place.local_size) if self._place.is_pipeline else group)
         finally:
             self._unreported_loss = self._group.heartbeats.reason if self._group else None
             self._group = None
 
     @contextmanager
-    def watch(self, server: SplitServer, spark: Spark) -> Iterator[None]:
+    def watch(self, server: SplitServer, spark: LoadedVerifier) -> Iterator[None]:
         if self._group is not None and not self.keeps_engine:
             self._group.heartbeats.on_end(lambda reason: None if reason == STOPPED else server.fail(reason))
         yield

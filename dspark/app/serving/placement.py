@@ -6,7 +6,7 @@ from collections.abc import MutableMapping
 from dataclasses import dataclass, replace
 
 from dspark.app import systems
-from dspark.app.options.settings import ModelOptions, Ranks
+from dspark.app.options.settings import ModelOptions, ParallelismOptions
 from dspark.app.serving import cores
 from dspark.errors import UserError
 from dspark.process import host_names
@@ -20,7 +20,7 @@ _TORCHRUN = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 class RankPlacement:
     """This process's position in its rank group. Without tensor or pipeline parallelism it is rank 0 of 1."""
 
-    options: Ranks
+    options: ParallelismOptions
     rank: int
     size: int
     local_rank: int
@@ -86,7 +86,7 @@ class RankPlacement:
         return replace(requested, threads=threads, device=device)
 
 
-def place(options: Ranks, environment: MutableMapping[str, str] = os.environ) -> RankPlacement:
+def place(options: ParallelismOptions, environment: MutableMapping[str, str] = os.environ) -> RankPlacement:
     """Return this process's place. Raises UserError for options that contradict each other or the environment."""
     if all(name in environment for name in _TORCHRUN) and environment["WORLD_SIZE"] != "1":
         systems.need_posix("a rank of torchrun")
@@ -122,7 +122,7 @@ def place(options: Ranks, environment: MutableMapping[str, str] = os.environ) ->
     )
 
 
-def _read_size(options: Ranks) -> tuple[str, int | None]:
+def _read_size(options: ParallelismOptions) -> tuple[str, int | None]:
     """Return the option that counts the ranks, and its value if it is given."""
     if options.pipeline_parallel_size > 1:
         return "--pipeline-parallel-size", options.pipeline_parallel_size
@@ -134,7 +134,7 @@ def ignore_torchrun(environment: MutableMapping[str, str] = os.environ) -> None:
     environment.pop("RANK", None)
 
 
-def _from_torchrun(options: Ranks, environment: MutableMapping[str, str]) -> RankPlacement:
+def _from_torchrun(options: ParallelismOptions, environment: MutableMapping[str, str]) -> RankPlacement:
     def number(name: str, default: str = "") -> int:
         if not (text := environment.get(name, default)).isdecimal():
             raise UserError(f"{name}={text!r} in the environment is not a number: correct or unset it")

@@ -7,7 +7,7 @@ from dspark.app.options import llama_options
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import cores
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.native import step_library
 from dspark.startup.request import given_or
 
@@ -15,16 +15,16 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Runtime:
+class ProcessRuntime:
     """The resolved dtype and thread count of a process."""
 
     dtype: str
     threads: int
 
 
-def resolve_runtime(options: ModelOptions) -> Runtime:
+def resolve_runtime(options: ModelOptions) -> ProcessRuntime:
     """Return the requested dtype and threads, or those that suit this machine."""
-    return Runtime(
+    return ProcessRuntime(
         dtype=cores.choose_dtype(options.dtype, options.device, options.engine),
         threads=cores.choose(given_or(options.threads, None)).threads,
     )
@@ -36,7 +36,7 @@ def pin_runtime(options: ModelOptions) -> ModelOptions:
     return replace(options, dtype=runtime.dtype, threads=runtime.threads)
 
 
-def prepare(options: ModelOptions) -> Runtime:
+def prepare(options: ModelOptions) -> ProcessRuntime:
     """Configure this process's threads and allocator. Call it before torch is imported.
 
     Raises UserError for options that no engine accepts together, so that they are refused before any download.
@@ -49,10 +49,10 @@ def prepare(options: ModelOptions) -> Runtime:
     return resolve_runtime(options)
 
 
-def engine_options(options: ModelOptions) -> Options:
+def engine_options(options: ModelOptions) -> ModelEngineOptions:
     """Return the options by which a model engine is chosen and configured."""
     runtime = resolve_runtime(options)
-    return Options(
+    return ModelEngineOptions(
         engine=options.engine,
         device=options.device,
         dtype=runtime.dtype,
@@ -76,6 +76,6 @@ def engine_options(options: ModelOptions) -> Options:
     )
 
 
-def draft_engine_options(options: ModelOptions) -> Options:
+def draft_engine_options(options: ModelOptions) -> ModelEngineOptions:
     """Return the engine options of a server's local drafter."""
     return engine_options(llama_options.for_local_worker(options))

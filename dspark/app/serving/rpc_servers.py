@@ -6,14 +6,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from dspark.app.serving.split_server import RETRY_INTERVAL_S, Parts, PartSource, SplitServer
+from dspark.app.serving.split_server import RETRY_INTERVAL_S, PartSource, SplitServer, TargetPlacement
 from dspark.errors import GroupBrokenError
 from dspark.models.engines.llama_cpp.rpc import servers
 from dspark.process import logs
 
 if TYPE_CHECKING:
     from dspark.models.engines.llama_cpp.rpc.proxy import RpcProxy
-    from dspark_spark.build import Spark
+    from dspark_spark.build import LoadedVerifier
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +31,7 @@ class RpcServers(PartSource):
         self._reported_reason: str | None = None
 
     @contextmanager
-    def form_group(self, server: SplitServer) -> Iterator[Parts]:
+    def form_group(self, server: SplitServer) -> Iterator[TargetPlacement]:
         """Wait until every RPC server is connected. One may have left even before the first load, in the download."""
         while True:
             servers.close_all(keep=servers.connected_names())
@@ -43,10 +43,10 @@ class RpcServers(PartSource):
                     self.report_retry(str(error))
                 server.report_wait(str(error))
             time.sleep(RECONNECT_INTERVAL_S)
-        yield Parts()
+        yield TargetPlacement()
 
     @contextmanager
-    def watch(self, server: SplitServer, spark: Spark) -> Iterator[None]:
+    def watch(self, server: SplitServer, spark: LoadedVerifier) -> Iterator[None]:
         try:
             for proxy in self._proxies:
                 proxy.on_loss = server.fail

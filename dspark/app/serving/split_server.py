@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING
 
 from dspark import system
 from dspark.app.serving import ports
-from dspark.app.serving.endpoints import Endpoint
+from dspark.app.serving.endpoints import BoundEndpoint
 from dspark.app.serving.loss_limit import LossLimit
-from dspark.app.serving.verifier_setup import Verifier, free_unloaded_model
+from dspark.app.serving.verifier_setup import VerifierRunner, free_unloaded_model
 from dspark.errors import GroupBrokenError, UserError
 from dspark.startup.cache_limits import CacheLimits
 from dspark_spark.http.placeholder import PlaceholderServer
@@ -33,7 +33,7 @@ from dspark_spark.http.placeholder import PlaceholderServer
 if TYPE_CHECKING:
     from dspark.models.segments import Target
     from dspark.parallel.group import RankGroup
-    from dspark_spark.build import Spark
+    from dspark_spark.build import LoadedVerifier
     from dspark_spark.engine.cache.hand_over import HandOverLimits
     from dspark_spark.stages.pipeline import Pipeline
 
@@ -46,7 +46,7 @@ LAST_ANSWERS_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
+class TargetPlacement:
     """What a target is loaded on. Without a `group`, this process loads it whole, or its engine reaches the parts."""
 
     group: RankGroup | Pipeline | None = None
@@ -74,7 +74,7 @@ class PartSource(ABC):
     """The longest time for which running requests wait for a missing part."""
 
     @abstractmethod
-    def form_group(self, server: SplitServer) -> AbstractContextManager[Parts]:
+    def form_group(self, server: SplitServer) -> AbstractContextManager[TargetPlacement]:
         """Wait for the parts, calling `server.report_wait` meanwhile. Their group ends with the returned context."""
 
     @abstractmethod
@@ -85,7 +85,7 @@ class PartSource(ABC):
     def report_retry(self, reason: str) -> None:
         """Log why the model is being loaded again."""
 
-    def watch(self, server: SplitServer, spark: Spark) -> AbstractContextManager[object]:
+    def watch(self, server: SplitServer, spark: LoadedVerifier) -> AbstractContextManager[object]:
         """Return the context in which an engine serves. Unless it `keeps_engine`, report losses to `server.fail`."""
         return nullcontext()
 
@@ -106,8 +106,8 @@ class SplitServer:
     def __init__(
         self,
         source: PartSource,
-        verifier: Verifier,
-        endpoint: Endpoint,
+        verifier: VerifierRunner,
+        endpoint: BoundEndpoint,
         on_taking_port: Callable[[], None] = lambda: None,
     ) -> None:
         self.is_draining = False
@@ -117,7 +117,7 @@ class SplitServer:
         self._on_taking_port = on_taking_port
         self._placeholder = open_placeholder(endpoint, what=source.what, restarts=source.restarts)
         self._placeholder_lock = threading.Lock()
-        self._spark: Spark | None = None
+        self._spark: LoadedVerifier | None = None
         self._group = ExitStack()
         self._losses = LossLimit()
         self._has_given_up = False
@@ -192,7 +192,7 @@ class SplitServer:
 
     # Loading.
 
-    def _load[Loaded](self, load: Callable[[Parts], Loaded]) -> Loaded:
+    def _load[Loaded](self, load: Callable[[TargetPlacement], Loaded]) -> Loaded:
         """End any group, and `load` on the next one."""
         self._group.close()
         with ExitStack() as on_failure:
@@ -203,15 +203,15 @@ class SplitServer:
         parts.on_loaded()
         return loaded
 
-    def _load_engine(self, parts: Parts) -> Spark:
+    def _load_engine(self, parts: TargetPlacement) -> LoadedVerifier:
         self._spark = self._verifier.load(parts.group, parts.stage_layers, parts.limits)
         self._has_given_up = False
         return self._spark
 
-    def _load_target(self, spark: Spark) -> Target:
+    def _load_target(self, spark: LoadedVerifier) -> Target:
         """Load the next target of a running engine, in its thread."""
 
-        def load(parts: Parts) -> Target:
+        def load(parts: TargetPlacement) -> Target:
             core = spark.engine.core
             spark.engine.outage = None
             core.cache_limits = parts.limits or core.cache_limits
@@ -221,7 +221,7 @@ class SplitServer:
 
         return self._load(load)
 
-    def _replace_lost_target(self, spark: Spark) -> Target:
+    def _replace_lost_target(self, spark: LoadedVerifier) -> Target:
         """Load a target in place of one that was lost. A loss during the load counts as one more."""
         requests = spark.engine.core.scheduler.list_requests()
         tokens_by_request = {sequence.request.request_id: len(sequence.tokens) for sequence in requests}
@@ -240,7 +240,7 @@ class SplitServer:
 
     # Serving.
 
-    def _serve(self, spark: Spark) -> None:
+    def _serve(self, spark: LoadedVerifier) -> None:
         """Serve until a signal. If a loss ends the engine, start the placeholder and raise GroupBrokenError."""
         if self._source.keeps_engine:
             spark.engine.fallback = lambda: self._replace_lost_target(spark)
@@ -286,7 +286,7 @@ class SplitServer:
         return pause_s
 
 
-def open_placeholder(endpoint: Endpoint, *, what: str, restarts: bool) -> PlaceholderServer:
+def open_placeholder(endpoint: BoundEndpoint, *, what: str, restarts: bool) -> PlaceholderServer:
     """Return a placeholder for the endpoint's port, which listens only once it has a reason to show."""
     return PlaceholderServer(
         endpoint.sockets,

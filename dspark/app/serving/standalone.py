@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dspark.app.console import say
-from dspark.app.options.settings import Decoding, Drafting, ModelOptions
+from dspark.app.options.settings import DecodingOptions, DraftingOptions, ModelOptions
 from dspark.app.serving import model_setup, process_setup, verifier_setup, worker_setup
 from dspark.app.serving.local_worker import LocalWorker
 from dspark.app.serving.model_setup import ResolvedModel
@@ -20,9 +20,9 @@ from dspark.startup.request import AUTO, given_or
 from dspark.startup.worker_origin import WorkerOrigin
 
 if TYPE_CHECKING:
-    from dspark.startup.pair import Pair
+    from dspark.startup.pair import ModelPair
     from dspark.startup.speculative import ResolvedDrafter
-    from dspark_spark.build import Spark
+    from dspark_spark.build import LoadedVerifier
 
 
 def prepare_options(
@@ -52,7 +52,7 @@ def open_pair(
     log: Callable[[str], None] = say,
     *,
     worker_origin: WorkerOrigin = WorkerOrigin.CALLER,
-) -> Pair:
+) -> ModelPair:
     """Choose the drafter and download both models, without a memory plan."""
     from dspark.startup import steps
     from dspark.startup.speculative import parse
@@ -68,7 +68,7 @@ def resolve_drafter(target: str, speculative: str) -> ResolvedDrafter | None:
     return open_pair(ModelOptions(target, dtype=PACKED), speculative, lambda line: None).drafter
 
 
-def resolve_model(options: ModelOptions, pair: Pair) -> ResolvedModel:
+def resolve_model(options: ModelOptions, pair: ModelPair) -> ResolvedModel:
     """Return the model with the given sizes. The memory is planned only if the context is left to dspark."""
     if options.max_context is AUTO:
         return model_setup.fit(options, pair)
@@ -90,11 +90,11 @@ def one_local_worker(
 ) -> Iterator[LocalWorker | None]:
     """Run a worker process for the duration of the block. Yield None if the configuration needs none."""
     pair = open_pair(options, speculative, log)
-    with worker_setup.local_workers(options, pair, 1, Drafting(copy=copy), restart=restart, log=log) as workers:
+    with worker_setup.local_workers(options, pair, 1, DraftingOptions(copy=copy), restart=restart, log=log) as workers:
         yield workers[0] if workers else None
 
 
-def load_spark(options: ModelOptions, verifier: VerifierOptions) -> Spark:
+def load_spark(options: ModelOptions, verifier: VerifierOptions) -> LoadedVerifier:
     """Open the pair quietly, and load a verifier whose workers the caller has started."""
     worker_origin = WorkerOrigin.USER if verifier.names_workers else WorkerOrigin.NONE
     pair = open_pair(options, verifier.decoding.speculative, lambda line: None, worker_origin=worker_origin)
@@ -108,9 +108,9 @@ def build_spark(
     worker: str | Sequence[str] | None,
     deadline_ms: int,
     workers_file: Path | None = None,
-) -> Spark:
+) -> LoadedVerifier:
     """Load a verifier that drafts at a fixed depth. `worker` is one address, several, or None."""
-    decoding = Decoding(speculative=speculative, draft_deadline_ms=deadline_ms, adaptive_depth=False)
+    decoding = DecodingOptions(speculative=speculative, draft_deadline_ms=deadline_ms, adaptive_depth=False)
     addresses = [worker] if isinstance(worker, str) else worker or ()
     return load_spark(
         options, VerifierOptions(decoding=decoding, worker_addresses=addresses, workers_file=workers_file)

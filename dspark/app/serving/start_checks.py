@@ -6,18 +6,20 @@ disagree. Any other server needs no such rehearsal: it meets these errors while 
 
 from typing import TYPE_CHECKING
 
-from dspark.app.options.settings import Http, ModelOptions
+from dspark.app.options.settings import HttpOptions, ModelOptions
 from dspark.app.serving import endpoints, process_setup, verifier_setup, worker_setup
 from dspark.app.serving.placement import RankPlacement
 from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.process.device_health import check_device
 
 if TYPE_CHECKING:
-    from dspark.startup.pair import Pair
+    from dspark.startup.pair import ModelPair
     from dspark.startup.speculative import ResolvedDrafter
 
 
-def check(pair: Pair, place: RankPlacement, model: ModelOptions, options: VerifierOptions, http: Http) -> None:
+def check(
+    pair: ModelPair, place: RankPlacement, model: ModelOptions, options: VerifierOptions, http: HttpOptions
+) -> None:
     """Raise UserError if the device, a file or a setting would end the start. Nothing is printed or left open."""
     from dspark.parallel import rendezvous
     from dspark.startup import encoder_choice
@@ -40,7 +42,7 @@ def check(pair: Pair, place: RankPlacement, model: ModelOptions, options: Verifi
     detect_chat_format(tokenizer, http.reasoning_parser, http.default_chat_template_kwargs, http.reasoning_budget)
 
 
-def _check_drafter_tensors(drafter: ResolvedDrafter, pair: Pair, model: ModelOptions) -> None:
+def _check_drafter_tensors(drafter: ResolvedDrafter, pair: ModelPair, model: ModelOptions) -> None:
     from dspark.drafters.blocks.checkpoint_network import find_tensors
     from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
     from dspark.drafters.blocks.stored_drafter import StoredDrafter

@@ -12,7 +12,14 @@ from typing import TYPE_CHECKING
 
 from dspark import system
 from dspark.app.console import say
-from dspark.app.options.settings import Decoding, Drafting, Link, ModelOptions, Remembering, Sampler
+from dspark.app.options.settings import (
+    AnswerMemoryOptions,
+    DecodingOptions,
+    DraftingOptions,
+    LinkOptions,
+    ModelOptions,
+    RankSamplingMode,
+)
 from dspark.app.serving import cores, endpoints, worker_setup
 from dspark.app.serving.late_drafter import LateDrafter
 from dspark.app.serving.local_worker import (
@@ -36,8 +43,8 @@ from dspark_proto.transports.security import NO_SECURITY
 if TYPE_CHECKING:
     from dspark.parallel.group import RankGroup
     from dspark.startup.cache_limits import CacheLimits
-    from dspark.startup.pair import Pair
-    from dspark_spark.build import Spark, SparkSettings
+    from dspark.startup.pair import ModelPair
+    from dspark_spark.build import LoadedVerifier, SparkSettings
     from dspark_spark.drafting.choice.machines import DraftingMachine
     from dspark_spark.engine.runner import EngineRunner
     from dspark_spark.engine.settings import EngineSettings
@@ -54,15 +61,15 @@ _EXPECTED_READ_BYTES_PER_S = 100e6
 class VerifierOptions:
     """A verifier's options other than those of its model and its HTTP endpoint."""
 
-    decoding: Decoding
-    drafting: Drafting = field(default_factory=Drafting)
-    remembering: Remembering = field(default_factory=Remembering)
-    link: Link = field(default_factory=Link)
+    decoding: DecodingOptions
+    drafting: DraftingOptions = field(default_factory=DraftingOptions)
+    remembering: AnswerMemoryOptions = field(default_factory=AnswerMemoryOptions)
+    link: LinkOptions = field(default_factory=LinkOptions)
     security: Security = NO_SECURITY
     """The keys that were read from the files of `link`."""
     worker_addresses: Sequence[str] = ()
     workers_file: Path | None = None
-    tp_sampler: Sampler = Sampler.VOCABULARY
+    tp_sampler: RankSamplingMode = RankSamplingMode.VOCABULARY
     chat_template: str = ""
     single_answer: bool = False
     """Whether the server exists for one question of `dspark run`, so that only the time until its answer counts."""
@@ -73,7 +80,7 @@ class VerifierOptions:
         return bool(self.worker_addresses or self.workers_file)
 
 
-class Verifier:
+class VerifierRunner:
     """Loads and serves a model. Both happen again after a rank or an RPC server was lost."""
 
     def __init__(
@@ -105,7 +112,7 @@ class Verifier:
         group: RankGroup | Pipeline | None = None,
         stage_layers: Sequence[range] = (),
         limits: CacheLimits | None = None,
-    ) -> Spark:
+    ) -> LoadedVerifier:
         """Load the target, as rank 0 of `group` if there is one. The first load also waits for the local workers.
 
         `limits` are those of the group's machines, and replace the sizes of the memory plan.
@@ -138,7 +145,7 @@ class Verifier:
             self._await_worker(self._starting_workers.pop(), deadline_s)
         return spark
 
-    def _restore_profile(self, spark: Spark) -> None:
+    def _restore_profile(self, spark: LoadedVerifier) -> None:
         """Give the planner the pass times of earlier starts.
 
         Only the packed engine keeps them. The times of the others also depend on GPUs, drivers and offloaded layers.
@@ -170,7 +177,7 @@ class Verifier:
             self._local_workers.drop(worker)
             say(f"warning: answers are unchanged but may be slower until the next start, because {error}")
 
-    def serve(self, spark: Spark, endpoint: endpoints.Endpoint) -> None:
+    def serve(self, spark: LoadedVerifier, endpoint: endpoints.BoundEndpoint) -> None:
         """Answer requests until a signal arrives or the engine fails."""
         self.has_served = True
         if self._late_drafter or (self._local_workers and not self._local_workers.is_ready):
@@ -258,7 +265,7 @@ def spark_settings_before_plan(requested: ModelOptions, options: VerifierOptions
     )
 
 
-def engine_settings(model: ResolvedModel, decoding: Decoding) -> EngineSettings:
+def engine_settings(model: ResolvedModel, decoding: DecodingOptions) -> EngineSettings:
     """Return the settings of the verifier's scheduler and caches."""
     from dspark_spark.engine.settings import EngineSettings
 
@@ -276,7 +283,7 @@ def engine_settings(model: ResolvedModel, decoding: Decoding) -> EngineSettings:
     )
 
 
-def load_spark(pair: Pair, settings: SparkSettings) -> Spark:
+def load_spark(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
     """Load the target and open the links to its workers, each of which comes up by itself once it answers.
 
     If an optional drafter in the target's process fails to load, the target is loaded again without it.

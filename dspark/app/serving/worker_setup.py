@@ -10,7 +10,14 @@ from dspark.app import interrupts
 from dspark.app.console import say
 from dspark.app.instances import head_start
 from dspark.app.options import binding, llama_options
-from dspark.app.options.settings import Drafting, Link, ModelOptions, Remembering, WorkAhead, WorkerHttp
+from dspark.app.options.settings import (
+    AnswerMemoryOptions,
+    DraftingOptions,
+    LinkOptions,
+    ModelOptions,
+    WorkAhead,
+    WorkerHttp,
+)
 from dspark.app.serving import connect_hint, cores, link_keys, local_worker, pinned_names, process_setup
 from dspark.process import logs, progress
 from dspark.process.children import link as parent_link
@@ -21,7 +28,7 @@ from dspark_proto.transports.inproc import IN_PROCESS
 
 if TYPE_CHECKING:
     from dspark.app.serving.model_setup import ResolvedModel
-    from dspark.startup.pair import Pair
+    from dspark.startup.pair import ModelPair
     from dspark.startup.speculative import ResolvedDrafter
     from dspark_workers.in_process import InProcessWorker
     from dspark_workers.server import WorkerSettings
@@ -41,15 +48,15 @@ def give_worker_head_start() -> None:
 @contextmanager
 def local_workers(
     options: ModelOptions,
-    pair: Pair,
+    pair: ModelPair,
     count: int,
-    drafting: Drafting | None = None,
+    drafting: DraftingOptions | None = None,
     *,
     restart: bool,
     log: Callable[[str], None] = say,
     scheme: str = "plain+tcp",
     with_secret: bool = False,
-    remembering: Remembering | None = None,
+    remembering: AnswerMemoryOptions | None = None,
     drains: bool = True,
 ) -> Iterator[list[local_worker.LocalWorker]]:
     """Run `count` worker processes for the duration of the block, or none if the pair needs no such process.
@@ -69,7 +76,7 @@ def local_workers(
 
     if pair.is_named:  # the worker of any other drafter may fail, which costs only a warning
         check_loadable(pair.drafter, options)
-    drafting = drafting_for(pair, drafting or Drafting())
+    drafting = drafting_for(pair, drafting or DraftingOptions())
     # This machine idles while other machines compute their layers, so the drafter can use that time for free.
     has_remote_layers = bool(options.rpc)
     if has_remote_layers and drafting.work_ahead is WorkAhead.AUTO:
@@ -77,7 +84,7 @@ def local_workers(
     arguments = binding.arguments(
         llama_options.for_local_worker(options),
         drafting,
-        remembering or Remembering(),
+        remembering or AnswerMemoryOptions(),
         without=ModelOptions.TARGET_ONLY + ModelOptions.DRAFT_ONLY,
     )
     arguments += ["--drafter", pinned_names.of_drafter(pair.drafter), *logs.child_arguments()]
@@ -119,7 +126,7 @@ def check_loadable(drafter: ResolvedDrafter, options: ModelOptions) -> None:
         kind_of(drafter.directory.as_posix()).sizes(drafter.directory)
 
 
-def drafting_for(pair: Pair, drafting: Drafting) -> Drafting:
+def drafting_for(pair: ModelPair, drafting: DraftingOptions) -> DraftingOptions:
     """Return the options with the draft context window and the block size that this verifier expects of a worker."""
     drafting = replace(drafting, draft_reach=pair.speculative.draft_reach)
     drafter = pair.drafter
@@ -128,7 +135,9 @@ def drafting_for(pair: Pair, drafting: Drafting) -> Drafting:
     return drafting
 
 
-def in_process_worker(model: ResolvedModel, drafting: Drafting, remembering: Remembering) -> InProcessWorker | None:
+def in_process_worker(
+    model: ResolvedModel, drafting: DraftingOptions, remembering: AnswerMemoryOptions
+) -> InProcessWorker | None:
     """Return a worker for a drafter that runs in the target's process, or None for any other drafter.
 
     It is loaded with the target, so every load of the target needs a new one.
@@ -140,19 +149,21 @@ def in_process_worker(model: ResolvedModel, drafting: Drafting, remembering: Rem
 
     say(f"llama.cpp computes the {spec.graph.form.value} beside the target, in this process")
     options = llama_options.for_local_worker(model.child_options)
-    settings = worker_settings(options, drafting, Link(), WorkerHttp(), spec.location, IN_PROCESS, None, remembering)
+    settings = worker_settings(
+        options, drafting, LinkOptions(), WorkerHttp(), spec.location, IN_PROCESS, None, remembering
+    )
     return ColocatedWorker(settings, model.pair.outline, replace(spec, location=spec.pinned_location))
 
 
 def worker_settings(
     options: ModelOptions,
-    drafting: Drafting,
-    link: Link,
+    drafting: DraftingOptions,
+    link: LinkOptions,
     http: WorkerHttp,
     drafter: Path | None,
     listen: str,
     parent_pid: int | None,
-    remembering: Remembering | None = None,
+    remembering: AnswerMemoryOptions | None = None,
 ) -> WorkerSettings:
     """Return the settings of a worker. Raises UserError for keys or a device that cannot be used."""
     security = link_keys.link_security(link)
@@ -161,7 +172,7 @@ def worker_settings(
     from dspark_workers.server import WorkerSettings
 
     runtime = process_setup.resolve_runtime(options)
-    remembering = remembering or Remembering()
+    remembering = remembering or AnswerMemoryOptions()
     return WorkerSettings(
         endpoint=listen,
         drafter=drafter,
@@ -196,7 +207,7 @@ def serve_drafts(settings: WorkerSettings) -> None:
     from dspark_workers.server import serve
 
     def announce(endpoint: str) -> None:
-        if parent_link.send(parent_link.Event.READY):
+        if parent_link.send(parent_link.ChildEvent.READY):
             return  # the parent reports that, and the worker's private address would mean nothing to a user
         say(f"{local_worker.READY_PREFIX}{endpoint}")
         for line in connect_hint.lines(settings, endpoint):

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from dspark.app.storage.items import Entries, Item, is_folder, real_path, scan
+from dspark.app.storage.items import Entries, StoredItem, is_folder, real_path, scan
 from dspark.hub import choices, hub_api, hub_cache, notes, versions
 from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import for_text, gguf_files, listed_weights, visible_files
@@ -22,7 +22,7 @@ _BOOKKEEPING = ("refs", "trees", notes.FOLDER)
 """The visible folders of a repository that only describe its files."""
 
 
-def list_items() -> Iterator[Item]:
+def list_items() -> Iterator[StoredItem]:
     folders = hub_cache.list_repositories()
     if not folders:
         return
@@ -36,16 +36,16 @@ def list_items() -> Iterator[Item]:
             yield item
 
 
-def list_repository(repository: str) -> Iterator[Item]:
+def list_repository(repository: str) -> Iterator[StoredItem]:
     """Yield one repository's items. Their entries lack the files that the cache shares between repositories."""
     in_cache = hub_api.folder_of(repository)
     folder = real_path(in_cache.parent) / in_cache.name
     return _split_repository(_describe_repository(repository, folder, scan(folder)))
 
 
-def _describe_repository(repository: str, folder: Path, entries: Entries) -> Item:
+def _describe_repository(repository: str, folder: Path, entries: Entries) -> StoredItem:
     locks = [(hub_cache.locks_folder(folder), "*.lock")]
-    return Item(name=repository, kind="model", path=folder, entries=entries, repository=repository, locks=locks)
+    return StoredItem(name=repository, kind="model", path=folder, entries=entries, repository=repository, locks=locks)
 
 
 def _find_shared_blobs(cache: Path, model_paths: set[Path]) -> dict[Path, Entries]:
@@ -62,7 +62,7 @@ def _find_shared_blobs(cache: Path, model_paths: set[Path]) -> dict[Path, Entrie
     return shared_blobs
 
 
-def _split_repository(whole: Item) -> Iterator[Item]:
+def _split_repository(whole: StoredItem) -> Iterator[StoredItem]:
     """Yield a repository's items. All of them have its folders and references, so those go with the last one."""
     files = {path for path, entry in whole.entries.items() if not is_folder(entry) and not path.name.startswith("._")}
     blobs = {path for path in files if path.parent == whole.path / "blobs"}

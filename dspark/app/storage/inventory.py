@@ -6,7 +6,16 @@ from pathlib import Path
 
 from dspark.app.instances import registry
 from dspark.app.storage import hub_items, stored_models
-from dspark.app.storage.items import DSPARK, Entries, Item, format_size, merge_entries, real_path, scan, size_bytes
+from dspark.app.storage.items import (
+    DSPARK,
+    Entries,
+    StoredItem,
+    format_size,
+    merge_entries,
+    real_path,
+    scan,
+    size_bytes,
+)
 from dspark.hub import lm_studio, ollama
 from dspark.hub.hub_api import assets_folder
 from dspark.models.engines.llama_cpp.rpc import tensor_cache
@@ -15,20 +24,20 @@ from dspark.reports import tables
 from dspark.startup.model_summary import ModelSummary
 
 
-def list_items() -> list[Item]:
+def list_items() -> list[StoredItem]:
     caches = [cache for cache in _list_caches() if size_bytes(cache.entries) or os.path.islink(cache.path)]
     return [*hub_items.list_items(), *_list_models_of_other_programs(), *caches, *_list_addons()]
 
 
-def _list_addons() -> Iterator[Item]:
+def _list_addons() -> Iterator[StoredItem]:
     for name, path in addons.installed().items():
-        yield Item(name=name, kind="add-on", path=path, entries=scan(path), note="from `dspark install`")
+        yield StoredItem(name=name, kind="add-on", path=path, entries=scan(path), note="from `dspark install`")
 
 
-def _list_models_of_other_programs() -> Iterator[Item]:
+def _list_models_of_other_programs() -> Iterator[StoredItem]:
     for owner, models in {"Ollama": ollama.list_models(), "LM Studio": lm_studio.list_models()}.items():
         for name, files in models.items():
-            yield Item(
+            yield StoredItem(
                 name=name,
                 kind="model",
                 path=files[0],
@@ -39,11 +48,11 @@ def _list_models_of_other_programs() -> Iterator[Item]:
             )
 
 
-def _list_caches() -> Iterator[Item]:
-    def cache(name: str, note: str, *folders: Path) -> Item:
+def _list_caches() -> Iterator[StoredItem]:
+    def cache(name: str, note: str, *folders: Path) -> StoredItem:
         locks = [(folder, "*/lock") for folder in folders]
         path = next(filter(os.path.lexists, folders), folders[0])
-        return Item(name=name, kind="cache", path=path, entries=_scan_all(folders), note=note, locks=locks)
+        return StoredItem(name=name, kind="cache", path=path, entries=_scan_all(folders), note=note, locks=locks)
 
     lent = tensor_cache.default_folder()
     yield cache("joined", "weights that `dspark join` has fetched", assets_folder("joined"))
@@ -54,31 +63,31 @@ def _list_caches() -> Iterator[Item]:
     yield from _list_logs()
 
 
-def _list_logs() -> Iterator[Item]:
+def _list_logs() -> Iterator[StoredItem]:
     try:
         state = registry.state_root()
     except RuntimeError:  # a user without a home has none
         return
     logs = {path: entry for path, entry in scan(state).items() if path.name.endswith((".log", ".log.1"))}
     note = "logs of clusters and background servers"
-    yield Item(name="logs", kind="cache", path=state, entries=logs, note=note, locks=[(state, "**/*lock")])
+    yield StoredItem(name="logs", kind="cache", path=state, entries=logs, note=note, locks=[(state, "**/*lock")])
 
 
 def _scan_all(paths: Sequence[Path]) -> Entries:
     return {found: entry for path in paths for found, entry in scan(path).items()}
 
 
-def total_bytes(items: Sequence[Item]) -> int:
+def total_bytes(items: Sequence[StoredItem]) -> int:
     """Return the size of the items that dspark may delete. A file that several of them share counts once."""
     return size_bytes(merge_entries([item for item in items if item.owner == DSPARK]))
 
 
-def summarize_models(items: Sequence[Item]) -> dict[Item, ModelSummary]:
+def summarize_models(items: Sequence[StoredItem]) -> dict[StoredItem, ModelSummary]:
     """Return what is known of each item that is a complete model."""
     return {item: stored.summary for item in items if (stored := stored_models.inspect_item(item))}
 
 
-def as_json(item: Item, summary: ModelSummary | None = None) -> dict[str, object]:
+def as_json(item: StoredItem, summary: ModelSummary | None = None) -> dict[str, object]:
     return {
         "name": item.name,
         "kind": item.kind,
@@ -90,7 +99,7 @@ def as_json(item: Item, summary: ModelSummary | None = None) -> dict[str, object
     }
 
 
-def as_text(items: Sequence[Item], summaries: Mapping[Item, ModelSummary]) -> str:
+def as_text(items: Sequence[StoredItem], summaries: Mapping[StoredItem, ModelSummary]) -> str:
     if not items:
         return "Nothing is stored yet. `dspark ls --suggest` names models that fit this machine."
     rows = [["NAME", "KIND", "SIZE", ""]]

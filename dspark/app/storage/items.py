@@ -17,7 +17,7 @@ Entries = dict[Path, os.stat_result]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class Item:
+class StoredItem:
     """A model, cache or add-on on this machine."""
 
     name: str
@@ -57,7 +57,7 @@ def is_folder(entry: os.stat_result) -> bool:
     return stat.S_ISDIR(entry.st_mode)
 
 
-def merge_entries(items: Sequence[Item]) -> Entries:
+def merge_entries(items: Sequence[StoredItem]) -> Entries:
     return {path: entry for item in items for path, entry in item.entries.items()}
 
 

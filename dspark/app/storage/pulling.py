@@ -26,7 +26,7 @@ def pull(name: str, *, updates: bool, checks: bool, with_drafter: bool, with_mmp
 
     With `checks`, a model that could not be served here is refused by its headers. Only then is a drafter chosen.
     """
-    if model_names.resolve(name).store is not model_names.Store.HUB:
+    if model_names.resolve(name).store is not model_names.ModelStore.HUB:
         located = source.locate(name)
         return _download(located, _check(located), with_drafter)
     with hub_cache.mark_downloading(name.partition(":")[0]):
@@ -46,7 +46,7 @@ def pull(name: str, *, updates: bool, checks: bool, with_drafter: bool, with_mmp
         return _download(located, target, with_drafter)
 
 
-def _check_update(name: str, newest: hub.Located) -> None:
+def _check_update(name: str, newest: hub.LocatedModel) -> None:
     """Raise UserError if this machine could not serve the newest version of a model."""
     with _add_remedy(f"The cached version stays in use; `dspark pull --update --no-check {name}` replaces it anyway"):
         if target := _check(source.LocatedTarget(name, newest, digest_whole_files=False)):
@@ -76,7 +76,7 @@ def _download(located: source.LocatedTarget, target: DescribedTarget | None, wit
     return located.download().path
 
 
-def _pull_mmproj(model: hub.Located) -> None:
+def _pull_mmproj(model: hub.LocatedModel) -> None:
     """Download a GGUF's image encoder if its repository has one, also for a model that was downloaded without it."""
     if model.path.suffix != ".gguf":
         return

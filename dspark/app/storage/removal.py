@@ -27,7 +27,7 @@ from dspark.app.storage import hub_items, links
 from dspark.app.storage.items import (
     DSPARK,
     Entries,
-    Item,
+    StoredItem,
     format_size,
     is_folder,
     merge_entries,
@@ -37,7 +37,7 @@ from dspark.app.storage.items import (
 )
 from dspark.errors import UserError
 from dspark.hub import addresses, gguf_names, local_paths, model_names, short_names, wrong_names
-from dspark.hub.model_names import ResolvedName, Store
+from dspark.hub.model_names import ModelStore, ResolvedName
 from dspark.models.files.weight_files import visible_files
 from dspark.reports import tables
 
@@ -49,7 +49,7 @@ _MENTIONED_BYTES = 1_000_000
 class Removal:
     """The items that the user has named, and those of their entries that nothing else needs."""
 
-    items: Sequence[Item]
+    items: Sequence[StoredItem]
     entries: Entries
 
     def describe(self) -> str:
@@ -75,7 +75,7 @@ class Removal:
                 lines.append(f"warning: a server is running {server.describe()}, and may still need {addons}")
         return "\n".join(lines)
 
-    def without_needed(self, stored: Sequence[Item]) -> Removal:
+    def without_needed(self, stored: Sequence[StoredItem]) -> Removal:
         """Return the removal without the entries that the other items need. Raises UserError for another program's."""
         removed = {(item.kind, item.path, item.name) for item in self.items}
         needed = links.find_targets(path for folder in hub_items.list_other_paths() for path in scan(folder))
@@ -108,14 +108,14 @@ class Removal:
         return freed_bytes, failures
 
 
-def plan(names: Sequence[str], stored: Sequence[Item]) -> Removal:
+def plan(names: Sequence[str], stored: Sequence[StoredItem]) -> Removal:
     """Work out what removing these names would delete. Raises UserError unless all of them can be removed."""
     chosen = list(dict.fromkeys(item for name in names for item in _select(name, stored)))
     _refuse_items_in_use(chosen)
     return Removal(chosen, merge_entries(chosen)).without_needed(stored)
 
 
-def _select(name: str, stored: Sequence[Item]) -> list[Item]:
+def _select(name: str, stored: Sequence[StoredItem]) -> list[StoredItem]:
     """Return the items of dspark that a name stands for, or raise UserError.
 
     A name in `dspark ls` stands for its item, which need not be a model. `model_names` decides what any other means.
@@ -135,7 +135,7 @@ def _select(name: str, stored: Sequence[Item]) -> list[Item]:
     return items
 
 
-def _select_listed(name: str, listed_name: str, removable: Sequence[Item]) -> list[Item]:
+def _select_listed(name: str, listed_name: str, removable: Sequence[StoredItem]) -> list[StoredItem]:
     """Return the item that has `listed_name`, or all items of that repository. Errors quote the user's `name`."""
     if whole_repository := [item for item in removable if item.repository == listed_name]:
         return whole_repository
@@ -145,14 +145,14 @@ def _select_listed(name: str, listed_name: str, removable: Sequence[Item]) -> li
     return matches
 
 
-def _select_resolved(name: str, removable: Sequence[Item]) -> list[Item]:
+def _select_resolved(name: str, removable: Sequence[StoredItem]) -> list[StoredItem]:
     """Return the items of the model that the other commands mean by a name. Raise UserError in any doubt."""
     if short_names.is_short(name):
         # Unlike ORG/NAME, a short name never stands for a whole repository.
         full_name = _expand_short_name(name)
         return [item for item in removable if item.name == full_name]
     resolved = model_names.resolve_stored(name)
-    if resolved.store in (Store.OLLAMA, Store.LM_STUDIO):
+    if resolved.store in (ModelStore.OLLAMA, ModelStore.LM_STUDIO):
         raise _foreign_model_error(resolved.name, resolved.store)
     if short_names.list_meanings(name):  # it is a path too
         return []
@@ -171,7 +171,7 @@ def _select_resolved(name: str, removable: Sequence[Item]) -> list[Item]:
     return []
 
 
-def _holds_model(item: Item, resolved: ResolvedName) -> bool:
+def _holds_model(item: StoredItem, resolved: ResolvedName) -> bool:
     """Return whether an item has the file that a name stands for. An incomplete download has no such file."""
     file = resolved.find_path()
     return file is None or real_path(file.parent) / file.name in item.entries
@@ -182,13 +182,13 @@ def _is_path_of_model(name: str) -> bool:
     return path is not None and (os.path.isfile(path) or os.path.isfile(path / "config.json"))
 
 
-def _ambiguity_error(name: str, items: Sequence[Item]) -> UserError:
+def _ambiguity_error(name: str, items: Sequence[StoredItem]) -> UserError:
     offered = " or ".join(item.name for item in items)
     return UserError(f"{name} may stand for several files, so nothing was deleted: give {offered}")
 
 
 def _foreign_model_error(name: str, owner: str) -> UserError:
-    remedy = f"run `ollama rm {name}`" if owner == Store.OLLAMA else f"delete it in {owner}"
+    remedy = f"run `ollama rm {name}`" if owner == ModelStore.OLLAMA else f"delete it in {owner}"
     return UserError(f"{name} belongs to {owner}, whose files dspark never deletes: {remedy}")
 
 
@@ -202,12 +202,14 @@ def _expand_short_name(name: str) -> str | None:
     if not downloaded:
         return None
     is_specific = ":" in name and len(downloaded) == 1
-    if is_specific and model_names.is_same_model(ResolvedName(downloaded[0], Store.HUB), model_names.resolve(name)):
+    if is_specific and model_names.is_same_model(
+        ResolvedName(downloaded[0], ModelStore.HUB), model_names.resolve(name)
+    ):
         return downloaded[0]
     raise UserError(f"{name} does not clearly name one model, so nothing was deleted: give {' or '.join(downloaded)}")
 
 
-def _has_tag(item: Item, tag: str, *, is_address: bool) -> bool:
+def _has_tag(item: StoredItem, tag: str, *, is_address: bool) -> bool:
     """Return whether a tag, in any case, is one of the item's. An address never leaves out the file's folder."""
     shown_tag = item.name.partition(":")[2]
     if is_address and "/" in shown_tag and "/" not in tag and not gguf_names.is_quantisation(tag):
@@ -215,7 +217,7 @@ def _has_tag(item: Item, tag: str, *, is_address: bool) -> bool:
     return bool(tag) and tag.lower() in {shown_tag.lower(), *item.other_tags}
 
 
-def _refuse_items_in_use(items: Sequence[Item]) -> None:
+def _refuse_items_in_use(items: Sequence[StoredItem]) -> None:
     for item in items:
         for folder, pattern in item.locks:
             if any(map(_is_locked, visible_files(folder, pattern))):

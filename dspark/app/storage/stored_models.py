@@ -7,10 +7,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from dspark.app.storage.items import Item
+from dspark.app.storage.items import StoredItem
 from dspark.hub import gguf_names, hub, model_names, ollama
 from dspark.hub.model_names import ResolvedName
-from dspark.hub.stores import Store
+from dspark.hub.stores import ModelStore
 from dspark.models.config import ModelConfigError
 from dspark.startup.model_summary import ModelSummary, summarize
 
@@ -22,22 +22,22 @@ class StoredModel(NamedTuple):
     summary: ModelSummary
 
 
-def inspect_item(item: Item) -> StoredModel | None:
+def inspect_item(item: StoredItem) -> StoredModel | None:
     """Return an item's model, or None for a cache, an incomplete download, or a file that only accompanies a model."""
     if item.kind != "model" or not item.is_complete:
         return None
     if item.repository is None:
-        return inspect_foreign_model(item.name, item.path, Store(item.owner))
+        return inspect_foreign_model(item.name, item.path, ModelStore(item.owner))
     if item.name == item.repository:
-        return _check_name(item.name, Store.HUB, _inspect_checkpoint(item.name, item.path))
+        return _check_name(item.name, ModelStore.HUB, _inspect_checkpoint(item.name, item.path))
     if gguf_names.models([f"{item.path.parent.name}/{item.path.name}"], is_whole_list=False):
-        return _check_name(item.name, Store.HUB, StoredModel(item.path, summarize(item.path)))
+        return _check_name(item.name, ModelStore.HUB, StoredModel(item.path, summarize(item.path)))
     return None
 
 
-def inspect_foreign_model(name: str, file: Path, owner: Store) -> StoredModel:
+def inspect_foreign_model(name: str, file: Path, owner: ModelStore) -> StoredModel:
     """Return a model of Ollama or LM Studio."""
-    if owner is Store.OLLAMA:
+    if owner is ModelStore.OLLAMA:
         try:
             ollama.find(name)
         except ModelConfigError as error:  # such as an adapter in its manifest
@@ -45,7 +45,7 @@ def inspect_foreign_model(name: str, file: Path, owner: Store) -> StoredModel:
     return _check_name(name, owner, StoredModel(file, summarize(file)))
 
 
-def _check_name(name: str, store: Store, model: StoredModel) -> StoredModel:
+def _check_name(name: str, store: ModelStore, model: StoredModel) -> StoredModel:
     """Return the model, as a refused one if commands and requests do not reach it by the name that is listed."""
     if model.summary.refusal and not model.summary.is_damaged_gguf:
         return model
@@ -54,7 +54,7 @@ def _check_name(name: str, store: Store, model: StoredModel) -> StoredModel:
         resolved = model_names.resolve_stored(name)
         if resolved == ResolvedName(name, store):
             return model
-        if resolved.store is not Store.NONE:
+        if resolved.store is not ModelStore.NONE:
             problem = "its name stands for another model"
     refusal = f"{problem}: name it by its path, which `dspark ls --json` shows"
     return StoredModel(model.path, ModelSummary(refusal=refusal))

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from dspark.app.storage.items import format_size
 from dspark.hub import catalog, short_names
-from dspark.models.engines.device import Device
+from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.llama_cpp import library, llama_install
 from dspark.process import host_memory, nvidia
 from dspark.reports import tables
@@ -14,31 +14,31 @@ from dspark.startup.catalog_fit import Suggestion
 
 
 @dataclass(frozen=True, slots=True)
-class Machine:
+class FreeModelMemory:
     """The memory that is free for a model."""
 
     free_ram_bytes: int
-    gpus: Sequence[Device] = ()
+    gpus: Sequence[EngineDevice] = ()
     needs_llama: bool = False
     """Whether the machine has a GPU that stays unused until llama.cpp is installed for it."""
 
 
-def measure_machine() -> Machine:
+def measure_machine() -> FreeModelMemory:
     """Return this machine's free memory. Without llama.cpp, only the VRAM of NVIDIA's cards is known."""
     if llama_install.built_for_gpus():
-        return Machine(host_memory.free_bytes(), library.gpus())
+        return FreeModelMemory(host_memory.free_bytes(), library.gpus())
     visible = nvidia.visible()
     cards = [card for card in nvidia.list_gpus() if card["free"] and {card["index"], card["uuid"]} & set(visible)]
-    gpus = [Device(f"CUDA{card['index']}", "", "gpu", card["free"], card["total"], "CUDA") for card in cards]
-    return Machine(host_memory.free_bytes(), gpus, llama_install.detect_backend() is not llama_install.CPU)
+    gpus = [EngineDevice(f"CUDA{card['index']}", "", "gpu", card["free"], card["total"], "CUDA") for card in cards]
+    return FreeModelMemory(host_memory.free_bytes(), gpus, llama_install.detect_backend() is not llama_install.CPU)
 
 
-def suggest(machine: Machine) -> list[Suggestion]:
+def suggest(machine: FreeModelMemory) -> list[Suggestion]:
     """Return the models that fit, the largest first."""
     return list(catalog_fit.find_fitting(catalog.read(), machine.free_ram_bytes, machine.gpus))
 
 
-def as_json(machine: Machine, suggestions: Sequence[Suggestion]) -> dict[str, object]:
+def as_json(machine: FreeModelMemory, suggestions: Sequence[Suggestion]) -> dict[str, object]:
     recommended = catalog_fit.recommend(machine.free_ram_bytes, machine.gpus)
     return {
         "free_ram_bytes": machine.free_ram_bytes,
@@ -59,7 +59,7 @@ def as_json(machine: Machine, suggestions: Sequence[Suggestion]) -> dict[str, ob
     }
 
 
-def as_text(machine: Machine, suggestions: Sequence[Suggestion]) -> str:
+def as_text(machine: FreeModelMemory, suggestions: Sequence[Suggestion]) -> str:
     memory = f"{format_size(machine.free_ram_bytes)} of free RAM"
     if vram_bytes := _free_vram_bytes(machine):
         memory += f" and {format_size(vram_bytes)} of free VRAM"
@@ -93,5 +93,5 @@ def as_text(machine: Machine, suggestions: Sequence[Suggestion]) -> str:
     return "\n".join(lines)
 
 
-def _free_vram_bytes(machine: Machine) -> int:
+def _free_vram_bytes(machine: FreeModelMemory) -> int:
     return sum(gpu.free for gpu in machine.gpus if not gpu.shares_memory)

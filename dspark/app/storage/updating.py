@@ -9,12 +9,14 @@ from collections.abc import Callable, Collection
 from dspark.drafters.mtp import companion
 from dspark.drafters.on_llama_cpp import finding
 from dspark.hub import gguf_names, hub, hub_cache, model_names, versions
-from dspark.hub.hub_api import Listing
+from dspark.hub.hub_api import CommitListing
 from dspark.images import mmproj
 from dspark.models.files.weight_files import gguf_files
 
 
-def update(name: str, check: Callable[[hub.Located], object] | None, *, with_drafter: bool, with_mmproj: bool) -> None:
+def update(
+    name: str, check: Callable[[hub.LocatedModel], object] | None, *, with_drafter: bool, with_mmproj: bool
+) -> None:
     """Replace a cached model by its newest version, unless `check` refuses that. Raises ModelConfigError."""
     current = model_names.find_cached(name)
     newest = hub.stage_update(name)
@@ -33,17 +35,17 @@ def update(name: str, check: Callable[[hub.Located], object] | None, *, with_dra
         for method in finding.METHODS:
             if with_drafter and (old_drafters := companion.ranked(old_names, old_model, method)):
                 _download_drafter(listed, newest.model, method, old_drafters)
-    if with_mmproj and (encoder := mmproj.find_in_repository(hub.Located(newest.path, listed))):
+    if with_mmproj and (encoder := mmproj.find_in_repository(hub.LocatedModel(newest.path, listed))):
         encoder.download()
     newest.download()
     newest.activate(listed)
 
 
-def _list_model_files(listed: Listing) -> set[str]:
+def _list_model_files(listed: CommitListing) -> set[str]:
     return {part for model in gguf_names.models(list(listed.files)) for part in gguf_files(model)}
 
 
-def _download_drafter(listed: Listing, model: str, method: str, old_drafters: Collection[str]) -> None:
+def _download_drafter(listed: CommitListing, model: str, method: str, old_drafters: Collection[str]) -> None:
     """Download the companions that the old version had, since any of them may be the usable one, or else the best."""
     ranked = companion.ranked(listed.files, model, method)
     for file in [file for file in ranked if file in old_drafters] or ranked[:1]:

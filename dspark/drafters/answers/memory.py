@@ -25,7 +25,7 @@ MARGIN = 128
 
 
 @dataclass(slots=True)
-class Row:
+class ScopeAnswers:
     """A scope's answers are the first `length` of `tokens`, the latest last."""
 
     tokens: Tokens
@@ -44,8 +44,8 @@ class AnswerMemory:
         self._max_answers = max_answers or tokens
         self.on_change: Callable[[], None] = lambda: None
         # Filled, and so resident from the start: what is remembered later takes no further memory.
-        self._free = [Row(row[MARGIN:]) for row in np.full((scopes, MARGIN + tokens), GAP, np.int32)]
-        self.rows: dict[int, Row] = {}
+        self._free = [ScopeAnswers(row[MARGIN:]) for row in np.full((scopes, MARGIN + tokens), GAP, np.int32)]
+        self.rows: dict[int, ScopeAnswers] = {}
         """The row of each scope, with the most recently updated one last."""
         self._lock = threading.Lock()
 
@@ -77,7 +77,7 @@ class AnswerMemory:
             if tokens is not None:
                 yield scope, tokens
 
-    def _allocate_row(self) -> Row:
+    def _allocate_row(self) -> ScopeAnswers:
         row = self._free.pop() if self._free else self.rows.pop(next(iter(self.rows)))
         row.length = 0
         return row

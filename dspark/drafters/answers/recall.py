@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from dspark import native
 from dspark.drafters.answers.memory import GAP, START, AnswerMemory
-from dspark.drafters.kind import Chain, DraftOutput
+from dspark.drafters.kind import DraftChain, DraftOutput
 from dspark.errors import UserError
 from dspark.native.kernels import NativeDraftSource, address_of
 
@@ -38,7 +38,7 @@ MIN_SURVIVAL = 0.1
 
 
 class _Native(ctypes.Structure):
-    """Mirrors `Recall` in answers.c, which documents the fields."""
+    """Mirrors `AnswerRecall` in answers.c, which documents the fields."""
 
     _fields_ = (
         ("source", NativeDraftSource),
@@ -50,7 +50,7 @@ class _Native(ctypes.Structure):
     )
 
 
-class Answer:
+class AnswerInProgress:
     """One request's answer as far as it is known, after `START`. Its last token is the anchor of a round.
 
     Only the first `max_tokens` tokens are remembered, so that one answer cannot evict all others.
@@ -78,7 +78,7 @@ class Answer:
         del self.tokens[self.max_tokens : -SUFFIX_TOKENS]
 
 
-class Recall:
+class AnswerRecall:
     """Looks up continuations in an `AnswerMemory`.
 
     It is not thread-safe, and a method's result is valid only until the next call. `vocab` is the size of the target's
@@ -102,17 +102,17 @@ class Recall:
         )
         self._address = ctypes.addressof(self._native)
 
-    def new_answer(self, scope: int) -> Answer:
-        return Answer(scope, self.memory.scope_capacity // 4)
+    def new_answer(self, scope: int) -> AnswerInProgress:
+        return AnswerInProgress(scope, self.memory.scope_capacity // 4)
 
-    def learn(self, answer: Answer) -> bool:
+    def learn(self, answer: AnswerInProgress) -> bool:
         """Remember the answer of a finished request. Return False if it is too short to predict anything."""
         if len(answer.tokens) <= 2:
             return False
         self.memory.add(answer.scope, np.array(answer.tokens[: answer.max_tokens], np.int32))
         return True
 
-    def path(self, answer: Answer, depth: int, *, nearly_greedy: bool = True) -> NDArray[np.void]:
+    def path(self, answer: AnswerInProgress, depth: int, *, nearly_greedy: bool = True) -> NDArray[np.void]:
         """Follow the likeliest continuation for up to `depth` tokens, and return the candidates at each position."""
         if not self._set_inputs(answer, nearly_greedy):
             return self._candidates[:0]
@@ -120,7 +120,9 @@ class Recall:
             : self._library.dspark_recall_path(self._address, answer.tokens[-1], depth, MIN_SURVIVAL)
         ]
 
-    def mixed(self, answer: Answer, chain: Chain, output: DraftOutput, ids: NDArray[np.int32]) -> DraftOutput:
+    def mixed(
+        self, answer: AnswerInProgress, chain: DraftChain, output: DraftOutput, ids: NDArray[np.int32]
+    ) -> DraftOutput:
         """Return the drafter's `output` with the remembered continuations of `chain` mixed in.
 
         `ids` holds the target's token id of each logit, in ascending order.
@@ -136,14 +138,16 @@ class Recall:
         confidence_logit = None if output.confidence_logit is None else self._native.source.confidence_logit
         return DraftOutput(self._mixed_logits[: len(ids)] if token < 0 else None, confidence_logit, token, output.ids)
 
-    def wrap_draft_source(self, answer: Answer, chain: Chain, draft_source: int, ids: NDArray[np.int32]) -> int:
+    def wrap_draft_source(
+        self, answer: AnswerInProgress, chain: DraftChain, draft_source: int, ids: NDArray[np.int32]
+    ) -> int:
         """Wrap a `DraftSource` of native/rows.h so that it mixes as `mixed` does. Both are passed by address."""
         if not self._set_inputs(answer, chain.policy.nearly_greedy, ids):
             return draft_source
         self._native.inner = draft_source
         return self._address
 
-    def _set_inputs(self, answer: Answer, nearly_greedy: bool, ids: NDArray[np.int32] | None = None) -> bool:
+    def _set_inputs(self, answer: AnswerInProgress, nearly_greedy: bool, ids: NDArray[np.int32] | None = None) -> bool:
         """Point the C structure at the answer and its scope. Return False if the scope has no answers.
 
         The scope's row is looked up on every call, because an eviction can hand it to another scope.

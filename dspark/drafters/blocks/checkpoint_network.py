@@ -9,8 +9,8 @@ from dspark.drafters.blocks.shapes import check_drafter
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.models.config import add_path_to_errors
 from dspark.models.engines.decoders import DecoderEngine
-from dspark.models.engines.engine import Options
-from dspark.models.engines.shares import Share
+from dspark.models.engines.engine import ModelEngineOptions
+from dspark.models.engines.shares import RankShare
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.targets.outline import TargetOutline
 
@@ -34,10 +34,10 @@ def load_drafter(
     device: str,
     dtype: str,
     max_positions: int | None = None,
-    share: Share | None = None,
+    share: RankShare | None = None,
 ) -> DrafterNetwork | PackedDrafter:
     """Load a worker's drafter with the target's embedding. If `share` is given, load only this rank's shard."""
-    options = Options(device=device, dtype=dtype)
+    options = ModelEngineOptions(device=device, dtype=dtype)
     DecoderEngine.check_options(options)
     config, stored = find_tensors(checkpoint, source)
     if options.packed and packed_drafter.is_supported(config):

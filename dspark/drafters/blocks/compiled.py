@@ -9,7 +9,7 @@ from dspark.drafters.blocks.draft_source import BlockDraftSource
 from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
 from dspark.drafters.blocks.phrases import PhraseIndex
-from dspark.drafters.kind import Chain
+from dspark.drafters.kind import DraftChain
 
 
 class CompiledBlockDrafter(BlockDrafter):
@@ -21,7 +21,7 @@ class CompiledBlockDrafter(BlockDrafter):
         super().__init__(network, draft_ids, slots, length, phrases=phrases)
         self._draft_source = BlockDraftSource(network, phrases)
 
-    def native_draft_source(self, chain: Chain) -> int:
+    def native_draft_source(self, chain: DraftChain) -> int:
         slot = chain.slot
         nearly_greedy = chain.policy.nearly_greedy
         return self._draft_source.bind(

@@ -23,7 +23,7 @@ from dspark.drafters.blocks.history import MAX_NGRAM, TokenHistory
 from dspark.drafters.blocks.network import Block, BlockNetwork
 from dspark.drafters.blocks.packed_drafter import PackedContexts
 from dspark.drafters.blocks.phrases import GREEDY_REPETITION_BIAS, SAMPLED_REPETITION_BIAS, PhraseIndex
-from dspark.drafters.kind import Chain, DraftOutput
+from dspark.drafters.kind import DraftChain, DraftOutput
 from dspark.models.segments import Logits, Taps
 
 GREEDY_OFFSET = -1.4
@@ -116,17 +116,17 @@ class BlockDrafter(BlockSlots):
             history.index()  # index a prompt's n-grams now, and not in its first round
         return False
 
-    def begin(self, chains: Sequence[Chain]) -> None:
+    def begin(self, chains: Sequence[DraftChain]) -> None:
         requests = [(one.slot, self._ends[one.slot] - self._starts[one.slot], one.tokens[0]) for one in chains]
         blocks = self._contexts.blocks(requests, [chain.depth for chain in chains])
         self._blocks = {chain.slot: block for chain, block in zip(chains, blocks, strict=True)}
         for slot, _, anchor in requests:
             self.add_tokens(slot, self._ends[slot], [anchor])
 
-    def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput]:
+    def next_logits(self, chains: Sequence[DraftChain]) -> Iterator[DraftOutput]:
         return map(self._predict, chains)
 
-    def _predict(self, chain: Chain) -> DraftOutput:
+    def _predict(self, chain: DraftChain) -> DraftOutput:
         """Finish the logits of the chain's next position, and estimate the probability that its draft is accepted."""
         block = self._blocks[chain.slot]
         tokens = chain.tokens
@@ -158,7 +158,7 @@ class BlockDrafter(BlockSlots):
             else head_logit,
         )
 
-    def _look_up_ngram(self, chain: Chain) -> tuple[int, int]:
+    def _look_up_ngram(self, chain: DraftChain) -> tuple[int, int]:
         """Return the token that last followed the chain's final n-gram and that n-gram's length, or else (-1, 0)."""
         history = self._histories.get(chain.slot)
         found = history and history.continuation([*history.tail(self._ends[chain.slot]), *chain.tokens])

@@ -47,14 +47,14 @@ MARKOV_HEADS = ("vanilla", "gated", "rnn")
 MAX_BLOCK = 32
 
 
-class Convolution(NamedTuple):
+class ConvolutionConfig(NamedTuple):
     """The sizes of DFlash 2's convolution. It mixes `rows` positions, and `group` features share a dynamic weight."""
 
     rows: int
     group: int
 
 
-class Selector(NamedTuple):
+class SelectorConfig(NamedTuple):
     """The sizes of DFlash 2's selector, which rescores a position's best `candidates` by a product of this `rank`."""
 
     rank: int
@@ -109,8 +109,8 @@ class DrafterConfig:
     """Whether the target's embedding scale applies, since the config has none and training used the target's module."""
     logit_multiplier: float = 1.0
     logit_cap: float | None = None
-    convolution: Convolution | None = None
-    selector: Selector | None = None
+    convolution: ConvolutionConfig | None = None
+    selector: SelectorConfig | None = None
     gemma: bool = False
     """Whether layers are Gemma 4's, with post-norms, normed values, unscaled scores, GELU and an output scale."""
     values_from_keys: bool = False
@@ -388,7 +388,7 @@ def _with_additions(config: DrafterConfig, raw: Mapping[str, Any], architecture:
         if size < 1:
             raise ModelConfigError(f"{name} {size} must be positive")
     rows, group, rank, candidates = sizes.values()
-    return replace(config, convolution=Convolution(rows, group), selector=Selector(rank, candidates))
+    return replace(config, convolution=ConvolutionConfig(rows, group), selector=SelectorConfig(rank, candidates))
 
 
 def _with_attention(config: DrafterConfig, raw: Mapping[str, Any]) -> DrafterConfig:

@@ -1,7 +1,7 @@
 """The kind `dspark`: a checkpoint of the dense DSpark network, in any trainer's layout.
 
-This module implements `kind.Kind`: it recognises such a checkpoint, describes it to a verifier, and loads it in a
-worker.
+This module implements `kind.DrafterKind`: it recognises such a checkpoint, describes it to a verifier, and loads it in
+a worker.
 """
 
 import math
@@ -18,11 +18,11 @@ from dspark.drafters.blocks.shapes import drafter_shapes
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.draft_window import limit_to_window
 from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors, wire_tap_layers
-from dspark.hub.hub import Located, locate_drafter
+from dspark.hub.hub import LocatedModel, locate_drafter
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, add_path_to_errors
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
-from dspark.models.engines.shares import Share
+from dspark.models.engines.shares import RankShare
 from dspark.models.files import safetensors_file
 from dspark.models.files.weight_digests import file_digest
 from dspark.targets.outline import TargetOutline, tensor_filter
@@ -37,7 +37,7 @@ class CheckpointSpec:
 
     location: Path
     network: DrafterConfig
-    files: Located | None = field(default=None, compare=False)
+    files: LocatedModel | None = field(default=None, compare=False)
     draft_window: int | None = None
 
     @property
@@ -74,7 +74,7 @@ class CheckpointSpec:
     def max_context(self) -> int:
         return self.network.max_context
 
-    def footprint(self, options: Options) -> Footprint:
+    def footprint(self, options: ModelEngineOptions) -> Footprint:
         """Return a worker's memory. Packed weights are assumed to have 16 bits, although compact ones have fewer."""
         config = self.network
         value_bytes = 4 if options.dtype == "fp32" else 2
@@ -156,7 +156,7 @@ def follow(location: Path, target: TargetOutline, loading: LoadSettings) -> None
 
 def _load_network(stored: StoredDrafter, target: TargetOutline, loading: LoadSettings) -> BlockNetwork:
     """Load this rank's shard of the network."""
-    share = Share.of(stored.config, loading.group) if loading.group else None
+    share = RankShare.of(stored.config, loading.group) if loading.group else None
     return load_drafter(
         stored, target, device=loading.device, dtype=loading.dtype, max_positions=loading.length, share=share
     )

@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from dspark.drafters.blocks.drafter_config import Convolution, DrafterConfig, Selector
+from dspark.drafters.blocks.drafter_config import ConvolutionConfig, DrafterConfig, SelectorConfig
 from dspark.models import rotary
 from dspark.models.config import ModelConfigError, fields_of, integer, positive
 from dspark.models.files import hadamard
@@ -118,8 +118,8 @@ def _with_additions(config: DrafterConfig, container: GgufContainer, metadata: M
         return config
     return replace(
         config,
-        convolution=Convolution(read_size("conv_kernel_size"), read_size("conv_group_size")),
-        selector=Selector(read_size("selector_rank"), read_size("selector_top_k")),
+        convolution=ConvolutionConfig(read_size("conv_kernel_size"), read_size("conv_group_size")),
+        selector=SelectorConfig(read_size("selector_rank"), read_size("selector_top_k")),
     )
 
 

@@ -14,7 +14,7 @@ Block = tuple[Any, Any]
 """One request's logits before the Markov head's bias (base logits) and its hidden states, for `depth` positions."""
 
 
-class Contexts(Protocol):
+class DrafterKvCache(Protocol):
     """The drafter's KV cache for all slots."""
 
     def extend(self, slot: int, first: int, taps: Taps) -> None:
@@ -34,7 +34,7 @@ class BlockNetwork(Protocol):
     @property
     def config(self) -> BlockSizes: ...
 
-    def new_contexts(self, slots: int, length: int) -> Contexts: ...
+    def new_contexts(self, slots: int, length: int) -> DrafterKvCache: ...
 
     def draft_logits(self, block: Block, previous: Sequence[int], best: int = 0, also: int = -1) -> Logits:
         """Return the logits after `previous`, the last committed token and the drafts so far. They may be modified.

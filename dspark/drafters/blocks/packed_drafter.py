@@ -22,11 +22,11 @@ from dspark.drafters.blocks.packed_selector import CODEBOOKS, PackedSelector
 from dspark.drafters.blocks.shapes import check_drafter
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.packed import network as packed_network
-from dspark.models.engines.packed.assembly import Names
+from dspark.models.engines.packed.assembly import CheckpointTensorNames
 from dspark.models.engines.packed.network import PackedNetwork
 from dspark.models.engines.packed.quantize import in_floats
-from dspark.models.engines.packed.weights import Buffer
-from dspark.models.engines.shares import Share
+from dspark.models.engines.packed.weights import AlignedBuffer
+from dspark.models.engines.shares import RankShare
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.segments import Segment
 from dspark.models.shapes import EMBED
@@ -75,7 +75,7 @@ class PackedDrafter:
         *,
         max_positions: int | None = None,
         instructions: str | None = None,
-        share: Share | None = None,
+        share: RankShare | None = None,
     ) -> None:
         check_drafter(config, stored, embedding=True)
         if share is not None:
@@ -92,7 +92,7 @@ class PackedDrafter:
         self._network = PackedNetwork(
             decoder_config(config),
             packed,
-            Names("layers.", EMBED, "norm.weight", "lm_head.weight"),
+            CheckpointTensorNames("layers.", EMBED, "norm.weight", "lm_head.weight"),
             positions=(max_positions or config.max_context) + config.block_rows,
             rings=bool(config.windows),
             narrow=_NARROW,
@@ -164,9 +164,9 @@ class _MarkovHead:
         self._threads = network.threads
         self._table = self._panels.matrix(_MARKOV_IN)
         weight = self._panels.matrix(_MARKOV_OUT, narrow=True)
-        self._row = Buffer(np.float32)
-        self._scratch = Buffer(np.uint8)
-        out = Buffer(np.float32)
+        self._row = AlignedBuffer(np.float32)
+        self._scratch = AlignedBuffer(np.uint8)
+        out = AlignedBuffer(np.float32)
         self._row.take(weight.in_features)
         self._logits = out.take(padded(weight.out_features))[: weight.out_features]
         self._padded_shape = (padded(weight.out_features),)

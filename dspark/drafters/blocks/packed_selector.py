@@ -14,7 +14,7 @@ from dataclasses import replace
 import numpy as np
 
 from dspark.models.engines.packed.network import PackedNetwork
-from dspark.models.engines.packed.weights import Buffer
+from dspark.models.engines.packed.weights import AlignedBuffer
 from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.native import step_library
@@ -33,11 +33,11 @@ class PackedSelector:
         self._candidate_count = candidate_count
         self._predecessors, self._successors = (_copy_into_memory(stored[name]) for name in CODEBOOKS)
         weight = self._panels.matrix(_PROJECTION)
-        hidden = Buffer(np.float32)
-        projected = Buffer(np.float32)
+        hidden = AlignedBuffer(np.float32)
+        projected = AlignedBuffer(np.float32)
         self._hidden = hidden.take(weight.in_features)
         self._projected = projected.take(step_library.padded(weight.out_features))[: weight.out_features]
-        self._scratch = Buffer(np.uint8)
+        self._scratch = AlignedBuffer(np.uint8)
         self._work = step_library.MatmulArgs(weight, hidden.address, None, projected.address, rows=1)
 
     def logits(self, base: np.ndarray, hidden: np.ndarray, previous: int) -> np.ndarray:

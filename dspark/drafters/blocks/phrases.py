@@ -143,7 +143,7 @@ def _check(found: Phrases, vocab_size: int) -> None:
             raise ValueError(f"{name} is not {shape} finite numbers in float32")
 
 
-class Candidates(NamedTuple):
+class PhraseCandidates(NamedTuple):
     """The candidate `tokens` [n] with their `features` [n, FEATURES]. `max_logit` is the network's largest logit."""
 
     tokens: NDArray[np.int32]
@@ -204,10 +204,10 @@ class PhraseIndex:
 
     def candidates(
         self, logits: Logits, text: array[int], end: int, chain: Sequence[int], head_logit: float
-    ) -> Candidates:
+    ) -> PhraseCandidates:
         """Return the candidates for the next token with the MLP's input features, for training."""
         count = self._library.dspark_phrase_candidates(*self._arguments(logits, text, end, chain), head_logit)
-        return Candidates(self._tokens[:count].copy(), self._features[:count].copy(), self._native.max_logit)
+        return PhraseCandidates(self._tokens[:count].copy(), self._features[:count].copy(), self._native.max_logit)
 
     def rescore(
         self,

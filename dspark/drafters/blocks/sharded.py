@@ -15,10 +15,10 @@ from msgspec import Struct
 from msgspec.msgpack import Decoder
 
 from dspark.drafters.blocks.block_sizes import BlockSizes
-from dspark.drafters.blocks.network import Block, BlockNetwork, Contexts
+from dspark.drafters.blocks.network import Block, BlockNetwork, DrafterKvCache
 from dspark.parallel.group import RankGroup
 from dspark.sampling.draft_shards import merge_best
-from dspark.sampling.target_shards import Shards
+from dspark.sampling.target_shards import VocabularyShards
 
 
 class _Plan(Struct, tag=True, array_like=True):
@@ -54,7 +54,7 @@ _AnyPlan = _NewContexts | _Extend | _Blocks | _Step
 
 
 class ShardedNetwork:
-    """A tensor-parallel `BlockNetwork` and its `Contexts`, where `share` is this rank's shard.
+    """A tensor-parallel `BlockNetwork` and its `DrafterKvCache`, where `share` is this rank's shard.
 
     The leader calls the network's methods, and every other rank calls `follow`. An exception within a plan ends the
     group, so a verifier's input is checked beforehand.
@@ -64,9 +64,9 @@ class ShardedNetwork:
         self.config = config
         self._group = group
         self._shard = share
-        self._shards = Shards.even(config.draft_vocab_size, group.size)
+        self._shards = VocabularyShards.even(config.draft_vocab_size, group.size)
         self._logits = np.empty(config.draft_vocab_size, np.float32)
-        self._contexts: Contexts
+        self._contexts: DrafterKvCache
         self._blocks: Sequence[Block] = ()
         group.start()
 
@@ -76,7 +76,7 @@ class ShardedNetwork:
             for plan in self._group.plans(Decoder(_AnyPlan)):
                 self._run(plan)
 
-    def new_contexts(self, slots: int, length: int) -> Contexts:
+    def new_contexts(self, slots: int, length: int) -> DrafterKvCache:
         self._run_on_all_ranks(_NewContexts(slots, length))
         return self
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from dspark.drafters import ignored
 from dspark.drafters.blocks.stored_drafter import name_in_target, target_embedding, target_head
 from dspark.drafters.deepseek_v4 import config, tensors
-from dspark.drafters.deepseek_v4.tensors import EMBEDDING, HEAD, Entry
+from dspark.drafters.deepseek_v4.tensors import EMBEDDING, HEAD, ExpectedV4Tensor
 from dspark.drafters.kind import RequiredTensors
 from dspark.hub.model_files import ModelFiles
 from dspark.models import shapes
@@ -49,7 +49,7 @@ class V4Checkpoint:
         if isinstance(quantization, dict) and quantization.get("quant_method") not in (None, "fp8"):
             self._remedy = _REQUANTISED_REMEDY.format(quantization["quant_method"])
         self._expected = tensors.table(self.config)
-        self._borrowed: dict[str, Entry] = {}
+        self._borrowed: dict[str, ExpectedV4Tensor] = {}
         if not {EMBEDDING, HEAD} & tensor_files.keys():  # then the target has them under other names
             self._borrowed = {name: self._expected.pop(name) for name in (EMBEDDING, HEAD)}
         known = {stored for name, entry in self._expected.items() for stored in tensors.in_file(name, entry)}
@@ -87,7 +87,7 @@ class V4Checkpoint:
             self._check(name, entry, found)
         return found
 
-    def _check(self, name: str, entry: Entry, found: Mapping[str, RawTensor]) -> None:
+    def _check(self, name: str, entry: ExpectedV4Tensor, found: Mapping[str, RawTensor]) -> None:
         """Raise ModelConfigError unless the tensor has the expected shape, in its published format or in floats."""
         wanted = tensors.in_file(name, entry)
         if name in found and found[name].dtype in FLOATS:

@@ -76,7 +76,7 @@ _OF_TARGET = (
 _PREFIXES_OF_TARGET = ("candidate_", "compress_", "engram_", "image_", "index_", "vision_")
 
 
-class Design(NamedTuple):
+class V4Design(NamedTuple):
     """The differences between generations of the drafter that config.json does not state."""
 
     name: str
@@ -96,7 +96,7 @@ class Design(NamedTuple):
     """The names of the Markov head's two tables."""
 
 
-V4 = Design(
+V4 = V4Design(
     "DeepSeek-V4",
     tile=128,
     rounded_run=64,
@@ -106,7 +106,7 @@ V4 = Design(
     taps_inputs=False,
     markov=("markov_w1", "markov_w2"),
 )
-V41 = Design(
+V41 = V4Design(
     "DeepSeek-V4.1",
     tile=32,
     rounded_run=32,
@@ -127,7 +127,7 @@ class V4Config:
     the last `rotated` values of a head. With `rounds_keys`, keys are rounded to FP8, as they were in training.
     """
 
-    design: Design
+    design: V4Design
     stages: int
     target_layer_ids: tuple[int, ...]
     noise_token_id: int
@@ -247,7 +247,7 @@ def _read_size(raw: Mapping[str, Any], field: str) -> int:
     return integer(raw, field)
 
 
-def _check_arithmetic(raw: Mapping[str, Any], stages: int, design: Design) -> None:
+def _check_arithmetic(raw: Mapping[str, Any], stages: int, design: V4Design) -> None:
     if not stages:
         raise ModelConfigError(
             f"config.json has {V4_DRAFTER_MARK}, and the checkpoint has no tensor mtp.*: "

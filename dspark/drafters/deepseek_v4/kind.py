@@ -20,7 +20,7 @@ from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
 from dspark.hub import hub
 from dspark.hub.model_files import described, find_files
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
-from dspark.models.engines.engine import PACKED, Options
+from dspark.models.engines.engine import PACKED, ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.files.weight_files import has_drafter
 from dspark.targets.identity import token_map_hash
@@ -57,7 +57,7 @@ class V4Spec:
     default_support: None = None
     draft_window: int | None = None
 
-    def footprint(self, options: Options) -> Footprint:
+    def footprint(self, options: ModelEngineOptions) -> Footprint:
         """Return a worker's memory, without the KV cache, which is only a small window.
 
         The weights keep their published formats, except that a GPU holds FP8 in bf16.

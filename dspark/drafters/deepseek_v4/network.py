@@ -9,7 +9,7 @@ anchor) and noise tokens computes a block of draft positions. W2 W1[prev] is the
              logits = head(norm(h)) + W2 W1[prev]       prev starts as the anchor
              confidence = sigmoid(w . [h ; W1[prev]])   of h before the norm
 
-Source: `inference/model.py` of DeepSeek-V4-Flash-0731 and of V4.1-Flash; `config.Design` lists how they differ.
+Source: `inference/model.py` of DeepSeek-V4-Flash-0731 and of V4.1-Flash; `config.V4Design` lists how they differ.
 Tensor parallelism shards the routed experts and the vocabulary, which are 95 % of the weights, and replicates the rest.
 So a round has one all-reduce for each stage, and one for the anchors' embeddings.
 
@@ -28,12 +28,12 @@ from torch.nn import functional as F
 from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork
 from dspark.drafters.deepseek_v4.config import V4Config
 from dspark.drafters.deepseek_v4.small_steps import small_steps
-from dspark.drafters.deepseek_v4.stage import Rotation, Stage, StreamMixer, combine_streams, rms_norm
+from dspark.drafters.deepseek_v4.stage import V4RopeTables, V4Stage, V4StreamMixer, combine_streams, rms_norm
 from dspark.drafters.deepseek_v4.tensors import EMBEDDING, HEAD, markov
-from dspark.drafters.deepseek_v4.weights import Weights
+from dspark.drafters.deepseek_v4.weights import V4WeightLoader
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.partition import part_of
-from dspark.models.engines.shares import Ranks
+from dspark.models.engines.shares import NetworkRanks
 from dspark.models.files.safetensors_file import RawTensor
 
 
@@ -52,7 +52,7 @@ class V4Network(TorchBlockNetwork[Tensor]):
         stored: Mapping[str, RawTensor],
         device: str = "cpu",
         dtype: torch.dtype = torch.float32,
-        ranks: Ranks | None = None,
+        ranks: NetworkRanks | None = None,
         narrow: bool = False,
     ) -> None:
         c = config
@@ -65,7 +65,7 @@ class V4Network(TorchBlockNetwork[Tensor]):
         self.device = torch.device(device)
         self.dtype = dtype
         self._all_reduce = ranks.sum_tensor if ranks else lambda whole: whole
-        weights = Weights(stored, self.device, dtype, c.design.tile, narrow)
+        weights = V4WeightLoader(stored, self.device, dtype, c.design.tile, narrow)
         last = f"mtp.{c.stages - 1}."
         self._embedding = weights.table(EMBEDDING, self._vocab_shard)
         self._noise = weights.floats(EMBEDDING, range(c.noise_token_id, c.noise_token_id + 1))
@@ -73,9 +73,9 @@ class V4Network(TorchBlockNetwork[Tensor]):
         self._main_norm = weights.floats("mtp.0.main_norm.weight")
         steps = small_steps(c, self.device)
         self._stages = [
-            Stage(c, weights, f"mtp.{number}.", local_experts, self._all_reduce, steps) for number in range(c.stages)
+            V4Stage(c, weights, f"mtp.{number}.", local_experts, self._all_reduce, steps) for number in range(c.stages)
         ]
-        self._last_mixer = None if c.design.reads_late else StreamMixer(c, weights, f"{last}hc_head", steps)
+        self._last_mixer = None if c.design.reads_late else V4StreamMixer(c, weights, f"{last}hc_head", steps)
         self._norm = weights.floats(f"{last}norm.weight")
         self._head = weights.matrix(HEAD, self._vocab_shard)
         w1_name, w2_name = markov(c)
@@ -133,6 +133,6 @@ class V4Network(TorchBlockNetwork[Tensor]):
         local = indices.clamp(0, len(self._vocab_shard) - 1)
         return self._all_reduce(self._embedding[local].float() * (local == indices)[:, None])
 
-    def _rotation(self, positions: Tensor) -> Rotation:
+    def _rotation(self, positions: Tensor) -> V4RopeTables:
         angles = positions[..., None, None] * self._frequencies
-        return Rotation(angles.cos(), angles.sin())
+        return V4RopeTables(angles.cos(), angles.sin())

@@ -14,7 +14,7 @@ from torch.nn import functional as F
 from dspark.drafters.deepseek_v4.config import V4Config
 from dspark.drafters.deepseek_v4.small_steps import SmallSteps
 from dspark.drafters.deepseek_v4.tensors import EXPERT_MATRICES
-from dspark.drafters.deepseek_v4.weights import Weights
+from dspark.drafters.deepseek_v4.weights import V4WeightLoader
 from dspark.models.engines.on_torch.coded.experts_on_torch import Gating
 
 
@@ -22,7 +22,7 @@ def rms_norm(x: Tensor, c: V4Config, weight: Tensor | None = None) -> Tensor:
     return F.rms_norm(x, x.shape[-1:], weight, c.rms_eps)
 
 
-class Rotation(NamedTuple):
+class V4RopeTables(NamedTuple):
     """The RoPE tables for some positions, each [..., 1, head_dim] to broadcast over heads.
 
     Neighbouring values rotate in pairs. The first of a pair has the negative angle, and unrotated values have 0.
@@ -44,13 +44,13 @@ def combine_streams(streams: Tensor, weights: Tensor | None) -> Tensor:
     return streams[..., 0, :] if weights is None else (weights[..., None] * streams).sum(-2)
 
 
-class StreamMixer:
+class V4StreamMixer:
     """A hyper-connection (`hc_*`), whose coefficients depend on the contents of the residual streams.
 
     A sublayer runs inside `around`. The last one, before V4's output heads, needs only `logits`.
     """
 
-    def __init__(self, c: V4Config, weights: Weights, name: str, steps: SmallSteps) -> None:
+    def __init__(self, c: V4Config, weights: V4WeightLoader, name: str, steps: SmallSteps) -> None:
         self._c = c
         self._coefficients = steps.coefficients
         self._fn = weights.floats(f"{name}_fn")
@@ -80,7 +80,7 @@ class StreamMixer:
 class LatentAttention:
     """Attention in which one latent vector for each position is both the key and the value of all heads."""
 
-    def __init__(self, c: V4Config, weights: Weights, prefix: str, steps: SmallSteps) -> None:
+    def __init__(self, c: V4Config, weights: V4WeightLoader, prefix: str, steps: SmallSteps) -> None:
         self._c = c
         self._rounded = steps.rounded
         self._q_down, self._q_up, self._kv, self._out = (
@@ -90,11 +90,11 @@ class LatentAttention:
         self._sink = weights.floats(f"{prefix}attn_sink")[:, None]
         self._groups = weights.in_groups(f"{prefix}wo_a.weight", c.groups)
 
-    def keys(self, x: Tensor, rotation: Rotation) -> Tensor:
+    def keys(self, x: Tensor, rotation: V4RopeTables) -> Tensor:
         """Return the latent vectors [..., head_dim] of the hidden states `x` [..., d]."""
         return self._rounded(rotation(rms_norm(self._kv(x), self._c, self._kv_norm)[..., None, :])[..., 0, :])
 
-    def __call__(self, x: Tensor, rotation: Rotation, context: Tensor, is_masked: Tensor) -> Tensor:
+    def __call__(self, x: Tensor, rotation: V4RopeTables, context: Tensor, is_masked: Tensor) -> Tensor:
         """Attend from `x` [requests, block, d] to itself and to the keys `context` [requests, window, head_dim].
 
         `is_masked` masks keys of both.
@@ -115,7 +115,12 @@ class ExpertMixture:
     """The MoE sublayer. This rank has the shared expert, and the routed ones in `local_experts`."""
 
     def __init__(
-        self, c: V4Config, weights: Weights, prefix: str, local_experts: range, all_reduce: Callable[[Tensor], Tensor]
+        self,
+        c: V4Config,
+        weights: V4WeightLoader,
+        prefix: str,
+        local_experts: range,
+        all_reduce: Callable[[Tensor], Tensor],
     ) -> None:
         self._c = c
         self._all_reduce = all_reduce
@@ -140,11 +145,11 @@ class ExpertMixture:
         return (routed + self._down(Gating(c.swiglu_limit)(self._gate(rows), self._up(rows)))).view(x.shape)
 
 
-class Stage:
+class V4Stage:
     def __init__(
         self,
         c: V4Config,
-        weights: Weights,
+        weights: V4WeightLoader,
         prefix: str,
         local_experts: range,
         all_reduce: Callable[[Tensor], Tensor],
@@ -153,15 +158,15 @@ class Stage:
         self._c = c
         self.attention = LatentAttention(c, weights, f"{prefix}attn.", steps)
         self._experts = ExpertMixture(c, weights, f"{prefix}ffn.", local_experts, all_reduce)
-        self._attention_mixer = StreamMixer(c, weights, f"{prefix}hc_attn", steps)
-        self._experts_mixer = StreamMixer(c, weights, f"{prefix}hc_ffn", steps)
+        self._attention_mixer = V4StreamMixer(c, weights, f"{prefix}hc_attn", steps)
+        self._experts_mixer = V4StreamMixer(c, weights, f"{prefix}hc_ffn", steps)
         self._attention_norm = weights.floats(f"{prefix}attn_norm.weight")
         self._experts_norm = weights.floats(f"{prefix}ffn_norm.weight")
 
     def __call__(
-        self, streams: Tensor, read_weights: Tensor | None, rotation: Rotation, context: Tensor, is_masked: Tensor
+        self, streams: Tensor, read_weights: Tensor | None, rotation: V4RopeTables, context: Tensor, is_masked: Tensor
     ) -> tuple[Tensor, Tensor]:
-        """Run both sublayers, and return the new streams and the read weights, as `StreamMixer.around` does."""
+        """Run both sublayers, and return the new streams and the read weights, as `V4StreamMixer.around` does."""
         c = self._c
         streams, read_weights = self._attention_mixer.around(
             streams,

@@ -23,7 +23,7 @@ EXPERT_MATRICES = ("w1", "w3", "w2")
 Shape = tuple[int, ...]
 
 
-class Entry(NamedTuple):
+class ExpectedV4Tensor(NamedTuple):
     """One expected tensor. `shape` counts values, as [out, in] for a matrix. `tile` is the size of FP8's tiles."""
 
     shape: Shape
@@ -37,24 +37,24 @@ def stage_count(names: Iterable[str]) -> int:
     return sum(number.isdecimal() for number in numbers)
 
 
-def table(c: V4Config) -> dict[str, Entry]:
+def table(c: V4Config) -> dict[str, ExpectedV4Tensor]:
     """Return every tensor that the network reads, except the quantisation scales."""
     d = c.hidden_size
     last = f"mtp.{c.stages - 1}."
     entries = {
-        EMBEDDING: Entry((c.vocab_size, d), "BF16"),
-        HEAD: Entry((c.vocab_size, d), "BF16"),
-        "mtp.0.main_proj.weight": Entry((d, c.tap_width), "FP8", c.design.tile),
-        "mtp.0.main_norm.weight": Entry((d,), "BF16"),
+        EMBEDDING: ExpectedV4Tensor((c.vocab_size, d), "BF16"),
+        HEAD: ExpectedV4Tensor((c.vocab_size, d), "BF16"),
+        "mtp.0.main_proj.weight": ExpectedV4Tensor((d, c.tap_width), "FP8", c.design.tile),
+        "mtp.0.main_norm.weight": ExpectedV4Tensor((d,), "BF16"),
     }
     stage = _stage(c)
     for number in range(c.stages):
         entries |= {f"mtp.{number}.{name}": entry for name, entry in stage.items()}
     return entries | {
-        f"{last}norm.weight": Entry((d,), "BF16"),
+        f"{last}norm.weight": ExpectedV4Tensor((d,), "BF16"),
         **({} if c.design.reads_late else _mixer(c, f"{last}hc_head", c.streams, scales=1)),
-        **dict.fromkeys(markov(c), Entry((c.vocab_size, c.markov_rank), "BF16")),
-        f"{last}confidence_head.proj.weight": Entry((1, d + c.markov_rank), "BF16"),
+        **dict.fromkeys(markov(c), ExpectedV4Tensor((c.vocab_size, c.markov_rank), "BF16")),
+        f"{last}confidence_head.proj.weight": ExpectedV4Tensor((1, d + c.markov_rank), "BF16"),
     }
 
 
@@ -63,7 +63,7 @@ def markov(c: V4Config) -> list[str]:
     return [f"mtp.{c.stages - 1}.markov_head.{name}.weight" for name in c.design.markov]
 
 
-def in_file(name: str, entry: Entry) -> dict[str, tuple[str, Shape]]:
+def in_file(name: str, entry: ExpectedV4Tensor) -> dict[str, tuple[str, Shape]]:
     """Return the dtype and shape that a safetensors file must have for this tensor, and for its scales if any."""
     if entry.format in ("F32", "BF16"):
         return {name: (entry.format, entry.shape)}
@@ -78,7 +78,7 @@ def scale_of(name: str) -> str:
     return name.removesuffix("weight") + "scale"
 
 
-def _stage(c: V4Config) -> dict[str, Entry]:
+def _stage(c: V4Config) -> dict[str, ExpectedV4Tensor]:
     d = c.hidden_size
     all_heads = c.heads * c.head_dim
     all_groups = c.groups * c.group_rank
@@ -86,27 +86,31 @@ def _stage(c: V4Config) -> dict[str, Entry]:
     expert = dict(zip(EXPERT_MATRICES, ((c.expert_size, d), (c.expert_size, d), (d, c.expert_size)), strict=True))
     return {
         **_mixer(c, "hc_attn", (2 + c.streams) * c.streams, scales=3),
-        "attn_norm.weight": Entry((d,), "BF16"),
-        "attn.wq_a.weight": Entry((c.query_rank, d), "FP8", tile),
-        "attn.q_norm.weight": Entry((c.query_rank,), "BF16"),
-        "attn.wq_b.weight": Entry((all_heads, c.query_rank), "FP8", tile),
-        "attn.wkv.weight": Entry((c.head_dim, d), "FP8", tile),
-        "attn.kv_norm.weight": Entry((c.head_dim,), "BF16"),
-        "attn.attn_sink": Entry((c.heads,), "F32"),
-        "attn.wo_a.weight": Entry((all_groups, all_heads // c.groups), "FP8", tile),
-        "attn.wo_b.weight": Entry((d, all_groups), "FP8", tile),
+        "attn_norm.weight": ExpectedV4Tensor((d,), "BF16"),
+        "attn.wq_a.weight": ExpectedV4Tensor((c.query_rank, d), "FP8", tile),
+        "attn.q_norm.weight": ExpectedV4Tensor((c.query_rank,), "BF16"),
+        "attn.wq_b.weight": ExpectedV4Tensor((all_heads, c.query_rank), "FP8", tile),
+        "attn.wkv.weight": ExpectedV4Tensor((c.head_dim, d), "FP8", tile),
+        "attn.kv_norm.weight": ExpectedV4Tensor((c.head_dim,), "BF16"),
+        "attn.attn_sink": ExpectedV4Tensor((c.heads,), "F32"),
+        "attn.wo_a.weight": ExpectedV4Tensor((all_groups, all_heads // c.groups), "FP8", tile),
+        "attn.wo_b.weight": ExpectedV4Tensor((d, all_groups), "FP8", tile),
         **_mixer(c, "hc_ffn", (2 + c.streams) * c.streams, scales=3),
-        "ffn_norm.weight": Entry((d,), "BF16"),
-        "ffn.gate.weight": Entry((c.experts, d), "BF16"),
-        "ffn.gate.bias": Entry((c.experts,), "F32"),
-        **{f"ffn.shared_experts.{w}.weight": Entry(shape, "FP8", tile) for w, shape in expert.items()},
-        **{f"ffn.experts.{n}.{w}.weight": Entry(shape, "FP4") for n in range(c.experts) for w, shape in expert.items()},
+        "ffn_norm.weight": ExpectedV4Tensor((d,), "BF16"),
+        "ffn.gate.weight": ExpectedV4Tensor((c.experts, d), "BF16"),
+        "ffn.gate.bias": ExpectedV4Tensor((c.experts,), "F32"),
+        **{f"ffn.shared_experts.{w}.weight": ExpectedV4Tensor(shape, "FP8", tile) for w, shape in expert.items()},
+        **{
+            f"ffn.experts.{n}.{w}.weight": ExpectedV4Tensor(shape, "FP4")
+            for n in range(c.experts)
+            for w, shape in expert.items()
+        },
     }
 
 
-def _mixer(c: V4Config, name: str, outputs: int, scales: int) -> dict[str, Entry]:
+def _mixer(c: V4Config, name: str, outputs: int, scales: int) -> dict[str, ExpectedV4Tensor]:
     return {
-        f"{name}_fn": Entry((outputs, c.streams * c.hidden_size), "F32"),
-        f"{name}_base": Entry((outputs,), "F32"),
-        f"{name}_scale": Entry((scales,), "F32"),
+        f"{name}_fn": ExpectedV4Tensor((outputs, c.streams * c.hidden_size), "F32"),
+        f"{name}_base": ExpectedV4Tensor((outputs,), "F32"),
+        f"{name}_scale": ExpectedV4Tensor((scales,), "F32"),
     }

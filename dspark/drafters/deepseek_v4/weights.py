@@ -8,9 +8,9 @@ from torch import Tensor
 
 from dspark.drafters.deepseek_v4.tensors import EXPERT_MATRICES, scale_of
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.on_torch.coded import Experts, bf16_linear, fp8_linear
+from dspark.models.engines.on_torch.coded import CodedExperts, bf16_linear, fp8_linear
 from dspark.models.engines.on_torch.coded.experts import RoutedSum
-from dspark.models.engines.on_torch.coded.experts_on_torch import Gating, Stack, Together
+from dspark.models.engines.on_torch.coded.experts_on_torch import DenseGpuExperts, Gating, StackedExpertMatrix
 from dspark.models.engines.on_torch.coded.linear import Product
 from dspark.models.engines.on_torch.linear import Linear
 from dspark.models.files.safetensors_file import FLOATS, RawTensor
@@ -18,11 +18,11 @@ from dspark.models.files.safetensors_file import FLOATS, RawTensor
 _DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
 
-class Weights:
+class V4WeightLoader:
     """Loads the tensors `stored`, which `V4Checkpoint` has checked, onto a device.
 
     `dtype` is the type of the activations that large matrices multiply. `tile` is the size of FP8's tiles, and `narrow`
-    is passed to `Experts`.
+    is passed to `CodedExperts`.
     """
 
     def __init__(
@@ -66,13 +66,13 @@ class Weights:
         if len(in_floats) == len(EXPERT_MATRICES) * len(local_experts):
             columns = zip(*names, strict=True)
             stacks = [torch.stack([self.table(name).to(self.dtype) for name in column]) for column in columns]
-            return Together([Stack(stack) for stack in stacks], local_experts.start, Gating(limit))
+            return DenseGpuExperts([StackedExpertMatrix(stack) for stack in stacks], local_experts.start, Gating(limit))
         if in_floats:
             raise ModelConfigError(f"{in_floats[0]} is stored in floats, and other experts in FP4: they must be alike")
         quantised = [
             [(self._stored[name].data, self._stored[scale_of(name)].data) for name in expert] for expert in names
         ]
-        return Experts(quantised, local_experts.start, limit, self.device, self.dtype, self._narrow)
+        return CodedExperts(quantised, local_experts.start, limit, self.device, self.dtype, self._narrow)
 
     def _linear(self, name: str, rows: range) -> Product:
         part = self._stored[name].rows(rows)

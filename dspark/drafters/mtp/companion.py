@@ -50,11 +50,11 @@ class Companion:
 
     path: Path
     """Where the file is, or will be after its download."""
-    locate: Callable[[], hub.Located] | None = None
+    locate: Callable[[], hub.LocatedModel] | None = None
     """A function that asks the hub for the file, or None if it is on disk."""
 
     @cached_property
-    def located(self) -> hub.Located | None:
+    def located(self) -> hub.LocatedModel | None:
         """The pending download, if there is one. Raises ModelConfigError."""
         return self.locate() if self.locate else None
 
@@ -212,7 +212,7 @@ def _list_on_hub(repository: str, model: Path, method: str = _MTP) -> list[Compa
         with suppress(OSError):  # a cache may be read-only
             shared_files.put_bytes(note, "\n".join(names).encode())
 
-    def locate(file: str) -> hub.Located:
+    def locate(file: str) -> hub.LocatedModel:
         if (listed := list_files()) is None:
             raise ModelConfigError(
                 f"{file} is not downloaded, and the hub cannot be asked for it: once it can, run "
@@ -225,12 +225,12 @@ def _list_on_hub(repository: str, model: Path, method: str = _MTP) -> list[Compa
     ]
 
 
-def _locate_in(listed: hub_api.Listing, name: str) -> hub.Located:
+def _locate_in(listed: hub_api.CommitListing, name: str) -> hub.LocatedModel:
     """Return the pending download of a companion. It is staged, because the repository's name must not stand for it."""
-    return hub.Located(listed.snapshot / name, listed, gguf_files(name), is_staged=True)
+    return hub.LocatedModel(listed.snapshot / name, listed, gguf_files(name), is_staged=True)
 
 
-def _listing(repository: str, commit: str, timeout_marker: Path) -> hub_api.Listing | None:
+def _listing(repository: str, commit: str, timeout_marker: Path) -> hub_api.CommitListing | None:
     """List the repository's files, or return None when offline.
 
     A timeout is remembered for a day by the age of the file `timeout_marker`. Otherwise a firewall that drops packets

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, ContextError, DraftOutput
+from dspark.drafters.kind import ContextError, DraftChain, DraftOutput
 from dspark.drafters.mtp.network import HeadRows, HeadSizes, Hidden, MtpNetwork, bf16_to_float32
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import ModelSlots, estimate_confidence_logit
@@ -60,7 +60,7 @@ class _Request:
 
 
 class _NetworkAdapter:
-    """Presents an `MtpNetwork` as a `contexts.Model`.
+    """Presents an `MtpNetwork` as a `contexts.DraftingModel`.
 
     Before a pass, the caller sets `requests` to the request of each segment, and `ids` to the tokens that need logits.
     """
@@ -215,14 +215,14 @@ class MtpDrafter(ModelSlots):
             request.token_count += len(new)
             self._prefill_queue[slot] = None
 
-    def begin(self, chains: Sequence[Chain]) -> None:
+    def begin(self, chains: Sequence[DraftChain]) -> None:
         super().begin(chains)
         self._shortlists.begin_round({one.slot: self._contexts.text(one.slot)[-RECENT:] + one.tokens for one in chains})
 
     def _restrict_logits(self, shortlist: Shortlist) -> None:
         self._adapter.ids = shortlist.runs
 
-    def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput | None]:
+    def next_logits(self, chains: Sequence[DraftChain]) -> Iterator[DraftOutput | None]:
         tails = {one.slot: [one.tokens[0], *(~draft for draft in one.tokens[1:])] for one in chains if self._fits(one)}
         rows = dict(zip(tails, self._contexts.logits(list(tails.items())).logits, strict=True)) if tails else {}
         for chain in chains:
@@ -231,13 +231,13 @@ class MtpDrafter(ModelSlots):
     def _backlog(self, slot: int) -> int:
         return super()._backlog(slot) // ROWS_PER_TOKEN
 
-    def _fits(self, chain: Chain) -> bool:
+    def _fits(self, chain: DraftChain) -> bool:
         """Return whether the request's context is complete and has space for another draft."""
         request = self._requests[chain.slot]
         is_ready = request.token_count > 0 and not request.expects_cached_prefix and chain.slot not in self._unready
         return is_ready and request.token_count - 1 + len(chain.tokens) <= self._contexts.capacity
 
-    def _predict(self, chain: Chain, batch_logits: Logits) -> DraftOutput:
+    def _predict(self, chain: DraftChain, batch_logits: Logits) -> DraftOutput:
         logits, ids = self._shortlists.select(chain.slot, batch_logits)
         return DraftOutput(
             logits, estimate_confidence_logit(logits, chain.policy, self._scratch[: len(logits)]), ids=ids

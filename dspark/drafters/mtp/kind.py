@@ -17,7 +17,7 @@ from dspark.drafters.mtp.round_cost import estimate_logit_cost
 from dspark.drafters.mtp.stored import KNOWN, GgufHead, StoredHead, head_of, needs_of, with_shared_matrices
 from dspark.hub import hub
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS
@@ -69,7 +69,7 @@ class MtpSpec:
         """The drafter's name without a search for a companion file, which could find another file later, or none."""
         return Path(f"{PREFIX}{self.companion_path}") if self.companion_path else self.location
 
-    def footprint(self, options: Options) -> Footprint:
+    def footprint(self, options: ModelEngineOptions) -> Footprint:
         return limit_to_window(self, network.footprint(self.sizes, options, self.packed_weight_bytes))
 
     def download(self) -> None:

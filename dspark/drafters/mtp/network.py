@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.models.config import DecoderConfig
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.packed import native_support
 from dspark.models.engines.packed.quantize import in_floats
@@ -84,7 +84,9 @@ class MtpNetwork(Protocol):
         """Return the logits of the last pass's output rows for these ranges of ids, which begin at multiples of 32."""
 
 
-def load(config: DecoderConfig, stored: Mapping[str, StoredTensor], options: Options, positions: int) -> MtpNetwork:
+def load(
+    config: DecoderConfig, stored: Mapping[str, StoredTensor], options: ModelEngineOptions, positions: int
+) -> MtpNetwork:
     """Build the network. `stored` must include the embedding, and `HEAD` unless the two are tied."""
     config = replace(config, tied_embeddings=HEAD not in stored)
     if _is_compiled(config, options):
@@ -96,7 +98,9 @@ def load(config: DecoderConfig, stored: Mapping[str, StoredTensor], options: Opt
     return TorchMtp(config, stored, options, positions)
 
 
-def footprint(config: DecoderConfig, options: Options, packed_weight_bytes: float | None = None) -> Footprint:
+def footprint(
+    config: DecoderConfig, options: ModelEngineOptions, packed_weight_bytes: float | None = None
+) -> Footprint:
     """Return the memory that `load` takes. Each worker has its own copy of the embedding and the LM head.
 
     Without `packed_weight_bytes`, packed weights are assumed to have 8 bits, although a GGUF's may have fewer.
@@ -124,6 +128,6 @@ def count_packed_bytes(tensors: Iterable[StoredTensor]) -> float:
     )
 
 
-def _is_compiled(config: DecoderConfig, options: Options) -> bool:
+def _is_compiled(config: DecoderConfig, options: ModelEngineOptions) -> bool:
     may_pack = options.device == "cpu" and options.dtype != "bf16" and options.engine != "torch"
     return may_pack and native_support.obstacle(config) is None

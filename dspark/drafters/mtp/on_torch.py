@@ -13,17 +13,17 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from dspark.models.config import DecoderConfig
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.on_torch.attention import Attention, lay_out
 from dspark.models.engines.on_torch.decoder_layer import DecoderLayer
-from dspark.models.engines.on_torch.hyper_layer import HyperLayer, Mixer, PassInputs
+from dspark.models.engines.on_torch.hyper_layer import HyperConnectionMixer, HyperLayer, PassInputs
 from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.layer_weights import EMBEDDING, LayerWeights
 from dspark.models.engines.on_torch.loading import DTYPES, as_tensor
 from dspark.models.engines.on_torch.placing import joined_weights
 from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
 from dspark.models.engines.on_torch.rotation import RopeTable
-from dspark.models.engines.on_torch.staging import Staging
+from dspark.models.engines.on_torch.staging import DeviceStaging
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.segments import Logits, Segment
 from dspark.models.shapes import HEAD
@@ -42,7 +42,9 @@ class _Outputs(NamedTuple):
 class _OneStream:
     """The layers of a head like Qwen3.5's, whose hidden state is the output of its last norm."""
 
-    def __init__(self, config: DecoderConfig, weights: dict[str, Tensor], rope: RopeTable, staging: Staging) -> None:
+    def __init__(
+        self, config: DecoderConfig, weights: dict[str, Tensor], rope: RopeTable, staging: DeviceStaging
+    ) -> None:
         outer_weights = LayerWeights(weights, "model.", config.rms_eps)
         self._embedding = weights[EMBEDDING]
         self._embedding_norm = outer_weights.norm("join_embedding_norm")
@@ -72,14 +74,16 @@ class _OneStream:
 class _SeveralStreams:
     """The layers of a head like Qwen4's, whose hidden state is its residual streams before the last mixer."""
 
-    def __init__(self, config: DecoderConfig, weights: dict[str, Tensor], rope: RopeTable, staging: Staging) -> None:
+    def __init__(
+        self, config: DecoderConfig, weights: dict[str, Tensor], rope: RopeTable, staging: DeviceStaging
+    ) -> None:
         assert config.hyper_connections is not None
         outer_weights = LayerWeights(weights, "model.", config.rms_eps)
         self._embedding = weights[EMBEDDING]
         self._embedding_norm = outer_weights.norm("join_embedding_norm")
         self._hidden_norm = outer_weights.stream_norm("join_hidden_norm", config.hyper_connections.streams)
         self._join = outer_weights.linear("join")
-        self._mixer = Mixer(config, "head_mixer", outer_weights, injects=False)
+        self._mixer = HyperConnectionMixer(config, "head_mixer", outer_weights, injects=False)
         self._layer = HyperLayer(config, 0, LayerWeights(weights, "model.layers.0.", config.rms_eps), rope)
         self._rope = rope
         self._staging = staging
@@ -107,7 +111,7 @@ class TorchMtp:
     """An `MtpNetwork` with one residual stream, or with several if the model has hyper-connections."""
 
     def __init__(
-        self, config: DecoderConfig, stored: Mapping[str, StoredTensor], options: Options, positions: int
+        self, config: DecoderConfig, stored: Mapping[str, StoredTensor], options: ModelEngineOptions, positions: int
     ) -> None:
         self._config = config
         self._device = torch.device(options.device)
@@ -120,7 +124,7 @@ class TorchMtp:
         rope = RopeTable(
             config.rotated_numbers, config.rope_theta, positions, self._device, self._dtype, config.rope_scaling
         )
-        self._hidden_staging, self._logit_staging = (Staging(self._device, grows=True) for _ in range(2))
+        self._hidden_staging, self._logit_staging = (DeviceStaging(self._device, grows=True) for _ in range(2))
         layers = _OneStream if config.hyper_connections is None else _SeveralStreams
         self._layers = layers(config, weights, rope, self._logit_staging)
         self._head_input = self._head[:0]

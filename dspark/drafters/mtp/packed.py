@@ -9,12 +9,12 @@ from itertools import accumulate, pairwise
 import numpy as np
 
 from dspark.models.config import DecoderConfig
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.packed import quantize
-from dspark.models.engines.packed.assembly import Names
+from dspark.models.engines.packed.assembly import CheckpointTensorNames
 from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.engines.packed.network import PackedNetwork
-from dspark.models.engines.packed.weights import Buffer
+from dspark.models.engines.packed.weights import AlignedBuffer
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.segments import Logits, Segment
 from dspark.models.shapes import HEAD
@@ -32,14 +32,16 @@ class PackedMtp(PackedNetwork):
     """
 
     def __init__(
-        self, config: DecoderConfig, stored: Mapping[str, StoredTensor], options: Options, positions: int
+        self, config: DecoderConfig, stored: Mapping[str, StoredTensor], options: ModelEngineOptions, positions: int
     ) -> None:
         in_floats = ((name, tensor) for name, tensor in stored.items() if quantize.in_floats(tensor))
         marked = quantize.quantized(in_floats, "int8") if options.packed else quantize.expanded(stored.items())
         super().__init__(
             config,
             {**stored, **dict(marked)},
-            Names("model.layers.", _EMBEDDING, "model.norm.weight", _EMBEDDING if config.tied_embeddings else HEAD),
+            CheckpointTensorNames(
+                "model.layers.", _EMBEDDING, "model.norm.weight", _EMBEDDING if config.tied_embeddings else HEAD
+            ),
             positions=positions,
             narrow=_NARROW if options.packed else frozenset(),
             threads=options.threads,
@@ -50,9 +52,9 @@ class PackedMtp(PackedNetwork):
         self._head = Matrix.from_buffer_copy(self._network.lm_head)
         self._network.lm_head.out_features = self._network.vocab_size = min(BLOCK, config.vocab_size)
         self._product = MatmulArgs(self._head)
-        self._part_scratch = Buffer(np.uint8)
-        self._parts = Buffer(np.float32)
-        self._joined = Buffer(np.float32)
+        self._part_scratch = AlignedBuffer(np.uint8)
+        self._parts = AlignedBuffer(np.float32)
+        self._joined = AlignedBuffer(np.float32)
 
     def new_cache(self, slots: int, length: int) -> PackedCache:
         columns = PANEL_COLUMNS[self.panels.code]

@@ -10,14 +10,14 @@ from collections.abc import Hashable, Iterator, Sequence
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, ColocatedTarget, DraftOutput
+from dspark.drafters.kind import ColocatedTarget, DraftChain, DraftOutput
 from dspark.drafters.mtp.network import Hidden, bf16_to_float32
 from dspark.drafters.on_llama_cpp import top_k
 from dspark.models.engines.llama_cpp.library import DraftContext, TokenSpan
 from dspark.models.segments import Taps
 
 
-class Assistant:
+class LlamaAssistantDrafter:
     """A drafter that runs in the target's process, and takes one pass for each draft."""
 
     works_ahead = False
@@ -54,7 +54,7 @@ class Assistant:
     def catch_up(self) -> bool:
         return False
 
-    def begin(self, chains: Sequence[Chain]) -> None:
+    def begin(self, chains: Sequence[DraftChain]) -> None:
         top_k.prepare_round(self._context, chains)
         beside = self._beside
         self._anchors = {}
@@ -65,7 +65,7 @@ class Assistant:
                 self._anchors[slot] = anchor
                 self._states[slot] = self._last_taps[slot]
 
-    def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput | None]:
+    def next_logits(self, chains: Sequence[DraftChain]) -> Iterator[DraftOutput | None]:
         context = self._context
         logits_by_slot = {}
         if ready := [chain for chain in chains if chain.slot in self._anchors]:

@@ -10,20 +10,20 @@ from typing import cast
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, DraftOutput
+from dspark.drafters.kind import DraftChain, DraftOutput
 from dspark.drafters.mtp.network import Hidden, bf16_to_float32
-from dspark.drafters.on_llama_cpp.graph import Form, Graph
+from dspark.drafters.on_llama_cpp.graph import LlamaDrafterGraph, LlamaDrafterType
 from dspark.models.engines.llama_cpp.library import NO_TOKEN, DraftContext, TokenSpan
 from dspark.models.segments import Logits, Taps
 
 _MIN_PROBABILITY = 1e-6
 
 
-def block_size(graph: Graph) -> int:
+def block_size(graph: LlamaDrafterGraph) -> int:
     return cast(int, graph.metadata("block_size", 16))
 
 
-class BlockDrafter:
+class LlamaBlockDrafter:
     """A drafter that computes a block of drafts in one pass. Each slot is a sequence of the context.
 
     A block has its trained size at any draft depth, because its positions attend to each other.
@@ -35,16 +35,16 @@ class BlockDrafter:
     stop_below = 0.0
     works_ahead = False
 
-    def __init__(self, context: DraftContext, graph: Graph) -> None:
+    def __init__(self, context: DraftContext, graph: LlamaDrafterGraph) -> None:
         tensors = graph.file.container.tensors
         self._context = context
         self._block_size = block_size(graph)
         self.draft_ids = np.arange(graph.vocab_size, dtype=np.int32)
-        self.even_passes = graph.form is not Form.DSPARK
+        self.even_passes = graph.form is not LlamaDrafterType.DSPARK
         self._masks = [graph.file.container.required("tokenizer.ggml.mask_token_id")] * (self._block_size - 1)
         self._first_draft_index = self._block_size - graph.depth
         self._has_confidence_head = "conf_proj.weight" in tensors
-        is_lattice = graph.form is Form.DFLASH and "selector_hidden.weight" in tensors
+        is_lattice = graph.form is LlamaDrafterType.DFLASH and "selector_hidden.weight" in tensors
         self._candidate_count = cast(int, graph.metadata("selector_top_k", 0)) if is_lattice else 0
         self._starts: dict[int, int] = {}
         self._ends: dict[int, int] = {}
@@ -81,7 +81,7 @@ class BlockDrafter:
             self._context.prefill([span for span, _ in pending], np.concatenate([states for _, states in pending]))
         return False
 
-    def begin(self, chains: Sequence[Chain]) -> None:
+    def begin(self, chains: Sequence[DraftChain]) -> None:
         """Compute the block of each chain, and remove its KV entries again."""
         self.catch_up()
         context = self._context
@@ -108,7 +108,7 @@ class BlockDrafter:
                 rows = slice(index * size + self._first_draft_index, (index + 1) * size)
                 self._blocks[span.sequence] = logits[rows], states[rows]
 
-    def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput]:
+    def next_logits(self, chains: Sequence[DraftChain]) -> Iterator[DraftOutput]:
         for chain in chains:
             logits, states = self._blocks[chain.slot]
             row = len(chain.tokens) - 1

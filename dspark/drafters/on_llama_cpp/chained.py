@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, DraftOutput
+from dspark.drafters.kind import DraftChain, DraftOutput
 from dspark.drafters.mtp.drafter import MtpDrafter
 from dspark.drafters.mtp.network import HeadRows, Hidden
 from dspark.drafters.on_llama_cpp import top_k
@@ -162,11 +162,11 @@ class HeadDrafter(MtpDrafter):
         super().__init__(*arguments)
         self._context = context
 
-    def begin(self, chains: Sequence[Chain]) -> None:
+    def begin(self, chains: Sequence[DraftChain]) -> None:
         top_k.prepare_round(self._context, chains)
         super().begin(chains)
 
-    def _predict(self, chain: Chain, batch_logits: Logits) -> DraftOutput:
+    def _predict(self, chain: DraftChain, batch_logits: Logits) -> DraftOutput:
         return top_k.make_draft_output(batch_logits, chain.policy, self._scratch)
 
 
@@ -203,7 +203,7 @@ class EagleDrafter(MtpDrafter):
         self._fill_missing_tokens(slot, first)
         super().add_tokens(slot, first, tokens)
 
-    def begin(self, chains: Sequence[Chain]) -> None:
+    def begin(self, chains: Sequence[DraftChain]) -> None:
         for chain in chains:
             end = self._tap_ends[chain.slot]
             self._fill_missing_tokens(chain.slot, end)

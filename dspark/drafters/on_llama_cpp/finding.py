@@ -14,9 +14,9 @@ from dspark.drafters import draft_model
 from dspark.drafters.mtp import companion
 from dspark.drafters.mtp.stored import NoHeadError
 from dspark.drafters.on_llama_cpp import graph
-from dspark.drafters.on_llama_cpp.graph import Form
+from dspark.drafters.on_llama_cpp.graph import LlamaDrafterType
 from dspark.hub import hub
-from dspark.hub.hub import Located
+from dspark.hub.hub import LocatedModel
 from dspark.models import families
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.llama_cpp.engine import MTP_ARCHITECTURES
@@ -38,7 +38,7 @@ class DrafterFile(NamedTuple):
     """A phrase for messages that says where a bundled drafter is."""
     model: SourceOutline | None = None
     """The model, if the drafter is in the model's GGUF. That file may lack tensors until `fetch` is called."""
-    located: Located | None = None
+    located: LocatedModel | None = None
     """The source to download from, if `file` has only its header so far."""
 
     @property
@@ -96,7 +96,7 @@ def find_bundled(method: str, model: TargetOutline) -> DrafterFile:
 
 def is_inside(method: str, model: SourceOutline) -> bool:
     """Return whether the model's own GGUF has a drafter of this method."""
-    return method == MTP and model.gguf is not None and graph.form_of(model.gguf) is Form.HEAD
+    return method == MTP and model.gguf is not None and graph.form_of(model.gguf) is LlamaDrafterType.HEAD
 
 
 def list_companions(method: str, model: SourceOutline) -> Iterator[companion.Companion]:
@@ -122,7 +122,7 @@ def _companion_filter(method: str, model: SourceOutline) -> Callable[[GgufFile],
     if model.gguf is not None and graph.architecture_of(model.gguf) in MTP_ARCHITECTURES:
         return partial(companion.is_head_of, model)
     return lambda file: (
-        graph.form_of(file) is Form.ASSISTANT and (graph.read(file).target_size == model.config.hidden_size)
+        graph.form_of(file) is LlamaDrafterType.ASSISTANT and (graph.read(file).target_size == model.config.hidden_size)
     )
 
 

@@ -8,7 +8,7 @@ import numpy as np
 
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, add_path_to_errors, fields_of
 from dspark.models.engines.llama_cpp.engine import MTP_ARCHITECTURES
-from dspark.models.engines.llama_cpp.setup import CACHE_TYPES, Setup
+from dspark.models.engines.llama_cpp.setup import CACHE_TYPES, LlamaLoadSettings
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.stored_tensor import stored_bytes
 from dspark.models.segments import FINAL_NORM
@@ -21,7 +21,7 @@ MAX_PASSES = 16
 _BLOCK = re.compile(r"blk\.(\d{1,9})\.")
 
 
-class Form(Enum):
+class LlamaDrafterType(Enum):
     """The type of a drafter. Each value is its name in messages."""
 
     HEAD = "MTP head"
@@ -31,18 +31,22 @@ class Form(Enum):
     DFLASH = "DFlash drafter"
 
 
-_FORMS = {"gemma4-assistant": Form.ASSISTANT, "eagle3": Form.EAGLE, "dflash": Form.DFLASH}
+_FORMS = {
+    "gemma4-assistant": LlamaDrafterType.ASSISTANT,
+    "eagle3": LlamaDrafterType.EAGLE,
+    "dflash": LlamaDrafterType.DFLASH,
+}
 DRAFTER_ARCHITECTURES = frozenset(_FORMS)
 """The architectures of the GGUFs that can only draft."""
 
 
 @dataclass(frozen=True, slots=True)
-class Graph:
+class LlamaDrafterGraph:
     """A drafter for which llama.cpp has a compute graph, as its GGUF describes it."""
 
     file: GgufFile
     architecture: str
-    form: Form
+    form: LlamaDrafterType
     blocks: range
     """The numbers of the file's blocks that belong to the drafter."""
     taps: tuple[int, ...]
@@ -58,12 +62,12 @@ class Graph:
     @property
     def is_head(self) -> bool:
         """Whether llama.cpp treats the drafter as an MTP head."""
-        return self.form in (Form.HEAD, Form.ASSISTANT)
+        return self.form in (LlamaDrafterType.HEAD, LlamaDrafterType.ASSISTANT)
 
     @property
     def in_passes(self) -> bool:
         """Whether the drafter takes one pass for each draft, rather than one for a whole block."""
-        return self.form not in (Form.DSPARK, Form.DFLASH)
+        return self.form not in (LlamaDrafterType.DSPARK, LlamaDrafterType.DFLASH)
 
     @property
     def includes_target(self) -> bool:
@@ -94,9 +98,9 @@ class Graph:
     def heads(self) -> int:
         return self._max_over_layers("attention.head_count", 1)
 
-    def position_bytes(self, setup: Setup) -> int:
+    def position_bytes(self, setup: LlamaLoadSettings) -> int:
         """Return the bytes of KV cache for each position. MLA needs less, because its values are part of its keys."""
-        if self.form is Form.ASSISTANT:
+        if self.form is LlamaDrafterType.ASSISTANT:
             return 0
         kv_heads = self._max_over_layers("attention.head_count_kv", 1)
         key_length = self._max_over_layers(
@@ -131,16 +135,20 @@ def architecture_of(file: GgufFile) -> str:
     return str(file.container.required("general.architecture"))
 
 
-def form_of(file: GgufFile) -> Form | None:
+def form_of(file: GgufFile) -> LlamaDrafterType | None:
     """Return the type of the drafter in a GGUF, or None if it has none that llama.cpp can run."""
     architecture = architecture_of(file)
     tensors = file.container.tensors
     if architecture in MTP_ARCHITECTURES:
-        return Form.HEAD if any(name.endswith(".nextn.eh_proj.weight") for name in tensors) else None
-    return Form.DSPARK if architecture == "dflash" and "markov_w1.weight" in tensors else _FORMS.get(architecture)
+        return LlamaDrafterType.HEAD if any(name.endswith(".nextn.eh_proj.weight") for name in tensors) else None
+    return (
+        LlamaDrafterType.DSPARK
+        if architecture == "dflash" and "markov_w1.weight" in tensors
+        else _FORMS.get(architecture)
+    )
 
 
-def read(file: GgufFile) -> Graph:
+def read(file: GgufFile) -> LlamaDrafterGraph:
     """Describe the drafter in a GGUF. Raises ModelConfigError."""
     architecture = architecture_of(file)
     container = file.container
@@ -157,20 +165,22 @@ def read(file: GgufFile) -> Graph:
         blocks = range(read_int("block_count"))
         depth = MAX_PASSES
         taps: tuple[int, ...] = (FINAL_NORM,)
-        if form is Form.HEAD:
+        if form is LlamaDrafterType.HEAD:
             blocks = blocks[-read_int("nextn_predict_layers") :]
             _check_compress_ratios(file, blocks)
             width = file.head_width()
             depth = len(blocks) if len(blocks) > 1 else depth  # each draft then has a head of its own
-        elif form is Form.ASSISTANT:
+        elif form is LlamaDrafterType.ASSISTANT:
             hidden = width = read_int("embedding_length_out")
         else:
-            hidden = read_int("target_hidden_size") if form is Form.EAGLE else hidden
+            hidden = read_int("target_hidden_size") if form is LlamaDrafterType.EAGLE else hidden
             taps = _read_tap_layers(file, architecture)
             width = len(taps) * hidden
-            depth = depth if form is Form.EAGLE else _count_block_drafts(file, form)
+            depth = depth if form is LlamaDrafterType.EAGLE else _count_block_drafts(file, form)
         vocab = len(container.optional("tokenizer.ggml.token_type", ())) or read_int("vocab_size")
-        return Graph(file, architecture, form, blocks, taps, width, hidden, vocab, read_int("context_length"), depth)
+        return LlamaDrafterGraph(
+            file, architecture, form, blocks, taps, width, hidden, vocab, read_int("context_length"), depth
+        )
 
 
 def _check_compress_ratios(file: GgufFile, head_blocks: range) -> None:
@@ -196,13 +206,13 @@ def _read_tap_layers(file: GgufFile, architecture: str) -> tuple[int, ...]:
     return tuple(layer - 1 for layer in layers)
 
 
-def _count_block_drafts(file: GgufFile, form: Form) -> int:
+def _count_block_drafts(file: GgufFile, form: LlamaDrafterType) -> int:
     container = file.container
     if container.keys_under("lilicorr."):
         raise ModelConfigError("it is a LiliCorr drafter, which dspark does not run: name a DSpark or DFlash drafter")
     size = int(container.optional("dflash.block_size", 16))
     mask = container.required("tokenizer.ggml.mask_token_id")
-    drafts_at_anchor = form is not Form.DFLASH and container.optional("dflash.sample_from_anchor", True)
+    drafts_at_anchor = form is not LlamaDrafterType.DFLASH and container.optional("dflash.sample_from_anchor", True)
     drafts = size if drafts_at_anchor else size - 1
     if not 1 <= drafts <= DEPTH_MAX or mask < 0:
         raise ModelConfigError(f"a block of {size} with the mask token {mask} gives no 1 to {DEPTH_MAX} drafts")

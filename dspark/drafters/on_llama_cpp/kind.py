@@ -26,10 +26,10 @@ from dspark.drafters.mtp import companion
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.on_llama_cpp import finding, graph, known_keys, loading, on_packed, standalone, weight_check
 from dspark.drafters.on_llama_cpp.finding import DrafterFile
-from dspark.drafters.on_llama_cpp.graph import Form, Graph
+from dspark.drafters.on_llama_cpp.graph import LlamaDrafterGraph, LlamaDrafterType
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
-from dspark.models.engines.engine import LLAMA, ModelEngine, Options
+from dspark.models.engines.engine import LLAMA, ModelEngine, ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.llama_cpp import llama_install, offload, probe
 from dspark.models.files import kept_files
@@ -55,7 +55,7 @@ class GraphSpec:
 
     location: Path
     found: DrafterFile
-    graph: Graph
+    graph: LlamaDrafterGraph
     embedding_bytes: int
     """An upper bound on the size of the target's embedding or LM head."""
     draft_window: int | None
@@ -111,7 +111,7 @@ class GraphSpec:
         if not self.found.place or self.found.model is not None:
             return self.location
         # Without the prefix, a file that also has a model's layers would be taken for a draft model.
-        return Path(f"{mtp.PREFIX}{self.found.path}") if self.graph.form is Form.HEAD else self.found.path
+        return Path(f"{mtp.PREFIX}{self.found.path}") if self.graph.form is LlamaDrafterType.HEAD else self.found.path
 
     @property
     def is_pending_companion(self) -> bool:
@@ -125,7 +125,7 @@ class GraphSpec:
 
     def check_runs_in_worker(self) -> None:
         """Raise ModelConfigError unless the drafter can run in another process than its target."""
-        if self.graph.form is Form.ASSISTANT:
+        if self.graph.form is LlamaDrafterType.ASSISTANT:
             raise ModelConfigError(
                 f"{self.location} is Gemma 4's assistant, which reads the target's cache, so no worker can run it: use "
                 f"`dspark serve --engine {LLAMA}` with one of --workers, or name another drafter"
@@ -140,7 +140,7 @@ class GraphSpec:
         self._probe_with(target)
         return replace(self, beside=target)
 
-    def check_worker_for(self, target: ModelEngine, options: Options) -> None:
+    def check_worker_for(self, target: ModelEngine, options: ModelEngineOptions) -> None:
         """Raise ModelConfigError unless a worker with these options can draft from this target's taps."""
         self._check_taps(target)
         if not self.runs_packed(options):
@@ -163,7 +163,7 @@ class GraphSpec:
         if missing := [layer for layer in self.graph.taps if layer not in target.description.tap_layers]:
             raise ModelConfigError(f"it reads layers {missing}, of which the engine {target.name} gives no taps")
 
-    def runs_packed(self, options: Options) -> bool:
+    def runs_packed(self, options: ModelEngineOptions) -> bool:
         """Return whether a worker with these options computes the drafter on the packed engine."""
         return self.packed is not None and self.beside is None and on_packed.is_preferred(self.graph, options)
 
@@ -181,10 +181,13 @@ class GraphSpec:
         The child reads the whole file, so this is skipped unless the page cache can keep that for the real load.
         """
         paths = gguf_paths(self.graph.file.path)
-        if self.graph.form is Form.HEAD and sum(path.stat().st_size for path in paths) < host_memory.free_bytes():
+        if (
+            self.graph.form is LlamaDrafterType.HEAD
+            and sum(path.stat().st_size for path in paths) < host_memory.free_bytes()
+        ):
             probe.try_head(paths[0], file_digest(paths))
 
-    def footprint(self, options: Options) -> Footprint:
+    def footprint(self, options: ModelEngineOptions) -> Footprint:
         if self.packed and self.runs_packed(options):
             return limit_to_window(self, on_packed.footprint(self.graph, self.packed, options, self.embedding_bytes))
         self.check_library()
@@ -203,7 +206,7 @@ class GraphSpec:
             (graph.EMBEDDING, graph.LM_HEAD) if families.has_mtp(drafter.architecture) else drafter.borrowed_tensors
         )
         of_target = tensor_filter(target, [OUTSIDE_LAYERS[standalone.source_of(name, target)] for name in borrowed])
-        return RequiredTensors(self.found.path, drafter.reads, of_target, drafter.form is Form.HEAD)
+        return RequiredTensors(self.found.path, drafter.reads, of_target, drafter.form is LlamaDrafterType.HEAD)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         self.download()
@@ -231,11 +234,11 @@ def claims(where: str) -> bool:
             return True
         if (drafter := finding.find_standalone(where)) and (form := graph.form_of(drafter.file)):
             has_native_mtp = finding.has_native_mtp(drafter.file)
-            return form is not Form.HEAD or (companion.is_companion(drafter.file) and not has_native_mtp)
+            return form is not LlamaDrafterType.HEAD or (companion.is_companion(drafter.file) and not has_native_mtp)
     return False
 
 
-def should_run_mtp(where: str, options: Options) -> bool:
+def should_run_mtp(where: str, options: ModelEngineOptions) -> bool:
     """Return whether a worker with these options runs a drafter of the kind `mtp` on llama.cpp.
 
     It does so whenever it would run the whole model there, unless llama.cpp cannot run the head.
@@ -317,7 +320,7 @@ def _build_spec(where: str, found: DrafterFile, target: DecoderConfig | TargetSi
         drafter = graph.read(found.file)
         drafter.check_target(target)
     ignored.warn_of_fields(found.file.path, known_keys.ignored_keys(drafter))
-    draft_window = MIN_DRAFT_WINDOW if drafter.form is Form.ASSISTANT else None  # it reads one tap
+    draft_window = MIN_DRAFT_WINDOW if drafter.form is LlamaDrafterType.ASSISTANT else None  # it reads one tap
     spec = GraphSpec(Path(where), found, drafter, 2 * target.vocab_size * target.hidden_size, draft_window)
     if drafter.in_passes:
         return spec

@@ -9,7 +9,7 @@ import gguf
 
 from dspark.drafters.ignored import unknown_fields
 from dspark.drafters.mtp import known_fields
-from dspark.drafters.on_llama_cpp.graph import DRAFTER_ARCHITECTURES, Graph
+from dspark.drafters.on_llama_cpp.graph import DRAFTER_ARCHITECTURES, LlamaDrafterGraph
 
 _OF_ARCHITECTURE = "{arch}."
 _NEWER_KEYS = (
@@ -39,7 +39,7 @@ _NEWER_KEYS = (
 _NEWER_PREFIXES = ("hyper_connection.",)
 
 
-def ignored_keys(graph: Graph) -> list[str]:
+def ignored_keys(graph: LlamaDrafterGraph) -> list[str]:
     """Return the unknown keys of the drafter's architecture. An MTP head's file also has its target's, which pass."""
     if graph.architecture not in DRAFTER_ARCHITECTURES:
         return known_fields.ignored_keys(graph.file.container)

@@ -9,13 +9,13 @@ from dspark.drafters.kind import Drafter, LoadSettings
 from dspark.drafters.mtp.drafter import MtpDrafter
 from dspark.drafters.mtp.kind import STOP_BELOW
 from dspark.drafters.on_llama_cpp import standalone, top_k
-from dspark.drafters.on_llama_cpp.assistant import Assistant
-from dspark.drafters.on_llama_cpp.blocks import BlockDrafter, block_size
+from dspark.drafters.on_llama_cpp.assistant import LlamaAssistantDrafter
+from dspark.drafters.on_llama_cpp.blocks import LlamaBlockDrafter, block_size
 from dspark.drafters.on_llama_cpp.chained import EagleDrafter, EagleNetwork, HeadDrafter, HeadNetwork
-from dspark.drafters.on_llama_cpp.graph import EMBEDDING, LM_HEAD, MAX_PASSES, Form, Graph
+from dspark.drafters.on_llama_cpp.graph import EMBEDDING, LM_HEAD, MAX_PASSES, LlamaDrafterGraph, LlamaDrafterType
 from dspark.drafters.small_model.drafter import GPU_SLICE
-from dspark.models.engines.device import Device
-from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, Options
+from dspark.models.engines.device import EngineDevice
+from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, ModelEngineOptions
 from dspark.models.engines.footprint import (
     DEFAULT_MICRO_BATCH_TOKENS,
     PLANNED,
@@ -27,7 +27,7 @@ from dspark.models.engines.footprint import (
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.engine import select_gpus
 from dspark.models.engines.llama_cpp.indexer_slots import INDEXER_ARCHITECTURES
-from dspark.models.engines.llama_cpp.setup import EXPERTS_PATTERN, Setup
+from dspark.models.engines.llama_cpp.setup import EXPERTS_PATTERN, LlamaLoadSettings
 from dspark.native import step_library
 from dspark.targets.outline import TargetOutline
 
@@ -59,30 +59,34 @@ class _Sizes(NamedTuple):
     experts: object
 
 
-def is_inside(graph: Graph, target: ModelEngine | TargetOutline) -> bool:
+def is_inside(graph: LlamaDrafterGraph, target: ModelEngine | TargetOutline) -> bool:
     """Return whether the drafter is in the target's GGUF."""
     path = target.source.path if isinstance(target, ModelEngine) else getattr(target, "path", None)
     return path is not None and path.resolve() == graph.file.path.resolve()
 
 
-def setup_of(options: Options) -> Setup:
+def setup_of(options: ModelEngineOptions) -> LlamaLoadSettings:
     """Return the drafter's setup.
 
     `--kv-cache-dtype` and `--tensor-split` apply only to the target. A drafter is entirely on one device.
     """
     draft_options = replace(options, kv_cache_dtype="auto", tensor_split="", with_head=True)
-    return replace(Setup.of(draft_options, step_library.threads()), gpu_layers=0 if options.n_gpu_layers == 0 else -1)
+    return replace(
+        LlamaLoadSettings.of(draft_options, step_library.threads()), gpu_layers=0 if options.n_gpu_layers == 0 else -1
+    )
 
 
-def _max_batch_tokens(graph: Graph) -> int:
+def _max_batch_tokens(graph: LlamaDrafterGraph) -> int:
     """Return the maximum number of tokens in one pass of the drafter."""
     if not graph.in_passes:
         return max(_BATCH_TOKENS_WITH_LOGITS, block_size(graph))
-    by_form = {Form.HEAD: DEFAULT_MICRO_BATCH_TOKENS, Form.ASSISTANT: _ASSISTANT_BATCH_TOKENS}
+    by_form = {LlamaDrafterType.HEAD: DEFAULT_MICRO_BATCH_TOKENS, LlamaDrafterType.ASSISTANT: _ASSISTANT_BATCH_TOKENS}
     return by_form.get(graph.form, _BATCH_TOKENS_WITH_LOGITS)
 
 
-def footprint(graph: Graph, options: Options, beside: ModelEngine | None, embedding_bytes: int) -> Footprint:
+def footprint(
+    graph: LlamaDrafterGraph, options: ModelEngineOptions, beside: ModelEngine | None, embedding_bytes: int
+) -> Footprint:
     """Return the drafter's memory needs.
 
     `beside` is the target's engine if the drafter shares its process. Otherwise, or if the target has a Hadamard
@@ -121,7 +125,7 @@ def footprint(graph: Graph, options: Options, beside: ModelEngine | None, embedd
     )
 
 
-def load(graph: Graph, target: TargetOutline, loading: LoadSettings) -> Drafter:
+def load(graph: LlamaDrafterGraph, target: TargetOutline, loading: LoadSettings) -> Drafter:
     """Load the drafter's weights, and create its context. Raises ModelConfigError."""
     model = _load_model(graph, target, loading)
     slots = loading.slots
@@ -132,25 +136,25 @@ def load(graph: Graph, target: TargetOutline, loading: LoadSettings) -> Drafter:
     if stop_below is None:
         # A chain that ends early is padded with fillers, which a verifier knows only with the final norm's tap.
         stop_below = STOP_BELOW if graph.is_head else 0.0
-    if graph.form is Form.ASSISTANT:
+    if graph.form is LlamaDrafterType.ASSISTANT:
         assert beside is not None
         assert target_context is not None
         context = _new_head_context(model, beside.cache.slots, target_context.cells, max_tokens, target_context)
         # Otherwise the prefill of Gemma 4 E2B or E4B would run all layers instead of half of them.
         target_context.taps_only_outputs = True
-        return Assistant(context, beside, graph.vocab_size, stop_below)
+        return LlamaAssistantDrafter(context, beside, graph.vocab_size, stop_below)
     cells = min(slots * loading.length, loading.pool or slots * loading.length) + slots * _SPARE_CELLS
     if not graph.in_passes:
         is_causal = bool(graph.metadata("attention.causal", False))
         context = library.DraftContext(
             model, slots, cells, max_tokens=max_tokens, is_causal=is_causal, target=target_context
         )
-        return BlockDrafter(context, graph)
+        return LlamaBlockDrafter(context, graph)
     experts = next(filter(_EXPERTS.match, graph.tensor_bytes()), None)
     sizes = _Sizes(graph.tap_width, graph.vocab_size, experts)
     slot_length = loading.length + MAX_PASSES
     drafter: MtpDrafter
-    if graph.form is Form.EAGLE:
+    if graph.form is LlamaDrafterType.EAGLE:
         context = library.DraftContext(model, slots + 1, cells, max_tokens=max_tokens, target=target_context)
         drafter = EagleDrafter(EagleNetwork(context, slots), sizes, slots, slot_length, stop_below, 0, loading.pool)
     else:
@@ -168,7 +172,7 @@ def load(graph: Graph, target: TargetOutline, loading: LoadSettings) -> Drafter:
 
 
 def _new_head_context(
-    model: library.Model, slots: int, cells: int, max_tokens: int, target: library.Context | None = None
+    model: library.LlamaWeights, slots: int, cells: int, max_tokens: int, target: library.LlamaContext | None = None
 ) -> library.DraftContext:
     context = library.DraftContext(model, slots, cells, max_tokens=max_tokens, is_head=True, target=target)
     if top_k.should_select(model):
@@ -176,18 +180,20 @@ def _new_head_context(
     return context
 
 
-def _load_model(graph: Graph, target: TargetOutline, loading: LoadSettings) -> library.Model:
+def _load_model(graph: LlamaDrafterGraph, target: TargetOutline, loading: LoadSettings) -> library.LlamaWeights:
     """Load the drafter's weights. Those of a separate file go to the device that has the target's LM head."""
     setup = setup_of(loading.options)
     beside = loading.beside
     target_model = cast("LlamaCppTarget", beside.target).model if beside else None
     if target_model is not None and is_inside(graph, target):
         return target_model.with_cache_types(setup)
-    gpus: Sequence[Device] = ()
+    gpus: Sequence[EngineDevice] = ()
     if setup.gpu_layers:
         gpus = target_model.gpus[-1:] if target_model else select_gpus(loading.options)[-1:]
     can_borrow = beside is not None and not standalone.borrows_rotated_matrices(graph, target)
     if not graph.includes_target and (can_borrow or not graph.borrowed_tensors):
-        return library.Model(graph.file.path, setup, gpus)
+        return library.LlamaWeights(graph.file.path, setup, gpus)
     with standalone.temporary_gguf(graph, target) as path:
-        return library.Model(path, setup, gpus, in_huge_pages=True)  # this maps nothing, so the file can be deleted
+        return library.LlamaWeights(
+            path, setup, gpus, in_huge_pages=True
+        )  # this maps nothing, so the file can be deleted

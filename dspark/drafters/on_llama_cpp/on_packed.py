@@ -13,9 +13,9 @@ from dspark.drafters.blocks.checkpoint_network import load_drafter
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.drafters.blocks.gguf_drafter import GgufDrafter
 from dspark.drafters.kind import Drafter, LoadSettings
-from dspark.drafters.on_llama_cpp.graph import Graph
+from dspark.drafters.on_llama_cpp.graph import LlamaDrafterGraph
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.engine import LLAMA, PACKED, Options
+from dspark.models.engines.engine import LLAMA, PACKED, ModelEngineOptions
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.llama_cpp import llama_install, offload
 from dspark.models.files.gguf_target import GgufSource
@@ -25,7 +25,7 @@ _MAX_BYTES_PER_WEIGHT = 34 / 32
 """The size of a weight in Q8_0, to which a matrix in floats is quantised while it loads."""
 
 
-def read(graph: Graph) -> GgufDrafter:
+def read(graph: LlamaDrafterGraph) -> GgufDrafter:
     """Read a block drafter for the packed engine. Raises ModelConfigError if that cannot compute it."""
     stored = GgufDrafter(graph.file.container, graph.taps, graph.vocab_size)
     if not packed_drafter.is_supported(stored.config):
@@ -33,7 +33,7 @@ def read(graph: Graph) -> GgufDrafter:
     return stored
 
 
-def is_preferred(graph: Graph, options: Options) -> bool:
+def is_preferred(graph: LlamaDrafterGraph, options: ModelEngineOptions) -> bool:
     """Return whether a worker with these options takes the packed engine for a drafter that both engines can compute.
 
     It does so unless it would run a whole model on llama.cpp.
@@ -48,7 +48,9 @@ def is_preferred(graph: Graph, options: Options) -> bool:
     return not (llama_install.built_for_gpus() and offload.gpu_reason(GgufSource(str(path), path), options))
 
 
-def footprint(graph: Graph, stored: GgufDrafter, options: Options, embedding_bytes: int) -> Footprint:
+def footprint(
+    graph: LlamaDrafterGraph, stored: GgufDrafter, options: ModelEngineOptions, embedding_bytes: int
+) -> Footprint:
     """Return a worker's memory for a context of any length. Each borrowed matrix counts as `embedding_bytes`."""
     own_bytes = sum(
         min(int(tensor.n_bytes), math.ceil(_MAX_BYTES_PER_WEIGHT * int(tensor.n_elements)))

@@ -17,7 +17,7 @@ from pathlib import Path
 import gguf
 import numpy as np
 
-from dspark.drafters.on_llama_cpp.graph import EMBEDDING, LM_HEAD, Graph
+from dspark.drafters.on_llama_cpp.graph import EMBEDDING, LM_HEAD, LlamaDrafterGraph
 from dspark.models.config import ModelConfigError
 from dspark.models.files import hadamard
 from dspark.models.files.gguf_container import GgufContainer
@@ -35,18 +35,18 @@ Tensor = tuple[int, tuple[int, ...], np.ndarray]
 
 
 def source_of(name: str, target: TargetOutline) -> str:
-    """Return the name of the target's tensor that provides one of `Graph.borrowed_tensors`."""
+    """Return the name of the target's tensor that provides one of `LlamaDrafterGraph.borrowed_tensors`."""
     return EMBEDDING if is_tied(target) else name
 
 
-def borrows_rotated_matrices(graph: Graph, target: TargetOutline | TargetSource) -> bool:
+def borrows_rotated_matrices(graph: LlamaDrafterGraph, target: TargetOutline | TargetSource) -> bool:
     """Return whether the drafter needs unrotated copies of the target's embedding or LM head."""
     file = target.file if isinstance(target, GgufSource) else getattr(target, "gguf", None)
     return bool(graph.borrowed_tensors) and file is not None and hadamard.is_rotated(file.container)
 
 
 @contextmanager
-def temporary_gguf(graph: Graph, target: TargetOutline) -> Iterator[Path]:
+def temporary_gguf(graph: LlamaDrafterGraph, target: TargetOutline) -> Iterator[Path]:
     """Write the GGUF, yield its path, and delete it afterwards. Raises ModelConfigError.
 
     It goes into the user's cache folder, because /tmp may be in RAM.
@@ -137,7 +137,7 @@ def _add_rotation(writer: gguf.GGUFWriter, container: GgufContainer, tensors: di
             writer.add_key_value(key, value, *container.types_of(key))
 
 
-def _write(path: Path, graph: Graph, tensors: dict[str, Tensor]) -> None:
+def _write(path: Path, graph: LlamaDrafterGraph, tensors: dict[str, Tensor]) -> None:
     """Write the GGUF, without a tokenizer and without the per-layer embeddings that only the target reads."""
     container = graph.file.container
     prefix = f"{graph.architecture}."

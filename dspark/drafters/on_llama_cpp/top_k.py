@@ -17,10 +17,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark.drafters.kind import Chain, DraftOutput, DraftPolicy
+from dspark.drafters.kind import DraftChain, DraftOutput, DraftPolicy
 from dspark.drafters.small_model.drafter import estimate_confidence_logit
 from dspark.models.engines.device import RPC
-from dspark.models.engines.llama_cpp.library import CANDIDATE, DraftContext, Model
+from dspark.models.engines.llama_cpp.library import CANDIDATE, DraftContext, LlamaWeights
 from dspark.models.segments import Logits
 from dspark_proto import SupportPolicy
 
@@ -38,13 +38,13 @@ Vulkan's top-k aborts on a row that does not begin at the device's buffer alignm
 """
 
 
-def should_select(model: Model) -> bool:
+def should_select(model: LlamaWeights) -> bool:
     """Return whether to select on the device. A CPU gains nothing, and an RPC server does not say whether it can."""
     is_on_local_gpus = model.on_gpu and all(gpu.backend != RPC for gpu in model.gpus)
     return is_on_local_gpus and model.vocab_size > TOP_K and model.vocab_size % ROW_ALIGNMENT == 0
 
 
-def prepare_round(context: DraftContext, chains: Sequence[Chain]) -> None:
+def prepare_round(context: DraftContext, chains: Sequence[DraftChain]) -> None:
     """Stop selecting if a chain sends dense distributions. It stays off, since each switch plans the graphs anew."""
     if any(chain.policy.support == SupportPolicy.DENSE and not chain.policy.certain for chain in chains):
         context.stop_selecting()

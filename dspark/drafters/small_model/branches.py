@@ -21,7 +21,7 @@ MAX_TREE_TOKENS = 128
 """The positions that each sequence reserves for a tree. Further guesses would be too unlikely to matter."""
 
 
-class Branches:
+class DraftTreeBranches:
     """The tree after a committed text of `text_length` tokens. The KV cache already holds `trunk` after that text."""
 
     def __init__(self, text_length: int, trunk: Sequence[int]) -> None:

@@ -17,7 +17,7 @@ from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, cast
 
-from dspark.drafters.small_model.branches import MAX_TREE_TOKENS, Branches
+from dspark.drafters.small_model.branches import MAX_TREE_TOKENS, DraftTreeBranches
 from dspark.models.message_ends import message_ends
 from dspark.models.rollback import RollbackTracker
 from dspark.models.segments import ForwardResult, Logits, RecurrentTarget, Segment
@@ -30,7 +30,7 @@ _DRAFT_MARGIN = 64
 """An upper bound on the drafted and guessed tokens that a line holds after its text, apart from a tree."""
 
 
-class Model(Protocol):
+class DraftingModel(Protocol):
     """The part of a `Target` that drafting uses."""
 
     def new_cache(self, slots: int, length: int) -> Any: ...
@@ -42,7 +42,7 @@ class Model(Protocol):
     ) -> ForwardResult: ...
 
 
-class PoolingModel(Model, Protocol):
+class PoolingModel(DraftingModel, Protocol):
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> Any: ...
 
     def free_slot(self, cache: Any, slot: int, keep: int = 0) -> None: ...
@@ -61,7 +61,7 @@ class _Line:
     """The number of positions that occupy memory in the KV pool."""
     freed_at: int = 0
     """The number of contexts that had been opened when the line lost its last one."""
-    branches: Branches | None = None
+    branches: DraftTreeBranches | None = None
     """The token tree that follows `tokens` in the KV cache, until the line's next ordinary pass."""
 
 
@@ -91,7 +91,7 @@ class ModelContexts:
 
     def __init__(
         self,
-        model: Model,
+        model: DraftingModel,
         slots: int,
         capacity: int,
         spare: int = 0,
@@ -204,7 +204,7 @@ class ModelContexts:
         line = self._assign_line(context)
         branches = line.branches
         if branches is None or branches.text_length != len(context.text):
-            branches = Branches(len(context.text), line.tokens[len(context.text) :])
+            branches = DraftTreeBranches(len(context.text), line.tokens[len(context.text) :])
         start = branches.end
         max_end = min(self.tree_capacity, len(line.tokens) + MAX_TREE_TOKENS)
         tokens: list[int] = []

@@ -13,7 +13,7 @@ from math import log
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, DraftOutput, DraftPolicy
+from dspark.drafters.kind import DraftChain, DraftOutput, DraftPolicy
 from dspark.drafters.small_model.branches import MAX_TREE_TOKENS
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.lookup import guess_continuation
@@ -77,7 +77,7 @@ class ModelSlots:
                 return True
         return False
 
-    def begin(self, chains: Sequence[Chain]) -> None:
+    def begin(self, chains: Sequence[DraftChain]) -> None:
         budget = ROUND_BACKLOG
         for backlog, slot in sorted((self._backlog(chain.slot), chain.slot) for chain in chains):
             budget -= backlog
@@ -138,7 +138,7 @@ class ModelDrafter(ModelSlots):
         self._dropped[slot] = start
         self._contexts.rewritten(slot)
 
-    def begin(self, chains: Sequence[Chain]) -> None:
+    def begin(self, chains: Sequence[DraftChain]) -> None:
         super().begin(chains)
         self._guessed_logits.clear()
         if self.ngram_guesser and self._ngram_stop_below is not None:
@@ -151,14 +151,14 @@ class ModelDrafter(ModelSlots):
             }
             self._shortlists.begin_round(recent)
 
-    def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput | None]:
+    def next_logits(self, chains: Sequence[DraftChain]) -> Iterator[DraftOutput | None]:
         fitting = [chain for chain in chains if self._fits(chain)]
         rows = self._compute_logits(fitting) if fitting else ()
         logits_by_slot = {chain.slot: logits for chain, logits in zip(fitting, rows, strict=True)}
         for chain in chains:
             yield self._make_output(chain, logits_by_slot[chain.slot]) if chain.slot in logits_by_slot else None
 
-    def branch_logits(self, chains: Sequence[Chain]) -> Iterator[tuple[int, DraftOutput | None]]:
+    def branch_logits(self, chains: Sequence[DraftChain]) -> Iterator[tuple[int, DraftOutput | None]]:
         slot = chains[0].slot
         paths = [(tuple(self._embeddable(chain.tokens)), 1) for chain in chains]
         self._prepare_pass([slot])
@@ -166,7 +166,7 @@ class ModelDrafter(ModelSlots):
         for index, chain in enumerate(chains):
             yield index, self._make_output(chain, rows[index][0]) if index < len(rows) else None
 
-    def _compute_logits(self, chains: Sequence[Chain]) -> Logits:
+    def _compute_logits(self, chains: Sequence[DraftChain]) -> Logits:
         """Return one row of logits for each chain."""
         # After a draw in `ratio` mode, a saved pass would reveal what was drawn.
         if self.guesses_drafts and len(chains) == 1 and not chains[0].work_is_fixed:
@@ -174,7 +174,7 @@ class ModelDrafter(ModelSlots):
         self._prepare_pass([chain.slot for chain in chains])
         return self._contexts.logits([(chain.slot, self._embeddable(chain.tokens)) for chain in chains]).logits
 
-    def _compute_with_guess(self, chain: Chain) -> Logits:
+    def _compute_with_guess(self, chain: DraftChain) -> Logits:
         """Return the logits after a chain, from the last pass if that has guessed its tokens."""
         tail = self._embeddable(chain.tokens)
         key = (chain.slot, *tail)
@@ -194,7 +194,7 @@ class ModelDrafter(ModelSlots):
         if self._shortlists:
             self._shortlists.prepare_pass(slots)
 
-    def _make_output(self, chain: Chain, logits: Logits) -> DraftOutput:
+    def _make_output(self, chain: DraftChain, logits: Logits) -> DraftOutput:
         ids = None
         if self._shortlists:
             logits, ids = self._shortlists.select(chain.slot, logits)
@@ -202,7 +202,7 @@ class ModelDrafter(ModelSlots):
         confidence_logit = estimate_confidence_logit(logits, chain.policy, self._scratch[: len(logits)])
         return DraftOutput(logits, confidence_logit, ids=ids)
 
-    def _fits(self, chain: Chain) -> bool:
+    def _fits(self, chain: DraftChain) -> bool:
         length = len(self._contexts.text(chain.slot)) + len(chain.tokens)
         can_roll_back = len(chain.tokens) - 1 <= self._contexts.rollback
         return chain.slot not in self._unready and length <= self._contexts.capacity and can_roll_back

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dspark.drafters.kind import Chain, Shape
+from dspark.drafters.kind import DraftChain, GpuRoundShape
 from dspark.drafters.round_buffers import SHORTEST_SPAN, RoundBuffers, doublings, rounded_up
 from dspark.drafters.small_model import drafter as rules
 from dspark.drafters.small_model.contexts import ModelContexts
@@ -46,11 +46,11 @@ class DeviceModelDrafter(rules.ModelDrafter):
             [rules.SAMPLED_CALIBRATION, rules.GREEDY_CALIBRATION], device=self.buffers.device
         )
 
-    def ready(self, chains: Sequence[Chain]) -> list[bool]:
+    def ready(self, chains: Sequence[DraftChain]) -> list[bool]:
         self.begin(chains)
         return list(map(self._fits, chains))
 
-    def stage(self, chains: Sequence[Chain], batch: int) -> int:
+    def stage(self, chains: Sequence[DraftChain], batch: int) -> int:
         lines = self._contexts.rewind([chain.slot for chain in chains])
         _, records = self.buffers.host_records(batch)
         records[:] = self._spare, 0, 0, 0, 0, 1
@@ -61,7 +61,7 @@ class DeviceModelDrafter(rules.ModelDrafter):
             record[:] = line, len(text), text[-1] if text else anchor, anchor, chain.policy.nearly_greedy, depth
         return rounded_up(int((records[:, END] + records[:, DEPTH]).max()), self.spans)
 
-    def stage_dummy_inputs(self, shape: Shape, random: np.random.Generator) -> None:
+    def stage_dummy_inputs(self, shape: GpuRoundShape, random: np.random.Generator) -> None:
         self._cache.clear(slice(shape.batch), slice(shape.span))
         _, records = self.buffers.host_records(shape.batch)
         records[:] = random.integers(0, len(self.draft_ids), records.shape)
@@ -73,12 +73,12 @@ class DeviceModelDrafter(rules.ModelDrafter):
     def upload(self, batch: int) -> None:
         self.buffers.upload(batch)
 
-    def first(self, shape: Shape) -> None:
+    def first(self, shape: GpuRoundShape) -> None:
         _, records = self.buffers.records(shape.batch)
         positions = torch.stack([(records[:, END] - 1).clamp(min=0), records[:, END]], dim=1)
         self._pass(shape, records[:, LINE], records[:, LAST : ANCHOR + 1], positions)
 
-    def next(self, shape: Shape) -> None:
+    def next(self, shape: GpuRoundShape) -> None:
         """A chain that is shorter than the batch's longest goes on as padding."""
         buffers = self.buffers
         _, records = self.buffers.records(shape.batch)
@@ -88,12 +88,12 @@ class DeviceModelDrafter(rules.ModelDrafter):
             shape, records[:, LINE].where(grows, self._spare), buffers.previous[: shape.batch], positions[:, None]
         )
 
-    def record_drafts(self, chain: Chain, drafts: Sequence[int]) -> int:
+    def record_drafts(self, chain: DraftChain, drafts: Sequence[int]) -> int:
         count = min(chain.depth, self._contexts.capacity - len(self._contexts.text(chain.slot)))
         self._contexts.claim(chain.slot, self._embeddable([*chain.tokens, *drafts][:count]))
         return count
 
-    def _pass(self, shape: Shape, lines: Tensor, tokens: Tensor, positions: Tensor) -> None:
+    def _pass(self, shape: GpuRoundShape, lines: Tensor, tokens: Tensor, positions: Tensor) -> None:
         """Run the model at `positions` [requests, tokens], and write the output after each request's last token."""
         network = self._network
         buffers = self.buffers

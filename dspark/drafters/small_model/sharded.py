@@ -9,11 +9,11 @@ import numpy as np
 from msgspec import Struct
 from msgspec.msgpack import Decoder
 
-from dspark.drafters.small_model.contexts import Model
+from dspark.drafters.small_model.contexts import DraftingModel
 from dspark.models.segments import ForwardResult, RecurrentTarget, Segment
 from dspark.parallel.group import RankGroup
 from dspark.sampling.draft_shards import merge_best
-from dspark.sampling.target_shards import Shards
+from dspark.sampling.target_shards import VocabularyShards
 
 
 class _Plan(Struct, tag=True, array_like=True):
@@ -59,15 +59,15 @@ class _State:
 
 
 class ShardedModel:
-    """A tensor-parallel `Model` with one KV cache, where `share` is this rank's shard.
+    """A tensor-parallel `DraftingModel` with one KV cache, where `share` is this rank's shard.
 
     The leader calls the model's methods, and every other rank calls `follow`.
     """
 
-    def __init__(self, group: RankGroup, share: Model, vocab_size: int) -> None:
+    def __init__(self, group: RankGroup, share: DraftingModel, vocab_size: int) -> None:
         self._group = group
         self._share = share
-        self._shards = Shards.even(vocab_size, group.size)
+        self._shards = VocabularyShards.even(vocab_size, group.size)
         self._cache: Any = None
         self._states: dict[int, Any] = {}
         self._wanted: WeakValueDictionary[int, _State] = WeakValueDictionary()

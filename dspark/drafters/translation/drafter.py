@@ -11,7 +11,7 @@ from math import exp, log, nan
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, DraftOutput
+from dspark.drafters.kind import DraftChain, DraftOutput
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import MAX_LOG_ODDS, ROUND_BACKLOG, ModelSlots
 from dspark.drafters.small_model.lookup import guess_continuation
@@ -24,7 +24,7 @@ from dspark.drafters.translation.next_token import (
     Tail,
     top_probabilities,
 )
-from dspark.drafters.translation.view import Translator, View
+from dspark.drafters.translation.view import TranslatedText, WordTranslator
 from dspark.models.segments import Logits
 
 GREEDY_CALIBRATION = (0.2, 0.92)
@@ -68,7 +68,7 @@ class TranslatingDrafter(ModelSlots):
     def __init__(
         self,
         contexts: ModelContexts,
-        translator: Translator,
+        translator: WordTranslator,
         stop_below: float,
         shortlists: SlotShortlists | None = None,
     ) -> None:
@@ -77,7 +77,7 @@ class TranslatingDrafter(ModelSlots):
         self._translator = translator
         self.stop_below = stop_below
         self.draft_ids = np.arange(len(translator.target.pieces), dtype=np.int32)
-        self._views: dict[int, View] = {}
+        self._views: dict[int, TranslatedText] = {}
         self._distributions: dict[int, _DistributionCache] = {}
         self._logits = np.full(len(self.draft_ids), -np.inf, np.float32)
         self._likely = list[int]()
@@ -88,7 +88,7 @@ class TranslatingDrafter(ModelSlots):
         super().open(slot, scope)
         capacity = self._contexts.capacity
         capacity -= min(capacity // 2, _TAIL_RESERVE)
-        self._views[slot] = View(self._translator, self._contexts.text(slot), capacity, self._opening)
+        self._views[slot] = TranslatedText(self._translator, self._contexts.text(slot), capacity, self._opening)
         self._distributions[slot] = _DistributionCache()
 
     def close(self, slot: int) -> None:
@@ -101,7 +101,7 @@ class TranslatingDrafter(ModelSlots):
         self._prefill_queue[slot] = None
 
     def move(self, slot: int, start: int) -> None:
-        """Do nothing, because a `View` slides by itself when the drafter's tokens fill it."""
+        """Do nothing, because a `TranslatedText` slides by itself when the drafter's tokens fill it."""
 
     def catch_up(self) -> bool:
         """Translate before any prefill, since only the whole text tells which prefix and which window to use."""
@@ -111,7 +111,7 @@ class TranslatingDrafter(ModelSlots):
                 return True
         return super().catch_up()
 
-    def begin(self, chains: Sequence[Chain]) -> None:
+    def begin(self, chains: Sequence[DraftChain]) -> None:
         for chain in chains:
             self._translate(chain.slot)
             self._distributions[chain.slot].move_to(self._contexts.text(chain.slot))
@@ -119,7 +119,7 @@ class TranslatingDrafter(ModelSlots):
         if self._shortlists:
             self._choose_shortlists(self._shortlists, chains)
 
-    def _choose_shortlists(self, shortlists: SlotShortlists, chains: Sequence[Chain]) -> None:
+    def _choose_shortlists(self, shortlists: SlotShortlists, chains: Sequence[DraftChain]) -> None:
         """Choose them from the drafter's own tokens, and forget the distributions over a slot's previous shortlist."""
         previous = {chain.slot: shortlists.of(chain.slot) for chain in chains}
         recent = {}
@@ -132,7 +132,7 @@ class TranslatingDrafter(ModelSlots):
             if shortlists.of(slot) is not shortlist:
                 self._distributions[slot].by_tail.clear()
 
-    def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput | None]:
+    def next_logits(self, chains: Sequence[DraftChain]) -> Iterator[DraftOutput | None]:
         """Advance one generator for each chain, and batch the forward passes that they ask for."""
         found: dict[int, Distribution] = {}
         asking = {chain.slot: self._estimate_next_token(chain) for chain in chains}
@@ -150,7 +150,7 @@ class TranslatingDrafter(ModelSlots):
             asking = {slot: asking[slot] for slot in self._answer(questions)}
         return (self._make_output(chain, found[chain.slot]) if chain.slot in found else _BROKEN for chain in chains)
 
-    def branch_logits(self, chains: Sequence[Chain]) -> Iterator[tuple[int, DraftOutput | None]]:
+    def branch_logits(self, chains: Sequence[DraftChain]) -> Iterator[tuple[int, DraftOutput | None]]:
         """Finish the chains that need no more pass, or if there are none, run the next pass of as many as fit.
 
         The caller replaces the finished chains before it asks again, so every pass has a full batch.
@@ -164,7 +164,7 @@ class TranslatingDrafter(ModelSlots):
         if len(questions) == len(chains) and not self._answer_in_tree(chains[0].slot, list(dict.fromkeys(questions))):
             yield 0, None
 
-    def _resume_estimate(self, chain: Chain) -> Question:
+    def _resume_estimate(self, chain: DraftChain) -> Question:
         """Return the next open question of a chain's estimate, or raise StopIteration with its result."""
         cache = self._distributions[chain.slot]
         tokens = tuple(chain.tokens)
@@ -196,7 +196,7 @@ class TranslatingDrafter(ModelSlots):
             self._contexts.rewritten(slot)
             self._distributions[slot] = _DistributionCache()
 
-    def _estimate_next_token(self, chain: Chain) -> _Estimate:
+    def _estimate_next_token(self, chain: DraftChain) -> _Estimate:
         view = self._views[chain.slot]
         translator = self._translator
         tail, unfinished = view.tail(chain.tokens)
@@ -243,7 +243,7 @@ class TranslatingDrafter(ModelSlots):
             self._distributions[slot].by_tail[tail[:length]] = distribution
         return True
 
-    def _make_output(self, chain: Chain, probabilities: Distribution) -> DraftOutput | None:
+    def _make_output(self, chain: DraftChain, probabilities: Distribution) -> DraftOutput | None:
         self._logits[self._likely] = -np.inf
         self._likely = [token for token, probability in probabilities.items() if probability > 0]
         if not self._likely:
@@ -256,11 +256,11 @@ class TranslatingDrafter(ModelSlots):
         )
 
 
-def _calibration(chain: Chain) -> tuple[float, float]:
+def _calibration(chain: DraftChain) -> tuple[float, float]:
     return GREEDY_CALIBRATION if chain.policy.nearly_greedy else SAMPLED_CALIBRATION
 
 
-def _stop_probability(chain: Chain) -> float:
+def _stop_probability(chain: DraftChain) -> float:
     """Invert the calibration: return the draft model's probability that corresponds to the chain's `ends_below`."""
     if not 0 < chain.ends_below < 1:
         return chain.ends_below

@@ -9,7 +9,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 
-from dspark.drafters.translation.vocabulary import Vocabulary
+from dspark.drafters.translation.vocabulary import TranslationVocabulary
 from dspark.models.text.tokenizer import ChatTemplateError, ChatTokenizer
 
 LONGEST_FRAME = 24
@@ -37,14 +37,16 @@ _PLAIN = "User: ", "User: ", "\n\nUser: ", "\n\nAssistant:"
 """The turns of a model without a template."""
 
 
-class Frames:
+class FrameTranslator:
     """Recognizes and translates the frames of one pair of vocabularies.
 
     `markers` maps each target token that opens a frame to its text. `start` holds the drafter's BOS token, if it has
     one. `turns` is the result of `turns_of`, if another machine has run the drafter's template.
     """
 
-    def __init__(self, target: Vocabulary, draft: Vocabulary, turns: Sequence[str] | None = None) -> None:
+    def __init__(
+        self, target: TranslationVocabulary, draft: TranslationVocabulary, turns: Sequence[str] | None = None
+    ) -> None:
         assert isinstance(draft.tokenizer, ChatTokenizer)
         self._target = target
         self._draft = draft

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from dspark.drafters.translation.vocabulary import Vocabulary
+from dspark.drafters.translation.vocabulary import TranslationVocabulary
 from dspark.models.segments import Logits
 from dspark.sampling.dyadic import Int32s, top_indices
 
@@ -74,7 +74,9 @@ class NextToken:
     adds the answer to `known` before it resumes the generator.
     """
 
-    def __init__(self, target: Vocabulary, draft: Vocabulary, known: Mapping[Tail, Distribution], last: int) -> None:
+    def __init__(
+        self, target: TranslationVocabulary, draft: TranslationVocabulary, known: Mapping[Tail, Distribution], last: int
+    ) -> None:
         self._target = target
         self._draft = draft
         self._known = known

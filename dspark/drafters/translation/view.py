@@ -8,8 +8,8 @@ portions in which they came.
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from dspark.drafters.translation.frames import Frames
-from dspark.drafters.translation.vocabulary import Vocabulary
+from dspark.drafters.translation.frames import FrameTranslator
+from dspark.drafters.translation.vocabulary import TranslationVocabulary
 
 LONG_WORD = 48
 """The number of bytes after which text without spaces is cut between two visible characters."""
@@ -17,7 +17,7 @@ LONGEST_WORD = 144
 """The number of bytes after which text is cut anywhere."""
 
 
-class Word(NamedTuple):
+class TranslatedWord(NamedTuple):
     """A run of target tokens that is translated as a unit. `text` holds their bytes, or None if they are a frame."""
 
     tokens: tuple[int, ...] = ()
@@ -25,29 +25,31 @@ class Word(NamedTuple):
     is_first: bool = True
 
 
-class Translator:
+class WordTranslator:
     """Splits target tokens into words, and encodes those for the drafter. All slots share one translator."""
 
-    def __init__(self, target: Vocabulary, draft: Vocabulary, turns: Sequence[str] | None = None) -> None:
+    def __init__(
+        self, target: TranslationVocabulary, draft: TranslationVocabulary, turns: Sequence[str] | None = None
+    ) -> None:
         self.target = target
         self.draft = draft
-        self.frames = Frames(target, draft, turns)
+        self.frames = FrameTranslator(target, draft, turns)
 
-    def words(self, word: Word, tokens: Iterable[int]) -> Iterator[Word]:
+    def words(self, word: TranslatedWord, tokens: Iterable[int]) -> Iterator[TranslatedWord]:
         """Continue the unfinished `word` with `tokens`, and yield the resulting words. The last is unfinished."""
         for token in tokens:
             piece = None if token in self.frames.markers else self.target.pieces[token]
             if word.text is None and self.frames.goes_on(word.tokens, token):
-                word = Word((*word.tokens, token), None, word.is_first)
+                word = TranslatedWord((*word.tokens, token), None, word.is_first)
             elif word.text and piece and not _is_word_boundary(word.text, piece):
-                word = Word((*word.tokens, token), word.text + piece, word.is_first)
+                word = TranslatedWord((*word.tokens, token), word.text + piece, word.is_first)
             else:
                 if word.tokens:
                     yield word
-                word = Word((token,), piece, not word.tokens)
+                word = TranslatedWord((token,), piece, not word.tokens)
         yield word
 
-    def spell(self, word: Word) -> Sequence[int]:
+    def spell(self, word: TranslatedWord) -> Sequence[int]:
         """The drafter's tokens of a word."""
         if word.text is None:
             return self.frames.translate(word.tokens, word.is_first)
@@ -64,7 +66,7 @@ def _is_word_boundary(text: bytes, piece: bytes) -> bool:
     return len(text) >= LONG_WORD and not piece[:1].isspace() and not 0x80 <= piece[0] < 0xC0
 
 
-class View:
+class TranslatedText:
     """One slot's committed text in the drafter's tokens.
 
     `draft_tokens` holds the drafter's tokens for the finished words. If they exceed the capacity, it keeps the first
@@ -72,13 +74,13 @@ class View:
     those still waiting.
     """
 
-    def __init__(self, translator: Translator, draft_tokens: list[int], capacity: int, opening: int = 0) -> None:
+    def __init__(self, translator: WordTranslator, draft_tokens: list[int], capacity: int, opening: int = 0) -> None:
         self.draft_tokens = draft_tokens
         self.target_token_count = 0
         self.untranslated = list[int]()
         self._translator = translator
         self._capacity = capacity
-        self._word = Word()
+        self._word = TranslatedWord()
         self._opening = max(opening, len(translator.frames.start))
 
     def add(self, first: int, tokens: Sequence[int]) -> None:

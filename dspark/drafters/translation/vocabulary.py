@@ -17,7 +17,7 @@ _ZIPF_OFFSET = 1000
 """BPE numbers its tokens by how common they are, so by Zipf's law a token has a share of 1 / (id + this)."""
 
 
-class Vocabulary:
+class TranslationVocabulary:
     """The tokens of a model with `size` ids, which may be more or fewer than its tokenizer has.
 
     `pieces` holds the bytes of each id, and is empty for control tokens and padding. `controls` holds the text of each

@@ -7,10 +7,10 @@ from typing import Any
 
 from dspark.models import families
 from dspark.models.config import ModelConfigError, add_path_to_errors
-from dspark.models.engines.engine import ModelEngine, Options
-from dspark.models.engines.shares import Share, check_ranks
+from dspark.models.engines.engine import ModelEngine, ModelEngineOptions
+from dspark.models.engines.shares import RankShare, check_ranks
 from dspark.models.families import quantization_config
-from dspark.models.families.quantization_config import Scheme
+from dspark.models.families.quantization_config import QuantizationScheme
 from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.ngram_table import GGUF_TABLE
 from dspark.models.files.stored_tensor import TERNARY_FORMATS, check_format, format_name
@@ -26,7 +26,7 @@ class DecoderEngine(ModelEngine):
     reads_ternary_formats = False
     """An engine that would expand two bits to sixteen leaves these files to one that keeps them small."""
 
-    def __init__(self, source: TargetSource, options: Options) -> None:
+    def __init__(self, source: TargetSource, options: ModelEngineOptions) -> None:
         super().__init__(source, options)
         check_ranks(source.config, options.ranks)
         if isinstance(source, GgufSource):  # now, while another engine can still take the file
@@ -44,7 +44,7 @@ class DecoderEngine(ModelEngine):
             )
 
     @staticmethod
-    def check_options(options: Options) -> None:
+    def check_options(options: ModelEngineOptions) -> None:
         if options.device != "cpu" and (options.needs_packed or options.packed):
             raise ModelConfigError(
                 f"{options.needs_packed or f'--dtype {options.dtype}'} does not go with --device {options.device}, "
@@ -64,7 +64,7 @@ class DecoderEngine(ModelEngine):
         with add_path_to_errors(self.source.path):
             check_target(self.source.config, dict(self.source.stored()))
 
-    def load(self, positions: int | None = None, share: Share | None = None) -> Target:
+    def load(self, positions: int | None = None, share: RankShare | None = None) -> Target:
         with add_path_to_errors(self.source.path):
             self._log_quantization()
             return super().load(positions, share)
@@ -75,10 +75,10 @@ class DecoderEngine(ModelEngine):
             logger.info(
                 "%s is in %s: its scales for activations and for the KV cache are ignored",
                 self.source.name,
-                " and ".join(scheme.value for scheme in Scheme if scheme in schemes),
+                " and ".join(scheme.value for scheme in QuantizationScheme if scheme in schemes),
             )
 
-    def _find_schemes(self) -> set[Scheme]:
+    def _find_schemes(self) -> set[QuantizationScheme]:
         if self.source.path.is_dir():
             with suppress(ModelConfigError):  # a family's own format, such as gpt-oss's MXFP4
                 return quantization_config.schemes_of_checkpoint(self.source.path)

@@ -8,7 +8,7 @@ RAM = "ram"
 """The kind of a lender's device if that is its CPU."""
 
 
-class Device(NamedTuple):
+class EngineDevice(NamedTuple):
     """A local or remote device. `free` and `total` are its memory in bytes.
 
     `kind` is cpu, gpu, igpu (which shares the host's memory), accel or `RAM`.

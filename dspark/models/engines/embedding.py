@@ -10,8 +10,8 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark.models.engines.device import Device
-from dspark.models.engines.engine import AUTO, Options
+from dspark.models.engines.device import EngineDevice
+from dspark.models.engines.engine import AUTO, ModelEngineOptions
 from dspark.models.files.target_source import TargetSource
 from dspark.models.text.pairs import PairFormat, TokenSequence
 
@@ -44,9 +44,9 @@ class EmbeddingModel(ABC):
     is_cross_encoder = False
     can_quantize = False
     """Whether --quantization applies."""
-    gpus: Sequence[Device] = ()
+    gpus: Sequence[EngineDevice] = ()
 
-    def __init__(self, source: TargetSource, options: Options, context_limit: int) -> None:
+    def __init__(self, source: TargetSource, options: ModelEngineOptions, context_limit: int) -> None:
         self.source = source
         self._options = options
         self._context_limit = context_limit

@@ -17,9 +17,9 @@ from dspark.models.engines import arithmetic
 from dspark.models.engines.footprint import Footprint
 
 if TYPE_CHECKING:
-    from dspark.models.description import Description
-    from dspark.models.engines.device import Device
-    from dspark.models.engines.shares import Share
+    from dspark.models.description import ModelDescription
+    from dspark.models.engines.device import EngineDevice
+    from dspark.models.engines.shares import RankShare
     from dspark.models.files.target_source import TargetSource
     from dspark.models.segments import Target
     from dspark.models.text.tokenizer import ChatTokenizer
@@ -48,7 +48,7 @@ class OutOfScopeError(ModelConfigError):
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class ModelEngineOptions:
     """The command-line options that concern engines, with `--dtype auto` already resolved.
 
     The fields from `n_gpu_layers` on apply only to llama.cpp.
@@ -102,7 +102,7 @@ class Options:
     """Whether the model has an image encoder, so that a pass must always have room for a whole image span."""
     draft_depth: int | None = None
     """The depth of the chosen drafter, once that is known."""
-    gpus: tuple[Device, ...] | None = None
+    gpus: tuple[EngineDevice, ...] | None = None
     """The GPUs to assume instead of this machine's, when planning for another machine."""
 
     @property
@@ -134,7 +134,7 @@ class Options:
     @property
     def needs_llama(self) -> str | None:
         """The given option that only llama.cpp supports, if any."""
-        defaults = Options()
+        defaults = ModelEngineOptions()
         layers = self.n_gpu_layers
         if layers not in (None, 0, AUTO_LAYERS) and not self.rpc:
             return f"--n-gpu-layers {'all' if layers == ALL_LAYERS else layers}"
@@ -147,7 +147,7 @@ class Options:
         return f"--{given[0].replace('_', '-')} {getattr(self, given[0])}" if given else None
 
 
-def refuse_holes(source: TargetSource, options: Options) -> None:
+def refuse_holes(source: TargetSource, options: ModelEngineOptions) -> None:
     """Raise ModelConfigError if a model's files have zeros where weights should be, unless the options allow that."""
     if not options.allows_zero_weights:
         refuse_hole(source, source.find_hole())
@@ -166,10 +166,10 @@ class ModelEngine(ABC):
     """An engine that has accepted a model's files and options. Its constructor may refuse them, and loads nothing."""
 
     supports_tensor_parallel = False
-    """Whether the engine supports tensor parallelism, by loading one rank's `Share`."""
+    """Whether the engine supports tensor parallelism, by loading one rank's `RankShare`."""
     supports_pipeline_parallel = False
     """Whether the engine can load a range of layers as a pipeline stage."""
-    description: Description
+    description: ModelDescription
     dtype: str
     """The dtype that the engine will compute in."""
     kv_cache_format = ""
@@ -183,14 +183,14 @@ class ModelEngine(ABC):
 
     It is empty unless the engine saves them as `saved.Saved`.
     """
-    gpus: Sequence[Device] = ()
+    gpus: Sequence[EngineDevice] = ()
     """The llama.cpp devices that may take layers."""
     name = ""
     """The engine's name, which `register` fills in."""
     choice_reason = ""
     """The reason why the engines before this one were not chosen, which `register` fills in."""
 
-    def __init__(self, source: TargetSource, options: Options) -> None:
+    def __init__(self, source: TargetSource, options: ModelEngineOptions) -> None:
         self.source = source
         self.options = options
 
@@ -200,7 +200,7 @@ class ModelEngine(ABC):
 
     @staticmethod
     @abstractmethod
-    def check_options(options: Options) -> None:
+    def check_options(options: ModelEngineOptions) -> None:
         """Refuse options that cannot work with any model. The launcher also calls this for other machines."""
 
     @staticmethod
@@ -254,7 +254,7 @@ class ModelEngine(ABC):
     def prepare_load(self) -> None:  # noqa: B027
         """Begin in the background whatever shortens the next `load` of the whole model. It needs the memory plan."""
 
-    def load(self, positions: int | None = None, share: Share | None = None) -> Target:
+    def load(self, positions: int | None = None, share: RankShare | None = None) -> Target:
         """Load the model, or this rank's `share` of it.
 
         `positions` is the maximum length of a slot, by default the model's context length.
@@ -281,4 +281,4 @@ class ModelEngine(ABC):
         return suppressing(model, suppressed, self.description.vocab_size, predicted)
 
     @abstractmethod
-    def _load(self, positions: int | None, share: Share | None) -> Target: ...
+    def _load(self, positions: int | None, share: RankShare | None) -> Target: ...

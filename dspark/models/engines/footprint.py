@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from dspark.models.engines.device import RPC, Device
+from dspark.models.engines.device import RPC, EngineDevice
 
 DEFAULT_MICRO_BATCH_TOKENS = 512
 """The default of llama.cpp's `n_ubatch`. The planner's safety margin covers the buffers of a pass of this size."""
@@ -33,7 +33,7 @@ class OffloadedPart(NamedTuple):
 class Offload:
     """The ways in which a model's layers can be divided between the host and some GPUs."""
 
-    gpus: Sequence[Device]
+    gpus: Sequence[EngineDevice]
     parts: Sequence[OffloadedPart]
     """What the GPUs hold for each number of offloaded layers, from none to all, with all their experts."""
     layers: int | Planned = PLANNED

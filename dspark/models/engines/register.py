@@ -12,7 +12,7 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
 
 from dspark.models.config import EmbeddingModelError, ModelConfigError, without_path
-from dspark.models.engines.engine import AUTO, LLAMA, ModelEngine, Options, OutOfScopeError
+from dspark.models.engines.engine import AUTO, LLAMA, ModelEngine, ModelEngineOptions, OutOfScopeError
 
 if TYPE_CHECKING:
     from dspark.models.engines.embedding import EmbeddingModel
@@ -31,7 +31,7 @@ ENGINES = {
 Reasons = dict[str, ModelConfigError]
 
 
-def choose(source: TargetSource, options: Options) -> ModelEngine:
+def choose(source: TargetSource, options: ModelEngineOptions) -> ModelEngine:
     """Return the first engine that accepts these files and options. Raises ModelConfigError with all reasons."""
     if refusal := _explain_other_purpose(source, options.pooling):
         raise ModelConfigError(refusal)
@@ -61,7 +61,7 @@ def choose(source: TargetSource, options: Options) -> ModelEngine:
     return engine
 
 
-def _gpu_reason(source: TargetSource, options: Options) -> str | None:
+def _gpu_reason(source: TargetSource, options: ModelEngineOptions) -> str | None:
     from dspark.models.engines.llama_cpp.offload import gpu_reason  # `--help` does without the readers of models
 
     try:
@@ -71,7 +71,7 @@ def _gpu_reason(source: TargetSource, options: Options) -> str | None:
         return None
 
 
-def _without_llama(options: Options, name: str) -> Options:
+def _without_llama(options: ModelEngineOptions, name: str) -> ModelEngineOptions:
     """Return the options without those that need llama.cpp, for a draft model that it cannot read."""
     if given := options.needs_llama:
         _warn_once(
@@ -79,7 +79,7 @@ def _without_llama(options: Options, name: str) -> Options:
             "that engine's other options: name a GGUF to use them"
         )
         fields = ("n_gpu_layers", "n_cpu_moe", "cache_type_k", "cache_type_v")
-        options = replace(options, **{field: getattr(Options(), field) for field in fields})
+        options = replace(options, **{field: getattr(ModelEngineOptions(), field) for field in fields})
     return replace(options, engine=AUTO) if options.engine == LLAMA else options
 
 
@@ -89,7 +89,7 @@ def _warn_once(text: str) -> None:
     logger.warning(text)
 
 
-def candidates(options: Options, *, here: bool = True) -> list[str]:
+def candidates(options: ModelEngineOptions, *, here: bool = True) -> list[str]:
     """Return the engines that accept these options, without opening any file. Raises ModelConfigError.
 
     With `here`, they must also be usable on this machine.
@@ -121,7 +121,7 @@ def candidates(options: Options, *, here: bool = True) -> list[str]:
     return [name for name, _ in _answers(names, check, {}, _forcing_option(options))]
 
 
-def _explain_lack_of_stages(options: Options) -> str:
+def _explain_lack_of_stages(options: ModelEngineOptions) -> str:
     chosen = f"{LLAMA}, which {options.needs_llama} needs," if options.needs_llama else options.engine
     return (
         f"--pipeline-parallel-size {options.pipeline_stages}: the engine {chosen} has no pipeline stages: "
@@ -129,7 +129,7 @@ def _explain_lack_of_stages(options: Options) -> str:
     )
 
 
-def _forcing_option(options: Options) -> str:
+def _forcing_option(options: ModelEngineOptions) -> str:
     """The option that leaves only one engine, if any."""
     if options.engine != AUTO:
         return f"--engine {options.engine}"
@@ -137,7 +137,7 @@ def _forcing_option(options: Options) -> str:
 
 
 @contextmanager
-def _offering_llama(source: TargetSource, options: Options) -> Iterator[None]:
+def _offering_llama(source: TargetSource, options: ModelEngineOptions) -> Iterator[None]:
     """Add to the refusal of a GGUF how to install llama.cpp, if that engine is missing and might serve it."""
     try:
         yield
@@ -147,7 +147,7 @@ def _offering_llama(source: TargetSource, options: Options) -> Iterator[None]:
         raise
 
 
-def _advise_on_refusal(reason: str, source: TargetSource, options: Options) -> str:
+def _advise_on_refusal(reason: str, source: TargetSource, options: ModelEngineOptions) -> str:
     from dspark.models.engines.llama_cpp import llama_install
     from dspark.models.files.gguf_target import GgufSource
 
@@ -211,7 +211,7 @@ def _is_embedding_model(source: TargetSource, pooling: str | None) -> bool:
     return False
 
 
-def _refuse_embedding_model(source: TargetSource, options: Options) -> ModelConfigError:
+def _refuse_embedding_model(source: TargetSource, options: ModelEngineOptions) -> ModelConfigError:
     """Return an EmbeddingModelError if it is a server's target that could be served, and else a plain refusal."""
     if options.role == "draft model":
         return ModelConfigError(f"{source.path} is an embedding model, which cannot draft: name a language model")
@@ -232,13 +232,13 @@ def describe_embedding_obstacle(source: TargetSource, pooling: str | None) -> st
     if isinstance(source, GgufSource) and not llama_install.obstacle():
         return None
     try:
-        choose_embedding_model(source, Options(pooling=pooling), context_limit=1)
+        choose_embedding_model(source, ModelEngineOptions(pooling=pooling), context_limit=1)
     except ModelConfigError as error:
         return str(error)
     return None
 
 
-def choose_embedding_model(source: TargetSource, options: Options, context_limit: int) -> EmbeddingModel:
+def choose_embedding_model(source: TargetSource, options: ModelEngineOptions, context_limit: int) -> EmbeddingModel:
     """Plan an embedding model or a cross-encoder for inputs of up to `context_limit` tokens. Raises ModelConfigError.
 
     It gets the packed engine, unless it is a GGUF for which only llama.cpp has the architecture, a GPU or an option.
@@ -265,7 +265,7 @@ def choose_embedding_model(source: TargetSource, options: Options, context_limit
     return LlamaEmbeddingModel(source, options, context_limit)
 
 
-def _find_reason_to_embed_on_llama(source: TargetSource, options: Options) -> str | None:
+def _find_reason_to_embed_on_llama(source: TargetSource, options: ModelEngineOptions) -> str | None:
     if options.engine == LLAMA or options.needs_llama:
         return options.needs_llama or f"--engine {LLAMA}"
     if options.device != "cpu":
@@ -308,7 +308,7 @@ def check_config(raw: Mapping[str, Any]) -> None:
 
 def read_tokenizer(source: TargetSource) -> ChatTokenizer:
     """Load dspark's tokenizer for a model or, failing that, an engine's. Raises ModelConfigError."""
-    with _offering_llama(source, Options()):
+    with _offering_llama(source, ModelEngineOptions()):
         return next(_answers(ENGINES, lambda engine_class: engine_class.tokenizer(source), {}))[1]
 
 

@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 from dspark.models.config import DecoderConfig, DeltaNet, ModelConfigError
 from dspark.models.engines.partition import divide, divide_heads
-from dspark.models.engines.tensor_cut import Cut, block_columns
+from dspark.models.engines.tensor_cut import TensorCut, block_columns
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.native.step_library import BLOCK
 
@@ -33,7 +33,7 @@ _SCALE_BYTES = 2
 """The size of the scale that each `BLOCK` of values has in the compact exchange."""
 
 
-class Ranks(Protocol):
+class NetworkRanks(Protocol):
     """What a network needs of the ranks that share it."""
 
     rank: int
@@ -173,10 +173,10 @@ class _Blocks:
 
 
 @dataclass(frozen=True, slots=True)
-class Share:
+class RankShare:
     """The part of a model that one tensor-parallel rank holds."""
 
-    ranks: Ranks
+    ranks: NetworkRanks
     config: DecoderConfig | DrafterSizes
     """The sizes of the whole model."""
     weights: tuple[int, ...]
@@ -192,12 +192,12 @@ class Share:
     def of(
         cls,
         config: DecoderConfig | DrafterSizes,
-        ranks: Ranks,
+        ranks: NetworkRanks,
         *,
         whole_head: bool = False,
         compact: bool = False,
         weights: Sequence[int] | None = None,
-    ) -> Share:
+    ) -> RankShare:
         """Compute this rank's share, by default an equal one. Raises ModelConfigError as `check_ranks` does."""
         check_ranks(config, ranks.size)
         weights = tuple(weights or [1] * ranks.size)
@@ -207,7 +207,7 @@ class Share:
         vocab_bounds = tuple(divide(vocabulary, weights))
         return cls(ranks, config, weights, compact or needs_compact(config), whole_head, vocab_bounds)
 
-    def aligned_to(self, stored: Mapping[str, StoredTensor]) -> Share:
+    def aligned_to(self, stored: Mapping[str, StoredTensor]) -> RankShare:
         """Return the nearest share whose cuts leave these tensors' quantisation blocks whole, where one exists."""
 
         def block(matrix: str) -> int:
@@ -272,7 +272,7 @@ class Share:
                 f"--tensor-parallel-size {self.ranks.size}: packed weights need {BLOCK} columns of every matrix for "
                 "each rank: give fewer ranks, or --dtype fp32"
             )
-        by_outputs = Cut(rows=[self._local(self._column_bounds(self.config.hidden_size))])
+        by_outputs = TensorCut(rows=[self._local(self._column_bounds(self.config.hidden_size))])
         local = {}
         for name, whole in stored.items():
             cut = self._cut(name)
@@ -317,12 +317,12 @@ class Share:
         aligned_heads = math.lcm(adjacent_columns, self.blocks.delta_net) // adjacent_columns
         return self._local(divide(net.key_heads, self.weights, [aligned_heads]))
 
-    def _cut(self, name: str) -> Cut:
+    def _cut(self, name: str) -> TensorCut:
         """Return what this rank keeps of a tensor, if the matrices that write the stream are cut by their inputs."""
-        cut = Cut()
+        cut = TensorCut()
         match name.split("."):
             case [*_, "o_proj" | "down_proj", "bias"]:
-                cut = Cut(is_zeroed=self.ranks.rank > 0)
+                cut = TensorCut(is_zeroed=self.ranks.rank > 0)
             case [*_, layer, "self_attn", part, _]:
                 cut = self._cut_attention(int(layer), part)
             case [*_, "linear_attn", part, _]:
@@ -330,38 +330,38 @@ class Share:
             case [*_, "mlp", "experts", part, _]:
                 cut = self._cut_experts(part)
             case [*_, "mlp", "gate_proj" | "up_proj", _]:
-                cut = Cut(rows=[self.mlp])
+                cut = TensorCut(rows=[self.mlp])
             case [*_, "mlp", "down_proj", _]:
-                cut = Cut(columns=[self.mlp])
+                cut = TensorCut(columns=[self.mlp])
             case [*_, "lm_head" | "markov_w2", _]:
-                cut = Cut(rows=[self.predicted])
+                cut = TensorCut(rows=[self.predicted])
             case [*_, "embed_tokens", _] if self.embedded is not None:
-                cut = Cut(rows=[self.embedded])
+                cut = TensorCut(rows=[self.embedded])
         return cut
 
-    def _cut_attention(self, layer: int, part: str) -> Cut:
+    def _cut_attention(self, layer: int, part: str) -> TensorCut:
         sizes = self.config.layer(layer) if isinstance(self.config, DecoderConfig) else self.config
         match part:
             case "q_proj" | "gate_proj":
-                return Cut(rows=[_scaled(self.heads, sizes.head_dim)])
+                return TensorCut(rows=[_scaled(self.heads, sizes.head_dim)])
             case "k_proj" | "v_proj":
-                return Cut(rows=[_scaled(self._local_kv_heads(sizes.kv_heads), sizes.head_dim)])
+                return TensorCut(rows=[_scaled(self._local_kv_heads(sizes.kv_heads), sizes.head_dim)])
             case "sinks":
-                return Cut(rows=[self.heads])
+                return TensorCut(rows=[self.heads])
             case "o_proj":
-                return Cut(columns=[_scaled(self.heads, sizes.head_dim)])
-        return Cut()
+                return TensorCut(columns=[_scaled(self.heads, sizes.head_dim)])
+        return TensorCut()
 
-    def _cut_experts(self, part: str) -> Cut:
+    def _cut_experts(self, part: str) -> TensorCut:
         assert isinstance(self.config, DecoderConfig)
         experts = self.config.experts
         assert experts is not None
         columns = self._expert_columns(experts.width)
         if part == "down_proj":
-            return Cut(columns=[columns])
-        return Cut(rows=[_scaled(columns, 1, expert * experts.width) for expert in range(experts.count)])
+            return TensorCut(columns=[columns])
+        return TensorCut(rows=[_scaled(columns, 1, expert * experts.width) for expert in range(experts.count)])
 
-    def _cut_delta_net(self, part: str) -> Cut:
+    def _cut_delta_net(self, part: str) -> TensorCut:
         """Keep some key heads, with their value heads and their channels of the convolution."""
         assert isinstance(self.config, DecoderConfig)
         net = self.config.delta_net
@@ -377,11 +377,11 @@ class Share:
                 key_channels = net.key_heads * net.key_dim
                 queries = _scaled(key_heads, net.key_dim)
                 keys = _scaled(key_heads, net.key_dim, key_channels)
-                return Cut(rows=[queries, keys, *(_scaled(span, 1, 2 * key_channels) for span in values)])
+                return TensorCut(rows=[queries, keys, *(_scaled(span, 1, 2 * key_channels) for span in values)])
             case "in_proj_z":
-                return Cut(rows=values)
+                return TensorCut(rows=values)
             case "in_proj_a" | "in_proj_b" | "decay" | "dt":
-                return Cut(rows=value_heads)
+                return TensorCut(rows=value_heads)
             case "out_proj":
-                return Cut(columns=values)
-        return Cut()
+                return TensorCut(columns=values)
+        return TensorCut()

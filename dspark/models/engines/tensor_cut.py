@@ -9,7 +9,7 @@ import numpy as np
 from gguf import GGMLQuantizationType as Kind
 
 from dspark.models.files.mapped_pages import read_once
-from dspark.models.files.stored_tensor import Stack, StoredTensor, as_floats, block_sizes, from_floats
+from dspark.models.files.stored_tensor import StackedTensors, StoredTensor, as_floats, block_sizes, from_floats
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -19,7 +19,7 @@ _MAX_PIECE_ROWS = 256
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class TensorCut:
     """The spans of either the rows (outputs) or the columns (inputs) that a rank keeps. With neither, it keeps all."""
 
     rows: Sequence[range] = ()
@@ -67,7 +67,9 @@ def _cut_rows(whole: StoredTensor, spans: Sequence[range]) -> StoredTensor:
     starts = [start for span in spans for start in span[::piece_rows]]
     return replace(
         whole,
-        storage=Stack(len(starts), piece_rows, lambda index: whole.storage[starts[index] : starts[index] + piece_rows]),
+        storage=StackedTensors(
+            len(starts), piece_rows, lambda index: whole.storage[starts[index] : starts[index] + piece_rows]
+        ),
         shape=(len(starts) * piece_rows, whole.shape[1]),
         factors=None if whole.factors is None else _join(whole.factors, spans),
     )
@@ -80,16 +82,16 @@ def _cut_columns(whole: StoredTensor, spans: Sequence[range]) -> StoredTensor:
     byte_spans = [range(span.start // columns * block_bytes, span.stop // columns * block_bytes) for span in spans]
     rows = whole.shape[0]
     shape = (rows, sum(map(len, spans)))
-    if keeps_blocks and len(spans) == 1 and not isinstance(whole.storage, Stack):
+    if keeps_blocks and len(spans) == 1 and not isinstance(whole.storage, StackedTensors):
         return replace(whole, storage=whole.storage[:, byte_spans[0].start : byte_spans[0].stop], shape=shape)
-    piece_rows = whole.storage.rows if isinstance(whole.storage, Stack) else math.gcd(rows, _MAX_PIECE_ROWS)
+    piece_rows = whole.storage.rows if isinstance(whole.storage, StackedTensors) else math.gcd(rows, _MAX_PIECE_ROWS)
 
     def read_piece(index: int) -> np.ndarray:
         piece = whole.rows(slice(index * piece_rows, (index + 1) * piece_rows))
         with read_once(piece.data):
             return _join(piece.data, byte_spans) if keeps_blocks else _join(as_floats(piece), spans).view(np.uint8)
 
-    part = replace(whole, storage=Stack(rows // piece_rows, piece_rows, read_piece), shape=shape)
+    part = replace(whole, storage=StackedTensors(rows // piece_rows, piece_rows, read_piece), shape=shape)
     if keeps_blocks:
         return part
     # Q8_0 has small blocks, and loses little beside any format that has large ones.

@@ -8,7 +8,7 @@ from typing import Any
 
 from dspark.models.config import DecoderConfig, ModelConfigError, UnsupportedError, UnsupportedQuantizationError
 from dspark.models.families import gguf_advice, quantization_config
-from dspark.models.families.family import Family
+from dspark.models.families.family import ModelFamily
 
 _MODULES = (
     "llama",
@@ -30,7 +30,7 @@ _MODULES = (
     "muse_glimmer",
 )
 
-FAMILIES: tuple[Family, ...] = tuple(import_module(f"{__name__}.{module}").FAMILY for module in _MODULES)
+FAMILIES: tuple[ModelFamily, ...] = tuple(import_module(f"{__name__}.{module}").FAMILY for module in _MODULES)
 _IN_DIRECTORIES = {name: one for one in FAMILIES for name in (one.architecture, *one.aliases, *one.wrappers)}
 _OF_WRAPPER = ("quantization_config", "image_token_id")
 """The fields that a text model needs, and that only its multimodal wrapper states."""
@@ -41,7 +41,7 @@ def architecture_of(raw: Mapping[str, Any]) -> str:
     return str(names[0]) if isinstance(names, list) else "?"
 
 
-def of_directory(raw: Mapping[str, Any]) -> Family:
+def of_directory(raw: Mapping[str, Any]) -> ModelFamily:
     """The family that a config.json names. Raises ModelConfigError."""
     architecture = architecture_of(raw)
     if architecture == "DeepseekV4ForCausalLM":
@@ -79,7 +79,7 @@ def is_wrapper(raw: Mapping[str, Any]) -> bool:
     return family is not None and architecture_of(raw) in family.wrappers
 
 
-def of_gguf(architecture: str) -> Family:
+def of_gguf(architecture: str) -> ModelFamily:
     """The family that a GGUF names. Raises ModelConfigError."""
     known = {name: family for family in FAMILIES for name in family.gguf_architectures}
     if architecture not in known:
@@ -119,7 +119,7 @@ def _advising_a_gguf(raw: Mapping[str, Any]) -> Iterator[None]:
         raise ModelConfigError(f"{error}; {_gguf_advice(raw, is_only_quantized=is_only_quantized)}") from None
 
 
-def _read(family: Family, raw: Mapping[str, Any]) -> DecoderConfig:
+def _read(family: ModelFamily, raw: Mapping[str, Any]) -> DecoderConfig:
     if (kind := family.wrappers.get(architecture_of(raw))) is None:
         return family.read(raw)
     if not isinstance(text := raw.get("text_config"), dict):

@@ -11,8 +11,8 @@ from typing import Any
 from dspark.models import rotary
 from dspark.models.config import (
     DecoderConfig,
-    Experts,
     ModelConfigError,
+    MoeConfig,
     UnsupportedError,
     fields_of,
     integer,
@@ -40,7 +40,7 @@ _REFUSED = {
 
 
 @dataclass(frozen=True, slots=True)
-class Family:
+class ModelFamily:
     """How a family differs from a plain Llama."""
 
     architecture: str
@@ -108,10 +108,12 @@ def windows(config: DecoderConfig, raw: Fields, slides: Callable[[int], bool]) -
     return sizes if any(sizes) else ()
 
 
-def experts(raw: Fields, active: str = "num_experts_per_tok", width: str = "intermediate_size", **more: Any) -> Experts:
-    """Read the MoE configuration. `active` and `width` name the family's fields, and `more` goes to `Experts`."""
+def experts(
+    raw: Fields, active: str = "num_experts_per_tok", width: str = "intermediate_size", **more: Any
+) -> MoeConfig:
+    """Read the MoE configuration. `active` and `width` name the family's fields, and `more` goes to `MoeConfig`."""
     count = integer(raw, "num_local_experts" if "num_local_experts" in raw else "num_experts")
-    return Experts(count, integer(raw, active), integer(raw, width), **more)
+    return MoeConfig(count, integer(raw, active), integer(raw, width), **more)
 
 
 def refuse_windows(raw: Fields) -> None:

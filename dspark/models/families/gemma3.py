@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig, UnsupportedError, positive
-from dspark.models.families.family import Family, Fields, windows
+from dspark.models.families.family import Fields, ModelFamily, windows
 
 DEFAULTS = {
     "num_attention_heads": 8,
@@ -45,7 +45,7 @@ def _gguf_implied(raw: Fields) -> Fields:
     return {"query_pre_attn_scalar": raw["hidden_size"] // raw["num_attention_heads"] if is_27b else raw["head_dim"]}
 
 
-FAMILY = Family(
+FAMILY = ModelFamily(
     "Gemma3ForCausalLM",
     configure,
     wrappers={"Gemma3ForConditionalGeneration": "gemma3_text"},

@@ -8,7 +8,7 @@ from typing import Any
 from dspark.models import rotary
 from dspark.models.config import DecoderConfig, UnsupportedError, integer, positive
 from dspark.models.families import gemma3
-from dspark.models.families.family import GGUF_EXPERTS, Family, Fields, experts
+from dspark.models.families.family import GGUF_EXPERTS, Fields, ModelFamily, experts
 
 _INPUT = "hidden_size_per_layer_input"
 _ROPE = {
@@ -94,7 +94,7 @@ def _gguf_implied(raw: Fields) -> Fields:
     }
 
 
-FAMILY = Family(
+FAMILY = ModelFamily(
     "Gemma4ForCausalLM",
     configure,
     aliases=("Gemma4UnifiedForCausalLM",),

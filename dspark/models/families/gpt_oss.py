@@ -9,7 +9,7 @@ from dspark.models.config import (
     UnsupportedQuantizationError,
     positive,
 )
-from dspark.models.families.family import GGUF_EXPERTS, Family, Fields, experts, windows
+from dspark.models.families.family import GGUF_EXPERTS, Fields, ModelFamily, experts, windows
 
 _YARN = {"rope_type": "yarn", "factor": 32.0, "truncate": False, "original_max_position_embeddings": 4096}
 
@@ -34,7 +34,7 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     )
 
 
-FAMILY = Family(
+FAMILY = ModelFamily(
     "GptOssForCausalLM",
     configure,
     handled_fields=frozenset({"attention_bias", "quantization_config"}),

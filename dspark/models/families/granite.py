@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig, UnsupportedError, integer, positive
-from dspark.models.families.family import GGUF_EXPERTS, Family, Fields, experts
+from dspark.models.families.family import GGUF_EXPERTS, Fields, ModelFamily, experts
 
 _HYBRID = "GraniteMoeHybridForCausalLM"
 
@@ -29,7 +29,7 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     )
 
 
-FAMILY = Family(
+FAMILY = ModelFamily(
     "GraniteForCausalLM",
     configure,
     aliases=("GraniteMoeForCausalLM", "GraniteMoeSharedForCausalLM", _HYBRID),

@@ -1,7 +1,7 @@
 """Llama 1 to 3.x, and the models of its shape, such as SmolLM2 and TinyLlama."""
 
 from dspark.models.config import DecoderConfig
-from dspark.models.families.family import Family, Fields, refuse_windows
+from dspark.models.families.family import Fields, ModelFamily, refuse_windows
 
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
@@ -9,4 +9,4 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     return config
 
 
-FAMILY = Family("LlamaForCausalLM", configure, gguf_architectures=("llama", "mistral3"), gguf_paired=True)
+FAMILY = ModelFamily("LlamaForCausalLM", configure, gguf_architectures=("llama", "mistral3"), gguf_paired=True)

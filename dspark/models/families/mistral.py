@@ -3,14 +3,14 @@
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig
-from dspark.models.families.family import Family, Fields, windows
+from dspark.models.families.family import Fields, ModelFamily, windows
 
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     return replace(config, windows=windows(config, raw, lambda layer: True))
 
 
-FAMILY = Family(
+FAMILY = ModelFamily(
     "MistralForCausalLM",
     configure,
     wrappers={"Mistral3ForConditionalGeneration": "mistral"},

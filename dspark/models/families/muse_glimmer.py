@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from dspark.models.config import DecoderConfig, ModelConfigError, UnsupportedError, check_sizes, positive
 from dspark.models.families import gemma3
-from dspark.models.families.family import Family, Fields, windows
+from dspark.models.families.family import Fields, ModelFamily, windows
 
 _ARCHITECTURE = "MuseGlimmerForConditionalGeneration"
 """The only one that is published. transformers has no class for the text model with its LM head."""
@@ -77,7 +77,7 @@ def _gguf_implied(raw: Fields) -> Fields:
     }
 
 
-FAMILY = Family(
+FAMILY = ModelFamily(
     _ARCHITECTURE,
     configure,
     wrappers={_ARCHITECTURE: "muse_glimmer_text"},

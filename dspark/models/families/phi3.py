@@ -3,14 +3,14 @@
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig
-from dspark.models.families.family import Family, Fields, windows
+from dspark.models.families.family import Fields, ModelFamily, windows
 
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     return replace(config, windows=windows(config, raw, lambda layer: True))
 
 
-FAMILY = Family(
+FAMILY = ModelFamily(
     "Phi3ForCausalLM",
     configure,
     defaults={"rms_norm_eps": 1e-5, "original_max_position_embeddings": 4096},

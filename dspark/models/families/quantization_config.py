@@ -21,7 +21,7 @@ _MODELOPT_BLOCK_SIZE = (128, 128)
 _SUPPORTED = "dspark reads NVFP4 and FP8 (E4M3), with the quant_method modelopt, compressed-tensors or fp8"
 
 
-class Scheme(Enum):
+class QuantizationScheme(Enum):
     """A way to store a matrix that dspark reads. The value is its name in messages."""
 
     NVFP4 = "NVFP4"
@@ -31,20 +31,20 @@ class Scheme(Enum):
 
 
 _MODELOPT_ALGORITHMS = {
-    "NVFP4": Scheme.NVFP4,
-    "W4A16_NVFP4": Scheme.NVFP4,
-    "FP8": Scheme.FP8,
-    "W8A16_FP8": Scheme.FP8,
-    "FP8_PER_CHANNEL_PER_TOKEN": Scheme.FP8_PER_ROW,
-    "FP8_PB_WO": Scheme.FP8_PER_BLOCK,
-    "FP8_BLOCK_SCALES": Scheme.FP8_PER_BLOCK,
+    "NVFP4": QuantizationScheme.NVFP4,
+    "W4A16_NVFP4": QuantizationScheme.NVFP4,
+    "FP8": QuantizationScheme.FP8,
+    "W8A16_FP8": QuantizationScheme.FP8,
+    "FP8_PER_CHANNEL_PER_TOKEN": QuantizationScheme.FP8_PER_ROW,
+    "FP8_PB_WO": QuantizationScheme.FP8_PER_BLOCK,
+    "FP8_BLOCK_SCALES": QuantizationScheme.FP8_PER_BLOCK,
 }
 _OUTSIDE_TEXT_MODEL = ("mtp.", "model.mtp.", "model.visual.")
 """The prefixes of modules that a target runs without, so their format must not get it refused."""
 _COMPRESSED_FORMATS = ("nvfp4-pack-quantized", "float-quantized", "naive-quantized", "mixed-precision", "dense")
 
 
-def schemes_in(stated: object, field: str = FIELD) -> set[Scheme]:
+def schemes_in(stated: object, field: str = FIELD) -> set[QuantizationScheme]:
     """Return the schemes that a `quantization_config` names. Raises ModelConfigError that names anything else."""
     if not stated:
         return set()
@@ -63,13 +63,13 @@ def schemes_in(stated: object, field: str = FIELD) -> set[Scheme]:
     raise _refusal(f"{field}.quant_method", method)
 
 
-def schemes_of_modelopt_file(directory: Path) -> set[Scheme]:
+def schemes_of_modelopt_file(directory: Path) -> set[QuantizationScheme]:
     """Return the schemes that a checkpoint's `MODELOPT_FILE` names, if it has one. Raises ModelConfigError."""
     file = directory / MODELOPT_FILE
     return _of_modelopt(read_json(file), MODELOPT_FILE) if file.is_file() else set()
 
 
-def schemes_of_checkpoint(directory: Path) -> set[Scheme]:
+def schemes_of_checkpoint(directory: Path) -> set[QuantizationScheme]:
     """Return the schemes that any of a checkpoint's descriptions names. Raises ModelConfigError."""
     config_json = read_json(directory / "config.json")
     text_config = config_json.get("text_config")
@@ -89,24 +89,24 @@ def _find_block_sizes(stated: Mapping[str, Any]) -> Iterator[BlockSize]:
             yield from _find_block_sizes(value)
         elif key in ("weight_block_size", "block_structure") and (size := _as_block_size(value)):
             yield size
-        elif key == "quant_algo" and _MODELOPT_ALGORITHMS.get(str(value).upper()) is Scheme.FP8_PER_BLOCK:
+        elif key == "quant_algo" and _MODELOPT_ALGORITHMS.get(str(value).upper()) is QuantizationScheme.FP8_PER_BLOCK:
             yield _MODELOPT_BLOCK_SIZE
 
 
-def _of_fp8(stated: Mapping[str, Any], field: str) -> Scheme:
+def _of_fp8(stated: Mapping[str, Any], field: str) -> QuantizationScheme:
     if stated.get("fmt") not in (None, "e4m3", "float8_e4m3fn"):
         raise _refusal(f"{field}.fmt", stated["fmt"])
     if stated.get("weight_block_size") is None:
-        return Scheme.FP8
+        return QuantizationScheme.FP8
     return _of_blocks(stated["weight_block_size"], f"{field}.weight_block_size")
 
 
-def _of_blocks(block_size: object, field: str) -> Scheme:
+def _of_blocks(block_size: object, field: str) -> QuantizationScheme:
     if _as_block_size(block_size) is None:
         raise UnsupportedQuantizationError(
             f"{field} {block_size!r} is not supported: it must be two sizes, as in [128, 128]"
         )
-    return Scheme.FP8_PER_BLOCK
+    return QuantizationScheme.FP8_PER_BLOCK
 
 
 def _as_block_size(stated: object) -> BlockSize | None:
@@ -116,7 +116,7 @@ def _as_block_size(stated: object) -> BlockSize | None:
     return None
 
 
-def _of_modelopt(stated: Mapping[str, Any], field: str) -> set[Scheme]:
+def _of_modelopt(stated: Mapping[str, Any], field: str) -> set[QuantizationScheme]:
     if encoding := stated.get("weight_scale_encoding"):  # the scales are compressed, in tensors of other names
         raise _refusal(f"{field}.weight_scale_encoding", encoding)
     if "quantization" in stated:
@@ -134,17 +134,17 @@ def _of_modelopt(stated: Mapping[str, Any], field: str) -> set[Scheme]:
     }
 
 
-def _of_modelopt_module(stated: object, field: str) -> Scheme:
+def _of_modelopt_module(stated: object, field: str) -> QuantizationScheme:
     stated = _as_object(stated, field)
     algorithm = stated.get("quant_algo")
     if (scheme := _MODELOPT_ALGORITHMS.get(str(algorithm).upper())) is None:  # vLLM also takes either case
         raise _refusal(f"{field}.quant_algo", algorithm)
-    if scheme is Scheme.NVFP4 and stated.get("group_size") not in (None, 16):
+    if scheme is QuantizationScheme.NVFP4 and stated.get("group_size") not in (None, 16):
         raise _refusal(f"{field}.group_size", stated["group_size"])
     return scheme
 
 
-def _of_compressed_tensors(stated: Mapping[str, Any], field: str) -> set[Scheme]:
+def _of_compressed_tensors(stated: Mapping[str, Any], field: str) -> set[QuantizationScheme]:
     if stated.get("transform_config"):  # its rotations are folded into the weights, and some must be undone at run time
         raise UnsupportedQuantizationError(
             f"{field}.transform_config is not supported: dspark applies none of its rotations"
@@ -167,16 +167,16 @@ def _check_format(stated: Mapping[str, Any], field: str) -> None:
         raise _refusal(f"{field}.format", stated["format"])
 
 
-def _of_compressed_weights(stated: object, field: str) -> Scheme:
+def _of_compressed_weights(stated: object, field: str) -> QuantizationScheme:
     match _as_object(stated, field):
         case {"symmetric": False}:
             raise _refusal(f"{field}.symmetric", value=False)
         case {"type": "float", "num_bits": 4, "strategy": "tensor_group", "group_size": 16}:
-            return Scheme.NVFP4
+            return QuantizationScheme.NVFP4
         case {"type": "float", "num_bits": 8, "strategy": "tensor"}:
-            return Scheme.FP8
+            return QuantizationScheme.FP8
         case {"type": "float", "num_bits": 8, "strategy": "channel"}:
-            return Scheme.FP8_PER_ROW
+            return QuantizationScheme.FP8_PER_ROW
         case {"type": "float", "num_bits": 8, "strategy": "block"} as weights:
             return _of_blocks(weights.get("block_structure"), f"{field}.block_structure")
         case other:

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig
-from dspark.models.families.family import Family, Fields, windows
+from dspark.models.families.family import Fields, ModelFamily, windows
 
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
@@ -17,4 +17,4 @@ def upper_windows(config: DecoderConfig, raw: Fields) -> tuple[int, ...]:
     return windows(config, {"sliding_window": 4096, **raw}, lambda layer: layer >= raw.get("max_window_layers", 28))
 
 
-FAMILY = Family("Qwen2ForCausalLM", configure, gguf_architectures=("qwen2",))
+FAMILY = ModelFamily("Qwen2ForCausalLM", configure, gguf_architectures=("qwen2",))

@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
-from dspark.models.config import DecoderConfig, Experts, UnsupportedError, integer
-from dspark.models.families.family import GGUF_EXPERTS, Family, Fields, experts, refuse_windows
+from dspark.models.config import DecoderConfig, MoeConfig, UnsupportedError, integer
+from dspark.models.families.family import GGUF_EXPERTS, Fields, ModelFamily, experts, refuse_windows
 
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
@@ -15,7 +15,7 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     )
 
 
-def mixture(raw: Fields) -> Experts:
+def mixture(raw: Fields) -> MoeConfig:
     """Read the MoE configuration of a Qwen model. All of them have experts in every layer."""
     refuse_windows(raw)
     if raw.get("mlp_only_layers") or raw.get("decoder_sparse_step", 1) != 1:
@@ -23,7 +23,7 @@ def mixture(raw: Fields) -> Experts:
     return experts(raw, width="moe_intermediate_size", softmax_of_all=not raw.get("norm_topk_prob"))
 
 
-FAMILY = Family(
+FAMILY = ModelFamily(
     "Qwen2MoeForCausalLM",
     configure,
     renamed={

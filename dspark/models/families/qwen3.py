@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig
-from dspark.models.families.family import Family, Fields
+from dspark.models.families.family import Fields, ModelFamily
 from dspark.models.families.qwen2 import upper_windows
 
 
@@ -11,4 +11,4 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     return replace(config, qk_norm=True, windows=upper_windows(config, raw))
 
 
-FAMILY = Family("Qwen3ForCausalLM", configure, gguf_architectures=("qwen3",))
+FAMILY = ModelFamily("Qwen3ForCausalLM", configure, gguf_architectures=("qwen3",))

@@ -13,7 +13,7 @@ from dspark.models.config import (
     integer,
     number,
 )
-from dspark.models.families.family import Family, Fields
+from dspark.models.families.family import Fields, ModelFamily
 
 _LINEAR = "linear_attention"
 _FULL = "full_attention"
@@ -73,7 +73,7 @@ def gguf_implied(raw: Fields) -> Fields:
     return {**found, "layer_types": [_LINEAR if one else _FULL for one in recurrent]}
 
 
-FAMILY = Family(
+FAMILY = ModelFamily(
     "Qwen3_5ForCausalLM",
     configure,
     wrappers={"Qwen3_5ForConditionalGeneration": "qwen3_5_text"},

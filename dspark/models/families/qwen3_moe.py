@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig
-from dspark.models.families.family import GGUF_EXPERTS, Family, Fields
+from dspark.models.families.family import GGUF_EXPERTS, Fields, ModelFamily
 from dspark.models.families.qwen2_moe import mixture
 
 
@@ -11,7 +11,7 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     return replace(config, qk_norm=True, experts=mixture(raw), intermediate_size=0)
 
 
-FAMILY = Family(
+FAMILY = ModelFamily(
     "Qwen3MoeForCausalLM",
     configure,
     renamed={"mlp.gate": "mlp.router"},

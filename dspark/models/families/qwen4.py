@@ -4,7 +4,7 @@ as the gate of the Gated DeltaNet. This is the dense model, which llama.cpp does
 
 from dataclasses import replace
 
-from dspark.models.config import DecoderConfig, HyperConnections, Indexer, UnsupportedError, integer
+from dspark.models.config import DecoderConfig, HyperConnections, IndexerConfig, UnsupportedError, integer
 from dspark.models.families import qwen3_5
 from dspark.models.families.family import Fields
 
@@ -39,7 +39,7 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
         config,
         delta_net=config.delta_net and replace(config.delta_net, sigmoid_gate=gate == "sigmoid"),
         hyper_connections=HyperConnections(streams=integer(raw, "hc_count"), rank=integer(raw, "hc_lowrank")),
-        indexer=Indexer(
+        indexer=IndexerConfig(
             heads=integer(raw, "indexer_n_heads"),
             head_dim=integer(raw, "indexer_head_dim"),
             block_tokens=integer(raw, "indexer_compress_ratio"),

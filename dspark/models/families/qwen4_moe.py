@@ -6,7 +6,7 @@ from dspark.models.config import (
     BrokenConversionError,
     DecoderConfig,
     ModelConfigError,
-    Ngrams,
+    NgramConfig,
     UnsupportedError,
     check_sizes,
     integer,
@@ -57,7 +57,7 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     )
 
 
-def _ngrams(config: DecoderConfig, raw: Fields) -> Ngrams | None:
+def _ngrams(config: DecoderConfig, raw: Fields) -> NgramConfig | None:
     """Read the fields of the n-gram table, which transformers calls PLE (per-layer embedding)."""
     layer_ids = sorted(set(raw.get("ple_layer_ids") or ()))
     if not layer_ids:
@@ -76,7 +76,7 @@ def _ngrams(config: DecoderConfig, raw: Fields) -> Ngrams | None:
             f"ngram_size {size} and heads_per_ngram {heads_per_size} give {heads} heads, which do not divide "
             f"ple_embed_dim {width}: fetch the model again"
         )
-    return Ngrams(
+    return NgramConfig(
         layer=integer({"ple_layer_ids": layer_ids[0]}, "ple_layer_ids") - 1,  # the field counts from one
         size=size,
         heads_per_size=heads_per_size,

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig, ModelConfigError, positive
-from dspark.models.families.family import Family, Fields, refuse_windows
+from dspark.models.families.family import Fields, ModelFamily, refuse_windows
 
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
@@ -17,7 +17,7 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     return replace(config, unrotated_layers=tuple(layer for layer in layers if not rotates[layer]))
 
 
-FAMILY = Family(
+FAMILY = ModelFamily(
     "SmolLM3ForCausalLM",
     configure,
     defaults={"rope_theta": 2e6, "tie_word_embeddings": True, "num_key_value_heads": 4},

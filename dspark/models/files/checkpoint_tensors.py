@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from dspark.models.config import DecoderConfig
-from dspark.models.families.family import Family
+from dspark.models.families.family import ModelFamily
 from dspark.models.files import expert_tensors, ngram_table, quantized_tensors, tensor_names
 from dspark.models.files.quantized_tensors import Located
 from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
@@ -14,7 +14,7 @@ _ROUTER = "mlp.router.weight"
 
 
 def converted(
-    family: Family, config: DecoderConfig, raw: Located, only: frozenset[str] | None = None
+    family: ModelFamily, config: DecoderConfig, raw: Located, only: frozenset[str] | None = None
 ) -> Iterator[tuple[str, StoredTensor]]:
     """Yield the tensors under dspark's names. Matrices stay mapped from their files."""
     if config.ngrams:
@@ -31,7 +31,7 @@ def converted(
                 yield name, tensor
 
 
-def _stacked(family: Family, located: Located) -> dict[str, StoredTensor]:
+def _stacked(family: ModelFamily, located: Located) -> dict[str, StoredTensor]:
     """Return the tensors under the family's names, with all experts of a layer stacked into one tensor."""
     raw = dict(located)
     tensors = {}

@@ -3,7 +3,7 @@
 The intermediate form is a tensor [experts, outputs, inputs]. A tensor whose shape does not fit is passed on unchanged,
 so that the check against the config reports it.
 
-Conversions are lazy. A `Stack` converts one expert when it is read, so no second copy of all experts is held.
+Conversions are lazy. A `StackedTensors` converts one expert when it is read, so no second copy of all experts is held.
 """
 
 import re
@@ -17,14 +17,14 @@ from dspark.models.config import ModelConfigError
 from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.safetensors_file import RawTensor
 from dspark.models.files.small_floats import interleave_nibbles
-from dspark.models.files.stored_tensor import Stack, StoredTensor, as_floats, from_floats
+from dspark.models.files.stored_tensor import StackedTensors, StoredTensor, as_floats, from_floats
 
 _ONE_EXPERT = re.compile(r"(.+\.experts)\.(\d{1,9})\.(\w+\.weight)")
 _FLOATS = (Kind.F32, Kind.F16, Kind.BF16)
 
 
 def _matrices(tensor: StoredTensor) -> Callable[[int], np.ndarray]:
-    if isinstance(tensor.storage, Stack):
+    if isinstance(tensor.storage, StackedTensors):
         return tensor.storage.matrix
     return tensor.storage.reshape(*tensor.shape[:2], -1).__getitem__
 
@@ -43,9 +43,9 @@ def joined(tensor: StoredTensor, count: int, outputs: slice = slice(None)) -> St
     matrix = _matrices(tensor)
     if tensor.factors is not None:
         tensor = replace(tensor, factors=tensor.factors.reshape(count, -1)[:, outputs].reshape(-1))
-    if rows == tensor.shape[1] and not isinstance(tensor.storage, Stack):
+    if rows == tensor.shape[1] and not isinstance(tensor.storage, StackedTensors):
         return replace(tensor, storage=tensor.storage.reshape(shape[0], -1), shape=shape)
-    return replace(tensor, storage=Stack(count, rows, lambda index: matrix(index)[outputs]), shape=shape)
+    return replace(tensor, storage=StackedTensors(count, rows, lambda index: matrix(index)[outputs]), shape=shape)
 
 
 def outputs_first(tensor: StoredTensor) -> StoredTensor:
@@ -60,7 +60,7 @@ def outputs_first(tensor: StoredTensor) -> StoredTensor:
         with read_once(data := matrix(index)):
             return data.view(item).T.copy().view(np.uint8)
 
-    return replace(tensor, storage=Stack(count, outputs, transposed), shape=(count, outputs, inputs))
+    return replace(tensor, storage=StackedTensors(count, outputs, transposed), shape=(count, outputs, inputs))
 
 
 def stacked(tensors: Mapping[str, StoredTensor]) -> dict[str, StoredTensor]:
@@ -95,7 +95,7 @@ def _stack(name: str, experts: Mapping[int, StoredTensor]) -> StoredTensor:
     return replace(
         experts[0],
         packed_kind=int(Kind.BF16) if needs_bf16 else experts[0].packed_kind,
-        storage=Stack(count, outputs, lambda index: experts[index].data),
+        storage=StackedTensors(count, outputs, lambda index: experts[index].data),
         shape=(count, outputs, inputs),
         factors=np.concatenate(factors) if factors else None,
     )
@@ -115,7 +115,7 @@ def from_mxfp4(name: str, parts: Sequence[RawTensor]) -> StoredTensor:
     def matrix(index: int) -> np.ndarray:
         return mxfp4_rows(blocks.data[index], scales.data[index]).reshape(outputs, -1)
 
-    return StoredTensor(int(Kind.MXFP4), Stack(count, outputs, matrix), (count, outputs, length * 32))
+    return StoredTensor(int(Kind.MXFP4), StackedTensors(count, outputs, matrix), (count, outputs, length * 32))
 
 
 def mxfp4_rows(codes: np.ndarray, scales: np.ndarray) -> np.ndarray:

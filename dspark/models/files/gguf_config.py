@@ -8,7 +8,7 @@ import numpy as np
 
 from dspark.models import rotary
 from dspark.models.config import DecoderConfig, ModelConfigError, fields_of, number
-from dspark.models.families.family import Family, Fields
+from dspark.models.families.family import Fields, ModelFamily
 from dspark.models.files import gguf_keys
 
 _FREQUENCIES = "rope_freqs.weight"
@@ -45,7 +45,7 @@ _SCALING = {
 
 
 @fields_of("the GGUF metadata")
-def read(family: Family, prefix: str, metadata: Fields, tensors: Mapping[str, gguf.ReaderTensor]) -> DecoderConfig:
+def read(family: ModelFamily, prefix: str, metadata: Fields, tensors: Mapping[str, gguf.ReaderTensor]) -> DecoderConfig:
     """Read a decoder's configuration from a GGUF. Raises ModelConfigError.
 
     `metadata` holds the keys that begin with `prefix`, the architecture's name, with that prefix removed.

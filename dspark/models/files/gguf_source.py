@@ -16,7 +16,7 @@ import numpy as np
 
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, add_path_to_errors, fields_of
-from dspark.models.families.family import Family
+from dspark.models.families.family import ModelFamily
 from dspark.models.files import gguf_config, hadamard, ngram_table
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.hadamard_rotation import HadamardRotation
@@ -63,7 +63,7 @@ class GgufFile:
         self._architecture = str(self.container.required("general.architecture"))
 
     @cached_property
-    def family(self) -> Family:
+    def family(self) -> ModelFamily:
         return families.of_gguf(self._architecture)
 
     @cached_property

@@ -1,4 +1,4 @@
-"""The table of hashed n-grams, which stays in its files. `config.Ngrams` says how a model uses it.
+"""The table of hashed n-grams, which stays in its files. `config.NgramConfig` says how a model uses it.
 
 The table may be larger than all other weights together, but a token reads only a few of its rows. So it is never
 loaded: it is not among a source's `stored` tensors, no engine converts it, and no memory plan counts it. The operating
@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark.models.config import ModelConfigError, Ngrams
+from dspark.models.config import ModelConfigError, NgramConfig
 from dspark.models.files import safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.safetensors_file import RawTensor
@@ -45,7 +45,9 @@ class NgramTable:
     The constructor raises ModelConfigError unless every hash leads to a row.
     """
 
-    def __init__(self, ngrams: Ngrams, constants: NgramHash, shards: Sequence[StoredTensor], scale: float = 1) -> None:
+    def __init__(
+        self, ngrams: NgramConfig, constants: NgramHash, shards: Sequence[StoredTensor], scale: float = 1
+    ) -> None:
         _check(ngrams, constants, shards)
         self._ngrams = ngrams
         self._multipliers = np.array(constants.multipliers, np.int64)
@@ -62,7 +64,7 @@ class NgramTable:
         return indices + self._head_offsets
 
     def embed(self, windows: NDArray[np.int64]) -> NDArray[np.float32]:
-        """Return the n-gram embedding of each token, as an array [tokens, `Ngrams.width`].
+        """Return the n-gram embedding of each token, as an array [tokens, `NgramConfig.width`].
 
         Call it once for all tokens of a pass, so that the disk gets all requests before the first is waited for.
         """
@@ -74,7 +76,7 @@ class NgramTable:
         return (values * self._scale).reshape(len(windows), self._ngrams.width)
 
 
-def _check(ngrams: Ngrams, constants: NgramHash, shards: Sequence[StoredTensor]) -> None:
+def _check(ngrams: NgramConfig, constants: NgramHash, shards: Sequence[StoredTensor]) -> None:
     for shard in shards:
         if shard.shape[1:] != (ngrams.head_dim,) or shard.kind != shards[0].kind:
             raise ModelConfigError(
@@ -107,7 +109,7 @@ def _scale(tensor: StoredTensor | None, name: str) -> float:
     return float(values[0])
 
 
-def in_gguf(ngrams: Ngrams, container: GgufContainer) -> NgramTable:
+def in_gguf(ngrams: NgramConfig, container: GgufContainer) -> NgramTable:
     """Open the table of a GGUF. Raises ModelConfigError."""
     if GGUF_TABLE not in container.tensors:
         raise ModelConfigError(f"the GGUF lacks the n-gram table {GGUF_TABLE}: fetch it again")
@@ -124,12 +126,12 @@ def in_gguf(ngrams: Ngrams, container: GgufContainer) -> NgramTable:
     return NgramTable(ngrams, constants, [table], _scale(scale, GGUF_SCALE))
 
 
-def checkpoint_prefix(ngrams: Ngrams) -> str:
+def checkpoint_prefix(ngrams: NgramConfig) -> str:
     """Return what the names of the table's tensors begin with in a Hugging Face directory."""
     return f"model.layers.{ngrams.layer}.ple.ple_embedding."
 
 
-def in_checkpoint(ngrams: Ngrams, located: Mapping[str, tuple[Path, RawTensor]]) -> NgramTable:
+def in_checkpoint(ngrams: NgramConfig, located: Mapping[str, tuple[Path, RawTensor]]) -> NgramTable:
     """Open the table among all tensors of a Hugging Face directory. Raises ModelConfigError."""
     prefix = checkpoint_prefix(ngrams)
     unread = {name.removeprefix(prefix): found for name, found in located.items() if name.startswith(prefix)}

@@ -42,7 +42,7 @@ from dspark.models.files.fp8_scales import ScaleGrid
 from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.safetensors_file import RawTensor, UnsupportedFormatError
 from dspark.models.files.small_floats import FP8_NAN, NVFP4_BLOCK_WEIGHTS, NVFP4_GROUP_WEIGHTS
-from dspark.models.files.stored_tensor import Stack, StoredTensor, from_floats
+from dspark.models.files.stored_tensor import StackedTensors, StoredTensor, from_floats
 
 Located = Mapping[str, tuple[Path, RawTensor]]
 """Each tensor with its file, by name."""
@@ -185,7 +185,7 @@ class _Module:
                 self._check_zero_scales(tensor_scale_part, factor, codes.data[wanted])
                 return small_floats.nvfp4_rows(codes.data[wanted], scales.data[wanted])
 
-        storage = Stack.of_rows(rows, read_rows)
+        storage = StackedTensors.of_rows(rows, read_rows)
         factors = np.broadcast_to(factor, rows)
         return StoredTensor(int(Kind.NVFP4), storage, (rows, inputs), factors=factors, forbids_rounding=True)
 
@@ -220,7 +220,7 @@ class _Module:
 
         if len(codes.shape) != 2:  # a convolution's small kernel, which the memory plan reads too
             return from_floats(read_rows(slice(None)).view(np.float32).reshape(codes.shape))
-        storage = Stack.of_rows(rows, read_rows)
+        storage = StackedTensors.of_rows(rows, read_rows)
         if keeps_factors:
             return StoredTensor(int(Kind.F16), storage, codes.shape, factors=np.broadcast_to(grid.scales[0], rows))
         return StoredTensor(int(Kind.F32), storage, codes.shape, packed_kind=int(grid.choose_16_bit_format()))

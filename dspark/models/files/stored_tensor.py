@@ -44,7 +44,7 @@ _MAX_PIECE_ROWS = 256
 
 
 @dataclass(frozen=True, slots=True)
-class Stack:
+class StackedTensors:
     """The rows of `count` matrices, one below the other, which their file has apart or in another order. They are put
     together when they are read: all experts of a model at once would be a second copy of it.
 
@@ -56,7 +56,7 @@ class Stack:
     matrix: Callable[[int], np.ndarray]
 
     @classmethod
-    def of_rows(cls, row_count: int, read_rows: Callable[[slice], np.ndarray]) -> Stack:
+    def of_rows(cls, row_count: int, read_rows: Callable[[slice], np.ndarray]) -> StackedTensors:
         """Make one lazy matrix, which calls `read_rows` for a few of its rows at a time."""
         piece_rows = next(size for size in range(_MAX_PIECE_ROWS, 0, -1) if row_count % size == 0)
 
@@ -85,7 +85,7 @@ class StoredTensor:
 
     kind: int
     """GGUF's number for the format, which is also used for tensors of other files."""
-    storage: np.ndarray | Stack
+    storage: np.ndarray | StackedTensors
     """The data, as uint8 [rows, bytes of a row]."""
     shape: tuple[int, ...]
     paired: bool = False
@@ -103,7 +103,7 @@ class StoredTensor:
     """Whether a rank whose share divides the matrix's blocks must keep it in fp32, instead of in Q8_0."""
 
     def __post_init__(self) -> None:
-        if isinstance(data := self.storage, Stack):  # what is read of it is checked as a tensor of its own
+        if isinstance(data := self.storage, StackedTensors):  # what is read of it is checked as a tensor of its own
             return
         in_rows = len(self.shape) != 2 or data.shape[:-1] == self.shape[:1]
         if data.dtype != np.uint8 or data.size != stored_bytes(self.kind, self.shape) or not in_rows:
@@ -119,7 +119,7 @@ class StoredTensor:
     @property
     def data(self) -> np.ndarray:
         """The bytes; those of a stack are copied each time."""
-        return replace(self, storage=self.storage[:]).data if isinstance(self.storage, Stack) else self.storage
+        return replace(self, storage=self.storage[:]).data if isinstance(self.storage, StackedTensors) else self.storage
 
     def rows(self, rows: slice) -> StoredTensor:
         """Some rows of a matrix, without a copy unless it is a stack."""
@@ -132,10 +132,12 @@ class StoredTensor:
     def lazy_rows(self, rows: slice) -> StoredTensor:
         """Return consecutive rows as `rows` does, but without reading those of a stack yet."""
         stack = self.storage
-        if not isinstance(stack, Stack) or len(self.shape) != 2 or rows == slice(None):
+        if not isinstance(stack, StackedTensors) or len(self.shape) != 2 or rows == slice(None):
             return self.rows(rows)
         kept = range(self.shape[0])[rows]
-        storage = Stack.of_rows(len(kept), lambda part: stack[kept.start + part.start : kept.start + part.stop])
+        storage = StackedTensors.of_rows(
+            len(kept), lambda part: stack[kept.start + part.start : kept.start + part.stop]
+        )
         factors = None if self.factors is None else self.factors[rows]
         return replace(self, storage=storage, shape=(len(kept), self.shape[1]), factors=factors)
 

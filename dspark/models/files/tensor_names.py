@@ -9,7 +9,7 @@ import numpy as np
 
 from dspark.models.config import DecoderConfig, DeltaNet, ModelConfigError
 from dspark.models.files import expert_tensors
-from dspark.models.files.stored_tensor import Stack, StoredTensor, as_floats, from_floats
+from dspark.models.files.stored_tensor import StackedTensors, StoredTensor, as_floats, from_floats
 from dspark.native import portable_math
 
 Part = Callable[[StoredTensor], StoredTensor]
@@ -140,7 +140,7 @@ def _of_queries(config: DecoderConfig, rows: slice, *, has_gate_rows: bool) -> d
 
         factors = None if both.factors is None else both.factors.reshape(heads, 2, size)[:, which].reshape(-1)
         return replace(
-            both, storage=Stack(heads, size, read_head), shape=(heads * size, both.shape[1]), factors=factors
+            both, storage=StackedTensors(heads, size, read_head), shape=(heads * size, both.shape[1]), factors=factors
         )
 
     return {"self_attn.q_proj": partial(half, 0), "self_attn.gate_proj": partial(half, 1)}

@@ -11,7 +11,7 @@ from dspark.models.text.control_text import ControlText, reveal_tags
 NO_TEMPLATE = "this model has no chat template: use /v1/completions"
 
 
-class Chat(NamedTuple):
+class ChatTemplateInput(NamedTuple):
     """What a request gives the chat template."""
 
     messages: Sequence[Mapping[str, Any]]
@@ -44,7 +44,7 @@ class ChatRenderer:
         source, named_tokens = description["template"]
         return cls(ChatTemplate(source, named_tokens, control.uncover), control, special_texts)
 
-    def render(self, chat: Chat) -> str:
+    def render(self, chat: ChatTemplateInput) -> str:
         """Render the template, and cover the control tokens that clients have spelled out. Raises ChatTemplateError."""
         if self.template is None:
             raise ChatTemplateError(NO_TEMPLATE)
@@ -61,7 +61,7 @@ class ChatRenderer:
             raise ChatTemplateError(self.control.uncover(str(error))) from None
 
 
-RenderHook = Callable[[ChatRenderer, Chat, Callable[[str], list[int]]], str]
+RenderHook = Callable[[ChatRenderer, ChatTemplateInput, Callable[[str], list[int]]], str]
 """Takes the place of `ChatRenderer.render`. Its last argument tokenizes any piece of a rendered text."""
 
 render_hook: ContextVar[RenderHook | None] = ContextVar("render_hook", default=None)

@@ -5,9 +5,9 @@ from datetime import datetime
 
 from dspark import system
 from dspark.models.text import chat_template
-from dspark.models.text.chat_renderer import Chat, ChatRenderer
+from dspark.models.text.chat_renderer import ChatRenderer, ChatTemplateInput
 from dspark.process.calls import child
-from dspark.process.calls.messages import Reply
+from dspark.process.calls.messages import CallReply
 
 MAX_MEMORY_BYTES = 256 * 2**20
 MAX_REPLY_BYTES = 32 * 2**20
@@ -17,17 +17,17 @@ MAX_REPLY_BYTES = 32 * 2**20
 class _Functions:
     _renderer: ChatRenderer
 
-    def load(self, payload: bytes) -> Reply:
+    def load(self, payload: bytes) -> CallReply:
         self._renderer = ChatRenderer.from_description(json.loads(payload))
-        return Reply()
+        return CallReply()
 
-    def render(self, payload: bytes, fixed_time: str | None) -> Reply:
+    def render(self, payload: bytes, fixed_time: str | None) -> CallReply:
         chat_template.fixed_time.set(datetime.fromisoformat(fixed_time) if fixed_time else None)
         # Covers are lone surrogates, for each of which UTF-8's decoder would call an error handler.
-        text = self._renderer.render(Chat(*json.loads(payload))).encode("unicode_escape")
+        text = self._renderer.render(ChatTemplateInput(*json.loads(payload))).encode("unicode_escape")
         if len(text) > MAX_REPLY_BYTES:
             raise MemoryError
-        return Reply(payload=text)
+        return CallReply(payload=text)
 
 
 if __name__ == "__main__":

@@ -25,7 +25,7 @@ def _cased_words(max_digits: int, ending: str = "") -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Split:
+class PretokenizerRules:
     """The pre-tokenization rules of one family of vocabularies."""
 
     pattern: str | None = None
@@ -48,18 +48,20 @@ class Split:
 
 
 SPLITS = {
-    "gpt-2": Split(),
-    **dict.fromkeys(("smollm", "refact"), Split(single_digits=True)),
-    **dict.fromkeys(("llama-bpe", "llama3", "llama-v3"), Split(_words(3), whole_pieces=True, adds_bos=True)),
-    **dict.fromkeys(("smaug-bpe", "dbrx"), Split(_words(3))),
-    **dict.fromkeys(("qwen2", "deepseek-r1-qwen"), Split(_words(1))),
-    "qwen35": Split(_words(1, r"\p{L}\p{M}")),
-    **dict.fromkeys(("tekken", "pixtral"), Split(_cased_words(1), whole_pieces=True, adds_bos=True)),
-    **dict.fromkeys(("gpt-4o", "llama4"), Split(_cased_words(3, f"{_CONTRACTION}?"), whole_pieces=True)),
+    "gpt-2": PretokenizerRules(),
+    **dict.fromkeys(("smollm", "refact"), PretokenizerRules(single_digits=True)),
+    **dict.fromkeys(
+        ("llama-bpe", "llama3", "llama-v3"), PretokenizerRules(_words(3), whole_pieces=True, adds_bos=True)
+    ),
+    **dict.fromkeys(("smaug-bpe", "dbrx"), PretokenizerRules(_words(3))),
+    **dict.fromkeys(("qwen2", "deepseek-r1-qwen"), PretokenizerRules(_words(1))),
+    "qwen35": PretokenizerRules(_words(1, r"\p{L}\p{M}")),
+    **dict.fromkeys(("tekken", "pixtral"), PretokenizerRules(_cased_words(1), whole_pieces=True, adds_bos=True)),
+    **dict.fromkeys(("gpt-4o", "llama4"), PretokenizerRules(_cased_words(3, f"{_CONTRACTION}?"), whole_pieces=True)),
 }
 
 
-def split_of(name: str) -> Split:
+def split_of(name: str) -> PretokenizerRules:
     """Look up the rules. An unknown name raises ModelConfigError, since a guess would silently give other tokens."""
     if name not in SPLITS:
         raise ModelConfigError(

@@ -17,7 +17,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 
 from dspark.models.config import ModelConfigError
 from dspark.models.text import gguf_vocabulary, tekken
-from dspark.models.text.chat_renderer import NO_TEMPLATE, Chat, ChatRenderer, render_hook
+from dspark.models.text.chat_renderer import NO_TEMPLATE, ChatRenderer, ChatTemplateInput, render_hook
 from dspark.models.text.chat_template import ChatTemplate, ChatTemplateError
 from dspark.models.text.control_text import ControlText, any_of, blank_covers, find_markers, has_covers
 from dspark.models.text.gguf_vocabulary import GgufTokenizer
@@ -209,7 +209,7 @@ class ChatTokenizer:
         self, messages: Sequence[Mapping[str, Any]], add_generation_prompt: bool, variables: Mapping[str, Any]
     ) -> str:
         """Render the template, with the control tokens that clients have spelled out covered."""
-        chat = Chat(messages, add_generation_prompt, variables)
+        chat = ChatTemplateInput(messages, add_generation_prompt, variables)
         hook = render_hook.get()
         return hook(self._renderer, chat, self._encode_rendered) if hook else self._renderer.render(chat)
 

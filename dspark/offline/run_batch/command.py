@@ -43,7 +43,7 @@ def run_batch(
     The exit status is 1 if a line or the engine fails, 2 if the command cannot go on as given, and 130 after Ctrl-C.
     """
     from dspark.offline.run_batch.input_file import open_input
-    from dspark.offline.run_batch.job import Job, check_has_requests
+    from dspark.offline.run_batch.job import BatchFileJob, check_has_requests
     from dspark.offline.run_batch.output_file import OutputFile
 
     if bool(url) == bool(model or config):
@@ -52,7 +52,7 @@ def run_batch(
     with open_input(input_file) as source:
         check_has_requests(source)
         with closing(OutputFile(output_file)) as output:
-            job = Job(source, output)
+            job = BatchFileJob(source, output)
             if job.left_count:
                 with _connect(url, api_key_file) if url else _start_engine(model, config) as client:
                     try:

@@ -9,7 +9,7 @@ from http import HTTPStatus
 
 from dspark.app import console
 from dspark.errors import UserError
-from dspark.offline.engine_client import EngineClient, Reply, Request
+from dspark.offline.engine_client import EngineClient, InProcessReply, InProcessRequest
 from dspark.offline.run_batch.input_file import LINE_FORMAT, BatchLine, CustomId, InputFile
 from dspark.offline.run_batch.output_file import OutputFile
 from dspark.offline.run_batch.server_client import ServerClient
@@ -32,7 +32,7 @@ def check_has_requests(source: InputFile) -> None:
     )
 
 
-class Job:
+class BatchFileJob:
     """The lines of `source` that `output` has no successful reply to.
 
     The constructor changes nothing. It raises UserError if `output` has replies to other requests of the same ids.
@@ -90,18 +90,18 @@ class Job:
             lines.append(f"{self.failed_count:,} failed, such as {self._first_error}")
         return lines
 
-    def _make_requests(self) -> Iterator[tuple[int, Request]]:
+    def _make_requests(self) -> Iterator[tuple[int, InProcessRequest]]:
         for line in self._source.read_lines():
             if line.custom_id is not None and line.custom_id not in self._pending_ids:
                 continue
             if line.problem is None:
                 self._in_flight[line.number] = line
-                yield line.number, Request(line.path, line.body, line.choices)
+                yield line.number, InProcessRequest(line.path, line.body, line.choices)
             else:
                 self._output.append_problem(line)
                 self._count_ended(line.problem)
 
-    def _store_reply(self, number: int, reply: Reply) -> None:
+    def _store_reply(self, number: int, reply: InProcessReply) -> None:
         line = self._in_flight.pop(number, None)
         if line is None:  # a delivery that Ctrl-C has interrupted comes again
             return

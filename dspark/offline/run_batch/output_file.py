@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from dspark.errors import UserError
-from dspark.offline.engine_client import Reply
+from dspark.offline.engine_client import InProcessReply
 from dspark.offline.run_batch.input_file import BatchLine, CustomId
 from dspark.system.files import try_lock
 
@@ -70,7 +70,7 @@ class OutputFile:
                 self._replace_with(raw for raw, reply in self._read_lines() if not is_outdated(reply))
             self._end_last_line()
 
-    def append_reply(self, line: BatchLine, reply: Reply) -> None:
+    def append_reply(self, line: BatchLine, reply: InProcessReply) -> None:
         """Append the server's reply to a line."""
         response = {"status_code": reply.status, "request_id": reply.body.get("id", line.digest), "body": reply.body}
         error = None

@@ -14,7 +14,7 @@ from http.client import HTTPException
 
 from dspark.app import console
 from dspark.errors import UserError
-from dspark.offline.engine_client import InFlight, Reply, Request, has_room
+from dspark.offline.engine_client import InFlight, InProcessReply, InProcessRequest, has_room
 from dspark.process import http_client
 from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
 
@@ -47,18 +47,20 @@ class ServerClient:
         self._last_reply_s = time.monotonic()
         self._has_noted_outage = False
         try:
-            reply = self._send(Request("/v1/models"), CHECK_TIMEOUT_S)
+            reply = self._send(InProcessRequest("/v1/models"), CHECK_TIMEOUT_S)
         except (OSError, HTTPException, ValueError) as error:
             raise UserError(f"cannot reach {self._url}: {error}") from None
         if reply.status not in (HTTPStatus.OK, *_RETRIED_STATUSES):
             raise UserError(f"{self._url}/v1/models answers {reply.status}: {reply.error_message}")
 
-    def exchange(self, requests: Iterable[tuple[int, Request]], on_reply: Callable[[int, Reply], None]) -> None:
+    def exchange(
+        self, requests: Iterable[tuple[int, InProcessRequest]], on_reply: Callable[[int, InProcessReply], None]
+    ) -> None:
         """Send the requests as there is room, and call `on_reply` with each one's key and reply. Raises UserError."""
         in_flight: dict[int, InFlight] = {}
-        ended: queue.SimpleQueue[tuple[int, Reply | Exception]] = queue.SimpleQueue()
+        ended: queue.SimpleQueue[tuple[int, InProcessReply | Exception]] = queue.SimpleQueue()
 
-        def run(key: int, request: Request) -> None:
+        def run(key: int, request: InProcessRequest) -> None:
             try:
                 ended.put((key, self._send_until_answered(request)))
             except Exception as error:  # the caller's thread raises it
@@ -83,7 +85,7 @@ class ServerClient:
         while in_flight:
             deliver_next()
 
-    def _send_until_answered(self, request: Request) -> Reply:
+    def _send_until_answered(self, request: InProcessRequest) -> InProcessReply:
         delay_s = FIRST_RETRY_DELAY_S
         first_failure_s = None
         while True:
@@ -105,7 +107,7 @@ class ServerClient:
             time.sleep(delay_s)
             delay_s = min(2 * delay_s, MAX_RETRY_DELAY_S)
 
-    def _send(self, request: Request, timeout_s: float) -> Reply:
+    def _send(self, request: InProcessRequest, timeout_s: float) -> InProcessReply:
         """Send the request once. Raises OSError or HTTPException, and UserError if the key is refused."""
         body = json.loads(request.body) if request.body else None
         with http_client.request(self._url + request.path, body, headers=self._headers, timeout_s=timeout_s) as answer:
@@ -115,7 +117,7 @@ class ServerClient:
             return _read_reply(answer.status, answer.read(), answer.headers.get("x-dspark-ignored-params", ""))
 
 
-def _read_reply(status: int, raw: bytes, ignored_fields: str) -> Reply:
+def _read_reply(status: int, raw: bytes, ignored_fields: str) -> InProcessReply:
     """Return the reply, with an error in the API's shape in place of anything else, such as a proxy's page."""
     try:
         body = json.loads(raw)
@@ -123,10 +125,10 @@ def _read_reply(status: int, raw: bytes, ignored_fields: str) -> Reply:
         body = None
     match body:
         case dict() if status == HTTPStatus.OK:
-            return Reply(status, body, ignored_fields)
+            return InProcessReply(status, body, ignored_fields)
         case {"error": {"message": str()}}:
-            return Reply(status, body, ignored_fields)
+            return InProcessReply(status, body, ignored_fields)
     message = f"the answer is not one of the API: {raw[:200].decode(errors='replace')}"
-    return Reply(
+    return InProcessReply(
         HTTPStatus.INTERNAL_SERVER_ERROR if status == HTTPStatus.OK else status, {"error": {"message": message}}, ""
     )

@@ -11,10 +11,10 @@ from typing import Any, NoReturn
 
 from dspark import system
 from dspark.process import child_processes
-from dspark.process.calls.messages import Reply, encode_header, read_message, write_message
+from dspark.process.calls.messages import CallReply, encode_header, read_message, write_message
 from dspark.process.children import link
 
-Handler = Callable[..., Reply]
+Handler = Callable[..., CallReply]
 """A function of the child. It gets the call's payload, and then the call's arguments."""
 
 
@@ -38,7 +38,7 @@ def serve(make_handlers: Callable[[], Mapping[str, Handler]], background_functio
             reply = handlers[call["function"]](payload, *call["arguments"])
             header_line = encode_header({"number": call["number"], "value": reply.value}, reply.payload)
         except Exception as error:  # the parent must get an answer, whatever has failed
-            reply = Reply()
+            reply = CallReply()
             header_line = encode_header({"number": call["number"], "error": _describe(error)}, reply.payload)
         with write_lock, suppress(OSError):  # the parent has ended, which `read_calls` sees too
             write_message(replies, header_line, reply.payload)

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import IO, Any, NamedTuple
 
 
-class Reply(NamedTuple):
+class CallReply(NamedTuple):
     """The result of a call. `value` is anything that JSON can hold."""
 
     value: Any = None

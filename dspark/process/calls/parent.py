@@ -1,7 +1,7 @@
 """The parent's side of `process.calls`.
 
-A `ChildProcess` is kept between calls, and is started again after it has ended. A `Connection` is one run of a child,
-which a caller that needs a new process for each call opens itself.
+A `ChildProcess` is kept between calls, and is started again after it has ended. A `ChildConnection` is one run of a
+child, which a caller that needs a new process for each call opens itself.
 """
 
 import itertools
@@ -18,7 +18,7 @@ from contextlib import suppress
 from typing import Any
 
 from dspark.process import child_processes, progress
-from dspark.process.calls.messages import Reply, encode_header, read_message, write_message
+from dspark.process.calls.messages import CallReply, encode_header, read_message, write_message
 from dspark.process.children import link
 from dspark.process.children.child import Child
 from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
@@ -54,7 +54,7 @@ class BystanderError(ChildError):
 class ChildProcess:
     """A child that is started at its first use, and again after it has ended. Any thread may use it.
 
-    `list_arguments` is called for each start. The other parameters are those of `Connection`.
+    `list_arguments` is called for each start. The other parameters are those of `ChildConnection`.
     """
 
     def __init__(
@@ -66,14 +66,14 @@ class ChildProcess:
         expected_errors: Sequence[type[Exception]] = (),
         environment: Mapping[str, str] | None = None,
     ) -> None:
-        self._start: Callable[[], Connection] = lambda: Connection(
+        self._start: Callable[[], ChildConnection] = lambda: ChildConnection(
             title, module, *list_arguments(), expected_errors=expected_errors, environment=environment
         )
         self._lock = threading.Lock()
-        self._connection: Connection | None = None
+        self._connection: ChildConnection | None = None
         self._kill_connection: Callable[[], object] = lambda: None
 
-    def connect(self) -> Connection:
+    def connect(self) -> ChildConnection:
         """Return the connection to the child, and start a child if none runs. This does not wait until it is ready."""
         with self._lock:
             if self._connection is None or not self._connection.is_alive:
@@ -89,7 +89,7 @@ class ChildProcess:
                 self._connection.close()
 
 
-class Connection:
+class ChildConnection:
     """One run of `python -m module arguments`, which calls `child.serve`. The constructor raises ChildError.
 
     Args:
@@ -124,7 +124,7 @@ class Connection:
         self.pid = self._child.pid
         self._numbers = itertools.count()
         self._lock = threading.Lock()
-        self._pending: dict[int, Future[Reply]] = {}
+        self._pending: dict[int, Future[CallReply]] = {}
         self._has_ended = False
         # A thread writes the calls, because a write blocks for ever if the child has stopped reading.
         self._unwritten_calls: queue.SimpleQueue[tuple[bytes, bytes] | None] = queue.SimpleQueue()
@@ -142,12 +142,12 @@ class Connection:
         payload: bytes = b"",
         timeout_s: float,
         while_waiting: Callable[[], None] = lambda: None,
-    ) -> Reply:
+    ) -> CallReply:
         """Call a function of the child, and kill the child after `timeout_s`. Raises ChildError or an expected error.
 
         `while_waiting` is called ten times a second. Time in which this process is suspended does not count.
         """
-        future: Future[Reply] = Future()
+        future: Future[CallReply] = Future()
         number = next(self._numbers)
         header_line = encode_header({"number": number, "function": function, "arguments": arguments}, payload)
         with self._lock:
@@ -156,7 +156,7 @@ class Connection:
             self._pending[number] = future
             self._unwritten_calls.put((header_line, payload))
         del payload, header_line  # the traceback of an error would keep them until the next garbage collection
-        waited = progress.Stall(time.monotonic())
+        waited = progress.StallTimer(time.monotonic())
         while not wait([future], min(SIGNAL_POLL_INTERVAL_S, timeout_s)).done:
             waited.sample(time.monotonic(), None)
             if waited.duration_s >= timeout_s:
@@ -187,7 +187,7 @@ class Connection:
         self.close()
         future.set_exception(ChildTimeoutError(message))
 
-    def _stop_taking_calls(self) -> list[Future[Reply]]:
+    def _stop_taking_calls(self) -> list[Future[CallReply]]:
         """Return the calls that are under way, which the caller must fail. The caller holds the lock."""
         self._has_ended = True
         self._unwritten_calls.put(None)
@@ -230,7 +230,7 @@ class Connection:
         if "error" in header:
             future.set_exception(self._rebuild_error(header["error"]))
         else:
-            future.set_result(Reply(header["value"], payload))
+            future.set_result(CallReply(header["value"], payload))
 
     def _rebuild_error(self, described: Mapping[str, Any]) -> Exception:
         for error_type in self._expected_errors:

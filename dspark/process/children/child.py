@@ -23,7 +23,7 @@ from typing import IO, Any
 from dspark import system
 from dspark.process import progress
 from dspark.process.children import link
-from dspark.process.children.link import Event, Message
+from dspark.process.children.link import ChildEvent, Message
 from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
 
 KILL_TIMEOUT_S = 10.0
@@ -189,21 +189,21 @@ class Child:
 
     def note_answer(self) -> None:
         """Note that a child without a link has answered its owner, which shows that it is ready and not frozen."""
-        self._receive({"event": Event.READY})
+        self._receive({"event": ChildEvent.READY})
 
     def _receive(self, message: Message) -> None:
         self._message_count += 1
         event = message["event"]
-        if event == Event.HEARTBEAT:
+        if event == ChildEvent.HEARTBEAT:
             self.progress_deadline_s = message.get("deadline_s", self.progress_deadline_s)
             return
-        if event == Event.READY:
+        if event == ChildEvent.READY:
             self.ready_message = message
-        elif event == Event.LOADING:
+        elif event == ChildEvent.LOADING:
             self._is_loading = message["is_loading"]
-        elif event == Event.STOPPING:
+        elif event == ChildEvent.STOPPING:
             self.is_stopping = True
-        elif event == Event.FAILURE:
+        elif event == ChildEvent.FAILURE:
             self.failure = message["reason"]
         self._is_delivering = True
         try:
@@ -211,7 +211,7 @@ class Child:
                 self.on_message(message)
         finally:
             self._is_delivering = False
-        if event == Event.READY:
+        if event == ChildEvent.READY:
             self._is_ready_or_ended.set()
 
     def _read_link(self, pipe: IO[bytes]) -> None:
@@ -226,8 +226,8 @@ class Child:
 
     def _watch(self) -> None:
         """Enforce the deadlines until the child exits, and then report its end."""
-        silence = progress.Stall(time.monotonic())
-        loading = progress.Stall(time.monotonic())
+        silence = progress.StallTimer(time.monotonic())
+        loading = progress.StallTimer(time.monotonic())
         cpu_s = 0.0
         while not self._has_exited.wait(progress.TICK_S) and time.monotonic() < self._give_up_at_s:
             now_s = time.monotonic()

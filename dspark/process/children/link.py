@@ -1,7 +1,7 @@
 """A child's side of the contract with its parent: it reports its state, and it ends when the parent has.
 
 The *link* is a pipe of its own from the child to the parent, so nothing that a library prints can disturb it. Each
-message is a line of JSON with an `Event`. The package may have been upgraded since the parent's start, so a child
+message is a line of JSON with an `ChildEvent`. The package may have been upgraded since the parent's start, so a child
 refuses a parent with another `PROTOCOL_VERSION`. A process without a parent has no link, and its messages are dropped.
 """
 
@@ -35,7 +35,7 @@ ORPHAN_TIMEOUT_S = 30.0
 Message = dict[str, Any]
 
 
-class Event(StrEnum):
+class ChildEvent(StrEnum):
     """The kinds of message, each with its fields."""
 
     HEARTBEAT = "heartbeat"
@@ -71,12 +71,12 @@ def connect() -> None:
 def exit_if_parent_has_other_version() -> None:
     """End this child with the remedy and `OTHER_VERSION_STATUS`, unless its parent has the same `PROTOCOL_VERSION`."""
     if os.environ.pop(PROTOCOL_VARIABLE, None) != PROTOCOL_VERSION:
-        send(Event.FAILURE, reason=OTHER_VERSION)
+        send(ChildEvent.FAILURE, reason=OTHER_VERSION)
         print(f"dspark: {OTHER_VERSION}", file=sys.stderr, flush=True)
         raise SystemExit(OTHER_VERSION_STATUS)
 
 
-def send(event: Event, **fields: object) -> bool:
+def send(event: ChildEvent, **fields: object) -> bool:
     """Send a message, and return whether a parent still reads the link."""
     if _descriptor is None:
         return False
@@ -93,18 +93,18 @@ def send(event: Event, **fields: object) -> bool:
 @contextmanager
 def loading() -> Iterator[None]:
     """Tell the parent that the block loads a model, so that it takes CPU time for a heartbeat."""
-    send(Event.LOADING, is_loading=True)
+    send(ChildEvent.LOADING, is_loading=True)
     try:
         yield
     finally:
-        send(Event.LOADING, is_loading=False)
+        send(ChildEvent.LOADING, is_loading=False)
 
 
 def report_stopping() -> None:
     """Tell the parent that this server has closed its port for good."""
     global _is_stopping
     _is_stopping = True
-    send(Event.STOPPING)
+    send(ChildEvent.STOPPING)
 
 
 def is_stopping() -> bool:
@@ -146,5 +146,5 @@ def end_with_parent(parent_pid: int) -> None:
 
 
 def _send_heartbeats() -> None:
-    while send(Event.HEARTBEAT, deadline_s=progress.read_deadline_s()):
+    while send(ChildEvent.HEARTBEAT, deadline_s=progress.read_deadline_s()):
         time.sleep(progress.TICK_S)

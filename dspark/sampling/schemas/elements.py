@@ -13,7 +13,7 @@ from dspark.sampling.schemas.markup_writer import MarkupWriter
 from dspark.sampling.schemas.notations import RawWriter, spellings
 from dspark.sampling.schemas.raw_strings import without
 from dspark.sampling.schemas.references import Path
-from dspark.sampling.schemas.shapes import Node, Object, Scalar, Shapes
+from dspark.sampling.schemas.shapes import ObjectShape, ScalarShape, ShapeGraph, ShapeUnion
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.writer import GrammarBuilder
 
@@ -25,7 +25,7 @@ _ANY_KEY = r"[^\/>\n][^>\n]*"
 class ElementWriter(RawWriter):
     """Writes an object as one element for each key, and an array as one element for each item."""
 
-    def __init__(self, grammar: GrammarBuilder, schema: Schema, shapes: Shapes, unenforced: list[Path]) -> None:
+    def __init__(self, grammar: GrammarBuilder, schema: Schema, shapes: ShapeGraph, unenforced: list[Path]) -> None:
         super().__init__(grammar, schema, shapes, unenforced)
         assert not isinstance(schema.notation, str)
         self._tags = schema.notation
@@ -33,7 +33,7 @@ class ElementWriter(RawWriter):
         prefix = self._markup.literal(self._tags.value_end)
         self._punctuation = {"{": prefix, "[": prefix, ",": "", "}": _CLOSING_START, "]": _CLOSING_START}
 
-    def rule(self, root: Node) -> str:
+    def rule(self, root: ShapeUnion) -> str:
         end = self._tags.end.removeprefix(f"{self._tags.value_end}</")
         return self._grammar.rule([f"{super().rule(root)} {self._markup.literal(end)}"])
 
@@ -50,20 +50,20 @@ class ElementWriter(RawWriter):
     def _empty_array(self) -> str:
         return self._empty_object()
 
-    def _members(self, listed: dict[str, Node]) -> dict[str, str]:
+    def _members(self, listed: dict[str, ShapeUnion]) -> dict[str, str]:
         return {name: self._element(name, self._name(node)) for name, node in listed.items()}
 
-    def _others(self, shape: Object) -> list[str]:
+    def _others(self, shape: ObjectShape) -> list[str]:
         """Return the rules of unlisted members. No grammar can make their closing tags repeat their keys."""
 
-        def member(value: Node) -> str:
+        def member(value: ShapeUnion) -> str:
             opening = self._grammar.terminal(f'"<" {self._other_key(shape, _ANY_KEY)} ">"')
             closing = self._grammar.terminal(f'/{_ANY_KEY}/ ">"')
             return f"{opening} {self._name(value)} {closing} {self._punctuation['{']}"
 
         return list(map(member, self._other_values(shape)))
 
-    def _scalar(self, scalar: Scalar) -> list[str]:
+    def _scalar(self, scalar: ScalarShape) -> list[str]:
         prefix = self._tags.value_end
         if xml_values.is_multiple(scalar):
             return [f"{self._grammar.terminal(scalar.terminal)} {self._empty_object()}"]

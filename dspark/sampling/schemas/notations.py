@@ -10,7 +10,7 @@ from dspark.sampling.schemas.pieces import BREAKS, Pieces, as_lark
 from dspark.sampling.schemas.python_values import PythonWriter
 from dspark.sampling.schemas.raw_strings import RawString, not_ending_with, raw_string, within_tags, without
 from dspark.sampling.schemas.references import Path
-from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes
+from dspark.sampling.schemas.shapes import ArrayShape, ObjectShape, ScalarShape, ShapeGraph, ShapeUnion
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.tags import CDATA_END, CDATA_START
 from dspark.sampling.schemas.writer import GrammarBuilder, JoinedForms, JsonWriter
@@ -26,19 +26,19 @@ _LINE_BREAK = ("\n",)
 class RawWriter(JsonWriter):
     """The base of the writers whose strings have no escapes."""
 
-    def _raw_string(self, string: Scalar, undelimited: str) -> RawString:
+    def _raw_string(self, string: ScalarShape, undelimited: str) -> RawString:
         """Return what `raw_string` does, and report the keywords that its terminal does not enforce."""
         raw = raw_string(self._schema, string, undelimited)
         self.unenforced += raw.unenforced
         return raw
 
-    def _other_key(self, shape: Object, pattern: str) -> str:
+    def _other_key(self, shape: ObjectShape, pattern: str) -> str:
         """Return a terminal for any unlisted key, and report the object's rules on keys as unenforced."""
         self.unenforced += shape.key_rules
         taken = f" & ~({' | '.join(map(_text, shape.listed))})" if shape.listed else ""
         return f"(/{pattern}/{taken})"
 
-    def _other_values(self, shape: Object) -> list[Node]:
+    def _other_values(self, shape: ObjectShape) -> list[ShapeUnion]:
         return [value for _, value in self._shapes.unlisted(shape)]
 
 
@@ -48,7 +48,7 @@ class GemmaWriter(RawWriter):
     def _punctuation_bodies(self) -> dict[str, str]:
         return {sign: _text(sign) for sign in "{}[],:"}
 
-    def _scalar(self, scalar: Scalar) -> list[str]:
+    def _scalar(self, scalar: ScalarShape) -> list[str]:
         if scalar.conditions is not None:
             string = self._raw_string(scalar, without((GEMMA_QUOTE,)))
             if string.may_end_by_intersection:
@@ -68,7 +68,7 @@ class GemmaWriter(RawWriter):
         quote = as_lark((GEMMA_QUOTE,), dict(self._schema.special))
         return f"{quote} {self._grammar.terminal(body)} {quote}"
 
-    def _members(self, listed: dict[str, Node]) -> dict[str, str]:
+    def _members(self, listed: dict[str, ShapeUnion]) -> dict[str, str]:
         """Return each property's rule, sorted as the template shows them, which decides what may come first."""
         keys = {
             name: _text(f"{name}:") if re.fullmatch(GEMMA_WORD, name) else f'{self._literal(name)} ":"'
@@ -76,7 +76,7 @@ class GemmaWriter(RawWriter):
         }
         return {name: f"{key} {self._name(listed[name])}" for name, key in keys.items()}
 
-    def _others(self, shape: Object) -> list[str]:
+    def _others(self, shape: ObjectShape) -> list[str]:
         def key() -> str:
             return self._grammar.terminal(f'{self._other_key(shape, GEMMA_WORD)} ":"')
 
@@ -91,7 +91,7 @@ class XmlWriter(RawWriter):
     slip includes the markup that shows this (see `string_ends`).
     """
 
-    def __init__(self, grammar: GrammarBuilder, schema: Schema, shapes: Shapes, unenforced: list[Path]) -> None:
+    def __init__(self, grammar: GrammarBuilder, schema: Schema, shapes: ShapeGraph, unenforced: list[Path]) -> None:
         super().__init__(grammar, schema, shapes, unenforced)
         assert not isinstance(schema.notation, str)
         self._tags = schema.notation
@@ -103,7 +103,7 @@ class XmlWriter(RawWriter):
         self._json = container_writer(grammar, schema, shapes, unenforced)
         self._kinds = choose_parameters(schema, shapes)
 
-    def rule(self, root: Node) -> str:
+    def rule(self, root: ShapeUnion) -> str:
         if not self._kinds.is_wrapped:
             return super().rule(root)
         [wrapper] = self._members({WRAPPER_NAME: root}).values()
@@ -112,7 +112,7 @@ class XmlWriter(RawWriter):
     def _empty_object(self) -> str:
         return self._punctuation["}"]
 
-    def _has_fixed_order(self, shape: Object, members: dict[str, str], others: list[str]) -> bool:
+    def _has_fixed_order(self, shape: ObjectShape, members: dict[str, str], others: list[str]) -> bool:
         """Prefer the rules for a free order, which alone allow slips, wherever they can count the members."""
         return shape.min_count > len(members) or bool(
             others and shape.max_count and super()._has_fixed_order(shape, members, others)
@@ -121,29 +121,29 @@ class XmlWriter(RawWriter):
     def _joined_forms(self, item: str) -> JoinedForms | None:
         return self._slipped_members.get(item)
 
-    def _members(self, listed: dict[str, Node]) -> dict[str, str]:
+    def _members(self, listed: dict[str, ShapeUnion]) -> dict[str, str]:
         return {
             name: self._member(self._markup.literal(name + self._tags.key_end), node, self._kinds.of(name))
             for name, node in listed.items()
         }
 
-    def _others(self, shape: Object) -> list[str]:
+    def _others(self, shape: ObjectShape) -> list[str]:
         def key() -> str:
             return self._markup.with_end(self._other_key(shape, self._tags.key_pattern), self._tags.key_end)
 
         return [self._member(key(), value, self._kinds.others) for value in self._other_values(shape)]
 
-    def _member(self, key: str, node: Node, kinds: frozenset[str]) -> str:
+    def _member(self, key: str, node: ShapeUnion, kinds: frozenset[str]) -> str:
         """Return the rule for a parameter whose value the parser reads as one of `kinds`, and note its slips."""
         texts = []
         scalars = []
         for one in self._shapes.unions(node, self._options):
             self.unenforced += one.unenforced
             for option, (start, read_as) in product(self._options(one), self._tags.starts(kinds)):
-                if not isinstance(option, Node) and (text := self._option_rule(option, read_as)):
+                if not isinstance(option, ShapeUnion) and (text := self._option_rule(option, read_as)):
                     frame = self._markup.frame(start)
                     texts.append(f"{frame} {text}")
-                    if isinstance(option, Scalar) and not xml_values.is_multiple(option):
+                    if isinstance(option, ScalarShape) and not xml_values.is_multiple(option):
                         scalars.append((frame, option, read_as))
         member = f"{key} {self._grammar.rule(texts)}"
         # Outside a string, the mask leads the model to the correct tag.
@@ -157,7 +157,7 @@ class XmlWriter(RawWriter):
                 self._slipped_members[member] = JoinedForms(key, *slips)
         return member
 
-    def _slipped(self, scalar: Scalar, kinds: frozenset[str], following: Pieces) -> list[str]:
+    def _slipped(self, scalar: ScalarShape, kinds: frozenset[str], following: Pieces) -> list[str]:
         """Return the rule for a scalar that ends by a slip, with the markup `following`. There may be none."""
         tags = self._tags
         letters, from_token = self._markup.split(following)
@@ -181,21 +181,21 @@ class XmlWriter(RawWriter):
         terminal = self._grammar.terminal(" | ".join(f"{form} {letters}" for form in forms))
         return [f"{terminal} {from_token}"]
 
-    def _option_rule(self, option: Scalar | Array | Object, kinds: frozenset[str]) -> str:
+    def _option_rule(self, option: ScalarShape | ArrayShape | ObjectShape, kinds: frozenset[str]) -> str:
         """Return the rule for a value with its end tag, or "" if all its texts would be parsed as another type."""
         end = self._tags.value_end
         if kinds.isdisjoint(xml_values.kinds_of(option)):
             return ""
-        if isinstance(option, Scalar) and not xml_values.is_multiple(option):
+        if isinstance(option, ScalarShape) and not xml_values.is_multiple(option):
             body = self._unquoted(option, kinds)
             if body and self._tags.has_cdata:
                 body = self._with_cdata(body, option)
             if self._may_end_unnoticed(option, kinds):
                 self._markup.avoid_forcing(end)
             return body and self._markup.with_end(body, end)
-        return f"{self._json.rule(Node([option]))} {self._markup.literal(end)}"
+        return f"{self._json.rule(ShapeUnion([option]))} {self._markup.literal(end)}"
 
-    def _may_end_unnoticed(self, scalar: Scalar, kinds: frozenset[str]) -> bool:
+    def _may_end_unnoticed(self, scalar: ScalarShape, kinds: frozenset[str]) -> bool:
         """Return whether a scalar's terminal has a negation or an intersection that may rule out all further text."""
         if scalar.conditions is None:
             return scalar.has_bounds
@@ -203,7 +203,7 @@ class XmlWriter(RawWriter):
         has_further_negations = kinds != {"string"} or self._tags.has_cdata
         return string.may_end_by_intersection or (bool(string.enforced) and has_further_negations)
 
-    def _with_cdata(self, body: str, scalar: Scalar) -> str:
+    def _with_cdata(self, body: str, scalar: ScalarShape) -> str:
         """Extend a scalar's terminal by its strings in a CDATA section."""
         plain = self._outside_cdata(body)
         if scalar.conditions is not None:
@@ -216,7 +216,7 @@ class XmlWriter(RawWriter):
     def _outside_cdata(self, body: str) -> str:
         return f"(({body}) & ~({_text(CDATA_START)} {terminals.ANY_BYTES}))"
 
-    def _unquoted(self, scalar: Scalar, kinds: frozenset[str]) -> str:
+    def _unquoted(self, scalar: ScalarShape, kinds: frozenset[str]) -> str:
         """Return a scalar's terminal, without the strings that would be parsed as another type.
 
         A parameter that allows all types takes any text.

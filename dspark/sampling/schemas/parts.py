@@ -16,7 +16,7 @@ TYPES = ("null", "boolean", "integer", "number", "string", "array", "object")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Part:
+class SchemaConstraint:
     """One constraint: either well-formed `keywords` or a union of `branches`.
 
     `path` is its place in the document, and `unenforced` lists the keywords there that the grammar will ignore.
@@ -28,9 +28,9 @@ class Part:
     unenforced: tuple[Path, ...] = ()
 
 
-Parts = tuple[Part, ...]
-NOTHING = Part((), branches=())
-_NULL = Part((), {"type": ["null"]})
+Parts = tuple[SchemaConstraint, ...]
+NOTHING = SchemaConstraint((), branches=())
+_NULL = SchemaConstraint((), {"type": ["null"]})
 
 
 def is_number(value: object) -> bool:
@@ -115,7 +115,7 @@ class PartReader:
     def has_read(self, path: Path) -> bool:
         return path in self._known
 
-    def below(self, part: Part, *steps: str | int) -> Parts:
+    def below(self, part: SchemaConstraint, *steps: str | int) -> Parts:
         schema: Any = part.keywords
         for step in steps:
             schema = schema[step]
@@ -131,7 +131,7 @@ class PartReader:
         well_formed, malformed = read_keywords(schema)
         keywords = {name: value for name, value in well_formed.items() if name in _KEYWORD_CHECKS}
         unenforced = tuple((*path, name) for name in _UNTRANSLATED_CHECKS if name in schema and name not in _MODIFIERS)
-        parent = Part(path, keywords, unenforced=unenforced)
+        parent = SchemaConstraint(path, keywords, unenforced=unenforced)
         parts = [parent, *(self._malformed((*path, name)) for name in malformed if name in _KEYWORD_CHECKS)]
         for name in filter(keywords.__contains__, REFERENCE_KEYWORDS):
             target = self._references.resolve((*path, name), keywords[name])
@@ -142,22 +142,24 @@ class PartReader:
         if keywords.keys() <= {*REFERENCE_KEYWORDS, "allOf", "anyOf", "oneOf"} and not unenforced:
             parts.remove(parent)  # so that all references to a definition share its rules
         found = tuple(dict.fromkeys(parts))
-        return (Part(path, branches=(found, (_NULL,))),) if schema.get("nullable") is True else found
+        return (SchemaConstraint(path, branches=(found, (_NULL,))),) if schema.get("nullable") is True else found
 
-    def _union(self, parent: Part, keyword: str, schema: dict[str, Any]) -> Part:
+    def _union(self, parent: SchemaConstraint, keyword: str, schema: dict[str, Any]) -> SchemaConstraint:
         branches = [self.below(parent, keyword, index) for index in range(len(parent.keywords[keyword]))]
         # Readers of a tagged union need the tag, also where its schema gives it a default.
         tag = schema["discriminator"].get("propertyName") if isinstance(schema.get("discriminator"), dict) else None
         if isinstance(tag, str):
-            tagged = Part(parent.path, {"required": [tag]})
+            tagged = SchemaConstraint(parent.path, {"required": [tag]})
             branches = [(*branch, tagged) for branch in branches]
         exact = keyword == "anyOf" or all(_exclusive(*pair) for pair in combinations(map(_discriminators, branches), 2))
-        return Part(parent.path, branches=tuple(branches), unenforced=() if exact else ((*parent.path, keyword),))
+        return SchemaConstraint(
+            parent.path, branches=tuple(branches), unenforced=() if exact else ((*parent.path, keyword),)
+        )
 
-    def _malformed(self, path: Path, why: str = "has a value that JSON Schema does not allow") -> Part:
+    def _malformed(self, path: Path, why: str = "has a value that JSON Schema does not allow") -> SchemaConstraint:
         if not self._forgiving:
             raise ValueError(f"{dotted(path).removeprefix('.')} {why}")
-        return Part(path, unenforced=(path,))
+        return SchemaConstraint(path, unenforced=(path,))
 
 
 def _modernize(schema: dict[str, Any]) -> dict[str, Any]:
@@ -180,7 +182,7 @@ def _modernize(schema: dict[str, Any]) -> dict[str, Any]:
     return modern
 
 
-def values_of(parts: Iterable[Part], keyword: str) -> list[Any]:
+def values_of(parts: Iterable[SchemaConstraint], keyword: str) -> list[Any]:
     return [part.keywords[keyword] for part in parts if keyword in part.keywords]
 
 

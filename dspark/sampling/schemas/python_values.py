@@ -10,7 +10,7 @@ import re
 from dspark.sampling.schemas import terminals
 from dspark.sampling.schemas.pieces import GAP, as_lark
 from dspark.sampling.schemas.references import Path
-from dspark.sampling.schemas.shapes import Node, Object, Scalar, Shapes
+from dspark.sampling.schemas.shapes import ObjectShape, ScalarShape, ShapeGraph, ShapeUnion
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.writer import GrammarBuilder, JsonWriter
 
@@ -28,7 +28,7 @@ _PLAIN_KEY = r"/'[^'\\\x00-\x1F\x7F]*'/"
 class PythonWriter(JsonWriter):
     """Writes values as Python prints them, or as JSON."""
 
-    def _scalar(self, scalar: Scalar) -> list[str]:
+    def _scalar(self, scalar: ScalarShape) -> list[str]:
         if scalar.conditions == []:
             return [self._grammar.terminal(f"{terminals.ANY_STRING} | {_ANY_STRING}")]
         if scalar.values is not None:
@@ -41,7 +41,7 @@ class PythonWriter(JsonWriter):
             return terminals.literal(value)
         return f"({terminals.literal(value)} | {_text(printed)})"
 
-    def _others(self, shape: Object) -> list[str]:
+    def _others(self, shape: ObjectShape) -> list[str]:
         in_json = super()._others(shape)
         if shape.key_rules or not in_json:
             return in_json
@@ -52,7 +52,7 @@ class PythonWriter(JsonWriter):
 class PythonCallWriter(JsonWriter):
     """Writes the arguments of a Python call: `(key='text', other=[1, True])`."""
 
-    def __init__(self, grammar: GrammarBuilder, schema: Schema, shapes: Shapes, unenforced: list[Path]) -> None:
+    def __init__(self, grammar: GrammarBuilder, schema: Schema, shapes: ShapeGraph, unenforced: list[Path]) -> None:
         super().__init__(grammar, schema, shapes, unenforced)
         self._punctuation["{"] = grammar.terminal(as_lark(("(", GAP), {}))
         self._punctuation["}"] = grammar.terminal(as_lark((GAP, ")"), {}))
@@ -61,11 +61,11 @@ class PythonCallWriter(JsonWriter):
     def _empty_object(self) -> str:
         return f'{self._punctuation["{"]} ")"'
 
-    def _members(self, listed: dict[str, Node]) -> dict[str, str]:
+    def _members(self, listed: dict[str, ShapeUnion]) -> dict[str, str]:
         keys = {name: name if re.fullmatch(PYTHON_WORD, name) else _text(name) for name in listed}
         return {name: f"{_text(keys[name] + '=')} {self._values.rule(node)}" for name, node in listed.items()}
 
-    def _others(self, shape: Object) -> list[str]:
+    def _others(self, shape: ObjectShape) -> list[str]:
         pairs = self._shapes.unlisted(shape)
         if shape.key_rules:
             # The terminals that enforce the rules on keys match JSON strings, so such a key is quoted.

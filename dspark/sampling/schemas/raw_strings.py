@@ -9,7 +9,7 @@ from typing import Any
 from dspark.sampling.schemas import string_ends, terminals
 from dspark.sampling.schemas.pieces import Pieces, as_lark
 from dspark.sampling.schemas.references import Path
-from dspark.sampling.schemas.shapes import Scalar
+from dspark.sampling.schemas.shapes import ScalarShape
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.tags import Tags
 
@@ -67,7 +67,7 @@ def _any_of(markups: Iterable[Pieces]) -> str:
     return " | ".join(as_lark(markup, {}) for markup in markups)
 
 
-def raw_string(schema: Schema, string: Scalar, undelimited: str) -> RawString:
+def raw_string(schema: Schema, string: ScalarShape, undelimited: str) -> RawString:
     """Return the terminal of a string. `undelimited` is the terminal of the texts that do not contain its delimiter."""
     kept = [undelimited, _ANY_TEXT]
     enforced: list[tuple[str, Any]] = []

@@ -8,7 +8,7 @@ from dspark.sampling.schemas.gaps import SchemaCheck, SchemaGaps
 from dspark.sampling.schemas.notations import GemmaWriter, XmlWriter
 from dspark.sampling.schemas.python_values import PythonCallWriter
 from dspark.sampling.schemas.references import Path, dotted
-from dspark.sampling.schemas.shapes import Shapes, read_shapes
+from dspark.sampling.schemas.shapes import ShapeGraph, read_shapes
 from dspark.sampling.schemas.source import Notation, Schema
 from dspark.sampling.schemas.standard_form import StandardForm
 from dspark.sampling.schemas.validator_library import build_validator
@@ -46,7 +46,7 @@ def _writer_of(notation: Notation) -> type[JsonWriter]:
     return ElementWriter if notation.item_key else XmlWriter
 
 
-def _describe_gaps(schema: Schema, shapes: Shapes, unenforced: list[Path]) -> SchemaGaps:
+def _describe_gaps(schema: Schema, shapes: ShapeGraph, unenforced: list[Path]) -> SchemaGaps:
     """Return the gaps of a schema that some texts of its grammar break. Raises ValueError if it cannot be validated."""
     form = StandardForm(json.loads(schema.source))
     build_validator(form.document)  # a failure must come before the answer is generated
@@ -62,5 +62,5 @@ def _describe_gaps(schema: Schema, shapes: Shapes, unenforced: list[Path]) -> Sc
     return SchemaGaps(name_keywords(unenforced), name_keywords(ignored), (check,))
 
 
-def _is_pattern_of(shapes: Shapes, path: Path) -> bool:
+def _is_pattern_of(shapes: ShapeGraph, path: Path) -> bool:
     return path[-1] in ("pattern", "patternProperties") and shapes.includes(path[:-1])

@@ -10,9 +10,9 @@ from typing import Any
 from dspark.sampling.schemas import terminals
 from dspark.sampling.schemas.parts import (
     TYPES,
-    Part,
     PartReader,
     Parts,
+    SchemaConstraint,
     is_number,
     listed_values,
     types_of,
@@ -36,11 +36,11 @@ _KEYWORDS_BY_TYPE = {
 }
 _PYTHON_TYPES = {type(None): "null", bool: "boolean", int: "integer", float: "number", str: "string", list: "array"}
 _LARGEST_MULTIPLE = 10**15
-_STRING = Part((), {"type": ["string"]})
+_STRING = SchemaConstraint((), {"type": ["string"]})
 
 
 @dataclass(slots=True, eq=False)
-class Node:
+class ShapeUnion:
     """A union of `options`.
 
     `values` lists all allowed values if the node is an enum of scalars. `unenforced` lists the paths of its keywords
@@ -53,7 +53,7 @@ class Node:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Scalar:
+class ScalarShape:
     """A string, number, boolean or null. `terminal` matches its JSON text, and may be an inline schema.
 
     Other notations need what the terminal was made from: an enum's `values`, or a string's `conditions` with their
@@ -67,37 +67,37 @@ class Scalar:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Array:
+class ArrayShape:
     """An array whose leading items match `first`, and all others `rest`. `unique` is the path of any `uniqueItems`."""
 
-    first: list[Node]
-    rest: Node
+    first: list[ShapeUnion]
+    rest: ShapeUnion
     min_count: int
     max_count: int | None
     unique: Path | None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Object:
+class ObjectShape:
     """An object with `listed` properties. `others` holds a key and a value for each class of unlisted properties.
 
     `counts` holds the paths of `minProperties` and `maxProperties`, and `key_rules` those of `patternProperties` and
     `propertyNames`, so that a writer can report them as unenforced.
     """
 
-    listed: dict[str, Node]
+    listed: dict[str, ShapeUnion]
     required: set[str]
-    others: list[tuple[Node, Node]]
+    others: list[tuple[ShapeUnion, ShapeUnion]]
     min_count: int
     max_count: int | None
     counts: list[Path]
     key_rules: list[Path]
 
 
-Option = Scalar | Node | Array | Object
+Option = ScalarShape | ShapeUnion | ArrayShape | ObjectShape
 
 
-def read_shapes(schema: Schema) -> tuple[Shapes, list[Path]]:
+def read_shapes(schema: Schema) -> tuple[ShapeGraph, list[Path]]:
     """Return a schema's graph and the paths that are unenforced so far. Raises ValueError.
 
     An unsatisfiable schema of a non-strict tool allows any object instead, and is reported as the empty path.
@@ -106,22 +106,22 @@ def read_shapes(schema: Schema) -> tuple[Shapes, list[Path]]:
     forgiving = schema.tolerates_mistakes
     if not isinstance(document, dict) and document is not True:
         raise ValueError("a schema must be a JSON object")
-    shapes = Shapes(document, forgiving)
+    shapes = ShapeGraph(document, forgiving)
     if shapes.root in shapes.possible:
         return shapes, []
     if not forgiving:
         raise ValueError("Unsatisfiable: no text matches it; its keywords contradict each other or never end")
-    return Shapes({"type": "object"}, forgiving), [()]
+    return ShapeGraph({"type": "object"}, forgiving), [()]
 
 
-class Shapes:
+class ShapeGraph:
     """The graph of one schema. `possible` holds the nodes that some finite text satisfies."""
 
     def __init__(self, schema: object, forgiving: bool) -> None:
         self._reader = PartReader(schema, forgiving)
-        self._nodes: dict[Parts, Node] = {}
-        self._pending: list[tuple[Parts, Node]] = []
-        self._keys: list[Node] = []
+        self._nodes: dict[Parts, ShapeUnion] = {}
+        self._pending: list[tuple[Parts, ShapeUnion]] = []
+        self._keys: list[ShapeUnion] = []
         self.root = self._node(self._reader.at((), schema))
         while self._pending:
             self._fill(*self._pending.pop())
@@ -134,17 +134,17 @@ class Shapes:
 
     def is_possible(self, option: Option) -> bool:
         possible = self.possible
-        if isinstance(option, Array):
+        if isinstance(option, ArrayShape):
             needed = [*option.first, option.rest][: option.min_count]
             return (option.max_count is None or option.min_count <= option.max_count) and possible.issuperset(needed)
-        if isinstance(option, Object):
+        if isinstance(option, ObjectShape):
             min_count = max(option.min_count, len(option.required))
             if option.max_count is not None and min_count > option.max_count:
                 return False
             is_open = any(possible.issuperset(pair) for pair in option.others)
             enough = is_open or sum(node in possible for node in option.listed.values()) >= min_count
             return enough and all(option.listed[name] in possible for name in option.required)
-        return isinstance(option, Scalar) or option in possible
+        return isinstance(option, ScalarShape) or option in possible
 
     def includes(self, path: Path) -> bool:
         """Return whether the subschema at `path` is part of the graph, which one under a `not` is not."""
@@ -153,40 +153,46 @@ class Shapes:
     def counts_unlisted_keys(self) -> bool:
         """Return whether an object may reach its `minProperties` by repeating an unlisted key, which counts once."""
         options = (option for node in self._nodes.values() for option in node.options)
-        return any(isinstance(option, Object) and option.others and option.min_count > 1 for option in options)
+        return any(isinstance(option, ObjectShape) and option.others and option.min_count > 1 for option in options)
 
-    def leaves(self, node: Node) -> Iterator[Scalar | Array | Object]:
+    def leaves(self, node: ShapeUnion) -> Iterator[ScalarShape | ArrayShape | ObjectShape]:
         """Yield a node's satisfiable options, with nested unions flattened."""
         for one in self.unions(node):
-            yield from (option for option in filter(self.is_possible, one.options) if not isinstance(option, Node))
+            yield from (
+                option for option in filter(self.is_possible, one.options) if not isinstance(option, ShapeUnion)
+            )
 
-    def unlisted(self, shape: Object) -> list[tuple[Node, Node]]:
+    def unlisted(self, shape: ObjectShape) -> list[tuple[ShapeUnion, ShapeUnion]]:
         """Return the key and the value of each satisfiable class of an object's unlisted properties."""
         return [pair for pair in shape.others if self.possible.issuperset(pair)]
 
-    def unions(self, node: Node, options: Callable[[Node], list[Option]] = lambda node: node.options) -> list[Node]:
+    def unions(
+        self, node: ShapeUnion, options: Callable[[ShapeUnion], list[Option]] = lambda node: node.options
+    ) -> list[ShapeUnion]:
         """The node, and those that its `options` lead to without a container between them."""
         found = [node]
         seen = {node}
         for one in found:
-            new = dict.fromkeys(option for option in options(one) if isinstance(option, Node) and option not in seen)
+            new = dict.fromkeys(
+                option for option in options(one) if isinstance(option, ShapeUnion) and option not in seen
+            )
             found += new
             seen.update(new)
         return found
 
-    def _mark_if_possible(self, node: Node) -> bool:
+    def _mark_if_possible(self, node: ShapeUnion) -> bool:
         if found := any(map(self.is_possible, node.options)):
             self.possible.add(node)
         return found
 
-    def _node(self, parts: Parts) -> Node:
+    def _node(self, parts: Parts) -> ShapeUnion:
         parts = tuple(dict.fromkeys(parts))
         if parts not in self._nodes:
-            self._nodes[parts] = Node()
+            self._nodes[parts] = ShapeUnion()
             self._pending.append((parts, self._nodes[parts]))
         return self._nodes[parts]
 
-    def _fill(self, parts: Parts, node: Node) -> None:
+    def _fill(self, parts: Parts, node: ShapeUnion) -> None:
         for index, part in enumerate(parts):
             if part.branches is not None:
                 node.unenforced += part.unenforced
@@ -209,9 +215,9 @@ class Shapes:
             elif kind != "integer" or "number" not in types:
                 node.options += _scalar(kind, parts, node.unenforced)
 
-    def _fill_enum(self, parts: Parts, values: list[Any], node: Node) -> None:
+    def _fill_enum(self, parts: Parts, values: list[Any], node: ShapeUnion) -> None:
         scalars = [one for one in values if not isinstance(one, list | dict)]
-        node.options += [Scalar(terminals.one_of(scalars), scalars)] if scalars else []
+        node.options += [ScalarShape(terminals.one_of(scalars), scalars)] if scalars else []
         node.values = scalars if len(scalars) == len(values) else None
         place = next(part.path for part in parts if part.keywords.keys() & {"enum", "const"})
         for value in values:
@@ -220,9 +226,9 @@ class Shapes:
                 only = self._reader.at((*place, "const", repr(value)), _schema_of_constant(value))
                 node.options.append(self._node((*only, *map(_without_enum, parts))))
 
-    def _array(self, parts: Parts) -> Array:
-        def item(index: int) -> Node:
-            found: list[Part] = []
+    def _array(self, parts: Parts) -> ArrayShape:
+        def item(index: int) -> ShapeUnion:
+            found: list[SchemaConstraint] = []
             for part in parts:
                 if index < len(part.keywords.get("prefixItems", ())):
                     found += self._reader.below(part, "prefixItems", index)
@@ -232,9 +238,9 @@ class Shapes:
 
         count = max(map(len, values_of(parts, "prefixItems")), default=0)
         unique = next(((*part.path, "uniqueItems") for part in parts if part.keywords.get("uniqueItems")), None)
-        return Array(list(map(item, range(count))), item(count), *_counts(parts, "Items"), unique)
+        return ArrayShape(list(map(item, range(count))), item(count), *_counts(parts, "Items"), unique)
 
-    def _object(self, parts: Parts, unenforced: list[Path]) -> Object:
+    def _object(self, parts: Parts, unenforced: list[Path]) -> ObjectShape:
         required = [name for names in values_of(parts, "required") for name in names]
         names = [*(name for one in values_of(parts, "properties") for name in one), *required]
         min_count, max_count = _counts(parts, "Properties")
@@ -264,7 +270,7 @@ class Shapes:
             unenforced += [(*part.path, "propertyNames") for part in named]
         counts = _places(parts, "minProperties", "maxProperties")
         key_rules = _places(parts, "patternProperties", "propertyNames")
-        return Object(listed, set(required), others, min_count, max_count, counts, key_rules)
+        return ObjectShape(listed, set(required), others, min_count, max_count, counts, key_rules)
 
     def _patterns(self, parts: Parts, unenforced: list[Path]) -> dict[str, str | None]:
         """Each of `patternProperties`, with its terminal if it can have one."""
@@ -279,7 +285,7 @@ class Shapes:
 
     def _others(
         self, parts: Parts, listed: list[str], patterns: dict[str, str | None], is_open: bool
-    ) -> Iterator[tuple[Node, Node]]:
+    ) -> Iterator[tuple[ShapeUnion, ShapeUnion]]:
         """Keys that match one pattern and no other, and those that match none. A kind without any key is left out."""
         for pattern in (*patterns, *([None] if is_open else [])):
             pattern_key = None if pattern is None else patterns[pattern]
@@ -292,12 +298,12 @@ class Shapes:
                 conditions.append(f"~({' | '.join(taken)})")
             key = " & ".join(conditions)
             if not patterns or not problem(key):
-                self._keys.append(Node([Scalar(key)]))
+                self._keys.append(ShapeUnion([ScalarShape(key)]))
                 yield self._keys[-1], self._value(parts, None, set() if pattern is None else {pattern})
 
-    def _value(self, parts: Parts, name: str | None, matched: set[str]) -> Node:
+    def _value(self, parts: Parts, name: str | None, matched: set[str]) -> ShapeUnion:
         """Return the node for the property `name`, or for an unlisted one, whose key matches the patterns `matched`."""
-        found: list[Part] = []
+        found: list[SchemaConstraint] = []
         for part in parts:
             given = part.keywords
             places: list[Path] = [
@@ -317,8 +323,10 @@ def _counts(parts: Parts, of: str) -> tuple[int, int | None]:
     return max(values_of(parts, f"min{of}"), default=0), min(values_of(parts, f"max{of}"), default=None)
 
 
-def _without_enum(part: Part) -> Part:
-    return Part(part.path, {name: value for name, value in part.keywords.items() if name not in ("enum", "const")})
+def _without_enum(part: SchemaConstraint) -> SchemaConstraint:
+    return SchemaConstraint(
+        part.path, {name: value for name, value in part.keywords.items() if name not in ("enum", "const")}
+    )
 
 
 def _schema_of_constant(value: list[Any] | dict[str, Any]) -> dict[str, Any]:
@@ -350,11 +358,11 @@ def _fits(value: Any, types: set[str], parts: Parts) -> bool:
     return True
 
 
-def _scalar(kind: str, parts: Parts, unenforced: list[Path]) -> list[Scalar]:
+def _scalar(kind: str, parts: Parts, unenforced: list[Path]) -> list[ScalarShape]:
     """Return a list with the scalar of this type, or an empty list if no value satisfies the parts."""
     if kind in ("null", "boolean"):
         values: list[Any] = [None] if kind == "null" else [True, False]
-        return [Scalar(terminals.one_of(values), values)]
+        return [ScalarShape(terminals.one_of(values), values)]
     conditions = None
     bounds = []
     if kind == "string":
@@ -373,7 +381,7 @@ def _scalar(kind: str, parts: Parts, unenforced: list[Path]) -> list[Scalar]:
             ends = {"minimum": -_LARGEST_MULTIPLE, "maximum": _LARGEST_MULTIPLE}
             multiples = _enforceable(kind, [ends, *near], steps, unenforced)
             body = multiples if "multipleOf" in multiples else body
-    return [] if problem(body) == IMPOSSIBLE else [Scalar(body, conditions=conditions, has_bounds=bool(bounds))]
+    return [] if problem(body) == IMPOSSIBLE else [ScalarShape(body, conditions=conditions, has_bounds=bool(bounds))]
 
 
 def _enforceable(

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from dspark.sampling.schemas import terminals
 from dspark.sampling.schemas.pieces import COLON, GAP, as_lark
 from dspark.sampling.schemas.references import Path
-from dspark.sampling.schemas.shapes import Array, Node, Object, Option, Scalar, Shapes
+from dspark.sampling.schemas.shapes import ArrayShape, ObjectShape, Option, ScalarShape, ShapeGraph, ShapeUnion
 from dspark.sampling.schemas.source import Schema
 
 MAX_PROPERTIES = 4096
@@ -90,16 +90,16 @@ class GrammarBuilder:
 class JsonWriter:
     """Adds the rules of one schema to a grammar, and appends the keywords that it cannot enforce to `unenforced`."""
 
-    def __init__(self, grammar: GrammarBuilder, schema: Schema, shapes: Shapes, unenforced: list[Path]) -> None:
+    def __init__(self, grammar: GrammarBuilder, schema: Schema, shapes: ShapeGraph, unenforced: list[Path]) -> None:
         self._grammar = grammar
         self._schema = schema
         self._shapes = shapes
         self.unenforced = unenforced
         self._punctuation = {sign: body and grammar.terminal(body) for sign, body in self._punctuation_bodies().items()}
-        self._names: dict[Node, str] = {}
-        self._pending: list[Node] = []
+        self._names: dict[ShapeUnion, str] = {}
+        self._pending: list[ShapeUnion] = []
 
-    def rule(self, root: Node) -> str:
+    def rule(self, root: ShapeUnion) -> str:
         """Write all rules that `root` needs, and return the expression that refers to it."""
         start = self._name(root)
         while self._pending:
@@ -112,19 +112,19 @@ class JsonWriter:
     def _punctuation_bodies(self) -> dict[str, str]:
         return _CALL_PUNCTUATION if self._schema.arguments else _punctuation(self._schema.whitespace)
 
-    def _scalar(self, scalar: Scalar) -> list[str]:
+    def _scalar(self, scalar: ScalarShape) -> list[str]:
         is_free = self._schema.arguments and scalar.conditions == []
         return [self._grammar.terminal(terminals.ANY_STRING if is_free else scalar.terminal)]
 
     def _literal(self, value: object) -> str:
         return terminals.literal(value)
 
-    def _members(self, listed: dict[str, Node]) -> dict[str, str]:
+    def _members(self, listed: dict[str, ShapeUnion]) -> dict[str, str]:
         return {
             name: f"{self._literal(name)} {self._punctuation[':']} {self._name(node)}" for name, node in listed.items()
         }
 
-    def _others(self, shape: Object) -> list[str]:
+    def _others(self, shape: ObjectShape) -> list[str]:
         pairs = self._shapes.unlisted(shape)
         return [f"{self._name(key)} {self._punctuation[':']} {self._name(value)}" for key, value in pairs]
 
@@ -137,14 +137,16 @@ class JsonWriter:
     def _item(self, value: str) -> str:
         return value
 
-    def _name(self, node: Node) -> str:
+    def _name(self, node: ShapeUnion) -> str:
         if node not in self._names:
             self.unenforced += node.unenforced
             only = node.options[0] if len(node.options) == 1 else None
-            if isinstance(only, Scalar) and len(texts := self._scalar(only)) == 1:
+            if isinstance(only, ScalarShape) and len(texts := self._scalar(only)) == 1:
                 self._names[node] = texts[0]
             elif (
-                isinstance(only, Array) and not only.first and all(isinstance(one, Scalar) for one in only.rest.options)
+                isinstance(only, ArrayShape)
+                and not only.first
+                and all(isinstance(one, ScalarShape) for one in only.rest.options)
             ):
                 self._names[node] = self._grammar.rule(self._array(only))
             else:
@@ -152,23 +154,23 @@ class JsonWriter:
                 self._pending.append(node)
         return self._names[node]
 
-    def _options(self, node: Node) -> list[Option]:
+    def _options(self, node: ShapeUnion) -> list[Option]:
         options = list(filter(self._shapes.is_possible, node.options))
         if not self._schema.strict:
             return options
         # A decimal is a number, or a string with a look-ahead: the number alone keeps the promise.
-        exact = [one for one in options if not (isinstance(one, Node) and refused(one.unenforced))]
-        is_enough = any(isinstance(one, Node) and _has_terminal(one) for one in exact)
+        exact = [one for one in options if not (isinstance(one, ShapeUnion) and refused(one.unenforced))]
+        is_enough = any(isinstance(one, ShapeUnion) and _has_terminal(one) for one in exact)
         return exact if is_enough else options
 
     def _texts(self, option: Option) -> list[str]:
-        if isinstance(option, Array):
+        if isinstance(option, ArrayShape):
             return self._array(option)
-        if isinstance(option, Object):
+        if isinstance(option, ObjectShape):
             return self._object(option)
-        return [self._name(option)] if isinstance(option, Node) else self._scalar(option)
+        return [self._name(option)] if isinstance(option, ShapeUnion) else self._scalar(option)
 
-    def _array(self, array: Array) -> list[str]:
+    def _array(self, array: ArrayShape) -> list[str]:
         possible = self._shapes.possible
         punctuation = self._punctuation
         first = list(takewhile(possible.__contains__, array.first))[: array.max_count]
@@ -201,7 +203,7 @@ class JsonWriter:
             else self._grammar.rule([f"({self._punctuation[',']} {item}){{{max(min_count, 0)},{max_count or ''}}}"])
         )
 
-    def _object(self, shape: Object) -> list[str]:
+    def _object(self, shape: ObjectShape) -> list[str]:
         possible = self._shapes.possible
         punctuation = self._punctuation
         listed = {name: node for name, node in shape.listed.items() if node in possible}
@@ -220,7 +222,7 @@ class JsonWriter:
             return [*empty, f"{punctuation['{']} {inner} {tail if others else ''} {punctuation['}']}"]
         return [*empty, f"{punctuation['{']} {self._any_order(shape, members, [] if shape.max_count else others)}"]
 
-    def _has_fixed_order(self, shape: Object, members: dict[str, str], others: list[str]) -> bool:
+    def _has_fixed_order(self, shape: ObjectShape, members: dict[str, str], others: list[str]) -> bool:
         in_order = len(shape.required) == len(members) and (not self._schema.arguments or len(members) < 2)
         return in_order or shape.min_count > len(members)
 
@@ -228,7 +230,7 @@ class JsonWriter:
         """Return the forms of a member whose value includes the punctuation after it, if it has any."""
         return None
 
-    def _any_order(self, shape: Object, members: dict[str, str], others: list[str]) -> str:
+    def _any_order(self, shape: ObjectShape, members: dict[str, str], others: list[str]) -> str:
         """Return a rule for an object's members in a free order, so that skipping one does not rule it out.
 
         In an answer, a property must follow the required ones that the schema lists before it, since a schema may put
@@ -330,8 +332,8 @@ def refused(unenforced: list[Path]) -> list[Path]:
     return [path for path in unenforced if not path or path[-1] not in _TOLERATED]
 
 
-def _has_terminal(node: Node) -> bool:
-    return any(isinstance(option, Scalar) and option.values != [None] for option in node.options)
+def _has_terminal(node: ShapeUnion) -> bool:
+    return any(isinstance(option, ScalarShape) and option.values != [None] for option in node.options)
 
 
 def _punctuation(whitespace: str | None) -> dict[str, str]:

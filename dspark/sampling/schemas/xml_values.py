@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from dspark.sampling.schemas import terminals
-from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes
+from dspark.sampling.schemas.shapes import ArrayShape, ObjectShape, ScalarShape, ShapeGraph, ShapeUnion
 
 PYTHON_WORDS = {"True": "true", "False": "false", "None": "null"}
 """Templates print the values of earlier calls as Python does, and models follow them."""
@@ -27,25 +27,25 @@ _KINDS = {type(None): "null", bool: "boolean", str: "string"}
 class ElementType:
     """The values that a nested element may have, which are those of any of `nodes`."""
 
-    shapes: Shapes
-    nodes: frozenset[Node]
+    shapes: ShapeGraph
+    nodes: frozenset[ShapeUnion]
 
     @property
     def kinds(self) -> frozenset[str]:
         return kinds_of_nodes(self.shapes, list(self.nodes))
 
     def of_item(self, index: int) -> ElementType:
-        arrays = (leaf for leaf in self._leaves() if isinstance(leaf, Array))
+        arrays = (leaf for leaf in self._leaves() if isinstance(leaf, ArrayShape))
         items = (array.first[index] if index < len(array.first) else array.rest for array in arrays)
         return ElementType(self.shapes, frozenset(items))
 
     def of_key(self, key: str) -> ElementType:
         """Return the type of a member. In a union, the branches that list the key decide."""
-        objects = [leaf for leaf in self._leaves() if isinstance(leaf, Object)]
+        objects = [leaf for leaf in self._leaves() if isinstance(leaf, ObjectShape)]
         listed = frozenset(shape.listed[key] for shape in objects if key in shape.listed)
         return ElementType(self.shapes, listed or frozenset(value for shape in objects for _, value in shape.others))
 
-    def _leaves(self) -> Iterator[Scalar | Array | Object]:
+    def _leaves(self) -> Iterator[ScalarShape | ArrayShape | ObjectShape]:
         return (leaf for node in self.nodes for leaf in self.shapes.leaves(node))
 
 
@@ -70,7 +70,7 @@ WRAPPER_NAME = "arguments"
 WRAPPED = ParameterKinds({WRAPPER_NAME: frozenset({"object"})}, is_wrapped=True)
 
 
-def kinds_in(shapes: Shapes) -> ParameterKinds:
+def kinds_in(shapes: ShapeGraph) -> ParameterKinds:
     """Return the types of each parameter that a schema names. A name has the types of all branches that list it."""
     branches = branches_of(shapes)
     names = {name for branch in branches for name in branch.listed}
@@ -81,25 +81,25 @@ def kinds_in(shapes: Shapes) -> ParameterKinds:
     return ParameterKinds(listed, kinds_of_nodes(shapes, [value for branch in branches for _, value in branch.others]))
 
 
-def branches_of(shapes: Shapes) -> list[Object]:
+def branches_of(shapes: ShapeGraph) -> list[ObjectShape]:
     """Return the objects that a tool's arguments may be. There are several if its schema is a union."""
-    return [option for option in shapes.leaves(shapes.root) if isinstance(option, Object)]
+    return [option for option in shapes.leaves(shapes.root) if isinstance(option, ObjectShape)]
 
 
-def kinds_of_nodes(shapes: Shapes, nodes: list[Node]) -> frozenset[str]:
+def kinds_of_nodes(shapes: ShapeGraph, nodes: list[ShapeUnion]) -> frozenset[str]:
     """Return the JSON types that any of the nodes allows."""
     return frozenset(kind for node in nodes for option in shapes.leaves(node) for kind in kinds_of(option))
 
 
-def kinds_of(option: Scalar | Array | Object) -> list[str]:
-    if not isinstance(option, Scalar):
-        return ["array" if isinstance(option, Array) else "object"]
+def kinds_of(option: ScalarShape | ArrayShape | ObjectShape) -> list[str]:
+    if not isinstance(option, ScalarShape):
+        return ["array" if isinstance(option, ArrayShape) else "object"]
     if option.values is not None:
         return [_KINDS.get(type(value), "number") for value in option.values]
     return ["number" if option.conditions is None else "string"]
 
 
-def is_multiple(scalar: Scalar) -> bool:
+def is_multiple(scalar: ScalarShape) -> bool:
     """Return whether this is a number with `multipleOf`. That is an inline schema, and cannot be part of a terminal."""
     return scalar.conditions is None and scalar.terminal.startswith("%json")
 

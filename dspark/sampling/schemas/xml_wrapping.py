@@ -18,7 +18,7 @@ from dspark.sampling.schemas import terminals, xml_values
 from dspark.sampling.schemas.any_value import allows_any_value
 from dspark.sampling.schemas.raw_strings import raw_string, within_tags
 from dspark.sampling.schemas.references import Path
-from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes, read_shapes
+from dspark.sampling.schemas.shapes import ArrayShape, ObjectShape, ScalarShape, ShapeGraph, ShapeUnion, read_shapes
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.string_ends import end_finders
 from dspark.sampling.schemas.xml_values import ALL_KINDS, WRAPPED, ParameterKinds
@@ -30,7 +30,7 @@ def parameter_kinds(schema: Schema) -> ParameterKinds:
     return choose_parameters(schema, read_shapes(schema)[0])
 
 
-def choose_parameters(schema: Schema, shapes: Shapes) -> ParameterKinds:
+def choose_parameters(schema: Schema, shapes: ShapeGraph) -> ParameterKinds:
     """Return the types of the parameters that the schema names, or `WRAPPED` if XML cannot hold those.
 
     A built-in notation is wrapped only if its calls would break, so that all its other answers stay as they are.
@@ -47,7 +47,7 @@ def choose_parameters(schema: Schema, shapes: Shapes) -> ParameterKinds:
     return kinds
 
 
-def may_break_schema(schema: Schema, shapes: Shapes) -> bool:
+def may_break_schema(schema: Schema, shapes: ShapeGraph) -> bool:
     """Return whether the parser may turn a call in an XML notation into arguments that break the schema."""
     if isinstance(schema.notation, str):
         return False
@@ -63,7 +63,7 @@ def may_break_schema(schema: Schema, shapes: Shapes) -> bool:
 class _BranchCheck:
     """Examines one of the objects that a tool's arguments may be, as if each of its properties were a parameter."""
 
-    def __init__(self, schema: Schema, shapes: Shapes, kinds: ParameterKinds, branch: Object) -> None:
+    def __init__(self, schema: Schema, shapes: ShapeGraph, kinds: ParameterKinds, branch: ObjectShape) -> None:
         assert not isinstance(schema.notation, str)
         self._schema = schema
         self._tags = schema.notation
@@ -82,7 +82,7 @@ class _BranchCheck:
             leaves = list(self._shapes.leaves(node))
             if not all(self._is_read_whole(text) for leaf in leaves for text in _listed_strings(leaf)):
                 return True
-            strings = [leaf for leaf in leaves if isinstance(leaf, Scalar) and _is_only_strings(leaf)]
+            strings = [leaf for leaf in leaves if isinstance(leaf, ScalarShape) and _is_only_strings(leaf)]
             competing = self._competing_kinds(kinds)
             if len(strings) == len(leaves) and not any(self._has_text(string, competing) for string in strings):
                 return True
@@ -104,10 +104,10 @@ class _BranchCheck:
         listed_elsewhere = (kinds for name, kinds in self._kinds.listed.items() if name not in self._branch.listed)
         return any(kinds != self._kinds.others for kinds in listed_elsewhere)
 
-    def _holds_value(self, node: Node, kinds: frozenset[str]) -> bool:
+    def _holds_value(self, node: ShapeUnion, kinds: frozenset[str]) -> bool:
         """Return whether XML holds a value that the parser reads as one of `kinds`."""
         unions = self._shapes.unions(node)
-        scalars = [leaf for leaf in self._shapes.leaves(node) if isinstance(leaf, Scalar)]
+        scalars = [leaf for leaf in self._shapes.leaves(node) if isinstance(leaf, ScalarShape)]
         competing = self._competing_kinds(kinds)
         if allows_any_value(self._shapes, node):
             competing = frozenset()  # whatever the parser makes of a text is allowed
@@ -116,7 +116,9 @@ class _BranchCheck:
         unenforced_in_json = {path for one in unions for path in one.unenforced}
         return all(self._holds_strings(scalar, competing, unenforced_in_json) for scalar in scalars)
 
-    def _tells_types_apart(self, value_kinds: frozenset[str], kinds: frozenset[str], scalars: list[Scalar]) -> bool:
+    def _tells_types_apart(
+        self, value_kinds: frozenset[str], kinds: frozenset[str], scalars: list[ScalarShape]
+    ) -> bool:
         """Return whether each of a value's types can be written, and is not read as another one of `kinds`."""
         spelled_kinds = {kind for _, read_as in self._tags.starts(kinds) for kind in read_as}
         if not value_kinds <= spelled_kinds:
@@ -133,7 +135,7 @@ class _BranchCheck:
         # A type from another branch would take texts that this branch needs as strings.
         return competing <= value_kinds
 
-    def _holds_strings(self, scalar: Scalar, competing: frozenset[str], unenforced_in_json: set[Path]) -> bool:
+    def _holds_strings(self, scalar: ScalarShape, competing: frozenset[str], unenforced_in_json: set[Path]) -> bool:
         """Return whether a scalar's keywords are enforced, and whether the strings that they ask for stay strings."""
         if scalar.conditions is None:
             return all(xml_values.stays_string(text, competing | {"string"}) for text in _listed_strings(scalar))
@@ -151,7 +153,7 @@ class _BranchCheck:
         read_as = next((read_as for _, read_as in self._tags.starts(kinds) if "string" in read_as), kinds)
         return read_as - {"string"}
 
-    def _has_text(self, string: Scalar, competing: frozenset[str]) -> bool:
+    def _has_text(self, string: ScalarShape, competing: frozenset[str]) -> bool:
         """Return whether the parser reads at least one of a string's texts as a string."""
         if string.conditions is None:
             return any(xml_values.stays_string(text, competing | {"string"}) for text in _listed_strings(string))
@@ -166,12 +168,12 @@ def _ends_early(text: str, end: str) -> bool:
     return (text + end).index(end) < len(text)
 
 
-def _is_only_strings(scalar: Scalar) -> bool:
+def _is_only_strings(scalar: ScalarShape) -> bool:
     return set(xml_values.kinds_of(scalar)) == {"string"}
 
 
-def _listed_strings(leaf: Scalar | Array | Object) -> list[str]:
-    values = leaf.values if isinstance(leaf, Scalar) else None
+def _listed_strings(leaf: ScalarShape | ArrayShape | ObjectShape) -> list[str]:
+    values = leaf.values if isinstance(leaf, ScalarShape) else None
     return [value for value in values or () if isinstance(value, str)]
 
 

@@ -22,7 +22,7 @@ from ..registry import ErrorCode, Scope
 _PREFIX: Final = Struct("<4sBBBBIHHQQIIII")
 
 
-class Stage(StrEnum):
+class FramePart(StrEnum):
     """Part of a frame that a check looks at."""
 
     PREFIX = "prefix"
@@ -30,7 +30,7 @@ class Stage(StrEnum):
     BODIES = "bodies"
 
 
-class Verdict(StrEnum):
+class FrameCheckVerdict(StrEnum):
     """Outcome of one check."""
 
     PASSED = "passed"
@@ -44,42 +44,42 @@ class Rung:
 
     title: str
     anchor: str
-    stage: Stage
+    stage: FramePart
     code: ErrorCode
     where: str = ""
     """When not empty, the ``where`` of the codec's error; it tells two checks of one code apart."""
 
 
 LADDER: Final = (
-    Rung("48 bytes are there", "REQ-PFX-1", Stage.PREFIX, ErrorCode.WRONG_SIZE, "prefix"),
-    Rung("magic is DSPK", "REQ-PFX-2", Stage.PREFIX, ErrorCode.BAD_MAGIC),
-    Rung("prefix crc", "REQ-PFX-3", Stage.PREFIX, ErrorCode.BAD_PREFIX_CRC),
-    Rung("major version is 2", "REQ-PFX-4", Stage.PREFIX, ErrorCode.BAD_VERSION),
-    Rung("type is registered", "REQ-PFX-5", Stage.PREFIX, ErrorCode.UNKNOWN_TYPE),
-    Rung("flags and reserved are 0", "REQ-PFX-6", Stage.PREFIX, ErrorCode.RESERVED_NOT_ZERO),
-    Rung("lengths and counts are within limits", "REQ-PFX-7", Stage.PREFIX, ErrorCode.LIMIT_EXCEEDED),
-    Rung("body length fits the body count", "REQ-PFX-8", Stage.PREFIX, ErrorCode.WRONG_SIZE, "prefix.body_length"),
-    Rung("the frame has the length that its prefix says", "REQ-FRM-1", Stage.CONTROL, ErrorCode.WRONG_SIZE),
-    Rung("control crc", "REQ-CRC-2", Stage.CONTROL, ErrorCode.BAD_CONTROL_CRC),
-    Rung("control is canonical", "REQ-CAN-1", Stage.CONTROL, ErrorCode.NONCANONICAL),
-    Rung("fields have their types and ranges", "REQ-CAN-4", Stage.CONTROL, ErrorCode.BAD_FIELD),
-    Rung("padding after control is zero", "REQ-FRM-3", Stage.CONTROL, ErrorCode.BAD_PADDING),
-    Rung("descriptors describe the bodies", "REQ-FRM-4", Stage.CONTROL, ErrorCode.BAD_DESCRIPTOR),
-    Rung("padding after bodies is zero", "REQ-FRM-3", Stage.BODIES, ErrorCode.BAD_PADDING),
-    Rung("body checksums", "REQ-CRC-3", Stage.BODIES, ErrorCode.BAD_BODY_CHECKSUM),
+    Rung("48 bytes are there", "REQ-PFX-1", FramePart.PREFIX, ErrorCode.WRONG_SIZE, "prefix"),
+    Rung("magic is DSPK", "REQ-PFX-2", FramePart.PREFIX, ErrorCode.BAD_MAGIC),
+    Rung("prefix crc", "REQ-PFX-3", FramePart.PREFIX, ErrorCode.BAD_PREFIX_CRC),
+    Rung("major version is 2", "REQ-PFX-4", FramePart.PREFIX, ErrorCode.BAD_VERSION),
+    Rung("type is registered", "REQ-PFX-5", FramePart.PREFIX, ErrorCode.UNKNOWN_TYPE),
+    Rung("flags and reserved are 0", "REQ-PFX-6", FramePart.PREFIX, ErrorCode.RESERVED_NOT_ZERO),
+    Rung("lengths and counts are within limits", "REQ-PFX-7", FramePart.PREFIX, ErrorCode.LIMIT_EXCEEDED),
+    Rung("body length fits the body count", "REQ-PFX-8", FramePart.PREFIX, ErrorCode.WRONG_SIZE, "prefix.body_length"),
+    Rung("the frame has the length that its prefix says", "REQ-FRM-1", FramePart.CONTROL, ErrorCode.WRONG_SIZE),
+    Rung("control crc", "REQ-CRC-2", FramePart.CONTROL, ErrorCode.BAD_CONTROL_CRC),
+    Rung("control is canonical", "REQ-CAN-1", FramePart.CONTROL, ErrorCode.NONCANONICAL),
+    Rung("fields have their types and ranges", "REQ-CAN-4", FramePart.CONTROL, ErrorCode.BAD_FIELD),
+    Rung("padding after control is zero", "REQ-FRM-3", FramePart.CONTROL, ErrorCode.BAD_PADDING),
+    Rung("descriptors describe the bodies", "REQ-FRM-4", FramePart.CONTROL, ErrorCode.BAD_DESCRIPTOR),
+    Rung("padding after bodies is zero", "REQ-FRM-3", FramePart.BODIES, ErrorCode.BAD_PADDING),
+    Rung("body checksums", "REQ-CRC-3", FramePart.BODIES, ErrorCode.BAD_BODY_CHECKSUM),
 )
 
 
 @dataclass(frozen=True, slots=True)
-class Check:
+class FrameCheck:
     """One rung and its outcome."""
 
     rung: Rung
-    verdict: Verdict
+    verdict: FrameCheckVerdict
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
+class FrameFault:
     """The first fault of a frame: the codec's code and place, and the requirement that is broken."""
 
     code: ErrorCode
@@ -96,8 +96,8 @@ class Examination:
     prefix: Prefix | None
     message: Message | None
     bodies: tuple[memoryview, ...] = field(repr=False)
-    fault: Fault | None
-    checks: tuple[Check, ...]
+    fault: FrameFault | None
+    checks: tuple[FrameCheck, ...]
 
 
 def examine(frame: Buffer) -> Examination:
@@ -106,17 +106,17 @@ def examine(frame: Buffer) -> Examination:
     prefix: Prefix | None = None
     message: Message | None = None
     bodies: list[memoryview] = []
-    stage = Stage.PREFIX
+    stage = FramePart.PREFIX
     try:
         prefix = read_prefix(view)
-        stage = Stage.CONTROL
+        stage = FramePart.CONTROL
         message = decode_control(prefix, view)
-        stage = Stage.BODIES
+        stage = FramePart.BODIES
         padded = body_views(prefix, message, view)
         bodies.extend(check_body(*one) for one in zip(descriptors_of(message), padded, strict=True))
     except RemoteProtocolError as error:
         rung = _rung_of(stage, error)
-        fault = Fault(error.code, error.where, error.scope, rung.anchor)
+        fault = FrameFault(error.code, error.where, error.scope, rung.anchor)
         return Examination(len(view), prefix, message, (), fault, _verdicts(rung))
     return Examination(len(view), prefix, message, tuple(bodies), None, _verdicts(None))
 
@@ -145,16 +145,20 @@ def unchecked_fields(frame: Buffer) -> dict[str, int | str]:
     return dict(zip(names, (magic.hex(), *numbers), strict=True))
 
 
-def _rung_of(stage: Stage, error: RemoteProtocolError) -> Rung:
+def _rung_of(stage: FramePart, error: RemoteProtocolError) -> Rung:
     for rung in LADDER:
         if (rung.stage, rung.code) == (stage, error.code) and rung.where in ("", error.where):
             return rung
     raise AssertionError(f"the codec has a check without a rung: {error}")
 
 
-def _verdicts(failed: Rung | None) -> tuple[Check, ...]:
+def _verdicts(failed: Rung | None) -> tuple[FrameCheck, ...]:
     if failed is None:
-        return tuple(Check(rung, Verdict.PASSED) for rung in LADDER)
+        return tuple(FrameCheck(rung, FrameCheckVerdict.PASSED) for rung in LADDER)
     at = LADDER.index(failed)
-    outcomes = [Verdict.PASSED] * at + [Verdict.FAILED] + [Verdict.NOT_REACHED] * (len(LADDER) - at - 1)
-    return tuple(map(Check, LADDER, outcomes, strict=True))
+    outcomes = (
+        [FrameCheckVerdict.PASSED] * at
+        + [FrameCheckVerdict.FAILED]
+        + [FrameCheckVerdict.NOT_REACHED] * (len(LADDER) - at - 1)
+    )
+    return tuple(map(FrameCheck, LADDER, outcomes, strict=True))

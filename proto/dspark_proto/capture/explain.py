@@ -11,7 +11,7 @@ from typing import Final
 
 from ..buffers import Buffer
 from ..limits import SLOT_NONE
-from .checks import Examination, Verdict, examine, unchecked_fields
+from .checks import Examination, FrameCheckVerdict, examine, unchecked_fields
 from .contents import body_lines, field_lines, remarks
 from .reader import CaptureReader
 from .records import Direction, Entry, EntryKind
@@ -59,7 +59,7 @@ def _prefix_lines(found: Examination, frame: Buffer) -> list[str]:
 
 
 def _check_lines(found: Examination, all_checks: bool) -> list[str]:
-    passed = sum(check.verdict is Verdict.PASSED for check in found.checks)
+    passed = sum(check.verdict is FrameCheckVerdict.PASSED for check in found.checks)
     lines = []
     if all_checks:
         lines = [

@@ -32,7 +32,7 @@ class RuleError(ValueError):
     """A rule cannot be read; the message says what to write instead."""
 
 
-class Action(StrEnum):
+class FaultAction(StrEnum):
     """What is done to a frame."""
 
     DELAY = "delay"
@@ -52,7 +52,7 @@ _INTEGERS: Final = ("slot", "conn", "nth", "every", "ms", "copies", "behind", "k
 class Rule:
     """One rule and how many frames it has seen. None means "any"."""
 
-    action: Action
+    action: FaultAction
     direction: Direction | None = None
     type: MessageType | None = None
     slot: int | None = None
@@ -90,9 +90,9 @@ class Rule:
 def parse_rule(text: str) -> Rule:
     """The rule in ``text``. Raises :class:`RuleError`."""
     name, *pairs = text.strip().split(",")
-    if name not in list(Action):
-        raise RuleError(f"{text!r}: begin with one of {', '.join(Action)}")
-    rule = Rule(Action(name))
+    if name not in list(FaultAction):
+        raise RuleError(f"{text!r}: begin with one of {', '.join(FaultAction)}")
+    rule = Rule(FaultAction(name))
     for pair in pairs:
         key, separator, value = pair.strip().partition("=")
         if not separator:
@@ -127,7 +127,7 @@ def _whole(value: str, minimum: int) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class FrameDelivery:
     """What becomes of one frame: these frames are delivered, so much later, or after so many others."""
 
     frames: tuple[bytes, ...]
@@ -136,31 +136,31 @@ class Outcome:
     behind: int = 0
 
 
-def apply(rule: Rule, frame: bytes, found: Examination, random: Random) -> Outcome | None:
+def apply(rule: Rule, frame: bytes, found: Examination, random: Random) -> FrameDelivery | None:
     """What ``rule`` makes of ``frame``; None when the frame has no part that the rule could hurt."""
     match rule.action:
-        case Action.DROP:
-            return Outcome((), "dropped")
-        case Action.DELAY:
-            return Outcome((frame,), f"delayed by {rule.ms} ms", delay_ns=rule.ms * _NS_PER_MS)
-        case Action.DUPLICATE:
-            return Outcome((frame,) * rule.copies, f"sent {rule.copies} times")
-        case Action.REORDER:
-            return Outcome((frame,), f"held back behind {rule.behind} later frames", behind=rule.behind)
-        case Action.TRUNCATE:
+        case FaultAction.DROP:
+            return FrameDelivery((), "dropped")
+        case FaultAction.DELAY:
+            return FrameDelivery((frame,), f"delayed by {rule.ms} ms", delay_ns=rule.ms * _NS_PER_MS)
+        case FaultAction.DUPLICATE:
+            return FrameDelivery((frame,) * rule.copies, f"sent {rule.copies} times")
+        case FaultAction.REORDER:
+            return FrameDelivery((frame,), f"held back behind {rule.behind} later frames", behind=rule.behind)
+        case FaultAction.TRUNCATE:
             return _truncate(rule, frame, random)
-        case Action.CORRUPT:
+        case FaultAction.CORRUPT:
             return _corrupt(rule, frame, found, random)
 
 
-def _truncate(rule: Rule, frame: bytes, random: Random) -> Outcome | None:
+def _truncate(rule: Rule, frame: bytes, random: Random) -> FrameDelivery | None:
     keep = random.randrange(len(frame)) if rule.keep is None and frame else rule.keep or 0
     if keep >= len(frame):
         return None
-    return Outcome((frame[:keep],), f"cut from {len(frame)} to {keep} bytes")
+    return FrameDelivery((frame[:keep],), f"cut from {len(frame)} to {keep} bytes")
 
 
-def _corrupt(rule: Rule, frame: bytes, found: Examination, random: Random) -> Outcome | None:
+def _corrupt(rule: Rule, frame: bytes, found: Examination, random: Random) -> FrameDelivery | None:
     parts = _parts(frame, found)
     names = [name for name, places in parts.items() if places and rule.where in ("any", name)]
     if not names:
@@ -174,7 +174,7 @@ def _corrupt(rule: Rule, frame: bytes, found: Examination, random: Random) -> Ou
     if rule.fix and name in _FIXABLE and found.fault is None:
         damaged = _fixed(damaged, found, name)
         text = text + ", checksums made to fit"
-    return Outcome((bytes(damaged),), text)
+    return FrameDelivery((bytes(damaged),), text)
 
 
 def _parts(frame: bytes, found: Examination) -> dict[str, range]:

@@ -16,7 +16,7 @@ from typing import Final
 
 from ..transports.base import ClientTransport, ServerTransport
 from .checks import examine
-from .faults import Outcome, Rule, apply, subject
+from .faults import FrameDelivery, Rule, apply, subject
 from .records import Direction, TransportKind
 from .writer import CaptureWriter
 
@@ -140,7 +140,7 @@ class Middle:
             else:
                 lane.queue.append(_Waiting(one, due_ns))
 
-    def _harm(self, connection: _Connection, direction: Direction, frame: bytes) -> Outcome:
+    def _harm(self, connection: _Connection, direction: Direction, frame: bytes) -> FrameDelivery:
         found = examine(frame)
         for rule in self._rules:
             if not rule.chooses(found, direction, connection.number, self._random):
@@ -152,7 +152,7 @@ class Middle:
                     Fault(self.faults, direction, connection.number, rule.action.value, subject(found), outcome.what)
                 )
                 return outcome
-        return Outcome((frame,))
+        return FrameDelivery((frame,))
 
     def _report(self, fault: Fault) -> None:
         self._log(fault)

@@ -2,7 +2,7 @@
 
 It has the captured drafter's epoch and terms, and answers each STEP with the rows that the capture holds for its key,
 so that every answer can be the same bytes again. Invariants: rows are taken only from replies that a receiver would
-have accepted in form; a STEP whose reply the capture lacks stays unanswered. Implements ``replay.Target``.
+have accepted in form; a STEP whose reply the capture lacks stays unanswered. Implements ``replay.ReplayTarget``.
 """
 
 from collections.abc import Iterable

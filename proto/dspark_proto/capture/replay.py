@@ -26,7 +26,7 @@ _LINGER_MS: Final = 50
 Identity = tuple[str, Key, int]
 
 
-class Target(Protocol):
+class ReplayTarget(Protocol):
     """A drafter that is replayed against."""
 
     def send(self, frame: bytes) -> None:
@@ -69,7 +69,7 @@ class Report:
         return [one for one in self.differences if one.is_fault]
 
 
-def replay(entries: Iterable[Entry], target: Target, timeout_ms: int = 2000, same_rows: bool = False) -> Report:
+def replay(entries: Iterable[Entry], target: ReplayTarget, timeout_ms: int = 2000, same_rows: bool = False) -> Report:
     """Replay the verifier's frames among ``entries``, of one connection, against ``target``."""
     run = _Run(target, timeout_ms, same_rows)
     captured = AnswerBuilder()
@@ -94,7 +94,7 @@ def connection_entries(entries: Sequence[Entry], connection: int | None = None) 
 class _Run:
     """One replay: what was sent, what was answered, what is still unmatched."""
 
-    def __init__(self, target: Target, timeout_ms: int, same_rows: bool) -> None:
+    def __init__(self, target: ReplayTarget, timeout_ms: int, same_rows: bool) -> None:
         self._target = target
         self._timeout_ms = timeout_ms
         self._same_rows = same_rows

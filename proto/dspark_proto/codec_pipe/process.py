@@ -22,7 +22,7 @@ _STDERR_TAIL_BYTES: Final = 2000
 _CHUNK_BYTES: Final = 65536
 
 
-class Failure(StrEnum):
+class CodecPipeFailure(StrEnum):
     """Why a request got no answer."""
 
     TIMEOUT = "timeout"
@@ -34,7 +34,7 @@ class Failure(StrEnum):
 class TesteeError(Exception):
     """The testee did not answer; ``failure`` says how, the text adds its exit code."""
 
-    def __init__(self, failure: Failure, detail: str) -> None:
+    def __init__(self, failure: CodecPipeFailure, detail: str) -> None:
         super().__init__(f"{failure.value}: {detail}")
         self.failure = failure
 
@@ -62,7 +62,7 @@ class PipeProcess:
             return parsed(self._read(process, length, until))
         except PipeError as error:
             self.stop()
-            raise TesteeError(Failure.NONSENSE, str(error)) from error
+            raise TesteeError(CodecPipeFailure.NONSENSE, str(error)) from error
         except TesteeError:
             self.stop()
             raise
@@ -109,17 +109,17 @@ class PipeProcess:
         with selectors.DefaultSelector() as selector:
             selector.register(descriptor, event)
             if not selector.select(max(0.0, until - time.monotonic())):
-                raise TesteeError(Failure.TIMEOUT, f"process {process.pid} did not answer in time")
+                raise TesteeError(CodecPipeFailure.TIMEOUT, f"process {process.pid} did not answer in time")
 
     def _died(self, process: subprocess.Popen[bytes]) -> TesteeError:
         """What a closed pipe means: the exit code, once the process is gone."""
         try:
             code = process.wait(5.0)
         except subprocess.TimeoutExpired:
-            return TesteeError(Failure.CRASH, "it closed its pipe")
+            return TesteeError(CodecPipeFailure.CRASH, "it closed its pipe")
         if code == UNSUPPORTED_EXIT:
-            return TesteeError(Failure.UNSUPPORTED, f"exit code {code}")
-        return TesteeError(Failure.CRASH, f"exit code {code}")
+            return TesteeError(CodecPipeFailure.UNSUPPORTED, f"exit code {code}")
+        return TesteeError(CodecPipeFailure.CRASH, f"exit code {code}")
 
     def stderr(self) -> str:
         """The end of what the testee has written there since the last request."""

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from .cases import PipeCase, load_cases
 from .messages import Object
-from .process import Failure, PipeProcess, TesteeError
+from .process import CodecPipeFailure, PipeProcess, TesteeError
 
 SILENT_REQUESTS_MAX: Final = 3
 SECOND_WAIT: Final = 4
@@ -32,10 +32,10 @@ class Verdict(StrEnum):
 
 
 _VERDICTS: Final = {
-    Failure.TIMEOUT: Verdict.TIMEOUT,
-    Failure.CRASH: Verdict.CRASHED,
-    Failure.NONSENSE: Verdict.FAILED,
-    Failure.UNSUPPORTED: Verdict.UNSUPPORTED,
+    CodecPipeFailure.TIMEOUT: Verdict.TIMEOUT,
+    CodecPipeFailure.CRASH: Verdict.CRASHED,
+    CodecPipeFailure.NONSENSE: Verdict.FAILED,
+    CodecPipeFailure.UNSUPPORTED: Verdict.UNSUPPORTED,
 }
 
 

@@ -35,7 +35,7 @@ from ..prefix import NO_KEY, Key
 from ..registry import ErrorCode, MessageType, Scope, SupportPolicy, WireVersion
 from .clock import NS_PER_MS
 from .drafted_rows import TOTAL, DraftedRow, filler, pack
-from .links import Link
+from .links import TesteeLink
 from .verdicts import Remarks, TimedOut, Unmet, Unsupported
 
 _EPOCHS = count(0x99AABBCCDDEEFF00, 0x10000)
@@ -53,7 +53,7 @@ _TOLERATED = frozenset({ErrorCode.DUPLICATE, ErrorCode.HELLO_REQUIRED})
 """A verifier may retry; and what it sent before it heard of the restart is no fault."""
 
 
-class Outcome(Enum):
+class VerifierRoundOutcome(Enum):
     """What the verifier did with a round."""
 
     COMMITTED = "committed"
@@ -87,10 +87,10 @@ class HonestReply:
         return bytes(encode_frame(replace(self.completion, **changes), key or self.key))
 
 
-class Traffic:
+class DrafterSideTraffic:
     """Frames to and from the testee, and how long to wait for them."""
 
-    def __init__(self, link: Link, facts: Facts) -> None:
+    def __init__(self, link: TesteeLink, facts: Facts) -> None:
         self.link = link
         self.facts = facts
         # Another process may load a model before its first HELLO, and pause ever longer after each drafter that lied.
@@ -131,7 +131,7 @@ class StandInDrafter:
     testee has made of such rounds.
     """
 
-    def __init__(self, wire: Traffic) -> None:
+    def __init__(self, wire: DrafterSideTraffic) -> None:
         self._wire = wire
         self.link = wire.link
         self.facts = wire.facts
@@ -145,7 +145,7 @@ class StandInDrafter:
         self.log: list[Frame] = []
         self._book: DrafterConnection | None = None
         self.steps: list[StepItem] = []
-        self.outcomes: dict[Key, Outcome] = {}
+        self.outcomes: dict[Key, VerifierRoundOutcome] = {}
         self.replied: dict[int, Key] = {}
         self._agreed: dict[str, Any] = {}
         self._heard = False
@@ -300,7 +300,7 @@ class StandInDrafter:
             return
         self.left = True
         for slot in list(self.replied):
-            self._resolve(slot, Outcome.LEFT)
+            self._resolve(slot, VerifierRoundOutcome.LEFT)
         self.steps = []
 
     def _on(self, event: DrafterEvent) -> None:
@@ -309,30 +309,34 @@ class StandInDrafter:
                 self.book.context_consumed(event.rows)
             case StepArrived():
                 for item in event.items:
-                    outcome = Outcome.PASSED_OVER if item.accepted_count == NO_COMMIT else Outcome.COMMITTED
+                    outcome = (
+                        VerifierRoundOutcome.PASSED_OVER
+                        if item.accepted_count == NO_COMMIT
+                        else VerifierRoundOutcome.COMMITTED
+                    )
                     self._resolve(item.slot, outcome)
                     self.steps.append(item)
             case SlotCommitted():
-                self._resolve(event.slot, Outcome.COMMITTED)
+                self._resolve(event.slot, VerifierRoundOutcome.COMMITTED)
             case SlotReset() | SlotCancelled():
-                self._resolve(event.slot, Outcome.NEW_GENERATION)
+                self._resolve(event.slot, VerifierRoundOutcome.NEW_GENERATION)
                 self.drop_steps(event.slot)
             case SlotClosed():
-                self._resolve(event.slot, Outcome.CLOSED)
+                self._resolve(event.slot, VerifierRoundOutcome.CLOSED)
                 self.drop_steps(event.slot)
             case SlotOpened():
                 pass
 
-    def _resolve(self, slot: int, outcome: Outcome) -> None:
+    def _resolve(self, slot: int, outcome: VerifierRoundOutcome) -> None:
         key = self.replied.pop(slot, None)
         if key is not None:
             self.outcomes[key] = outcome
 
 
-class ContextCredit:
+class ManualContextCredit:
     """Withholds and grants credit by hand."""
 
-    def __init__(self, wire: Traffic, peer: StandInDrafter) -> None:
+    def __init__(self, wire: DrafterSideTraffic, peer: StandInDrafter) -> None:
         self._wire = wire
         self._peer = peer
 
@@ -383,12 +387,12 @@ class VerifierUnderTest(Remarks):
 
     timed = True  # every round has a deadline
 
-    def __init__(self, link: Link, facts: Facts) -> None:
+    def __init__(self, link: TesteeLink, facts: Facts) -> None:
         self.link = link
         self.facts = facts
-        self.wire = Traffic(link, facts)
+        self.wire = DrafterSideTraffic(link, facts)
         self.peer = StandInDrafter(self.wire)
-        self.credit = ContextCredit(self.wire, self.peer)
+        self.credit = ManualContextCredit(self.wire, self.peer)
         self.suits: Callable[[StepItem], bool] = lambda item: True
         self.real_rows = DEPTH_MAX
         """Honest rows beyond so many are fillers."""
@@ -466,7 +470,7 @@ class VerifierUnderTest(Remarks):
 
     # Verdicts
 
-    def outcome(self, item: StepItem, timeout_ms: int | None = None) -> Outcome:
+    def outcome(self, item: StepItem, timeout_ms: int | None = None) -> VerifierRoundOutcome:
         """What becomes of an answered round. Rounds of other slots that were asked for before get honest replies: a
         verifier may wait for them before it goes on.
         """
@@ -483,13 +487,15 @@ class VerifierUnderTest(Remarks):
             self.peer.pump(timeout_ms, what)
         return self.peer.outcomes[key]
 
-    def lost(self, item: StepItem) -> Outcome:
+    def lost(self, item: StepItem) -> VerifierRoundOutcome:
         """What becomes of a round that gets no whole answer; other slots' rounds may have ended with it."""
         outcome = self.outcome(item, 5 * self.peer.step_ms + self.facts.deadline_ms)
         self.peer.drain_frames(self.paced(BESIDE_MS) if self.link.clock.real else 0)
         return outcome
 
-    def attempt(self, spoil: Callable[[HonestReply], Sequence[Buffer]], timeout_ms: int | None = None) -> Outcome:
+    def attempt(
+        self, spoil: Callable[[HonestReply], Sequence[Buffer]], timeout_ms: int | None = None
+    ) -> VerifierRoundOutcome:
         """Answer the next round with what ``spoil`` makes of a right reply. A session that ends just then is no
         answer."""
         self.peer.again()
@@ -497,23 +503,23 @@ class VerifierUnderTest(Remarks):
             item = self.await_step()
             self.wire.send(*spoil(self.honest(item)))
             outcome = self.outcome(item, timeout_ms)
-            if outcome is not Outcome.CLOSED:
+            if outcome is not VerifierRoundOutcome.CLOSED:
                 return outcome
         raise Unsupported("sessions that end after one round")
 
     def accepts(self, spoil: Callable[[HonestReply], Sequence[Buffer]]) -> None:
         """The round must be committed."""
-        self._expect(self.attempt(spoil), Outcome.COMMITTED)
+        self._expect(self.attempt(spoil), VerifierRoundOutcome.COMMITTED)
 
     def refuses(self, spoil: Callable[[HonestReply], Sequence[Buffer]], *, may_leave: bool = False) -> None:
         """The round must not be used, and the verifier must go on: another round is answered and committed.
 
         ``may_leave``: it may also end the connection, and go on with another drafter process.
         """
-        leaving = (Outcome.LEFT,) if may_leave else ()
+        leaving = (VerifierRoundOutcome.LEFT,) if may_leave else ()
         outcome = self.attempt(spoil, self.facts.deadline_ms + self.wire.absence_ms if may_leave else None)
-        self._expect(outcome, Outcome.PASSED_OVER, Outcome.NEW_GENERATION, *leaving)
-        if outcome is Outcome.LEFT:
+        self._expect(outcome, VerifierRoundOutcome.PASSED_OVER, VerifierRoundOutcome.NEW_GENERATION, *leaving)
+        if outcome is VerifierRoundOutcome.LEFT:
             self.inform("the verifier has left this drafter process")
         self.serves()
 
@@ -523,17 +529,17 @@ class VerifierUnderTest(Remarks):
             item = self.await_step()
             self.wire.send(*spoil(self.honest(item)))
             outcome = self.outcome(item)
-            self._expect(outcome, Outcome.NEW_GENERATION, Outcome.CLOSED)
-            if outcome is Outcome.NEW_GENERATION:
+            self._expect(outcome, VerifierRoundOutcome.NEW_GENERATION, VerifierRoundOutcome.CLOSED)
+            if outcome is VerifierRoundOutcome.NEW_GENERATION:
                 break
         self.serves()
 
     def serves(self) -> None:
         """An honest round is committed."""
-        self._expect(self.attempt(lambda reply: reply.frames), Outcome.COMMITTED)
+        self._expect(self.attempt(lambda reply: reply.frames), VerifierRoundOutcome.COMMITTED)
 
     @staticmethod
-    def _expect(outcome: Outcome, *allowed: Outcome) -> None:
+    def _expect(outcome: VerifierRoundOutcome, *allowed: VerifierRoundOutcome) -> None:
         if outcome not in allowed:
             raise Unmet("the round " + " or ".join(one.value for one in allowed), outcome.value)
 

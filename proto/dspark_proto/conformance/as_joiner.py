@@ -12,12 +12,12 @@ import msgpack  # type: ignore[import-untyped]
 from spake2 import SPAKE2_A, SPAKE2_B
 
 from ..join.fields import JoinError
-from ..join.pairing import Code, Guest, Host, Invitation, Party
-from ..join.session import Session
+from ..join.pairing import GuestPairingAttempt, HostPairingAttempt, Invitation, PairingCode, Party
+from ..join.session import JoinSession
 from .record import Role
 from .verdicts import Remarks, Unmet
 
-CODE: Final = Code(7, ("copper", "violin"))
+CODE: Final = PairingCode(7, ("copper", "violin"))
 TESTEE = Party(b"t" * 32, "testee")
 HARNESS = Party(b"h" * 32, "harness")
 OFFERED, ASKED = "of-testee", "of-harness"
@@ -34,9 +34,9 @@ class Joiner:
     """The classes of a testee; by default those that `dspark serve` and `dspark join` run."""
 
     invitation: type[Invitation] = Invitation
-    host: type[Host] = Host
-    guest: type[Guest] = Guest
-    session: type[Session] = Session
+    host: type[HostPairingAttempt] = HostPairingAttempt
+    guest: type[GuestPairingAttempt] = GuestPairingAttempt
+    session: type[JoinSession] = JoinSession
 
 
 def message(kind: str, **fields: object) -> bytes:
@@ -80,7 +80,7 @@ def _result(step: Callable[..., Any], *arguments: object) -> list[Any]:
         raise Unmet("an answer or an orderly end", f"{type(error).__name__}: {error}") from None
 
 
-def spake(knock: bytes, host: Party, code: Code = CODE) -> SPAKE2_A | SPAKE2_B:
+def spake(knock: bytes, host: Party, code: PairingCode = CODE) -> SPAKE2_A | SPAKE2_B:
     """The harness's side of an exchange with that host."""
     side = SPAKE2_B if host == HARNESS else SPAKE2_A
     return side(str(code).encode(), idA=knock, idB=host.key + host.name.encode())

@@ -23,7 +23,7 @@ _SPAN = 16
 
 
 @dataclass
-class Block:
+class EditableReply:
     """A whole reply, open to changes by row and column. Rows have two entries (one where the support is 1)."""
 
     data: bytearray
@@ -89,10 +89,10 @@ def layout_of(row: Row, vocab_size: int) -> ReplyLayout:
     return ReplyLayout(row.depth, row.support, vocab_size, row.representation is Representation.TOKENS)
 
 
-def opened(reply: HonestReply, vocab_size: int) -> Block:
+def opened(reply: HonestReply, vocab_size: int) -> EditableReply:
     """The block of an honest reply."""
     layout = layout_of(reply.row, vocab_size)
-    return Block(bytearray(b"".join(reply.bodies)), layout, vocab_size)
+    return EditableReply(bytearray(b"".join(reply.bodies)), layout, vocab_size)
 
 
 def redrawn(reply: HonestReply, token: int, vocab_size: int) -> tuple[bytes, bytes]:
@@ -108,7 +108,7 @@ def redrawn(reply: HonestReply, token: int, vocab_size: int) -> tuple[bytes, byt
     return rewritten(reply, block)
 
 
-def rewritten(reply: HonestReply, block: Block) -> tuple[bytes, bytes]:
+def rewritten(reply: HonestReply, block: EditableReply) -> tuple[bytes, bytes]:
     """ROW and COMPLETION around another block, checksums right."""
     kind = reply.row.bodies[0].checksum_kind
     bodies = [bytes(block.data[start : start + length]) for start, length in block.layout.spans(0, block.layout.depth)]

@@ -41,7 +41,7 @@ from .cases import (
     verifier_traffic,
     verifier_version,
 )
-from .record import Case, Family, Role
+from .record import Case, CaseFamily, Role
 
 _MODULES = (
     frame,
@@ -82,7 +82,7 @@ _MODULES = (
 @lru_cache(maxsize=1)
 def all_cases() -> tuple[Case, ...]:
     """Every case."""
-    families = [value for module in _MODULES for value in vars(module).values() if isinstance(value, Family)]
+    families = [value for module in _MODULES for value in vars(module).values() if isinstance(value, CaseFamily)]
     cases = sorted((case for family in families for case in family.cases), key=lambda case: case.id)
     assert len({case.id for case in cases}) == len(cases), "a case id is used twice"
     return tuple(cases)

@@ -17,7 +17,7 @@ from ..messages import Completion, ErrorMessage, Message, Row, Stats, Step, Step
 from ..prefix import Key
 from ..registry import ErrorCode, Representation
 from ..rows import ReplyLayout
-from .blocks import Block
+from .blocks import EditableReply
 
 VOCAB_SIZE = 1000
 """The vocabulary size of the reference peers."""
@@ -171,7 +171,7 @@ def edit_rows(edit: Callable[[Any], None]) -> Filter:
     """Return a :func:`edit_reply_bytes` that applies ``edit``, and then recomputes the rows' CRCs."""
 
     def change(data: bytearray, layout: ReplyLayout) -> None:
-        block = Block(data, layout, VOCAB_SIZE)
+        block = EditableReply(data, layout, VOCAB_SIZE)
         edit(block)
         block.seal()
 

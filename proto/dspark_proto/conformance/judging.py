@@ -20,7 +20,7 @@ from .verdicts import Unmet
 
 
 @dataclass(frozen=True)
-class Reply:
+class JudgedReply:
     """A whole, judged proposal. ``frames`` are its bytes as they came; ``block`` is RECORDS, IDS and Q."""
 
     item: StepItem
@@ -46,7 +46,7 @@ class SlotBook:
     tokens: dict[int, int] = field(default_factory=dict)
     end: int = 0
     round: int = 0
-    reply: Reply | None = None
+    reply: JudgedReply | None = None
     start_digest: bytes = bytes(8)
     start: int = 0
     seed: int = 0
@@ -73,7 +73,9 @@ def same(what: str, expected: Any, actual: Any, frame: bytes = b"") -> None:
         raise Unmet(f"{what} {expected}", str(actual), actual_frame=frame)
 
 
-def judged(facts: Facts, terms: Accept, book: SlotBook, item: StepItem, frames: list[tuple[Frame, bytes]]) -> Reply:
+def judged(
+    facts: Facts, terms: Accept, book: SlotBook, item: StepItem, frames: list[tuple[Frame, bytes]]
+) -> JudgedReply:
     """The reply that ``frames`` (ROWs, then COMPLETION) make; raises :class:`Unmet` for the first broken rule."""
     completion = frames[-1][0].message
     assert isinstance(completion, Completion)
@@ -92,7 +94,7 @@ def judged(facts: Facts, terms: Accept, book: SlotBook, item: StepItem, frames: 
         received += row.row_count
     _check_completion(terms, completion, item, layout, received, bytes(block))
     tokens, entries, confidences = _check_values(facts, block, layout, book)
-    return Reply(item, tokens, entries, bytes(block), tuple(raw for _, raw in frames), completion, confidences)
+    return JudgedReply(item, tokens, entries, bytes(block), tuple(raw for _, raw in frames), completion, confidences)
 
 
 def _check_row(terms: Accept, frame: Frame, raw: bytes, item: StepItem, layout: ReplyLayout, received: int) -> None:

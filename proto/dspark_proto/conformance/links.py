@@ -13,7 +13,7 @@ from ..errors import RemoteProtocolError
 from ..prefix import frame_bytes
 from ..transports import ClientTransport, ServerTransport
 from .clock import NS_PER_MS, Clock
-from .peers import Host
+from .peers import MachineHost
 from .verdicts import TimedOut, Unreachable, Unsupported
 
 SEND_MS = 5000
@@ -22,7 +22,7 @@ _TICK_MAX_MS = 160
 _POLL_MS = 20
 
 
-class Link(Protocol):
+class TesteeLink(Protocol):
     """One connection to the testee."""
 
     @property
@@ -63,7 +63,7 @@ class _Waiting:
         if self.stream and not all(fits_a_stream(frame) for frame in frames):
             raise Unsupported("a transport that carries frames with a wrong prefix")
 
-    def __init__(self, clock: Clock, host: Host | None) -> None:
+    def __init__(self, clock: Clock, host: MachineHost | None) -> None:
         self.clock = clock
         self._host = host
         self._arrived: deque[bytes] = deque()
@@ -101,7 +101,7 @@ class _Waiting:
 class ClientLink(_Waiting):
     """A link on which the harness connects to a drafter."""
 
-    def __init__(self, client: ClientTransport, clock: Clock, host: Host | None = None) -> None:
+    def __init__(self, client: ClientTransport, clock: Clock, host: MachineHost | None = None) -> None:
         super().__init__(clock, host)
         self._client = client
 
@@ -139,7 +139,7 @@ class ServerLink(_Waiting):
         self,
         server: ServerTransport,
         clock: Clock,
-        host: Host | None = None,
+        host: MachineHost | None = None,
         held: Callable[[], dict[str, int]] = dict,
         close: Callable[[], None] = lambda: None,
     ) -> None:

@@ -27,7 +27,7 @@ class PeerMachine(Protocol):
         """What the peer holds that should be zero or constant when idle; empty when it does not tell."""
 
 
-class Host(Protocol):
+class MachineHost(Protocol):
     """Machines on a transport end."""
 
     def turn(self, now_ns: int, wait_ms: int) -> bool:
@@ -37,7 +37,7 @@ class Host(Protocol):
         """Close the transport end."""
 
 
-class Guarded:
+class CrashableMachine:
     """A machine that may crash, as a process may: from then on it says nothing. ``crash`` tells why."""
 
     def __init__(self, machine: PeerMachine) -> None:
@@ -85,7 +85,7 @@ class DrafterHost:
             busy = True
             machine = self._machines.get(arrived.peer)
             if machine is None:
-                machine = self._machines[arrived.peer] = Guarded(self._make())
+                machine = self._machines[arrived.peer] = CrashableMachine(self._make())
             self._send(arrived.peer, machine.receive(bytes(arrived.frame), now_ns))
         for peer, machine in self._machines.items():
             busy |= self._send(peer, machine.expire(now_ns))
@@ -104,7 +104,7 @@ class VerifierHost:
 
     def __init__(self, client: ClientTransport, machine: PeerMachine) -> None:
         self._client = client
-        self._machine = Guarded(machine)
+        self._machine = CrashableMachine(machine)
         self._unsent: list[bytes] | None = None
 
     def turn(self, now_ns: int, wait_ms: int) -> bool:

@@ -89,7 +89,7 @@ class Case:
         return self.id.split("-")[1]
 
 
-class Family:
+class CaseFamily:
     """Collects the cases of one family and role; numbers are given by hand, so that they never move."""
 
     def __init__(self, name: str, role: Role, tags: tuple[str, ...] = ()) -> None:

@@ -12,10 +12,10 @@ from ..facts_file import Facts
 from ..transports.inproc import InprocServer
 from ..transports.security import NO_SECURITY, Security
 from .clock import RealClock, VirtualClock
-from .links import ClientLink, Link, ServerLink
+from .links import ClientLink, ServerLink, TesteeLink
 from .lockstep import LockstepServer
 from .open_transport import STREAMS, open_client, open_server, transport_of
-from .peers import DrafterHost, Host, PeerMachine, VerifierHost
+from .peers import DrafterHost, MachineHost, PeerMachine, VerifierHost
 from .record import Role
 
 MachineFactory = Callable[[], PeerMachine]
@@ -36,10 +36,10 @@ class Testee(Protocol):
     def facts(self) -> Facts:
         """What the harness knows of it."""
 
-    def connect(self) -> Link:
+    def connect(self) -> TesteeLink:
         """A connection for one case. Raises `Unreachable`."""
 
-    def another(self) -> Link | None:
+    def another(self) -> TesteeLink | None:
         """A second connection beside the last one; None when the testee has only one (a verifier)."""
 
     def close(self) -> None:
@@ -56,9 +56,9 @@ class InProcess:
         self._make = make
         self._server: InprocServer | LockstepServer = InprocServer()
         self._clock = VirtualClock()
-        self._host: Host | None = None
+        self._host: MachineHost | None = None
 
-    def connect(self) -> Link:
+    def connect(self) -> TesteeLink:
         """Start a new machine on a virtual clock, and return a link to it."""
         self.close()
         self._server = InprocServer() if self.transport == "inproc" else LockstepServer(self.transport)
@@ -71,11 +71,11 @@ class InProcess:
         link.stream = self.transport in STREAMS
         return link
 
-    def another(self) -> Link | None:
+    def another(self) -> TesteeLink | None:
         """Return a second link to the same drafter, or None for a verifier."""
         return None if self.role is Role.VERIFIER else self._client_link()
 
-    def _client_link(self) -> Link:
+    def _client_link(self) -> TesteeLink:
         link = ClientLink(self._server.connect(), self._clock, self._host)
         link.stream = self.transport in STREAMS
         return link
@@ -110,13 +110,13 @@ class RemoteDrafter:
         """What protects the link."""
         return _with_secret(self._security, self.facts)
 
-    def connect(self) -> Link:
+    def connect(self) -> TesteeLink:
         """Open a new connection to the drafter."""
         link = ClientLink(open_client(self.address, self.security), RealClock())
         link.stream = self.transport in STREAMS
         return link
 
-    def another(self) -> Link | None:
+    def another(self) -> TesteeLink | None:
         """Open a second connection to the drafter."""
         return self.connect()
 
@@ -143,11 +143,11 @@ class RemoteVerifier:
         """Where the verifier must connect to."""
         return self._server.endpoint
 
-    def connect(self) -> Link:
+    def connect(self) -> TesteeLink:
         """Return the one link, which all cases share."""
         return self._link
 
-    def another(self) -> Link | None:
+    def another(self) -> TesteeLink | None:
         """A verifier has one connection."""
         return None
 

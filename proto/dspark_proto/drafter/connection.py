@@ -45,12 +45,12 @@ from ..prefix import Prefix, read_prefix
 from ..registry import ErrorCode, MessageType
 from ..slots import DrafterSlot, require
 from ..states import DRAFTER_CONNECTION, DRAFTER_RECEIVES, DrafterState, SlotState
-from .credit import ContextCredit
-from .handshake import Handshake
-from .liveness import Liveness
-from .replies import Replies
-from .rounds import Rounds
-from .slot_table import SlotTable
+from .credit import DrafterCredit
+from .handshake import DrafterHandshake
+from .liveness import DrafterLiveness
+from .replies import DrafterReplies
+from .rounds import DrafterRounds
+from .slot_table import DrafterSlotTable
 
 _FOR_A_SLOT: Final = frozenset(
     {
@@ -77,12 +77,12 @@ class DrafterConnection:
         self.parameters = parameters
         self.counters = shared.counters
         self.load_permille = 0
-        self._handshake = Handshake(shared)
-        self._liveness = Liveness(shared)
-        self._credit = ContextCredit(shared)
-        self._slots = SlotTable(shared)
-        self._rounds = Rounds(shared, self._slots)
-        self._replies = Replies(shared, self._slots)
+        self._handshake = DrafterHandshake(shared)
+        self._liveness = DrafterLiveness(shared)
+        self._credit = DrafterCredit(shared)
+        self._slots = DrafterSlotTable(shared)
+        self._rounds = DrafterRounds(shared, self._slots)
+        self._replies = DrafterReplies(shared, self._slots)
 
     @property
     def state(self) -> DrafterState:

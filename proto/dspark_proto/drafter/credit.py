@@ -32,7 +32,7 @@ _CREDIT_STEPS: Final = 4
 """A credit update is sent when this fraction of the window has been consumed since the last one."""
 
 
-class ContextCredit:
+class DrafterCredit:
     """Rows of all slots since ACCEPT: those that have arrived, and those that the worker has taken in."""
 
     def __init__(self, shared: ConnectionState[DrafterState]) -> None:

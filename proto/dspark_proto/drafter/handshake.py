@@ -33,7 +33,7 @@ from ..registry import ErrorCode, MessageType, Scope
 from ..states import DrafterState
 
 
-class Handshake:
+class DrafterHandshake:
     """The latest HELLO, with the terms to offer or the reason to refuse it."""
 
     def __init__(self, shared: ConnectionState[DrafterState]) -> None:

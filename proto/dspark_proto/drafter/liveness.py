@@ -15,7 +15,7 @@ from ..registry import ErrorCode
 from ..states import DrafterState
 
 
-class Liveness:
+class DrafterLiveness:
     """``heard_ns`` is when the last frame with a sound prefix came."""
 
     def __init__(self, shared: ConnectionState[DrafterState]) -> None:

@@ -21,13 +21,13 @@ from ..reply_frames import ReplyFrames
 from ..rows import Columns, ReplyLayout, checked_arrays
 from ..slots import DrafterSlot
 from ..states import DrafterState, SlotState
-from .slot_table import SlotTable
+from .slot_table import DrafterSlotTable
 
 
-class Replies:
+class DrafterReplies:
     """Answers each unresolved round once. The arguments are those of :meth:`DrafterConnection.reply`."""
 
-    def __init__(self, shared: ConnectionState[DrafterState], table: SlotTable) -> None:
+    def __init__(self, shared: ConnectionState[DrafterState], table: DrafterSlotTable) -> None:
         self._shared = shared
         self._table = table
 

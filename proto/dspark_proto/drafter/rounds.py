@@ -32,7 +32,7 @@ from ..prefix import NO_KEY, Key, Prefix
 from ..registry import DTYPE_BYTES, BodyKind, ErrorCode
 from ..slots import DrafterSlot, check_commit, check_owner, check_step, checked_tokens, require
 from ..states import DrafterState, SlotState
-from .slot_table import SlotTable
+from .slot_table import DrafterSlotTable
 
 _NO_TAPS: Final = memoryview(b"")
 
@@ -42,10 +42,10 @@ type _Body = tuple[BodyDescriptor, memoryview]
 """Unchecked, and with its padding."""
 
 
-class Rounds:
+class DrafterRounds:
     """Checks STEP and COMMIT against the round and the tokens that each slot holds."""
 
-    def __init__(self, shared: ConnectionState[DrafterState], table: SlotTable) -> None:
+    def __init__(self, shared: ConnectionState[DrafterState], table: DrafterSlotTable) -> None:
         self._shared = shared
         self._table = table
 

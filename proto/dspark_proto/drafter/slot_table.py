@@ -59,7 +59,7 @@ _NEW_GENERATION: Final = frozenset({MessageType.OPEN, MessageType.RESET, Message
 """Messages whose prefix carries a generation above the slot's; the others carry the current one."""
 
 
-class SlotTable:
+class DrafterSlotTable:
     """The slots by index. They exist from ACCEPT to the end of that connection."""
 
     def __init__(self, shared: ConnectionState[DrafterState]) -> None:

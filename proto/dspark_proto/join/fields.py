@@ -14,7 +14,7 @@ class JoinError(Exception):
     """The peer has broken the protocol, or has left. It costs that pairing attempt or that link, and nothing else."""
 
 
-class Part(BaseModel):
+class JoinRecord(BaseModel):
     """The base of all messages and their parts. Unknown fields are ignored, so that a later release can add some."""
 
     model_config = ConfigDict(strict=True, frozen=True, extra="ignore", allow_inf_nan=False)

@@ -14,7 +14,7 @@ from pydantic import Field, ValidationError
 from ..buffers import Buffer
 from .fields import DRAFTS as DRAFTS
 from .fields import PIECE as PIECE
-from .fields import Count, Digest, JoinError, Key, Name, Part, Text, shown
+from .fields import Count, Digest, JoinError, JoinRecord, Key, Name, Text, shown
 from .task import Task
 
 VERSION: Final = 1
@@ -34,7 +34,7 @@ Share = Annotated[bytes, Field(min_length=33, max_length=33)]
 Phase = Literal["idle", "fetching", "loading", "ready", "failed"]
 
 
-class Knock(Part):
+class Knock(JoinRecord):
     """A guest's request to pair. `number` is the public part of the code."""
 
     version: Count
@@ -43,29 +43,29 @@ class Knock(Part):
     name: Name
 
 
-class Offer(Part):
+class Offer(JoinRecord):
     key: Key
     name: Name
     share: Share
 
 
-class Proof(Part):
+class Proof(JoinRecord):
     share: Share
     proof: Digest
 
 
-class Confirm(Part):
+class Confirm(JoinRecord):
     proof: Digest
 
 
-class Refuse(Part):
+class Refuse(JoinRecord):
     """The host's refusal to pair. It is not authenticated, so it only selects an error message."""
 
     reason: Literal["version", "number", "code", "closed"]
     tries: Count = 0
 
 
-class Hello(Part):
+class Hello(JoinRecord):
     """The first message from each end of a link. The peer may open streams to the `services`."""
 
     version: Count
@@ -76,7 +76,7 @@ class Hello(Part):
     """The permissions that a host has given this guest. They are sent only to inform its user."""
 
 
-class DraftSpeed(Part):
+class DraftSpeed(JoinRecord):
     """A guest's measurements of its task's draft model. `free_bytes` is its device's memory before it loaded that."""
 
     pass_us: Annotated[int, Field(ge=1, lt=2**40)]
@@ -88,7 +88,7 @@ class DraftSpeed(Part):
     """Whether its engine follows the task's `draft_quantization`."""
 
 
-class Status(Part):
+class Status(JoinRecord):
     """A guest's progress with the task whose number is `task`. `done` and `total` count the bytes of its files."""
 
     task: Count = 0
@@ -101,25 +101,25 @@ class Status(Part):
     """The task whose worker still drafts while the files of this one are fetched."""
 
 
-class Unused(Part):
+class Unused(JoinRecord):
     """The host's reason for not using a guest's worker, for display. It is empty once the worker is used again."""
 
     reason: Text
 
 
-class Ping(Part):
+class Ping(JoinRecord):
     number: Count
 
 
-class Pong(Part):
+class Pong(JoinRecord):
     number: Count
 
 
-class Bye(Part):
+class Bye(JoinRecord):
     reason: Literal["leaving", "revoked", "replaced", "version", "fault"]
 
 
-class Open(Part):
+class Open(JoinRecord):
     """A request to open a stream to a service. For a download, `digest` names the piece and `offset` its first byte."""
 
     stream: StreamId
@@ -128,12 +128,12 @@ class Open(Part):
     offset: Count = 0
 
 
-class Credit(Part):
+class Credit(JoinRecord):
     stream: StreamId
     size: Count
 
 
-class Close(Part):
+class Close(JoinRecord):
     stream: StreamId
 
 
@@ -144,7 +144,7 @@ class Data:
 
 
 DATA: Final = 0
-TYPES: Final[dict[int, type[Part]]] = {
+TYPES: Final[dict[int, type[JoinRecord]]] = {
     **{1: Knock, 2: Offer, 3: Proof, 4: Confirm, 5: Refuse},
     **{16: Hello, 17: Task, 18: Status, 19: Ping, 20: Pong, 21: Bye, 22: Open, 23: Credit, 24: Close, 25: Unused},
 }
@@ -153,7 +153,7 @@ _NUMBERS: Final = {kind: bytes([number]) for number, kind in TYPES.items()}
 _ITEMS_MAX: Final = 8192
 
 
-class _TaskHead(Part):
+class _TaskHead(JoinRecord):
     number: Count
 
 
@@ -165,14 +165,14 @@ class InvalidTaskError(JoinError):
         self.number = number
 
 
-def encode(message: Part | Data, head: bytes = b"") -> bytes:
+def encode(message: JoinRecord | Data, head: bytes = b"") -> bytes:
     """Return `head` followed by the encoded message. Prepending it here saves a second copy of a payload."""
     if isinstance(message, Data):
         return head + DATA_HEAD.pack(DATA, message.stream) + message.payload
     return head + _NUMBERS[type(message)] + bytes(msgpack.packb(message.model_dump(exclude_none=True)))
 
 
-def decode(frame: Buffer) -> Part | Data | None:
+def decode(frame: Buffer) -> JoinRecord | Data | None:
     """Decode a frame, or return None for a type that a later release has added. Raises JoinError.
 
     The payload of a DATA is a view of `frame`.

@@ -17,7 +17,7 @@ from typing import Final
 
 from spake2 import SPAKE2_A, SPAKE2_B
 
-from .fields import JoinError, Part
+from .fields import JoinError, JoinRecord
 from .messages import VERSION, Confirm, Knock, Offer, Proof, Refuse, decode, encode, name_of
 
 FRAME_BYTES_MAX: Final = 1024
@@ -35,7 +35,7 @@ class Party:
 
 
 @dataclass(frozen=True, slots=True)
-class Code:
+class PairingCode:
     """A pairing code. The `words` are the secret. The `number` is announced, and tells invitations apart."""
 
     number: int
@@ -51,7 +51,7 @@ class RefusedError(JoinError):
         self.refusal = refusal
 
 
-def _expect[Message: Part](frame: bytes, kind: type[Message]) -> Message:
+def _expect[Message: JoinRecord](frame: bytes, kind: type[Message]) -> Message:
     if isinstance(message := decode(frame), Refuse):
         raise RefusedError(message)
     if not isinstance(message, kind):
@@ -78,10 +78,10 @@ def offerer(frame: bytes) -> Party:
     return Party(offer.key, offer.name)
 
 
-class Guest:
+class GuestPairingAttempt:
     """One attempt. Send `knock`, then what `prove` makes of the answer, and give the second answer to `confirmed`."""
 
-    def __init__(self, code: Code, own: Party, entropy: Entropy = os.urandom) -> None:
+    def __init__(self, code: PairingCode, own: Party, entropy: Entropy = os.urandom) -> None:
         self.knock = encode(Knock(version=VERSION, number=code.number, key=own.key, name=own.name))
         self._code = code
         self._entropy = entropy
@@ -117,7 +117,7 @@ class Invitation:
     Times are those of the wall clock, which also runs while the machine sleeps, and may be set back.
     """
 
-    code: Code
+    code: PairingCode
     own: Party
     since_s: float
     tries: int = TRIES
@@ -132,7 +132,7 @@ class Invitation:
         return self.guest is None and not self.is_worn and abs(now_s - self.since_s) < LIFE_S
 
 
-class Host:
+class HostPairingAttempt:
     """One attempt at an invitation. Send what `answer` makes of each frame, until the attempt `is_over`."""
 
     def __init__(self, invitation: Invitation, entropy: Entropy = os.urandom) -> None:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from ..buffers import Buffer
-from .fields import JoinError, Part, shown
+from .fields import JoinError, JoinRecord, shown
 from .messages import (
     COMPUTE,
     MEMORY,
@@ -68,7 +68,7 @@ class ByeError(JoinError):
         self.reason = reason
 
 
-class RefusedTask(Part):
+class RefusedTask(JoinRecord):
     """The event that a guest has refused a TASK, and has answered it with `status`. It replaces the last task."""
 
     status: Status
@@ -85,7 +85,7 @@ class _Stream:
     """The bytes that have been consumed, but not yet credited back to the peer."""
 
 
-class Session:
+class JoinSession:
     """The state of one end of a link, which offers `services` and passes each outgoing frame to `send`.
 
     `peer` is the other end's HELLO, once that has arrived. `release` and `allowed` go into this end's.
@@ -119,12 +119,12 @@ class Session:
         self._frames_sent = self._frames_received = 0
         self.tell(Hello(version=VERSION, services=self._services, release=release, allowed=allowed))
 
-    def tell(self, message: Part | Data) -> None:
+    def tell(self, message: JoinRecord | Data) -> None:
         frame = encode(message, _number(self._frames_sent))
         self._frames_sent += 1
         self._send(frame)
 
-    def receive(self, frame: Buffer, now_s: float) -> Part | Data | None:
+    def receive(self, frame: Buffer, now_s: float) -> JoinRecord | Data | None:
         """Return what the owner must act on: a `RefusedTask`, or any message but PING and PONG. Raises JoinError."""
         message = self._decode(memoryview(frame)[NUMBER_BYTES:])
         if isinstance(message, Bye):
@@ -137,7 +137,7 @@ class Session:
             return self._greeted(message)
         return self._handle(message, now_s)
 
-    def _handle(self, message: Part | Data | None, now_s: float) -> Part | Data | None:
+    def _handle(self, message: JoinRecord | Data | None, now_s: float) -> JoinRecord | Data | None:
         match message:
             case Data() | Credit() | Close():
                 return self._of_stream(message)
@@ -150,13 +150,13 @@ class Session:
             case RefusedTask():
                 self.tell(message.status)
                 return message
-            case Part():
+            case JoinRecord():
                 if not isinstance(message, Status if self._is_host else Task | Unused):
                     raise JoinError(f"an unexpected {name_of(type(message))}")
                 return message
         return None
 
-    def _decode(self, frame: Buffer) -> Part | Data | None:
+    def _decode(self, frame: Buffer) -> JoinRecord | Data | None:
         """Decode a frame. An invalid task, as a later release may send, must not cost a guest its other services."""
         try:
             return decode(frame)
@@ -224,7 +224,7 @@ class Session:
         if self._streams.pop(stream, None) is not None:
             self.tell(Close(stream=stream))
 
-    def _greeted(self, message: Part | Data | None) -> Hello:
+    def _greeted(self, message: JoinRecord | Data | None) -> Hello:
         if not isinstance(message, Hello):
             raise JoinError("no HELLO")
         if message.version != VERSION:

@@ -12,7 +12,7 @@ import msgpack  # type: ignore[import-untyped]
 from pydantic import AfterValidator, Field, model_validator
 
 from ..limits import DEPTH_MAX, POSITION_MAX
-from .fields import Count, Digest, Name, Part, Text
+from .fields import Count, Digest, JoinRecord, Name, Text
 
 BLOCK_BYTES: Final = 4096
 """The alignment of pieces.
@@ -50,13 +50,13 @@ def _known(name: str) -> str:
     return name
 
 
-class Piece(Part):
+class TaskFilePiece(JoinRecord):
     offset: Annotated[int, Field(ge=0, lt=FILE_BYTES_MAX, multiple_of=BLOCK_BYTES)]
     size: Annotated[int, Field(ge=1, le=PIECE_BYTES_MAX)]
     digest: Digest
 
 
-class Origin(Part):
+class HubOrigin(JoinRecord):
     """Where the guest's own hub may have a file."""
 
     repository: Annotated[str, Field(pattern=f"^{_WORD}/{_WORD}$", max_length=193)]
@@ -64,13 +64,13 @@ class Origin(Part):
     name: Annotated[str, Field(pattern=f"^({_WORD}/)*{_WORD}$", max_length=255)]
 
 
-class File(Part):
+class TaskFile(JoinRecord):
     """A file of a model. The bytes that no piece covers read as zeros."""
 
     name: Annotated[str, AfterValidator(_known)]
     size: Annotated[int, Field(ge=0, le=FILE_BYTES_MAX)]
-    pieces: Annotated[tuple[Piece, ...], Field(max_length=PIECES_MAX)]
-    origin: Origin | None = None
+    pieces: Annotated[tuple[TaskFilePiece, ...], Field(max_length=PIECES_MAX)]
+    origin: HubOrigin | None = None
 
     @model_validator(mode="after")
     def _holds_its_pieces(self) -> Self:
@@ -86,7 +86,7 @@ class File(Part):
         return self
 
 
-def _of_one_model(files: tuple[File, ...]) -> tuple[File, ...]:
+def _of_one_model(files: tuple[TaskFile, ...]) -> tuple[TaskFile, ...]:
     if len({file.name.lower() for file in files}) < len(files):
         raise ValueError("two files have one name")
     if len({file.name.endswith(".gguf") for file in files}) > 1:
@@ -94,14 +94,14 @@ def _of_one_model(files: tuple[File, ...]) -> tuple[File, ...]:
     return files
 
 
-Files = Annotated[tuple[File, ...], Field(max_length=FILES_MAX), AfterValidator(_of_one_model)]
+Files = Annotated[tuple[TaskFile, ...], Field(max_length=FILES_MAX), AfterValidator(_of_one_model)]
 
 
 Turn = Annotated[str, Field(max_length=TURN_CHARACTERS)]
 Quantization = Literal["int8", "int4"]
 
 
-class Options(Part):
+class TaskWorkerOptions(JoinRecord):
     """The options of `dspark worker` that the host decides, under the same names. None means the drafter's default."""
 
     slots: Annotated[int, Field(ge=1, le=256)] = 8
@@ -117,7 +117,7 @@ class Options(Part):
     report_speed: bool | None = None
 
 
-class Task(Part):
+class Task(JoinRecord):
     """The files and the options with which a guest is to run a worker."""
 
     number: Count
@@ -131,7 +131,7 @@ class Task(Part):
     """The drafter's files, or none if the target's files contain the drafter."""
     form: Name = AS_GIVEN
     """Whether those files are the drafter, or a model with an MTP head. A later release may add other forms."""
-    options: Options = Options()
+    options: TaskWorkerOptions = TaskWorkerOptions()
     turns: tuple[Turn, Turn, Turn, Turn] | None = None
     """The text that a draft model's chat template writes around chat turns, since a guest runs no template."""
     draft_model: Text | None = None
@@ -143,7 +143,7 @@ class Task(Part):
             raise ValueError("too many pieces")
         return self
 
-    def files(self) -> Iterator[tuple[str, File]]:
+    def files(self) -> Iterator[tuple[str, TaskFile]]:
         """Yield each file with the model that it belongs to, which is `target` or `drafter`."""
         yield from (("target", file) for file in self.target_files)
         yield from (("drafter", file) for file in self.drafter_files)

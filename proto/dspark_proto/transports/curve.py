@@ -20,7 +20,7 @@ from .base import OnRefusal, TransportError
 from .renewal import Renewed
 from .secret_keys import derive_key
 from .security import CurveFiles, Security, read_private
-from .text_file import Entry, TextFileError, entries
+from .text_file import SettingsLine, TextFileError, entries
 
 _KEY_CHARACTERS: Final = 40
 _ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"
@@ -162,14 +162,14 @@ def _listed_keys(path: Path) -> list[bytes]:
     return [_checked_key(entry) for entry in _entries(path, raw)]
 
 
-def _entries(path: Path, raw: bytes) -> list[Entry]:
+def _entries(path: Path, raw: bytes) -> list[SettingsLine]:
     try:
         return entries(raw, path)  # a key may hold a ``#``, but none begins with it: five characters are 32 bits
     except TextFileError as error:
         raise TransportError(str(error)) from None
 
 
-def _checked_key(entry: Entry) -> bytes:
+def _checked_key(entry: SettingsLine) -> bytes:
     key = entry.text.split()[0]
     try:
         if len(key) == _KEY_CHARACTERS:

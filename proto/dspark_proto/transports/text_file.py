@@ -26,7 +26,7 @@ class TextFileError(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class SettingsLine:
     """A line that says something, without its comment. ``where`` names file and line, for messages."""
 
     where: str
@@ -53,10 +53,10 @@ def decode(raw: bytes, path: Path, *, verbatim: bool = False) -> str:
     return text if verbatim else text.replace(_MARK, "")
 
 
-def entries(raw: bytes, path: Path, comment: re.Pattern[str] = COMMENT_APART) -> list[Entry]:
+def entries(raw: bytes, path: Path, comment: re.Pattern[str] = COMMENT_APART) -> list[SettingsLine]:
     """The lines of a file that say something, in order. Raises :class:`TextFileError`."""
     lines = (comment.sub("", line.strip()).strip() for line in decode(raw, path).splitlines())
-    return [Entry(f"{path}: line {number}", line) for number, line in enumerate(lines, 1) if line]
+    return [SettingsLine(f"{path}: line {number}", line) for number, line in enumerate(lines, 1) if line]
 
 
 def plain_bytes(raw: bytes) -> bytes:

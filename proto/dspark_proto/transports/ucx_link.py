@@ -71,7 +71,7 @@ _ANY_TAG: Final = ucx.UCXXTag(0), ucx.UCXXTagMask(0)
 
 
 @dataclass(slots=True, eq=False)
-class Transfer:
+class UcxTransfer:
     """A message under way, in or out, and the block that UCX uses for it."""
 
     request: Any
@@ -88,8 +88,8 @@ class UcxPeer:
     send_tag: Any = None
     waiting: deque[Any] = field(default_factory=deque)
     waiting_bytes: int = 0
-    receiving: deque[Transfer] = field(default_factory=deque)
-    sending: deque[Transfer] = field(default_factory=deque)
+    receiving: deque[UcxTransfer] = field(default_factory=deque)
+    sending: deque[UcxTransfer] = field(default_factory=deque)
     sending_bytes: int = 0
     is_broken: bool = False
 
@@ -111,7 +111,7 @@ class UcxLink:
         self._limits = limits
         self._peers: dict[int, UcxPeer] = {}
         self._handed_out: list[memoryview] = []
-        self._stray: list[tuple[BlockPool, Transfer]] = []
+        self._stray: list[tuple[BlockPool, UcxTransfer]] = []
         try:
             context = ucx.UCXContext(_settings(named), (ucx.Feature.TAG, ucx.Feature.WAKEUP, ucx.Feature.RMA))
             self.cards: Final = cards_of(context)
@@ -251,7 +251,7 @@ class UcxLink:
             peer.is_broken = True
             self._sent.give(block)
             return
-        peer.sending.append(Transfer(request, block, size))
+        peer.sending.append(UcxTransfer(request, block, size))
         peer.sending_bytes += size
 
     def _reap(self, peer: UcxPeer) -> None:
@@ -322,13 +322,13 @@ class UcxLink:
         else:
             self._stray.append((self._received, transfer))
 
-    def _start_receiving(self, found: Any, may_grow: bool = True) -> Transfer | None:
+    def _start_receiving(self, found: Any, may_grow: bool = True) -> UcxTransfer | None:
         """Receive a probed message into a block; None when there is no memory for it."""
         block = self._received.take(found.length, may_grow)
         if block is None:
             return None
         request = self._worker.tag_recv_with_handle(Array(block[: max(1, found.length)]), found)
-        return Transfer(request, block, found.length)
+        return UcxTransfer(request, block, found.length)
 
     def _receive(self, peer: UcxPeer) -> Iterator[memoryview]:
         """The link's frames that are whole, after all its messages have been given memory."""

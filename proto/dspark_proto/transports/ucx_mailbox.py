@@ -53,7 +53,7 @@ class MailboxEnd(NamedTuple):
     receipts: int
 
 
-class Message(NamedTuple):
+class MailboxMessage(NamedTuple):
     """The frames of one notice. They lie in the shared staging, where a faulty writer can still change them."""
 
     connection_id: int
@@ -155,7 +155,7 @@ class Inbox:
 
     def __init__(self, end: MailboxEnd) -> None:
         self.descriptor: Final = end.notices
-        self.messages: Final[deque[Message]] = deque()
+        self.messages: Final[deque[MailboxMessage]] = deque()
         self._notices = _PipeReader(end.notices)
         self._receipts = end.receipts
         self._staging = memoryview(mmap.mmap(end.staging, CAPACITY_BYTES, prot=mmap.PROT_READ))
@@ -169,7 +169,7 @@ class Inbox:
             frames = frames_of(self._staging[offset : offset + size], ROOMY.frame_bytes_max)
             if frames is None:
                 raise ValueError("a notice points to no message")
-            self.messages.append(Message(connection_id, frames))
+            self.messages.append(MailboxMessage(connection_id, frames))
 
     def release_oldest(self) -> None:
         """Give the oldest message's block back to the writer."""

@@ -40,7 +40,7 @@ _RETRY_MS: Final = 2
 _PR_SET_PDEATHSIG: Final = 1
 
 
-class Relay:
+class UcxProxyLoop:
     """The proxy's loop."""
 
     def __init__(self, client: UcxClient, inbox: Inbox, outbox: Outbox) -> None:
@@ -132,7 +132,7 @@ def main(endpoint: str, *numbers: str) -> None:
     except TransportError as error:
         post_control(outbox, "error", str(error))
     else:
-        Relay(client, inbox, outbox).run()
+        UcxProxyLoop(client, inbox, outbox).run()
 
 
 if __name__ == "__main__":

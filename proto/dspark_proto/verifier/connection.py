@@ -54,12 +54,12 @@ from ..slots import (
 )
 from ..staging import Staging
 from ..states import VERIFIER_CONNECTION, VERIFIER_RECEIVES, SlotState, VerifierState
-from .credit import ContextCredit, ContextSend
-from .handshake import CONNECTED, GREETING, Handshake
-from .leases import Leases
-from .liveness import Liveness
-from .rounds import Rounds
-from .slot_table import SlotTable
+from .credit import ContextSend, VerifierCredit
+from .handshake import CONNECTED, GREETING, VerifierHandshake
+from .leases import ReceiveLeases
+from .liveness import VerifierLiveness
+from .rounds import VerifierRounds
+from .slot_table import VerifierSlotTable
 
 
 class VerifierConnection:
@@ -83,12 +83,12 @@ class VerifierConnection:
         self._shared = shared = ConnectionState(parameters, VERIFIER_CONNECTION, VerifierState.IDLE)
         self.parameters = parameters
         self.counters = shared.counters
-        self._handshake = Handshake(shared)
-        self._liveness = Liveness(shared)
-        self._credit = ContextCredit(shared)
-        self._leases = Leases(allocate, direct_receive)
-        self._slots = SlotTable(shared, self._leases)
-        self._rounds = Rounds(shared, self._slots, self._leases)
+        self._handshake = VerifierHandshake(shared)
+        self._liveness = VerifierLiveness(shared)
+        self._credit = VerifierCredit(shared)
+        self._leases = ReceiveLeases(allocate, direct_receive)
+        self._slots = VerifierSlotTable(shared, self._leases)
+        self._rounds = VerifierRounds(shared, self._slots, self._leases)
 
     @property
     def state(self) -> VerifierState:

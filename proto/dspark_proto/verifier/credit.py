@@ -49,7 +49,7 @@ class ContextSend:
     rows: int
 
 
-class ContextCredit:
+class VerifierCredit:
     """``rows_sent`` never passes ``limit``, which the drafter raises in its PONGs."""
 
     def __init__(self, shared: ConnectionState[VerifierState]) -> None:

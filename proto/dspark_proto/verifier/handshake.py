@@ -37,7 +37,7 @@ CONNECTED: Final = (VerifierState.ACTIVE, VerifierState.DRAINING)
 """States in which its terms hold."""
 
 
-class Handshake:
+class VerifierHandshake:
     """The latest HELLO, and until when the drafter may answer it."""
 
     def __init__(self, shared: ConnectionState[VerifierState]) -> None:

@@ -15,7 +15,7 @@ from ..slots import (
 from ..staging import Lease, LeaseState, Staging
 
 
-class Leases:
+class ReceiveLeases:
     """``write`` is the write that a transport has announced; with ``direct_receive`` it writes unannounced."""
 
     def __init__(self, allocate: Callable[[int], Buffer], direct_receive: bool) -> None:

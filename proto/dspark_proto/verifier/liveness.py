@@ -16,7 +16,7 @@ from ..messages import (
 from ..states import VerifierState
 
 
-class Liveness:
+class VerifierLiveness:
     """``heard_ns`` is when the last frame came, ``unanswered_ns`` when the first PING since then left."""
 
     def __init__(self, shared: ConnectionState[VerifierState]) -> None:

@@ -55,8 +55,8 @@ from ..slots import (
     require,
 )
 from ..states import SlotState, VerifierState
-from .leases import Leases
-from .slot_table import SlotTable
+from .leases import ReceiveLeases
+from .slot_table import VerifierSlotTable
 
 _DROPPED: Final = frozenset({ErrorCode.WRONG_EPOCH, ErrorCode.WRONG_SESSION, ErrorCode.DUPLICATE})
 """Faults of a reply frame that only drop the frame; every other fault discards the whole proposal."""
@@ -64,10 +64,10 @@ _DROPPED: Final = frozenset({ErrorCode.WRONG_EPOCH, ErrorCode.WRONG_SESSION, Err
 _FOR_A_SLOT: Final = frozenset({MessageType.ROW, MessageType.COMPLETION, MessageType.ERROR})
 
 
-class Rounds:
+class VerifierRounds:
     """Starts and ends rounds. A slot has at most one unresolved round, whose lease and deadline it holds."""
 
-    def __init__(self, shared: ConnectionState[VerifierState], table: SlotTable, leases: Leases) -> None:
+    def __init__(self, shared: ConnectionState[VerifierState], table: VerifierSlotTable, leases: ReceiveLeases) -> None:
         self._shared = shared
         self._table = table
         self._leases = leases

@@ -33,13 +33,13 @@ from ..slots import (
     check_session,
 )
 from ..states import SlotState, VerifierState
-from .leases import Leases
+from .leases import ReceiveLeases
 
 
-class SlotTable:
+class VerifierSlotTable:
     """The slots by index. They outlive a reconnect, so that no generation is used twice."""
 
-    def __init__(self, shared: ConnectionState[VerifierState], leases: Leases) -> None:
+    def __init__(self, shared: ConnectionState[VerifierState], leases: ReceiveLeases) -> None:
         self._shared = shared
         self._leases = leases
         self.slots = tuple(VerifierSlot(index) for index in range(shared.parameters.max_slots))

@@ -23,9 +23,9 @@ from dspark_spark.chat.tools.formats import ToolCallFormat
 from dspark_spark.chat.tools.grammar import argument_schemas
 from dspark_spark.chat.tools.selection import ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
-from dspark_spark.engine.api import Grammar, GrammarEngine, GrammarError, GrammarSpec, SchemaGaps
+from dspark_spark.engine.api import GrammarEngine, GrammarError, GrammarSpec, GrammarState, SchemaGaps
 from dspark_spark.requests.structured import Constraint
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 START = "<|start|>"
 MESSAGE = "<|message|>"
@@ -128,7 +128,7 @@ class ChannelReasoningParser(ReasoningParser):
     first_words: tuple[str, ...]
     """What a header can begin with."""
 
-    def __init__(self, tokenizer: ChatTokenizer, call_format: ToolCallFormat, end: str, choice: str = "") -> None:
+    def __init__(self, tokenizer: ServingTokenizer, call_format: ToolCallFormat, end: str, choice: str = "") -> None:
         super().__init__(tokenizer, call_format.tokens)
         self.end = end
         self.ids = {text.decode(): token for token, text in self.special_markers.items()}
@@ -200,9 +200,9 @@ class ChannelGrammar:
 
     parser: ChannelReasoningParser
     state: ParserState
-    headers: Grammar
-    header_state: Grammar | None
-    answer: Grammar | None
+    headers: GrammarState
+    header_state: GrammarState | None
+    answer: GrammarState | None
     must_call: bool
 
     @property
@@ -220,7 +220,7 @@ class ChannelGrammar:
         may_end = self.state.phase is Phase.REASONING or (self.state.phase is Phase.ANSWER and not self.must_call)
         return self.parser.message_mask(pending, may_end, self.headers.allowed().size)
 
-    def after(self, token: int) -> Grammar:
+    def after(self, token: int) -> GrammarState:
         if not self.allowed()[token]:
             raise GrammarError(f"token {token} is not allowed in this message")
         ids = self.parser.ids
@@ -245,7 +245,7 @@ class _OptionalToken:
     """A grammar's first state, before which `token` may be skipped once."""
 
     token: int
-    first: Grammar
+    first: GrammarState
 
     @property
     def costly(self) -> bool:
@@ -259,7 +259,7 @@ class _OptionalToken:
         mask[self.token] = True
         return mask
 
-    def after(self, token: int) -> Grammar:
+    def after(self, token: int) -> GrammarState:
         return self.first if token == self.token else self.first.after(token)
 
 
@@ -268,7 +268,7 @@ class _SingleToken:
     """A grammar's first state, restricted to a single token."""
 
     token: int
-    first: Grammar
+    first: GrammarState
     costly: bool = False
 
     def prepare(self) -> bool:
@@ -279,7 +279,7 @@ class _SingleToken:
         mask[self.token] = True
         return mask
 
-    def after(self, token: int) -> Grammar:
+    def after(self, token: int) -> GrammarState:
         return self.first.after(token)
 
 
@@ -289,8 +289,8 @@ async def message_grammar(
     start: ParserState,
     adapter: TemplateAdapter,
     selection: ToolSelection | None,
-    answer: Grammar | None,
-) -> tuple[Grammar, SchemaGaps]:
+    answer: GrammarState | None,
+) -> tuple[GrammarState, SchemaGaps]:
     """Compile the grammar of reasoning followed by a tool call or the answer. Raises ApiError 400.
 
     Also return what the grammar does not enforce of the tools' schemas.

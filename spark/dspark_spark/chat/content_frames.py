@@ -25,8 +25,8 @@ from dspark_spark.chat.reasoning import (
     advance_grammar,
 )
 from dspark_spark.chat.tools.formats import ContentFrame, ToolCallFormat
-from dspark_spark.engine.api import Grammar, GrammarError
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.engine.api import GrammarError, GrammarState
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 
 def with_further_parts(call_format: ToolCallFormat, reasoning: ReasoningMarkers | None) -> ToolCallFormat:
@@ -157,7 +157,7 @@ class FramedReasoningParser(MarkerReasoningParser):
 
     def __init__(
         self,
-        tokenizer: ChatTokenizer,
+        tokenizer: ServingTokenizer,
         markers: ReasoningMarkers | None,
         frame: ContentFrame,
         call_tokens: dict[int, bytes],
@@ -210,7 +210,7 @@ class FramedReasoningParser(MarkerReasoningParser):
             state = MarkerState(Phase.REASONING, self._markers, state.pending)
         return super().closing_tokens(state, token)
 
-    def before(self, start: ParserState, grammar: Grammar) -> Grammar:
+    def before(self, start: ParserState, grammar: GrammarState) -> GrammarState:
         """Wrap `grammar` so that it fits the output from `start` on. A grammar with tools has the frame already."""
         content = start.answer if isinstance(start, MarkerState) else start
         assert isinstance(content, ContentState)
@@ -229,11 +229,11 @@ class _FixedTokens:
     """A grammar state that allows only `tokens`, and then goes on with `following`."""
 
     tokens: tuple[int, ...]
-    following: Grammar
+    following: GrammarState
     costly: bool = False
 
     @classmethod
-    def before(cls, tokens: tuple[int, ...], following: Grammar) -> Grammar:
+    def before(cls, tokens: tuple[int, ...], following: GrammarState) -> GrammarState:
         return cls(tokens, following) if tokens else following
 
     def prepare(self) -> bool:
@@ -244,7 +244,7 @@ class _FixedTokens:
         mask[self.tokens[0]] = True
         return mask
 
-    def after(self, token: int) -> Grammar:
+    def after(self, token: int) -> GrammarState:
         if token != self.tokens[0]:
             raise GrammarError(f"token {token} is not allowed within a marker")
         return self.before(self.tokens[1:], self.following)
@@ -254,7 +254,7 @@ class _FixedTokens:
 class _MayClose:
     """A state of an answer's grammar, which also allows the tokens `close` wherever it allows the EOS token `end`."""
 
-    answer: Grammar
+    answer: GrammarState
     close: tuple[int, ...]
     end: int
 
@@ -272,7 +272,7 @@ class _MayClose:
             mask[self.close[0]] = True
         return mask
 
-    def after(self, token: int) -> Grammar:
+    def after(self, token: int) -> GrammarState:
         mask = self.answer.allowed()
         if self.close[:1] == (token,) and mask[self.end] and not mask[token]:
             return _FixedTokens.before(self.close[1:], self.answer.after(self.end))

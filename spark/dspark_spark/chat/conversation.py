@@ -25,14 +25,14 @@ from dspark_spark.requests.chat_fields import Message, TemplateFields, ToolChoic
 from dspark_spark.requests.errors import ContextOverflowError, bad_request, clip
 from dspark_spark.requests.prompts import (
     Ids,
-    Prompt,
+    TokenizedPrompt,
     check_size,
     not_empty,
     splice_images,
 )
 from dspark_spark.requests.sampling_parameters import max_prompt_tokens
 from dspark_spark.requests.text_limit import TextLimit
-from dspark_spark.requests.tokenizer import APPENDED, ChatTokenizer
+from dspark_spark.requests.tokenizer import APPENDED, ServingTokenizer
 
 RESERVED_VARIABLES = {"self", "messages", "tools", "add_generation_prompt", "continue_final_message", "add_special"}
 """The template variables that the server sets, and that requests therefore may not."""
@@ -111,7 +111,7 @@ class Conversation:
         return [one for one in self.ignored_fields if not (one == path and effort in adapter.switches.efforts)]
 
     def truncate_history(
-        self, tokenizer: ChatTokenizer, adapter: TemplateAdapter, max_context: int, params: SamplingParams
+        self, tokenizer: ServingTokenizer, adapter: TemplateAdapter, max_context: int, params: SamplingParams
     ) -> Conversation:
         """Drop the oldest messages until an answer fits into the context, or until none is left to drop.
 
@@ -148,11 +148,11 @@ class Conversation:
         # length or more.
         return since(starts[max(range(first, end), key=lambda number: number & -number or len(starts))])
 
-    def prompt(self, tokenizer: ChatTokenizer, adapter: TemplateAdapter, max_context: int) -> Ids:
+    def prompt(self, tokenizer: ServingTokenizer, adapter: TemplateAdapter, max_context: int) -> Ids:
         """Return the token ids of the whole prompt, also if they exceed the context somewhat. Raises ApiError 400."""
         return self.render(tokenizer, adapter, TextLimit(max_context, self.param, counts_only=True)).ids
 
-    def render(self, tokenizer: ChatTokenizer, adapter: TemplateAdapter, limit: TextLimit) -> Prompt:
+    def render(self, tokenizer: ServingTokenizer, adapter: TemplateAdapter, limit: TextLimit) -> TokenizedPrompt:
         """Apply the chat template, and return the prompt's token ids with its images. Raises ApiError 400."""
         # This limits the renderings that only examine the template. A cut would falsify those.
         with rendering_within(TextLimit(limit.max_context, self.param, counts_only=True)):
@@ -166,7 +166,7 @@ class Conversation:
             return prompt if adapted is adapter else self._render(tokenizer, adapted, limit)
 
     def _with_begun_reasoning(
-        self, tokenizer: ChatTokenizer, adapter: TemplateAdapter, limit: TextLimit
+        self, tokenizer: ServingTokenizer, adapter: TemplateAdapter, limit: TextLimit
     ) -> Conversation:
         """Return the conversation with the last message's reasoning after the prompt, where the model has written it.
 
@@ -178,7 +178,7 @@ class Conversation:
         opening = adapter.reasoning_parser.opening_after(asked.render(tokenizer, adapter, limit).ids)
         return replace(asked, begun_reasoning=last | {APPENDED: opening})
 
-    def _place_documents(self, tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> Conversation:
+    def _place_documents(self, tokenizer: ServingTokenizer, adapter: TemplateAdapter) -> Conversation:
         """Return the conversation with its `documents` among the template's variables, or else in a message."""
         has_tools = bool(self.selection and self.selection.listed)
         variables = adapter.switches.variables(self.enable_reasoning, self.effort[1], self.variables)
@@ -186,7 +186,7 @@ class Conversation:
             return replace(self, documents=(), variables={**self.variables, "documents": self.documents})
         return replace(self, documents=(), messages=write_documents(self.messages, self.documents))
 
-    def _adapt_to_order(self, tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> TemplateAdapter:
+    def _adapt_to_order(self, tokenizer: ServingTokenizer, adapter: TemplateAdapter) -> TemplateAdapter:
         arguments = {
             "add_generation_prompt": self.add_generation_prompt,
             "add_special": False,
@@ -195,14 +195,14 @@ class Conversation:
         has_tools = bool(self.selection and self.selection.listed)
         return adapt_to_order(tokenizer, adapter, self._messages_for(tokenizer), has_tools, arguments)
 
-    def _messages_for(self, tokenizer: ChatTokenizer) -> list[PlainMessage]:
+    def _messages_for(self, tokenizer: ServingTokenizer) -> list[PlainMessage]:
         """Return the messages that the model sees. As in Ollama, a leading system message replaces the model's."""
         messages = _without_attribution(self.messages)
         if tokenizer.default_system_prompt and messages[0]["role"] != "system":
             return [{"role": "system", "content": tokenizer.default_system_prompt}, *messages]
         return messages
 
-    def _render(self, tokenizer: ChatTokenizer, adapter: TemplateAdapter, limit: TextLimit) -> Prompt:
+    def _render(self, tokenizer: ServingTokenizer, adapter: TemplateAdapter, limit: TextLimit) -> TokenizedPrompt:
         for name in RESERVED_VARIABLES & self.variables.keys():
             raise bad_request(f"chat_template_kwargs: the server sets {name}; remove it", "chat_template_kwargs")
         listed_tools = self.selection.listed if self.selection else ()
@@ -218,10 +218,10 @@ class Conversation:
     def _render_with_tools(
         self,
         listed_tools: Sequence[ToolDefinition],
-        tokenizer: ChatTokenizer,
+        tokenizer: ServingTokenizer,
         adapter: TemplateAdapter,
         limit: TextLimit,
-    ) -> Prompt:
+    ) -> TokenizedPrompt:
         may_answer = not (self.selection and self.selection.required)
         messages = self._messages_for(tokenizer)
         messages, variables = adapter.for_template(messages, listed_tools, self.answer_schema if may_answer else None)
@@ -247,14 +247,14 @@ class Conversation:
 
     def _encode(
         self,
-        tokenizer: ChatTokenizer,
+        tokenizer: ServingTokenizer,
         adapter: TemplateAdapter,
         messages: list[PlainMessage],
         variables: Mapping[str, Any],
-    ) -> Prompt:
+    ) -> TokenizedPrompt:
         arguments = {"add_generation_prompt": self.add_generation_prompt, "add_special": self.add_special, **variables}
         if not self.images:
-            return Prompt(tuple(tokenizer.encode_chat(messages, **arguments)))
+            return TokenizedPrompt(tuple(tokenizer.encode_chat(messages, **arguments)))
         id_by_placeholder = {placeholder: -number for number, placeholder in enumerate(self.images, 1)}
         ids = None
         if adapter.image_support is not None:
@@ -265,7 +265,7 @@ class Conversation:
 
     def _encode_image_parts(
         self,
-        tokenizer: ChatTokenizer,
+        tokenizer: ServingTokenizer,
         support: ImageSupport,
         id_by_placeholder: dict[str, int],
         messages: list[PlainMessage],

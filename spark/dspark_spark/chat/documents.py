@@ -8,13 +8,13 @@ from dspark_spark.chat.messages import PlainMessage
 from dspark_spark.chat.tools.selection import ToolDefinition
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter, rendered
 from dspark_spark.requests.field_types import as_text
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 Document = Mapping[str, Any]
 
 
 def template_shows_documents(
-    tokenizer: ChatTokenizer,
+    tokenizer: ServingTokenizer,
     adapter: TemplateAdapter,
     documents: Sequence[Document],
     messages: Sequence[PlainMessage],

@@ -9,7 +9,7 @@ from dspark_spark.chat.conversation import RESERVED_VARIABLES
 from dspark_spark.chat.reasoning import ReasoningParser
 from dspark_spark.chat.reasoning_detection import detect_reasoning_parser, has_unknown_reasoning_format
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter, probe_template, rendered, with_derived_format
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 _OPTION = "--default-chat-template-kwargs"
 _QUESTION = {"role": "user", "content": "hello"}
@@ -58,7 +58,7 @@ def default_variables(option_value: str) -> dict[str, Any]:
     return variables
 
 
-def detect_chat_format(tokenizer: ChatTokenizer, parser_name: str | None, variables: str, budget: int) -> ChatFormat:
+def detect_chat_format(tokenizer: ServingTokenizer, parser_name: str | None, variables: str, budget: int) -> ChatFormat:
     """Detect the chat format, or raise UserError if the template refuses the default variables.
 
     `parser_name`, `variables` and `budget` are the server's reasoning parser, default template kwargs and reasoning

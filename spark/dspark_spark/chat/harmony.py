@@ -14,7 +14,7 @@ from dspark_spark.chat.reasoning import ParserState
 from dspark_spark.chat.tools.formats import HARMONY
 from dspark_spark.chat.tools.selection import ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 _, CHANNEL, _, _, END = HARMONY.tokens
 _RECIPIENT = HARMONY.markers[0]
@@ -28,7 +28,7 @@ class HarmonyReasoningParser(ChannelReasoningParser):
     first_words = (START, CHANNEL, " to=")
     reasoning_opening = f"{CHANNEL}analysis{MESSAGE}"
 
-    def __init__(self, tokenizer: ChatTokenizer) -> None:
+    def __init__(self, tokenizer: ServingTokenizer) -> None:
         super().__init__(tokenizer, HARMONY, END, CHANNEL)
         self._final = self._ids("final")
         self._commentary = self._ids("commentary")

@@ -25,7 +25,7 @@ _SEND_INLINE = (
 )
 
 
-class Placeholder(str):
+class ImagePlaceholder(str):
     """The text that stands for an image in a message until the prompt is tokenized.
 
     Being text, it passes through every rewrite of the messages and through any chat template. Being random, it cannot
@@ -43,7 +43,7 @@ class ImagePart:
     path: str
     is_new: bool
     """Whether the user can still replace the image. Only then may a bad one fail the request."""
-    placeholder: Placeholder = field(default_factory=lambda: Placeholder(uuid.uuid4().hex))
+    placeholder: ImagePlaceholder = field(default_factory=lambda: ImagePlaceholder(uuid.uuid4().hex))
 
     def read_file(self, files: dict[str, memoryview] | None = None) -> ImageFile:
         """Return the bytes of the image file. Raises ImageError.
@@ -97,7 +97,7 @@ def join_parts(texts: Iterable[str]) -> str:
     """Join the texts of a message's parts with line breaks. As in llama-server, none is put next to an image."""
     joined: list[str] = []
     for text in texts:
-        if joined and not isinstance(joined[-1], Placeholder) and not isinstance(text, Placeholder):
+        if joined and not isinstance(joined[-1], ImagePlaceholder) and not isinstance(text, ImagePlaceholder):
             joined.append("\n")
         joined.append(text)
     return "".join(joined)

@@ -14,7 +14,7 @@ from dspark_spark.chat.tools.grammar import selection_rules
 from dspark_spark.chat.tools.selection import ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.requests.errors import bad_request
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 _TO = " to="
 _FOR_USER = ("user", "commentary")
@@ -27,7 +27,7 @@ class MuseReasoningParser(ChannelReasoningParser):
     first_words = (START, MESSAGE, _TO)
     reasoning_opening = f"{_TO}self{MESSAGE}"
 
-    def __init__(self, tokenizer: ChatTokenizer) -> None:
+    def __init__(self, tokenizer: ServingTokenizer) -> None:
         super().__init__(tokenizer, MUSE, "<|eom|>")
 
     def call_start(self, header: str) -> int:

@@ -19,13 +19,13 @@ from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, plain_call
 from dspark_spark.chat.tools.selection import ToolDefinition
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.requests.errors import ContextOverflowError
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 _LABEL = re.compile(r"sample\d+text")
 
 
 def adapt_to_order(
-    tokenizer: ChatTokenizer,
+    tokenizer: ServingTokenizer,
     adapter: TemplateAdapter,
     messages: Messages,
     has_tools: bool,

@@ -22,8 +22,8 @@ from dspark.sampling.schemas.pieces import split_by_tokens
 from dspark_spark.chat.calls_in_reasoning import CallWatch, call_watch
 from dspark_spark.chat.markers import TAG, as_bytes, from_bytes, is_cut_marker, split_at_marker
 from dspark_spark.chat.tools.formats import ToolCallFormat
-from dspark_spark.engine.api import Grammar, GrammarError, SubstitutedToken
-from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
+from dspark_spark.engine.api import GrammarError, GrammarState, SubstitutedToken
+from dspark_spark.requests.tokenizer import ServingTokenizer, spelled
 
 _GAP = "\n\n"
 _CUT = "\n"
@@ -226,7 +226,7 @@ class ReasoningParser(ABC):
     """The markup with which an output begins its reasoning, encoded by `as_bytes`. It is empty if there is none."""
 
     def __init__(
-        self, tokenizer: ChatTokenizer, markers: Iterable[str], call_tokens: Mapping[int, bytes] | None = None
+        self, tokenizer: ServingTokenizer, markers: Iterable[str], call_tokens: Mapping[int, bytes] | None = None
     ) -> None:
         self._tokenizer = tokenizer
         self.ends = list(tokenizer.eos_ids)
@@ -326,7 +326,7 @@ class MarkerReasoningParser(ReasoningParser):
 
     def __init__(
         self,
-        tokenizer: ChatTokenizer,
+        tokenizer: ServingTokenizer,
         markers: ReasoningMarkers = THINK,
         is_known_to_reason: bool = True,
         call_tokens: Mapping[int, bytes] | None = None,
@@ -454,7 +454,7 @@ class MarkerReasoningParser(ReasoningParser):
     def ids_of(self, pieces: str) -> Sequence[int]:
         return self._ids(from_bytes(pieces))
 
-    def before(self, start: ParserState, grammar: Grammar) -> Grammar:
+    def before(self, start: ParserState, grammar: GrammarState) -> GrammarState:
         """Wrap `grammar` so that the model may reason before it has to follow it."""
         assert isinstance(start, MarkerState)
         # A model that does not reason would take the marker as its only way around the grammar, and never close it.
@@ -478,9 +478,9 @@ class ReasoningGrammar:
 
     parser: MarkerReasoningParser
     state: MarkerState
-    answer: Grammar
-    direct: Grammar | None
-    call: Grammar | None = None
+    answer: GrammarState
+    direct: GrammarState | None
+    call: GrammarState | None = None
 
     @property
     def costly(self) -> bool:
@@ -515,7 +515,7 @@ class ReasoningGrammar:
         mask[self._opening] = True
         return mask
 
-    def after(self, token: int) -> Grammar:
+    def after(self, token: int) -> GrammarState:
         if not self._mask[token]:
             raise GrammarError(f"token {token} is not allowed before the answer")
         piece = self.parser.piece(token)
@@ -536,7 +536,7 @@ class ReasoningGrammar:
             return self
         return ReasoningGrammar(self.parser, state, self.answer, direct, call)
 
-    def _next_call_state(self, token: int, state: MarkerState, spans: Spans) -> Grammar | None:
+    def _next_call_state(self, token: int, state: MarkerState, spans: Spans) -> GrammarState | None:
         if state.watch is None or not state.in_call:
             return None
         if all(phase is Phase.OPEN_CALL for phase, _ in spans):
@@ -547,7 +547,7 @@ class ReasoningGrammar:
         return advance_grammar(self.answer, self.parser.ids_of(text))
 
 
-def advance_grammar(grammar: Grammar | None, tokens: Iterable[int]) -> Grammar | None:
+def advance_grammar(grammar: GrammarState | None, tokens: Iterable[int]) -> GrammarState | None:
     """Return the grammar's state after `tokens`, or None if it does not allow them."""
     with suppress(GrammarError):
         for token in tokens:

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from dspark_spark.chat.channels import ChannelReasoningParser
 from dspark_spark.chat.content_frames import FramedReasoningParser
-from dspark_spark.chat.derivation.description import REASONING_KEYS, Layout
+from dspark_spark.chat.derivation.description import REASONING_KEYS, AnswerMarkers
 from dspark_spark.chat.harmony import HarmonyReasoningParser
 from dspark_spark.chat.markers import TAG
 from dspark_spark.chat.messages import plain_call
@@ -26,16 +26,16 @@ from dspark_spark.chat.reasoning import (
 from dspark_spark.chat.reasoning_switches import ReasoningSwitches, without_switches
 from dspark_spark.chat.tools.formats import HARMONY, MUSE
 from dspark_spark.chat.tools.template_adapter import rendered
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 _QUESTION = {"role": "user", "content": "hello"}
 
 
 def detect_reasoning_parser(
-    tokenizer: ChatTokenizer,
+    tokenizer: ServingTokenizer,
     parser_name: str | None,
     call_tokens: Mapping[int, bytes] | None = None,
-    layout: Layout | None = None,
+    layout: AnswerMarkers | None = None,
     switches: ReasoningSwitches | None = None,
 ) -> ReasoningParser | None:
     """Return the model's reasoning parser, or None if reasoning is not parsed.
@@ -79,7 +79,7 @@ def detect_reasoning_parser(
 
 
 def _with_markers_of_efforts(
-    tokenizer: ChatTokenizer, markers: ReasoningMarkers, switches: ReasoningSwitches
+    tokenizer: ServingTokenizer, markers: ReasoningMarkers, switches: ReasoningSwitches
 ) -> ReasoningMarkers:
     """Add each tag that ends the prompt of some effort, in the place where another effort has the opening marker."""
     if not switches.efforts:
@@ -104,7 +104,7 @@ def _usual_markers(template: str, special_in_template: set[str]) -> ReasoningMar
     return THINK if THINK.opening in template or THINK.close in template else None
 
 
-def _prompts_reasoning(tokenizer: ChatTokenizer, markers: ReasoningMarkers) -> bool:
+def _prompts_reasoning(tokenizer: ServingTokenizer, markers: ReasoningMarkers) -> bool:
     """Return whether a first prompt can open reasoning, close empty reasoning, or explain the markers.
 
     A template that only strips reasoning from the history may have been inherited by a model that does not reason.
@@ -114,7 +114,7 @@ def _prompts_reasoning(tokenizer: ChatTokenizer, markers: ReasoningMarkers) -> b
     return any(markers.opening in prompt or markers.close in prompt for prompt in prompts)
 
 
-def has_unknown_reasoning_format(tokenizer: ChatTokenizer, reasoning_parser: ReasoningParser | None) -> bool:
+def has_unknown_reasoning_format(tokenizer: ServingTokenizer, reasoning_parser: ReasoningParser | None) -> bool:
     """Return whether the template renders earlier reasoning in a format that `reasoning_parser` does not parse."""
     if isinstance(reasoning_parser, ChannelReasoningParser):
         return False

@@ -14,8 +14,8 @@ from functools import partial
 
 from dspark import system
 from dspark.models.text import chat_template
-from dspark.models.text.chat_renderer import Chat, ChatRenderer, render_hook
-from dspark.process.calls.parent import ChildError, ChildProcess, ChildTimeoutError, Connection
+from dspark.models.text.chat_renderer import ChatRenderer, ChatTemplateInput, render_hook
+from dspark.process.calls.parent import ChildConnection, ChildError, ChildProcess, ChildTimeoutError
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import bad_request, unavailable
 from dspark_spark.requests.text_limit import Encode, TextLimit
@@ -37,9 +37,9 @@ class _RenderProcess:
             "dspark.models.text.render_process",
             expected_errors=(ValueError, RecursionError, MemoryError),
         )
-        self._loaded: tuple[Connection, ChatRenderer] | None = None
+        self._loaded: tuple[ChildConnection, ChatRenderer] | None = None
 
-    def render(self, renderer: ChatRenderer, chat: Chat) -> str:
+    def render(self, renderer: ChatRenderer, chat: ChatTemplateInput) -> str:
         """Return what `renderer.render` would. Raises its errors, ChildError, MemoryError or CancelledError."""
         fixed_time = chat_template.fixed_time.get()
         payload = json.dumps(chat).encode()
@@ -81,7 +81,7 @@ for _ in range(preparation.THREADS_PER_POOL):
 def rendering_within(limit: TextLimit, marks: Sequence[str] = ()) -> Iterator[None]:
     """Apply the request's budget and `limit` to each chat that the block encodes. `marks` stand for images."""
 
-    def render(renderer: ChatRenderer, chat: Chat, encode: Encode) -> str:
+    def render(renderer: ChatRenderer, chat: ChatTemplateInput, encode: Encode) -> str:
         preparation.raise_if_cancelled()
         text = _render_in_child(renderer, chat, limit.param) if preparation.is_large() else renderer.render(chat)
         return limit.apply(text, encode, marks)
@@ -93,7 +93,7 @@ def rendering_within(limit: TextLimit, marks: Sequence[str] = ()) -> Iterator[No
         render_hook.reset(token)
 
 
-def _render_in_child(renderer: ChatRenderer, chat: Chat, param: str) -> str:
+def _render_in_child(renderer: ChatRenderer, chat: ChatTemplateInput, param: str) -> str:
     process = _idle_processes.get_nowait()  # there is one for each thread of the pool of large requests
     try:
         return process.render(renderer, chat)

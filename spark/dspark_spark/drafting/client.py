@@ -17,7 +17,7 @@ from dspark_proto import Lane
 from dspark_spark.drafting.images import limit_salt
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftRound
-from dspark_spark.drafting.reply_reader import Answers, ReplyReader
+from dspark_spark.drafting.reply_reader import ReplyReader, RoundProposals
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
 from dspark_spark.drafting.token_contexts import TokenContexts
@@ -39,7 +39,7 @@ class Ask(NamedTuple):
 
 
 @dataclass(slots=True)
-class Pending:
+class PendingRound:
     """A round under way. By slot: what was `asked`, and for the other requests the `reasons` why nothing was."""
 
     asked: dict[int, DraftRequest]
@@ -187,7 +187,7 @@ class DraftClient:
         width = self.drafter.config.tap_width
         return np.frombuffer(b"".join(parts), np.uint16).reshape(-1, width) if width else _NO_TAPS
 
-    def ask(self, asks: Iterable[Ask]) -> Pending:
+    def ask(self, asks: Iterable[Ask]) -> PendingRound:
         """Send one round. Each lease must have the taps of all its tokens but the last, if the drafter reads any."""
         asked: dict[int, DraftRequest] = {}
         reasons: dict[int, str] = {}
@@ -209,14 +209,14 @@ class DraftClient:
             number = position if round_ is None else round_
             depth = min(depth, self.link.depth_limit(lease))
             asked[lease.slot] = DraftRequest(lease, number, anchor, position, depth, accepted, anchor)
-        return Pending(asked, reasons, self.link.step(list(asked.values())) if asked else None)
+        return PendingRound(asked, reasons, self.link.step(list(asked.values())) if asked else None)
 
-    def collect(self, pending: Pending, *, rows: bool = True, tables: bool = False) -> Answers:
+    def collect(self, pending: PendingRound, *, rows: bool = True, tables: bool = False) -> RoundProposals:
         """Wait for the replies, at most until the round's deadline, then validate and audit them.
 
         An engine that verifies without the draft distribution q sets `rows` to False. Its proposals then have only
-        tokens, and need no audit. With `tables`, the validated q comes as arrays in `Answers.tables`, regardless of
-        `rows`.
+        tokens, and need no audit. With `tables`, the validated q comes as arrays in `RoundProposals.tables`, regardless
+        of `rows`.
         """
         ready = self.link.collect(pending.replies) if pending.replies else {}
         if tables:

@@ -20,7 +20,7 @@ from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.member_maker import MemberMaker
-from dspark_spark.drafting.pool_members import Member
+from dspark_spark.drafting.pool_members import PoolMember
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
 from dspark_spark.drafting.workers_file import WorkerLine, WorkersWatch
 
@@ -128,7 +128,7 @@ def open_with_local_drafter(
     choose, so rounds do not pay for a choice.
     """
 
-    def member_at(endpoint: str) -> Member:
+    def member_at(endpoint: str) -> PoolMember:
         security = NO_SECURITY  # the endpoint of a paired machine is in this process, and the pairing protects the rest
         if local_drafter is not None and endpoint in local_drafter.endpoints:
             security = local_drafter.security_of(endpoint)
@@ -141,15 +141,15 @@ def open_with_local_drafter(
         return pool, MemberSync(pool, local_drafter, _members(maker, named), joined or tuple, member_at)
 
 
-def _members(maker: MemberMaker, addresses: Sequence[str]) -> list[Member]:
+def _members(maker: MemberMaker, addresses: Sequence[str]) -> list[PoolMember]:
     if len(set(addresses)) < len(addresses):
         raise UserError("--worker: an address is there twice: name every worker once")
     return maker.make([WorkerLine(address) for address in addresses])
 
 
 def _members_by_line(
-    maker: MemberMaker, lines: Sequence[WorkerLine], known: Mapping[WorkerLine, Member]
-) -> dict[WorkerLine, Member]:
+    maker: MemberMaker, lines: Sequence[WorkerLine], known: Mapping[WorkerLine, PoolMember]
+) -> dict[WorkerLine, PoolMember]:
     """Return a member for each line of a workers file, and make only those that are not `known`.
 
     A known line's drafter may have been deleted since. Reading it again would refuse the edits that replace it.
@@ -157,7 +157,7 @@ def _members_by_line(
     return {line: known.get(line) or maker.make([line])[0] for line in lines}
 
 
-def _link_or_pool(members: Sequence[Member]) -> DraftLink | DraftPool:
+def _link_or_pool(members: Sequence[PoolMember]) -> DraftLink | DraftPool:
     return members[0].link() if len(members) == 1 else DraftPool(members)
 
 

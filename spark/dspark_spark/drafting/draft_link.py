@@ -31,16 +31,16 @@ from dspark_proto.limits import NANOSECONDS_PER_MS
 from dspark_proto.transports.base import ClientTransport, ProxyLostError
 from dspark_spark.drafting.drafter_label import label_drafter
 from dspark_spark.drafting.leases import NS, DraftLease, DraftRequest, DraftRound, WorkerState, WorkerStatus
-from dspark_spark.drafting.link.channel import Channel
-from dspark_spark.drafting.link.credit import ContextCredit
-from dspark_spark.drafting.link.dispatch import Dispatcher
+from dspark_spark.drafting.link.channel import LinkChannel
+from dspark_spark.drafting.link.credit import CreditWatch
+from dspark_spark.drafting.link.dispatch import LinkEventDispatcher
 from dspark_spark.drafting.link.guard import contained
-from dspark_spark.drafting.link.handshake import QUARANTINE_MAX_S, Handshake, pause_ns
-from dspark_spark.drafting.link.liveness import PROBE_MS, Liveness
+from dspark_spark.drafting.link.handshake import QUARANTINE_MAX_S, LinkHandshake, pause_ns
+from dspark_spark.drafting.link.liveness import PROBE_MS, LinkLiveness
 from dspark_spark.drafting.link.records import LinkCounts
 from dspark_spark.drafting.link.round_trip import RoundTripProbe
-from dspark_spark.drafting.link.rounds import Rounds
-from dspark_spark.drafting.link.slot_table import SlotTable
+from dspark_spark.drafting.link.rounds import LinkRounds
+from dspark_spark.drafting.link.slot_table import LinkSlotTable
 
 logger = logging.getLogger(__name__)
 
@@ -81,7 +81,7 @@ class DraftLink:
         self.respeculations = counts.respeculations
         self._connection = VerifierConnection(parameters)
         connect = connect or (lambda: client or _open_zeromq(endpoint))
-        self._channel = channel = Channel(
+        self._channel = channel = LinkChannel(
             endpoint,
             self._connection,
             client or connect(),
@@ -91,15 +91,15 @@ class DraftLink:
             counts,
             label_drafter(names.drafter, parameters.compatibility.draft_identity) if names and names.drafter else "",
         )
-        self._handshake = Handshake(channel, set() if quarantine is None else quarantine, names)
+        self._handshake = LinkHandshake(channel, set() if quarantine is None else quarantine, names)
         self.journal = channel.journal
         self.health = channel.health
-        self._credit = ContextCredit(channel)
+        self._credit = CreditWatch(channel)
         self.pace = self._credit.pace
-        self._slots = SlotTable(channel, self._handshake, self._credit)
-        self._liveness = Liveness(channel, self._slots)
-        self._rounds = Rounds(channel, self._slots, self._liveness, deadline_ms)
-        self._events: Dispatcher = Dispatcher(
+        self._slots = LinkSlotTable(channel, self._handshake, self._credit)
+        self._liveness = LinkLiveness(channel, self._slots)
+        self._rounds = LinkRounds(channel, self._slots, self._liveness, deadline_ms)
+        self._events: LinkEventDispatcher = LinkEventDispatcher(
             channel, self._handshake, self._credit, self._slots, self._rounds, self._liveness
         )
         self.round_trip_probes = (RoundTripProbe(channel, self._events.receive, self.fail),)

@@ -47,7 +47,7 @@ from dspark_spark.drafting.leases import NS, DraftLease, DraftRequest, DraftRoun
 from dspark_spark.drafting.link.liveness import PROBE_MS
 from dspark_spark.drafting.link.records import LinkCounts
 from dspark_spark.drafting.link.round_trip import RoundTripProbe
-from dspark_spark.drafting.pool_members import Member, PoolWorker, Seat
+from dspark_spark.drafting.pool_members import PoolMember, PoolWorker, WorkerAssignment
 
 SLICE_MS = 2
 MOVE_LOSSES = 2
@@ -62,7 +62,7 @@ class DraftPool:
 
     def __init__(
         self,
-        members: Sequence[Member],
+        members: Sequence[PoolMember],
         now_ns: Callable[[], int] = time.monotonic_ns,
         choice: DrafterChoice | None = None,
     ) -> None:
@@ -78,7 +78,7 @@ class DraftPool:
         self._now_ns = now_ns
         self._quarantine: set[int] = set()
         self._workers: list[PoolWorker] = []
-        self._seats: dict[int, Seat] = {}
+        self._seats: dict[int, WorkerAssignment] = {}
         self._asked: dict[int, DraftLink] = {}
         self._placements = itertools.count(1)
         self._last_placement: dict[str, int] = {}
@@ -93,7 +93,7 @@ class DraftPool:
 
     # -- from any thread ---------------------------------------------------------------------------------------
 
-    def set_members(self, members: Sequence[Member]) -> None:
+    def set_members(self, members: Sequence[PoolMember]) -> None:
         """Use exactly these workers, from the next `pump` on. Raises TransportError, and then nothing changes."""
         with self._changing:
             known = {worker.member.key: worker for worker in self._wanted}
@@ -109,7 +109,7 @@ class DraftPool:
             self._wanted = wanted
             self._changes.put(wanted)
 
-    def _worker(self, member: Member) -> PoolWorker:
+    def _worker(self, member: PoolMember) -> PoolWorker:
         return PoolWorker(member, member.link(self._now_ns, self._quarantine, self._counts))
 
     def wait_up(self, timeout_s: float) -> bool:
@@ -220,7 +220,7 @@ class DraftPool:
 
     def lease(self, lease: DraftLease) -> None:
         """Take a lease for a request: at the least loaded worker now, or as soon as one has room."""
-        seat = self._seats[lease.slot] = Seat(lease)
+        seat = self._seats[lease.slot] = WorkerAssignment(lease)
         self._fill(seat, self._now_ns())
 
     def release(self, lease: DraftLease) -> None:
@@ -273,7 +273,7 @@ class DraftPool:
                 if cause in ("late", "refused"):
                     seat.lease.worker_lost(now)
 
-    def _reason_to_go(self, seat: Seat, worker: PoolWorker, now: int) -> str:
+    def _reason_to_go(self, seat: WorkerAssignment, worker: PoolWorker, now: int) -> str:
         """Why the lease must leave its worker; empty when it stays."""
         state = worker.state(now)
         if state in ("draining", "quarantined"):
@@ -305,7 +305,7 @@ class DraftPool:
             if seat.worker is None and (rows == 0 or rows + length <= SEED_ROWS) and self._fill(seat, now):
                 rows += max(1, length)
 
-    def _fill(self, seat: Seat, now: int) -> bool:
+    def _fill(self, seat: WorkerAssignment, now: int) -> bool:
         worker = self._least_loaded(seat.lease, now, seat.last if seat.cause in ("late", "refused") else None)
         if worker is None:
             return False

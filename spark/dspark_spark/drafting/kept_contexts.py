@@ -34,7 +34,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from dspark.drafters.draft_window import Window
+from dspark.drafters.draft_window import SlidingDraftWindow
 from dspark.models.segments import Taps
 from dspark_proto import EMPTY_DIGEST, prefix_digest
 from dspark_spark.drafting.images import limit_salt
@@ -83,7 +83,7 @@ class KeptContexts:
         *,
         worker_limit: int | None = None,
         tail: int | None = None,
-        draft_window: Window | None = None,
+        draft_window: SlidingDraftWindow | None = None,
         scoped: bool = False,
         skips_unread: bool = False,
     ) -> None:

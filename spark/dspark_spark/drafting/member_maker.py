@@ -28,7 +28,7 @@ from dspark_proto.transports.base import ClientTransport
 from dspark_proto.transports.inproc import IN_PROCESS
 from dspark_proto.transports.opening import open_isolated_client
 from dspark_proto.transports.security import check_fits
-from dspark_spark.drafting.pool_members import Member
+from dspark_spark.drafting.pool_members import PoolMember
 from dspark_spark.drafting.workers_file import WorkerLine
 
 
@@ -58,11 +58,11 @@ class MemberMaker:
     allow_v1: bool
     own: InProcessDrafter | None = None
 
-    def make(self, lines: Sequence[WorkerLine]) -> list[Member]:
+    def make(self, lines: Sequence[WorkerLine]) -> list[PoolMember]:
         """A member for each line. Raises UserError for a secret, an address or a checkpoint that cannot be used."""
         return [self._member(line) for line in lines]
 
-    def _member(self, line: WorkerLine) -> Member:
+    def _member(self, line: WorkerLine) -> PoolMember:
         own = self.own if line.address == IN_PROCESS else None
         config = self.drafter.config if own else self._checked_config(line)
         compatibility = config.compatibility(self.source, tokenizer_hash(self.tokenizer))
@@ -80,7 +80,9 @@ class MemberMaker:
             authentication=None if own else self._authentication(line.address),
         )
         connect = own.connect if own else partial(open_isolated_client, line.address, self.security)
-        return Member(line.address, parameters, self.deadline_ms, connect, config.location.as_posix(), self.source.name)
+        return PoolMember(
+            line.address, parameters, self.deadline_ms, connect, config.location.as_posix(), self.source.name
+        )
 
     def _checked_config(self, line: WorkerLine) -> DrafterSpec:
         """Return the configuration of the checkpoint that this worker serves. Errors name the offending line."""

@@ -21,7 +21,7 @@ BACKOFF_MAX_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class PoolMember:
     """A worker that the pool should use, and how to reach it.
 
     `address` names it, also in metrics. `parameters` is the HELLO for the checkpoint that it serves, and `drafter`
@@ -69,7 +69,7 @@ class PoolWorker:
     between equally loaded workers.
     """
 
-    member: Member
+    member: PoolMember
     link: DraftLink
     leaving: bool = False
     is_used: bool = True
@@ -108,7 +108,7 @@ class PoolWorker:
 
 
 @dataclass(slots=True, eq=False)
-class Seat:
+class WorkerAssignment:
     """The assignment of a request to a worker.
 
     `worker` drafts for it now, and is None while it waits for a free slot. `last` is the previous worker, and `cause`

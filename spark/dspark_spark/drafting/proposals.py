@@ -7,7 +7,7 @@ import numpy as np
 
 from dspark.sampling.audit import AuditPlan, AuditReport, audit_rows
 from dspark.sampling.dense import validate_dense_reply
-from dspark.sampling.dyadic import CertainRows, Float32s, Int32s, Row, RowError, RowFault, validate_reply
+from dspark.sampling.dyadic import CertainRows, Float32s, Int32s, ProposalRow, RowError, RowFault, validate_reply
 from dspark.sampling.philox import Keys
 from dspark_proto import CONFIDENCE_MAX, ProposalReady, SupportPolicy
 
@@ -23,7 +23,7 @@ class Proposal:
     """
 
     tokens: list[int]
-    rows: Sequence[Row]
+    rows: Sequence[ProposalRow]
     confidences: tuple[float, ...] = ()
     from_lookup: bool = False
 
@@ -87,12 +87,12 @@ def read_tokens(event: ProposalReady, vocab: int) -> Proposal:
     return Proposal(tokens, [], (), False)
 
 
-def _dense_rows(event: ProposalReady, vocab: int) -> list[Row]:
+def _dense_rows(event: ProposalReady, vocab: int) -> list[ProposalRow]:
     q = np.frombuffer(event.q, dtype="<f4").reshape(event.depth, vocab)
     return validate_dense_reply(np.array(event.tokens, dtype=np.int32), q, vocab, event.depth)
 
 
-def _sparse_rows(event: ProposalReady, vocab: int) -> Sequence[Row]:
+def _sparse_rows(event: ProposalReady, vocab: int) -> Sequence[ProposalRow]:
     """Rows of one entry are compared with the bytes that they must have; `validate_reply` says what is wrong."""
     if event.support == 1 and 0 <= min(event.tokens) <= max(event.tokens) < vocab:
         rows = CertainRows(list(event.tokens))

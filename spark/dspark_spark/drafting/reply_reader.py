@@ -14,7 +14,7 @@ from dspark_spark.drafting.source import DraftSource
 
 
 @dataclass(slots=True)
-class Answers:
+class RoundProposals:
     """The valid proposals of a round by slot, the audit's counts, and the slowest worker's time.
 
     `confidences` holds each proposal's confidences as they arrived, in units of 2^-24 and including the padding.
@@ -49,13 +49,13 @@ class ReplyReader:
         keep_fillers: bool = False,
         *,
         rows: bool = True,
-    ) -> Answers:
+    ) -> RoundProposals:
         """Takes every reply out of `ready` and releases its staging. Without `rows`, q is not looked at.
 
         With `keep_fillers`, a chain that has any draft keeps its requested length. A filler's row is the distribution
         that it came from, so verifying it is exact.
         """
-        answers = Answers()
+        answers = RoundProposals()
         slowest_us = 0
         for slot, request in asked.items():
             reply = ready.pop(slot, None)
@@ -82,7 +82,7 @@ class ReplyReader:
                 del answers.proposals[slot]
         return answers
 
-    def read_tables(self, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady]) -> Answers:
+    def read_tables(self, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady]) -> RoundProposals:
         """Read sparse replies, checking all in one pass. If that fails, fall back to `read` to find the faulty one."""
         by_support: dict[int, dict[int, ProposalReady]] = {}
         for slot in asked:
@@ -107,7 +107,7 @@ class ReplyReader:
             chains.append((start, drafts, inputs))
         return all_sound(table.tokens, table.entries, table.ids, table.q, self._vocab, chains)
 
-    def _passes_audit(self, request: DraftRequest, proposal: Proposal, answers: Answers) -> bool:
+    def _passes_audit(self, request: DraftRequest, proposal: Proposal, answers: RoundProposals) -> bool:
         """Whether the audited tokens are the draws of their rows."""
         if type(proposal.rows) is CertainRows:  # they were compared with the tokens, and every number draws those
             answers.audits_passed += self._audits.wants_of(len(proposal.tokens))

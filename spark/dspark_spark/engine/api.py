@@ -15,9 +15,9 @@ from dspark.sampling.dry import MAX_TAIL_TOKENS as MAX_TAIL_TOKENS
 from dspark.sampling.dry import Breakers as Breakers
 from dspark.sampling.dry import DryPenalty as DryPenalty
 from dspark.sampling.grammar import CompiledGrammar as CompiledGrammar
-from dspark.sampling.grammar import Grammar as Grammar
 from dspark.sampling.grammar import GrammarError as GrammarError
 from dspark.sampling.grammar import GrammarSpec as GrammarSpec
+from dspark.sampling.grammar import GrammarState as GrammarState
 from dspark.sampling.grammar import SubstitutedToken as SubstitutedToken
 from dspark.sampling.logit_edits import TokenBan as TokenBan
 from dspark.sampling.logprobs import TokenLogprob as TokenLogprob
@@ -93,7 +93,7 @@ class SamplingParams:
     bad_words: tuple[tuple[int, ...], ...] = ()
     """The token sequences that are never completed."""
     allowed_token_ids: tuple[int, ...] | None = None
-    grammar: Grammar | None = None
+    grammar: GrammarState | None = None
     """The state of the grammar at the start of the answer."""
     logprobs: int | None = None
     """The number of likeliest tokens to report beside each generated token's logprob, or None for no logprobs."""

@@ -33,7 +33,7 @@ class InterruptibleTarget(Protocol):
 
 
 @dataclass
-class Batch:
+class ForwardBatch:
     """The requests that share one forward pass."""
 
     decoding: list[tuple[Sequence, Proposal | None]]

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from dspark.drafters.draft_window import max_cached_taps
-from dspark.models.description import Description
+from dspark.models.description import ModelDescription
 from dspark.models.saved import pool_slack
 from dspark.models.segments import Target
 from dspark.startup.cache_limits import CacheLimits
@@ -19,7 +19,9 @@ from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.engine.text import EngineTokenizer
 
 
-def configure_cache(settings: EngineSettings, target: Description, drafter_depth: int, max_drafts: int) -> CacheConfig:
+def configure_cache(
+    settings: EngineSettings, target: ModelDescription, drafter_depth: int, max_drafts: int
+) -> CacheConfig:
     """Return the sizes of the caches. `max_drafts` is the most drafts of a round, from a drafter or prompt lookup."""
     enabled = settings.enable_prefix_caching and target.copies_prefixes
     can_offload = enabled and (target.saves_prefixes or target.saves_states)
@@ -60,7 +62,7 @@ def make_cache(
 
 
 def make_draft_contexts(
-    settings: EngineSettings, config: CacheConfig, target: Description, drafter: ResolvedDrafter, link: DraftSource
+    settings: EngineSettings, config: CacheConfig, target: ModelDescription, drafter: ResolvedDrafter, link: DraftSource
 ) -> DraftContexts:
     """Create the draft contexts, with memory for the taps of all that the KV cache and the prefix cache can hold."""
     pool_tokens = settings.kv_cache_tokens
@@ -76,7 +78,9 @@ def make_draft_contexts(
     )
 
 
-def _count_cacheable_taps(config: CacheConfig, max_context: int, target: Description, drafter: ResolvedDrafter) -> int:
+def _count_cacheable_taps(
+    config: CacheConfig, max_context: int, target: ModelDescription, drafter: ResolvedDrafter
+) -> int:
     """Return the most tokens whose taps the prefix cache can hold, for the slots and the RAM tier together."""
     if not config.enabled:
         return 0

@@ -18,7 +18,7 @@ from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logit_edits import BlockStates, EditState
 from dspark.sampling.logprobs import LOWEST, LogprobReader, TokenLogprob
 from dspark.sampling.processors import LogitsError, NothingLeftError, greedy_token
-from dspark.sampling.verify import Verdict, verify_greedy
+from dspark.sampling.verify import RoundVerdict, verify_greedy
 from dspark.startup.speculative import RejectionMethod
 from dspark_spark.engine.batch import width
 from dspark_spark.engine.sequence import Sequence
@@ -44,7 +44,7 @@ class DeviceRows(SplitLogits):
     def __array__(self, dtype: object = None, copy: bool | None = None) -> Logits:
         return self.logits.fetch_rows(self.rows)
 
-    def verify(self, rounds: abc.Sequence[Round], method: RejectionMethod) -> dict[int, Verdict | None]:
+    def verify(self, rounds: abc.Sequence[Round], method: RejectionMethod) -> dict[int, RoundVerdict | None]:
         """Return the verdicts of the greedy requests. Fetch the logits of all others in one copy, for `acceptance`."""
         whole_rows: list[int] = []
         head_rows: list[int] = []
@@ -66,7 +66,7 @@ class DeviceRows(SplitLogits):
         if missing := [row for row in rows if row not in self.heads or len(self.heads[row].ids) < count]:
             self.heads.update(zip(missing, self.logits.top_k(missing, count), strict=True))
 
-    def _greedy(self, sequence: Sequence, drafts: list[int], rows: range) -> Verdict | None:
+    def _greedy(self, sequence: Sequence, drafts: list[int], rows: range) -> RoundVerdict | None:
         """Verify a greedy request. Return None if it fails, so that `acceptance` finds the error on whole rows."""
         if not all(math.isfinite(self.logits.peaks[row]) for row in rows):
             return None

@@ -9,18 +9,18 @@ Invariant: sources and depths are chosen before anything is drawn, and from noth
 from dspark.sampling.dyadic import CertainRows
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_proto import Lane
-from dspark_spark.drafting.client import Ask, DraftClient, Pending
+from dspark_spark.drafting.client import Ask, DraftClient, PendingRound
 from dspark_spark.drafting.proposals import Proposal
-from dspark_spark.engine.batch import Batch
+from dspark_spark.engine.batch import ForwardBatch
 from dspark_spark.engine.draft_contexts import DraftContexts
-from dspark_spark.engine.pacing.backoff import Backoff, State
+from dspark_spark.engine.pacing.backoff import BackoffState, SpeculationBackoff
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.pacing.group_choice import GroupChoice
 from dspark_spark.engine.pacing.request_groups import GroupRound, next_groups
 from dspark_spark.engine.prompt_lookup import choice
-from dspark_spark.engine.prompt_lookup.proposer import Offer
+from dspark_spark.engine.prompt_lookup.proposer import LookupDrafts
 from dspark_spark.engine.sequence import Sequence
-from dspark_spark.monitoring.tally import Tally
+from dspark_spark.monitoring.tally import StepTally
 
 
 class DraftRounds:
@@ -42,7 +42,7 @@ class DraftRounds:
         # A drafter that reads tokens may end a chain early, so its drafts are counted when they come.
         self._counts_late = client is not None and client.reads_tokens
         self.in_flight: list[GroupRound] = []
-        self.backoff = Backoff(self._is_verification_expensive)
+        self.backoff = SpeculationBackoff(self._is_verification_expensive)
         self._client = client
         self._link = client.link if client else None
         self.max_depth = depth
@@ -52,7 +52,7 @@ class DraftRounds:
         if self.choice is not None and planner is not None:
             self.choice.rules.on_change = planner.forget_drafter
 
-    def start(self, decoding: list[Sequence], tally: Tally, joining: list[Sequence]) -> list[GroupRound]:
+    def start(self, decoding: list[Sequence], tally: StepTally, joining: list[Sequence]) -> list[GroupRound]:
         """Start a round for the requests that have none in flight. Return the rounds to verify in this step.
 
         `joining` has the requests whose prefill this step completes. If speculation will be paused once they decode, it
@@ -60,7 +60,7 @@ class DraftRounds:
         """
         limits = {}
         lanes = []
-        everyone = Batch([], [])
+        everyone = ForwardBatch([], [])
         for sequence in decoding:
             limit = self._depth_limit(sequence)
             limits[sequence.slot] = limit
@@ -82,7 +82,7 @@ class DraftRounds:
         busy = {s.slot for round_ in self.in_flight for s, _ in round_.batch.decoding}
         idle = [s for s in decoding if s.slot not in busy]
         for members in next_groups(idle, len(busy), groups):
-            self.in_flight.append(self._ask(Batch([(s, None) for s in members], []), limits, tally))
+            self.in_flight.append(self._ask(ForwardBatch([(s, None) for s in members], []), limits, tally))
         count = 1 if groups == 2 else len(self.in_flight)
         due = self.in_flight[:count]
         self.in_flight = self.in_flight[count:]
@@ -115,7 +115,7 @@ class DraftRounds:
             if contexts is not None and not sequence.catching_up and self.expects_drafts(running):
                 contexts.announce(sequence)
 
-    def count_arrived(self, round_: GroupRound, proposals: dict[int, Proposal], tally: Tally) -> int:
+    def count_arrived(self, round_: GroupRound, proposals: dict[int, Proposal], tally: StepTally) -> int:
         """Count what was not counted when it was asked for. Returns the depth of the deepest proposal."""
         deepest = 0
         for sequence, _ in round_.batch.decoding:
@@ -131,7 +131,7 @@ class DraftRounds:
                     self._planner.record_greedy_chain(asked, proposals[sequence.slot].confidences)
         return deepest
 
-    def leave(self, sequence: Sequence, tally: Tally) -> None:
+    def leave(self, sequence: Sequence, tally: StepTally) -> None:
         """Drop the drafts in flight of a request that loses its slot. Call this before its lease is released."""
         for round_ in self.in_flight:
             if round_.drop(sequence):
@@ -140,7 +140,7 @@ class DraftRounds:
         if self._planner is not None:
             self._planner.forget(sequence.slot)
 
-    def _ask(self, batch: Batch, limits: dict[int, int], tally: Tally) -> GroupRound:
+    def _ask(self, batch: ForwardBatch, limits: dict[int, int], tally: StepTally) -> GroupRound:
         """Start the next round of these requests, and ask for drafts of everyone who can use them.
 
         `limits` has the `_depth_limit` of each slot.
@@ -148,7 +148,7 @@ class DraftRounds:
         asks: list[Ask] = []
         reasons: dict[int, str] = {}
         planned = self._plan(batch, limits)
-        lookup_drafts = {} if self.backoff.state is State.BARE else self._choose_lookup_drafts(batch, planned)
+        lookup_drafts = {} if self.backoff.state is BackoffState.BARE else self._choose_lookup_drafts(batch, planned)
         lookup_drafts |= _list_grammar_drafts(batch)
         if lookup_drafts:
             self.backoff.record_lookup_draft()
@@ -165,7 +165,7 @@ class DraftRounds:
                 asks.append(Ask(sequence.lease, depth, sequence.last_accepted, sequence.round))
             else:
                 reasons[sequence.slot] = self._explain_no_drafts(sequence, limits[sequence.slot])
-        pending = self._client.ask(asks) if self._client and asks else Pending({}, {}, None)
+        pending = self._client.ask(asks) if self._client and asks else PendingRound({}, {}, None)
         tokens = 0.0
         for sequence, _ in batch.decoding:
             depth = pending.asked[sequence.slot].depth if sequence.slot in pending.asked else 0
@@ -182,9 +182,9 @@ class DraftRounds:
             self._planner.plan_ahead()
         return round_
 
-    def _choose_lookup_drafts(self, batch: Batch, planned: dict[int, int]) -> dict[int, Proposal]:
+    def _choose_lookup_drafts(self, batch: ForwardBatch, planned: dict[int, int]) -> dict[int, Proposal]:
         """Return the lookup drafts that are better than the `planned` drafts of a worker, or than none, by slot."""
-        offers: dict[int, Offer] = {}
+        offers: dict[int, LookupDrafts] = {}
         # A PLAIN step occurs only where verification is cheap, and the cost is irrelevant if all ask a worker.
         is_expensive = (
             self.backoff.is_timed and not all(planned.values()) and self._is_verification_expensive(self.backoff.load)
@@ -214,7 +214,7 @@ class DraftRounds:
             depths = {slot: choice.choose_depth_by_survival(offer, min_survival) for slot, offer in offers.items()}
         return {slot: choice.make_proposal(offers[slot], depth) for slot, depth in depths.items() if depth}
 
-    def _plan(self, batch: Batch, limits: dict[int, int]) -> dict[int, int]:
+    def _plan(self, batch: ForwardBatch, limits: dict[int, int]) -> dict[int, int]:
         """Return the depths by slot. They depend only on budgets, the link and earlier rounds."""
         if self._planner is None:
             return limits
@@ -247,7 +247,7 @@ class DraftRounds:
         return "budget" if self._link.up else "worker_down"
 
 
-def _list_grammar_drafts(batch: Batch) -> dict[int, Proposal]:
+def _list_grammar_drafts(batch: ForwardBatch) -> dict[int, Proposal]:
     """Return the grammar drafts by slot. They need no worker and involve no draw, so they pass as lookup drafts."""
     return {
         sequence.slot: Proposal(drafts, CertainRows(drafts), from_lookup=True)

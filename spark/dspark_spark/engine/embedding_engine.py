@@ -25,7 +25,7 @@ from dspark.errors import HungError
 from dspark.models.text.pairs import PairFormat, TokenSequence
 from dspark.process import progress
 from dspark_spark.engine.expected_times import ExpectedTimes, estimate_chunk_work
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 
 logger = logging.getLogger(__name__)
 
@@ -73,7 +73,9 @@ class _Job:
 class EmbeddingEngine:
     """The engine of an embedding server. `facts` describe it in /ready and /version."""
 
-    def __init__(self, embedder: Embedder, model_name: str, facts: Mapping[str, object], metrics: Metrics) -> None:
+    def __init__(
+        self, embedder: Embedder, model_name: str, facts: Mapping[str, object], metrics: ServerMetrics
+    ) -> None:
         self.model_name = model_name
         self.max_context = embedder.max_context
         self.dimensions = embedder.dimensions

@@ -46,7 +46,7 @@ from dspark_spark.drafting.leases import NS
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta
-from dspark_spark.engine.batch import Batch, InterruptibleTarget
+from dspark_spark.engine.batch import ForwardBatch, InterruptibleTarget
 from dspark_spark.engine.cache import hand_over
 from dspark_spark.engine.cache.disk_tier import DiskTier
 from dspark_spark.engine.cache.hand_over import HandOverLimits
@@ -56,7 +56,7 @@ from dspark_spark.engine.cache.transfer_scheduler import TransferScheduler
 from dspark_spark.engine.cache_setup import configure_cache, limit_cache, make_cache, make_draft_contexts
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.draft_rounds import DraftRounds
-from dspark_spark.engine.events import Cancel, Event, Stage, StageOutput, Submit
+from dspark_spark.engine.events import CancelRequest, Event, StageOutput, StepStage, SubmitRequest
 from dspark_spark.engine.image_embeddings import ImageEmbeddings
 from dspark_spark.engine.image_layout import lay_out_images
 from dspark_spark.engine.mask_waits import select_with_ready_masks
@@ -73,12 +73,12 @@ from dspark_spark.engine.scoring import score
 from dspark_spark.engine.sequence import Sequence, new_sequence
 from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.engine.speedup import record_decode_time
-from dspark_spark.engine.step import Outcome, Step
-from dspark_spark.engine.stopwatch import Stopwatch
+from dspark_spark.engine.step import EngineStep, PendingCommit
+from dspark_spark.engine.stopwatch import LapStopwatch
 from dspark_spark.engine.text import EngineTokenizer
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark_spark.monitoring.metrics import PrefixCounts
-from dspark_spark.monitoring.tally import Tally
+from dspark_spark.monitoring.tally import StepTally
 
 logger = logging.getLogger(__name__)
 
@@ -117,7 +117,7 @@ class Engine:
         self.link = link
         self.tokenizer = tokenizer
         self.vocab_size = target.vocab_size
-        self.stopwatch = Stopwatch()
+        self.stopwatch = LapStopwatch()
         drafter_depth = drafter.depth if drafter else 0
         max_drafts = max(drafter_depth, lookup_settings.depth if lookup_settings else 0)
         cache_config = configure_cache(settings, target, drafter_depth, max_drafts)
@@ -175,23 +175,23 @@ class Engine:
         self.attach_target(model)
 
         # The state machine
-        self.stage = Stage.ADMIT
-        self.current_step = Step(Batch([], []), [])
+        self.stage = StepStage.ADMIT
+        self.current_step = EngineStep(ForwardBatch([], []), [])
         self._logprobs = LogprobReader(target.vocab_size)
         self._arrived: deque[Event] = deque()
         self.has_arrivals: Callable[[], bool] = lambda: False
         """Whether the caller has something that waits for the end of this step, such as a request or a cancellation."""
-        self._tally = Tally()
+        self._tally = StepTally()
         self._output = StageOutput()
-        self._stages: dict[Stage, Callable[[], Stage]] = {
-            Stage.ADMIT: self._admit,
-            Stage.ASK: self._ask,
-            Stage.WAIT: self._wait,
-            Stage.READ: self._read,
-            Stage.VERIFY: self._verify,
-            Stage.JUDGE: self._judge,
-            Stage.COMMIT: self._commit,
-            Stage.RECORD: self._record,
+        self._stages: dict[StepStage, Callable[[], StepStage]] = {
+            StepStage.ADMIT: self._admit,
+            StepStage.ASK: self._ask,
+            StepStage.WAIT: self._wait,
+            StepStage.READ: self._read,
+            StepStage.VERIFY: self._verify,
+            StepStage.JUDGE: self._judge,
+            StepStage.COMMIT: self._commit,
+            StepStage.RECORD: self._record,
         }
 
     @property
@@ -280,13 +280,13 @@ class Engine:
             self._tally.preemptions = preemptions  # that metric tells of a full KV pool
             token_s = self._prefill_s / self._prefill_tokens if self._prefill_tokens else math.inf
             self._carried = hand_over.take_out(self.model, self.cache, limits, running, token_s)
-        if self.stage in (Stage.VERIFY, Stage.JUDGE):
+        if self.stage in (StepStage.VERIFY, StepStage.JUDGE):
             for _, proposal in self.current_step.batch.decoding:
                 if proposal is not None:
                     self._tally.discards["target_fault"] += 1
         self.scheduler.detach_cache()
-        self.stage = Stage.ADMIT
-        self.current_step = Step(Batch([], []), [])
+        self.stage = StepStage.ADMIT
+        self.current_step = EngineStep(ForwardBatch([], []), [])
         self.stopwatch.abandon()
         self.groups.forget()
         if self.planner is not None:
@@ -318,7 +318,7 @@ class Engine:
                 self.disk_tier.stop_loading(sequence)
             output.outbox.append((scheduler.release(sequence), replace(end, stats=sequence.stats())))
         output.outbox += [(sink, end) for _, sink in (*scheduler.waiting, *scheduler.parked.values())]
-        output.outbox += [(event.sink, end) for event in self._arrived if isinstance(event, Submit)]
+        output.outbox += [(event.sink, end) for event in self._arrived if isinstance(event, SubmitRequest)]
         scheduler.drop_queue()
         self._arrived.clear()
         self.embeddings.cancel_all()
@@ -329,11 +329,11 @@ class Engine:
 
     # The stages. Each returns the next one.
 
-    def _admit(self) -> Stage:
+    def _admit(self) -> StepStage:
         """Handle new requests and cancellations in order, poll the link, schedule, and advance transfers and images."""
         while self._arrived:
             event = self._arrived[0]  # it stays until it is dealt with, so that `shut_down` can find it
-            if isinstance(event, Cancel):
+            if isinstance(event, CancelRequest):
                 self._cancel(event.request_id, Delta(finish_reason=FINISH_ABORT))
             else:
                 self._submit(event)
@@ -357,17 +357,17 @@ class Engine:
         if not self.scheduler.ready():
             self._output.awaits_disk = self._transfers.awaits_disk
             self._output.awaits_encoder = self.scheduler.awaits_encoder() and not self._transfers.has_work
-            return Stage.ADMIT
-        return Stage.ASK if self._transfers.try_end_gap(now_s) else Stage.ADMIT
+            return StepStage.ADMIT
+        return StepStage.ASK if self._transfers.try_end_gap(now_s) else StepStage.ADMIT
 
-    def _ask(self) -> Stage:
+    def _ask(self) -> StepStage:
         """Choose prefill chunks and depths, and send the STEP messages that ask workers for drafts."""
         self.stopwatch.lap = "send"
         running = select_with_ready_masks(self.scheduler.ready())
         decoding = [sequence for sequence in running if sequence.decoding]
-        batch = Batch([], self._prefill.chunks(running) if len(decoding) < len(running) else [])
+        batch = ForwardBatch([], self._prefill.chunks(running) if len(decoding) < len(running) else [])
         due = self.rounds.start(decoding, self._tally, batch.completing() if batch.prefilling else [])
-        self.current_step = Step(batch, due, asked=any(round_.asked for round_ in due))
+        self.current_step = EngineStep(batch, due, asked=any(round_.asked for round_ in due))
         if batch.prefilling:
             for sequence, _ in batch.prefilling:
                 if sequence.cached_tokens is None:  # only now is its hit certain
@@ -376,16 +376,16 @@ class Engine:
                     self._tally.prefix_hits += sequence.cached_tokens
                 self._output.outbox += self.prefills.begin_chunk(sequence, self.stopwatch.now_s())
             self.rounds.prepare([sequence for sequence, _ in batch.prefilling], running, self.contexts)
-        return Stage.WAIT
+        return StepStage.WAIT
 
-    def _wait(self) -> Stage:
+    def _wait(self) -> StepStage:
         """Tell the caller which drafts to wait for."""
         if self.current_step.asked:
             self.stopwatch.lap = "link"
             self._output.awaited = self.current_step.awaited()
-        return Stage.READ
+        return StepStage.READ
 
-    def _read(self) -> Stage:
+    def _read(self) -> StepStage:
         """Put the valid proposals into the batch. With adaptive depths, cut them to what is worth verifying."""
         step = self.current_step
         tally = self._tally
@@ -412,9 +412,9 @@ class Engine:
             for reason in round_.reasons.values():
                 tally.target_only[reason] += 1
             tally.target_only["discarded"] += len(round_.asked) - len(proposals)
-        return Stage.VERIFY
+        return StepStage.VERIFY
 
-    def _verify(self) -> Stage:
+    def _verify(self) -> StepStage:
         """Run one forward pass over anchors, drafts and prefill chunks. Retry with fewer if memory runs out."""
         self.stopwatch.lap = "verify"
         batch = self.current_step.batch
@@ -437,17 +437,17 @@ class Engine:
                 raise
             logger.error("a request ends: %s (%s)", NO_MEMORY, str(error))  # the record must not keep the tensors
             self._shrink_batch(batch)
-            return Stage.VERIFY if batch.decoding or batch.prefilling else Stage.RECORD
-        return Stage.JUDGE
+            return StepStage.VERIFY if batch.decoding or batch.prefilling else StepStage.RECORD
+        return StepStage.JUDGE
 
-    def _judge(self) -> Stage:
+    def _judge(self) -> StepStage:
         """Accept drafts, sample the token after them, and read the logprobs."""
         self.stopwatch.lap = "sample"
         self.current_step.decide(self.drafter.rejection_sample_method if self.drafter else "block")
         score(self.current_step, self._logprobs)
-        return Stage.COMMIT
+        return StepStage.COMMIT
 
-    def _commit(self) -> Stage:
+    def _commit(self) -> StepStage:
         """Make chunks and outcomes part of their requests."""
         self.stopwatch.lap = "sample"
         step = self.current_step
@@ -459,9 +459,9 @@ class Engine:
                 self._commit_outcome(outcome)
             else:
                 self._fail(outcome)
-        return Stage.RECORD
+        return StepStage.RECORD
 
-    def _record(self) -> Stage:
+    def _record(self) -> StepStage:
         """Report the step's counts and times to the caller, and to the choices of groups, depths and drafter."""
         step = self.current_step
         batch = self.current_step.batch
@@ -492,11 +492,11 @@ class Engine:
         if self.rounds.choice is not None and batch.decoding and not batch.prefilling:
             step.report_to(self.rounds.choice, laps, self._tally.target_only, is_paused=self.rounds.backoff.is_paused)
         self._report(laps)
-        return Stage.ADMIT
+        return StepStage.ADMIT
 
     # Helpers for single requests.
 
-    def _submit(self, event: Submit) -> None:
+    def _submit(self, event: SubmitRequest) -> None:
         target = self.model.description
         context = self.settings.max_context
         try:
@@ -543,7 +543,7 @@ class Engine:
                 sequence.last_taps = self.contexts.last_taps(sequence, sequence.computed)
             self.contexts.end(sequence)
 
-    def _commit_chunks(self, step: Step) -> None:
+    def _commit_chunks(self, step: EngineStep) -> None:
         assert step.result is not None
         row = step.batch.decode_rows()
         # A prompt costs the worker time, often on the target's cores, so it is sent ahead only if drafts are likely.
@@ -561,7 +561,7 @@ class Engine:
                 self.cache.save_checkpoints(sequence)
             row += chunk
 
-    def _count_outcome(self, outcome: Outcome) -> None:
+    def _count_outcome(self, outcome: PendingCommit) -> None:
         sequence = outcome.sequence
         if outcome.proposal is not None:
             depth = len(outcome.proposal.tokens)
@@ -572,7 +572,7 @@ class Engine:
             if outcome.taps is None:
                 self._tally.target_only["forced_tokens" if sequence.catching_up else "resumed"] += 1
 
-    def _commit_outcome(self, outcome: Outcome) -> None:
+    def _commit_outcome(self, outcome: PendingCommit) -> None:
         sequence = outcome.sequence
         proposal = outcome.proposal
         accepted = outcome.accepted
@@ -604,14 +604,14 @@ class Engine:
         _, sink = self.scheduler.running[sequence.request.request_id]
         self._output.outbox.append((sink, delta))
 
-    def _keep_computed(self, outcome: Outcome, length_before: int, accepted: int) -> None:
+    def _keep_computed(self, outcome: PendingCommit, length_before: int, accepted: int) -> None:
         """Keep the KV entries and taps of the anchor and `accepted` drafts. The anchor ends at `length_before`."""
         if self.contexts is not None and outcome.taps is not None:
             keep = self.contexts.put_aside if self.rounds.backoff.is_paused else self.contexts.extend
             keep(outcome.sequence, outcome.taps[: accepted + 1])
         outcome.sequence.computed = length_before + accepted
 
-    def _fail(self, outcome: Outcome) -> None:
+    def _fail(self, outcome: PendingCommit) -> None:
         error = outcome.error
         if isinstance(error, ResidualIdentityError):
             self._tally.identity_failures += 1
@@ -641,10 +641,10 @@ class Engine:
 
     # Helpers for the whole step.
 
-    def _shrink_batch(self, batch: Batch) -> None:
+    def _shrink_batch(self, batch: ForwardBatch) -> None:
         """Fail the largest request of a pass that ran out of memory, and take out all that cannot repeat the pass."""
         sequence, proposal = batch.drop_largest()
-        self._fail(Outcome(sequence, proposal, None, error=MemoryError(NO_MEMORY)))
+        self._fail(PendingCommit(sequence, proposal, None, error=MemoryError(NO_MEMORY)))
         if self.model.description.rollback is None:
             return  # a pass writes KV entries only after the committed ones, so it can simply run again
         # The pass may have advanced the recurrent states of some layers. So all resume from their last saved states.
@@ -660,4 +660,4 @@ class Engine:
             self._tally.discards += self.link.discards
             self.link.discards.clear()
         self._output.record = self._tally.record(laps)
-        self._tally = Tally()
+        self._tally = StepTally()

@@ -13,7 +13,7 @@ type Sink = Callable[[Delta], None]
 """The receiver of a request's deltas. The engine only names it in its output, and the engine's caller calls it."""
 
 
-class Stage(IntEnum):
+class StepStage(IntEnum):
     """The stages of an engine step, in their order."""
 
     ADMIT = auto()
@@ -26,27 +26,27 @@ class Stage(IntEnum):
     RECORD = auto()
 
 
-class Submit(NamedTuple):
+class SubmitRequest(NamedTuple):
     """A new request. It is taken in at the next ADMIT."""
 
     request: GenerateRequest
     sink: Sink
 
 
-class Cancel(NamedTuple):
+class CancelRequest(NamedTuple):
     """Abort a request at the next ADMIT. Unknown and finished ids are ignored."""
 
     request_id: str
 
 
-Event = Submit | Cancel
+Event = SubmitRequest | CancelRequest
 
 
 @dataclass(slots=True)
 class StageOutput:
     """What the engine's caller has to do after a stage."""
 
-    stage: Stage = Stage.ADMIT
+    stage: StepStage = StepStage.ADMIT
     """The stage that runs next."""
     outbox: list[tuple[Sink, Delta | Callable[[], Delta]]] = field(default_factory=list)
     """The deltas to deliver, or functions that make them. Read them through `deltas`."""

@@ -6,7 +6,7 @@ The estimates err on the slow side. The depth planner has precise ones, but only
 from collections.abc import Iterable
 
 from dspark.models.segments import Segment
-from dspark_spark.engine.batch import Batch, width
+from dspark_spark.engine.batch import ForwardBatch, width
 from dspark_spark.engine.pacing.pass_times import MAX_PROFILED_TOKENS
 
 ATTENTION_DOUBLING_TOKENS = 4096
@@ -17,7 +17,7 @@ WEIGHT_READING_WORK = 4
 """The work that reading the weights is assumed to add to a pass of any size. It is more on nearly all hardware."""
 
 
-def estimate_work(batch: Batch) -> float:
+def estimate_work(batch: ForwardBatch) -> float:
     """Return the work of a pass, in units of one token without context."""
     work = 0.0
     for sequence, proposal in batch.decoding:

@@ -15,7 +15,7 @@ from contextlib import suppress
 
 import numpy as np
 
-from dspark.sampling.grammar import Grammar, GrammarError
+from dspark.sampling.grammar import GrammarError, GrammarState
 from dspark.sampling.logit_edits import EditState
 from dspark_spark.engine.text import ByteTokenizer
 
@@ -33,7 +33,7 @@ def make_grammar_draft(state: EditState, forced: list[int], tokenizer: ByteToken
     return []
 
 
-def _guess_token(grammar: Grammar, tokenizer: ByteTokenizer) -> int | None:
+def _guess_token(grammar: GrammarState, tokenizer: ByteTokenizer) -> int | None:
     """Return the longest allowed token with which all longer ones begin, if the model is likely to choose it."""
     if grammar.costly or np.count_nonzero(allowed := grammar.allowed()) > MAX_CANDIDATES:
         return None

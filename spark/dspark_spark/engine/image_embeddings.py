@@ -24,7 +24,7 @@ from typing import NamedTuple
 import numpy as np
 
 from dspark.images.interface import Embeddings, EncoderError, ImageError, PreparedImage
-from dspark.models.description import Description
+from dspark.models.description import ModelDescription
 from dspark.models.segments import ImageSpan
 from dspark_spark.engine.image_layout import TAKES_NO_IMAGES, PlacedImage
 from dspark_spark.engine.sequence import Sequence
@@ -103,7 +103,7 @@ class ImageEmbeddings:
         sequence.awaits_image = False
         sequence.missing_image_start = None
 
-    def advance(self, target: Description) -> list[tuple[Sequence, Exception]]:
+    def advance(self, target: ModelDescription) -> list[tuple[Sequence, Exception]]:
         """Start and cancel encodings, and give each request the embeddings that are ready.
 
         Return the requests that cannot go on, each with its error. The caller must end them.
@@ -153,7 +153,7 @@ class ImageEmbeddings:
                     break
         return demands
 
-    def _collect(self, demands: list[_Demand], target: Description) -> Exception | None:
+    def _collect(self, demands: list[_Demand], target: ModelDescription) -> Exception | None:
         """Check the finished encodings of one request. Return the error that ends it, if there is one.
 
         A failure ends only the requests that have brought that very `PreparedImage`, which are the choices of one

@@ -12,8 +12,8 @@ from collections.abc import Collection, Hashable, Sequence
 from itertools import chain
 from typing import NamedTuple
 
-from dspark.images.interface import ImageError, PromptImage, Tile
-from dspark.models.description import Description
+from dspark.images.interface import ImageError, ImageTile, PromptImage
+from dspark.models.description import ModelDescription
 from dspark.models.segments import ImageSpan
 from dspark_spark.drafting.images import add_images_to_salt, write_placeholders
 from dspark_spark.engine.api import GenerateRequest
@@ -44,7 +44,7 @@ class PlacedImage(NamedTuple):
 class ImageLayout:
     """The images of one prompt, in ascending order. It is false if there are none.
 
-    `needs_whole_spans` and `cuts_anywhere` come from the target's `Description`.
+    `needs_whole_spans` and `cuts_anywhere` come from the target's `ModelDescription`.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class ImageLayout:
 NO_IMAGES = ImageLayout()
 
 
-def lay_out_images(request: GenerateRequest, target: Description) -> ImageLayout:
+def lay_out_images(request: GenerateRequest, target: ModelDescription) -> ImageLayout:
     """Return the layout of the request's images.
 
     Raises ImageError if the target cannot take them, and ValueError if they do not fit the request's prompt.
@@ -150,7 +150,7 @@ def _place_image(prompt_image: PromptImage) -> PlacedImage:
     spans = []
     position = prompt_image.start
     for piece in prompt_image.image.pieces:
-        if isinstance(piece, Tile):
+        if isinstance(piece, ImageTile):
             spans.append(ImageSpan(position, piece.grid_width, piece.grid_height))
             position += piece.token_count
         else:

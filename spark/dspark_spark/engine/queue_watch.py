@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from dspark_spark.engine.api import GenerateRequest, QueueState
 from dspark_spark.engine.scheduler import Scheduler
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 
 
 @dataclass(slots=True)
@@ -45,7 +45,7 @@ class QueueWatch:
         self._watched.pop(request_id, None)
         self._untold.discard(request_id)
 
-    def update(self, scheduler: Scheduler, metrics: Metrics, is_draining: bool) -> None:
+    def update(self, scheduler: Scheduler, metrics: ServerMetrics, is_draining: bool) -> None:
         """Report what the scheduler has decided. Call it before each forward pass, which may end the process."""
         if not self._watched:
             return

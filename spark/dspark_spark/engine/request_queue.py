@@ -9,14 +9,14 @@ import threading
 from contextlib import suppress
 
 from dspark_spark.engine.api import EngineUnavailableError, GenerateRequest
-from dspark_spark.engine.events import Cancel, Sink, Submit
+from dspark_spark.engine.events import CancelRequest, Sink, SubmitRequest
 
 
 class RequestQueue:
     """The engine's inbox."""
 
     def __init__(self) -> None:
-        self._items: queue.SimpleQueue[Submit | Cancel | None] = queue.SimpleQueue()
+        self._items: queue.SimpleQueue[SubmitRequest | CancelRequest | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._closed = False
 
@@ -25,21 +25,21 @@ class RequestQueue:
         with self._lock:
             if self._closed:
                 raise EngineUnavailableError("the engine has stopped")
-            self._items.put(Submit(request, sink))
+            self._items.put(SubmitRequest(request, sink))
 
     def cancel(self, request_id: str) -> None:
         """Ask for the end of a request; ignored once the queue is closed."""
         with self._lock:
             if not self._closed:
-                self._items.put(Cancel(request_id))
+                self._items.put(CancelRequest(request_id))
 
     def wake(self) -> None:
         """End the wait of the current or the next `receive`."""
         self._items.put(None)
 
-    def receive(self, wait_s: float) -> list[Submit | Cancel]:
+    def receive(self, wait_s: float) -> list[SubmitRequest | CancelRequest]:
         """Return everything that has come in, waiting up to `wait_s` for the first."""
-        items: list[Submit | Cancel | None] = []
+        items: list[SubmitRequest | CancelRequest | None] = []
         if wait_s:
             with suppress(queue.Empty):
                 items.append(self._items.get(timeout=wait_s))

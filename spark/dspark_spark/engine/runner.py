@@ -18,10 +18,10 @@ from dspark.process.children import link as parent_link
 from dspark.process.progress import Watchdog
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta, GenerateRequest, OutageError
-from dspark_spark.engine.batch import Batch
+from dspark_spark.engine.batch import ForwardBatch
 from dspark_spark.engine.cache.hand_over import HandOverLimits
 from dspark_spark.engine.engine import Engine
-from dspark_spark.engine.events import Event, Sink, Stage, StageOutput, Submit
+from dspark_spark.engine.events import Event, Sink, StageOutput, StepStage, SubmitRequest
 from dspark_spark.engine.expected_times import ExpectedTimes, estimate_work
 from dspark_spark.engine.request_queue import RequestQueue
 from dspark_spark.engine.target_tasks import (
@@ -34,7 +34,7 @@ from dspark_spark.engine.target_tasks import (
     swap_target,
 )
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
-from dspark_spark.monitoring.metrics import Metrics, RoundRecord
+from dspark_spark.monitoring.metrics import RoundRecord, ServerMetrics
 from dspark_spark.monitoring.prefill_progress import PrefillProgress
 from dspark_spark.monitoring.round_trace import RoundTrace
 from dspark_spark.monitoring.tally import LinkReporter
@@ -63,7 +63,7 @@ class EngineRunner:
     `expected_times` tells the watchdog how long a step may take.
     """
 
-    def __init__(self, core: Engine, metrics: Metrics, expected_times: ExpectedTimes | None = None) -> None:
+    def __init__(self, core: Engine, metrics: ServerMetrics, expected_times: ExpectedTimes | None = None) -> None:
         self.core = core
         self.metrics = metrics
         self.settings = core.settings
@@ -73,7 +73,7 @@ class EngineRunner:
         self.on_delivered: list[Callable[[], None]] = []
         self.on_hang: list[Callable[[HungError], None]] = []
         self.on_idle: Callable[[], None] = lambda: None  # in the engine's thread; what it raises ends the loop
-        self.on_pass: Callable[[Batch, float], None] | None = None
+        self.on_pass: Callable[[ForwardBatch, float], None] | None = None
         """A callback in the engine's thread for each forward pass that has just ended, and its seconds."""
         self.decode_pass_count = 0
         self.outage: str | None = None
@@ -190,14 +190,14 @@ class EngineRunner:
         """Run one engine step. Return False if there was nothing to do, after waiting a moment for a request."""
         core = self.core
         output = self._run_stage(self._inbox.receive(self._busy_wait_s if core.has_work else IDLE_WAIT_S))
-        has_pass = output.stage is not Stage.ADMIT
+        has_pass = output.stage is not StepStage.ADMIT
         if output.awaits_encoder:
             self._busy_wait_s = IDLE_WAIT_S  # the encoder ends this wait when it has finished an image
         else:
             self._busy_wait_s = DISK_WAIT_S if output.awaits_disk else 0.0
-        while output.stage is not Stage.ADMIT:
-            output = self._run_pass() if output.stage is Stage.VERIFY else self._run_stage(())
-            if output.stage is Stage.READ:
+        while output.stage is not StepStage.ADMIT:
+            output = self._run_pass() if output.stage is StepStage.VERIFY else self._run_stage(())
+            if output.stage is StepStage.READ:
                 self._publish(in_round=True)
                 for round_ in output.awaited:
                     assert self.link is not None
@@ -309,7 +309,7 @@ class EngineRunner:
         self._inbox.close()
         self._tasks.close()
         self._keep(self.core.shut_down(end))
-        self._deltas += [(event.sink, end) for event in self._inbox.receive(0) if isinstance(event, Submit)]
+        self._deltas += [(event.sink, end) for event in self._inbox.receive(0) if isinstance(event, SubmitRequest)]
         self._publish()
         if self.link is not None:
             self.link.close()

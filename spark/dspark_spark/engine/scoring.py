@@ -7,10 +7,10 @@ from dspark.sampling.logprobs import LogprobReader, TokenLogprob
 from dspark.sampling.processors import LogitsError
 from dspark_spark.engine.batch import width
 from dspark_spark.engine.device_rows import DeviceRows
-from dspark_spark.engine.step import Outcome, Step
+from dspark_spark.engine.step import EngineStep, PendingCommit
 
 
-def score(step: Step, reader: LogprobReader) -> None:
+def score(step: EngineStep, reader: LogprobReader) -> None:
     """Read the requested logprobs, once the outcomes are known. Logits that are not finite fail their request."""
     assert step.result is not None
     logits = step.result.logits
@@ -34,7 +34,7 @@ def score(step: Step, reader: LogprobReader) -> None:
             sequence.prompt_logprobs[start:] = _read(reader, logits, row, following, top)
         except LogitsError as error:
             step.outcomes = [outcome for outcome in step.outcomes if outcome.sequence is not sequence]
-            step.outcomes.append(Outcome(sequence, None, None, error=error))
+            step.outcomes.append(PendingCommit(sequence, None, None, error=error))
         row += len(rows)
 
 

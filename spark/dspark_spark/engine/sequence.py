@@ -17,8 +17,8 @@ from dspark_spark.engine.api import NO_STATS, Delta, GenerateRequest, SamplingPa
 from dspark_spark.engine.grammar_drafts import make_grammar_draft
 from dspark_spark.engine.image_layout import NO_IMAGES, ImageLayout
 from dspark_spark.engine.lanes import choose_lane
-from dspark_spark.engine.prompt_lookup.proposer import LookupProposer, Prediction
-from dspark_spark.engine.text import EngineTokenizer, Pushed, TextStream
+from dspark_spark.engine.prompt_lookup.proposer import LookupProposer, PredictionCursor
+from dspark_spark.engine.text import EngineTokenizer, PushedText, TextStream
 
 NO_SLOT = -1
 MAX_FORCED_TOKENS = 15
@@ -73,7 +73,7 @@ class Sequence:
     """The number of the current sampling step, from 1. It keys the random numbers, so no two steps share a key."""
     lease: DraftLease | None = None
     lookup: LookupProposer | None = None
-    prediction: Prediction | None = None
+    prediction: PredictionCursor | None = None
     last_accepted: int | None = None
     counters: SequenceCounters = field(default_factory=SequenceCounters)
     arrival: int = 0
@@ -248,7 +248,7 @@ class Sequence:
             self.counters.forced += len(run) - accepted - 1
             self.prefill_end = len(self.tokens)
         if pushed is None:
-            return lambda: self._build_delta(Pushed(len(run), self.text.decode_deferred()), run, accepted, logprobs)
+            return lambda: self._build_delta(PushedText(len(run), self.text.decode_deferred()), run, accepted, logprobs)
         return self._build_delta(pushed, run, accepted, logprobs)
 
     def resume(self, token_ids: list[int]) -> None:
@@ -274,7 +274,9 @@ class Sequence:
             generated = len(self.tokens) - self.prompt_length
             self.token_forcer, self.edits = after_replacement(self.token_forcer, self.edit_state(), token, generated)
 
-    def _build_delta(self, pushed: Pushed, kept: list[int], accepted: int, logprobs: tuple[TokenLogprob, ...]) -> Delta:
+    def _build_delta(
+        self, pushed: PushedText, kept: list[int], accepted: int, logprobs: tuple[TokenLogprob, ...]
+    ) -> Delta:
         scores = tuple(self.prompt_logprobs)
         self.prompt_logprobs.clear()
         from_draft = ((True,) * accepted + (False,) * len(kept))[: len(kept)]
@@ -342,7 +344,7 @@ def new_sequence(
     if predicted := request.prediction:
         if not 0 <= min(predicted) <= max(predicted) < vocab:
             raise ValueError(f"the prediction has a token id outside the vocabulary of {vocab}")
-        sequence.prediction = Prediction(predicted, text_tokens, len(text_tokens))
+        sequence.prediction = PredictionCursor(predicted, text_tokens, len(text_tokens))
     if request.speculate and lookup_settings is not None and (lookup_settings.searches_request_text or predicted):
         sequence.lookup = LookupProposer(lookup_settings, text_tokens, len(text_tokens), sequence.prediction)
     if resumed := request.resumed_ids:

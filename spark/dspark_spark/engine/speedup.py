@@ -11,10 +11,10 @@ from collections.abc import Mapping
 
 from dspark_spark.drafting.decode_time import DecodeTime
 from dspark_spark.engine.pacing.pass_times import PassTimes
-from dspark_spark.engine.step import Step
+from dspark_spark.engine.step import EngineStep
 
 
-def record_decode_time(step: Step, laps: Mapping[str, float], pass_times: PassTimes, load: int) -> DecodeTime:
+def record_decode_time(step: EngineStep, laps: Mapping[str, float], pass_times: PassTimes, load: int) -> DecodeTime:
     """Return the decode time of a finished step, and add each request's share to the worker that was asked for it.
 
     `load` is the number of all decoding requests. With two request groups, the step has only half of them.

@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections import abc
 
 from dspark.models.segments import Logits
-from dspark.sampling.verify import Verdict
+from dspark.sampling.verify import RoundVerdict
 from dspark.startup.speculative import RejectionMethod
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.sequence import Sequence
@@ -25,5 +25,5 @@ class SplitLogits(ABC):
         """Fetch all rows."""
 
     @abstractmethod
-    def verify(self, rounds: abc.Sequence[Round], method: RejectionMethod) -> dict[int, Verdict | None]:
+    def verify(self, rounds: abc.Sequence[Round], method: RejectionMethod) -> dict[int, RoundVerdict | None]:
         """Return what `acceptance` would decide on whole rows, by slot. Faulty logits give no verdict."""

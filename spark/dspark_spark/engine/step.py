@@ -16,14 +16,14 @@ from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logprobs import TokenLogprob
 from dspark.sampling.processors import LogitsError
 from dspark.sampling.tickets import ResidualIdentityError
-from dspark.sampling.verify import Verdict, verify_greedy
+from dspark.sampling.verify import RoundVerdict, verify_greedy
 from dspark.startup.speculative import RejectionMethod
 from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
 from dspark_spark.drafting.choice.throughput import StepSample
 from dspark_spark.drafting.leases import DraftRound, WorkerTotals
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.acceptance import sample, verify_proposal
-from dspark_spark.engine.batch import Batch, width
+from dspark_spark.engine.batch import ForwardBatch, width
 from dspark_spark.engine.device_rows import DeviceRows
 from dspark_spark.engine.grammar_drafts import list_saving_drafts
 from dspark_spark.engine.pacing.depth import StepTiming
@@ -37,7 +37,7 @@ DRAFTING_LAPS = ("send", "drafter", "link", "validate")
 
 
 @dataclass(slots=True)
-class Outcome:
+class PendingCommit:
     """What a step is about to commit for one request: the first `accepted` drafts of its proposal, and then `token`."""
 
     sequence: Sequence
@@ -61,10 +61,10 @@ class Outcome:
 
 
 @dataclass(slots=True)
-class Step:
+class EngineStep:
     """The state of one engine step, which has one forward pass of the target."""
 
-    batch: Batch
+    batch: ForwardBatch
     due: list[GroupRound]
     """The rounds that this step verifies. READ fills `batch.decoding` from them."""
     asked: bool = False
@@ -75,9 +75,9 @@ class Step:
     """The depth of the workers' deepest chain."""
     result: ForwardResult | None = None
     """The output of the forward pass, which VERIFY sets."""
-    outcomes: list[Outcome] = field(default_factory=list)
+    outcomes: list[PendingCommit] = field(default_factory=list)
     """The outcome of each request that samples, which JUDGE sets."""
-    verdicts: dict[int, Verdict | None] = field(default_factory=dict)
+    verdicts: dict[int, RoundVerdict | None] = field(default_factory=dict)
     """The verdicts that were reached on a GPU or on the ranks, by slot."""
 
     def awaited(self) -> list[DraftRound]:
@@ -161,11 +161,11 @@ class Step:
         row = 0
         for sequence, proposal in self.batch.decoding:
             rows = slice(row, row + width(proposal))
-            outcome = Outcome(sequence, proposal, taps[rows], worker=workers.get(sequence.slot))
+            outcome = PendingCommit(sequence, proposal, taps[rows], worker=workers.get(sequence.slot))
             self._decide_request(outcome, rows, method)
             row = rows.stop
         for sequence in self.batch.completing() if self.batch.prefilling else ():
-            self._decide_request(Outcome(sequence, None, None), slice(row, row + 1), method)
+            self._decide_request(PendingCommit(sequence, None, None), slice(row, row + 1), method)
             row += 1
 
     def _verify_in_place(self, result: ForwardResult, method: RejectionMethod) -> None:
@@ -186,7 +186,7 @@ class Step:
             row += width(proposal)
         return rounds
 
-    def _decide_request(self, outcome: Outcome, rows: slice, method: RejectionMethod) -> None:
+    def _decide_request(self, outcome: PendingCommit, rows: slice, method: RejectionMethod) -> None:
         """Fill in one request's outcome from its `rows` of the logits, and append it to `outcomes`."""
         assert self.result is not None
         sequence = outcome.sequence
@@ -196,7 +196,7 @@ class Step:
         drafts = proposal.tokens if proposal else ()
         # The pass may have found each argmax already. It gives -1 where the maximum is not finite.
         if best is not None and sequence.edits is None and sequence.greedy and -1 not in best[rows]:
-            verdict: Verdict | None = verify_greedy(best[rows], drafts)
+            verdict: RoundVerdict | None = verify_greedy(best[rows], drafts)
         else:
             verdict = self.verdicts.get(sequence.slot)
         try:

@@ -6,7 +6,7 @@ The engine thread runs it; `take` may come from another thread (the benchmark's)
 import threading
 
 
-class Stopwatch:
+class LapStopwatch:
     """Adds up seconds by the name of their lap. It reads no clock, since `advance` tells it the time.
 
     The time until the next `advance` is charged to `lap`, unless that is None.

@@ -144,7 +144,7 @@ class StopScanner:
         return complete[0] if complete else None
 
 
-class Pushed(NamedTuple):
+class PushedText(NamedTuple):
     """The result of pushing tokens into a `TextStream`."""
 
     kept_count: int
@@ -207,23 +207,23 @@ class TextStream:
         self._deferred_ids = []
         return self._detokenizer.push_all(deferred_ids) if deferred_ids else ""
 
-    def push(self, token_ids: Sequence[int]) -> Pushed:
+    def push(self, token_ids: Sequence[int]) -> PushedText:
         """Take the tokens of one round, in order. Raises RuntimeError once the text has ended."""
         if self.finished:
             raise RuntimeError("push after the end of the text; drop the request from the batch when it finishes")
         if not self._max_tokens:
             self.finished = True
-            return Pushed(0, "", FINISH_LENGTH)
+            return PushedText(0, "", FINISH_LENGTH)
         if self.try_defer(token_ids):
-            return Pushed(len(token_ids), self.decode_deferred())
+            return PushedText(len(token_ids), self.decode_deferred())
         released = [self.decode_deferred()]
         for kept_count, token_id in enumerate(token_ids, start=1):
             step = self._take(token_id)
             released.append(step.text)
             if step.finish_reason is not None:
                 self.finished = True
-                return Pushed(kept_count, "".join(released), step.finish_reason, step.stop_reason)
-        return Pushed(len(token_ids), "".join(released))
+                return PushedText(kept_count, "".join(released), step.finish_reason, step.stop_reason)
+        return PushedText(len(token_ids), "".join(released))
 
     def flush(self) -> str:
         """Return the text still held back after an abort or error, or "" after an end that `push` saw."""
@@ -232,7 +232,7 @@ class TextStream:
         self.finished = True
         return self._end(self.decode_deferred(), FINISH_LENGTH, None).text
 
-    def _take(self, token_id: int) -> Pushed:
+    def _take(self, token_id: int) -> PushedText:
         self.token_count += 1
         if token_id in self._eos_ids:
             return self._end("", FINISH_STOP, None)
@@ -240,12 +240,12 @@ class TextStream:
             return self._end("", FINISH_STOP, token_id)
         text, matched = self._scan(self._detokenizer.push(token_id), False)
         if matched is not None:
-            return Pushed(1, text, FINISH_STOP, matched)
+            return PushedText(1, text, FINISH_STOP, matched)
         if token_id in self._stop_ids:
             return self._end(text, FINISH_STOP, token_id)
         if self.token_count >= self._max_tokens:
             return self._end(text, FINISH_LENGTH, None)
-        return Pushed(1, text)
+        return PushedText(1, text)
 
     def _scan(self, text: str, is_last: bool) -> tuple[str, str | None]:
         """Scan text as `StopScanner.push` does, but match only within the spans in which stop strings count."""
@@ -259,9 +259,9 @@ class TextStream:
                 return released, matched
         return released, None
 
-    def _end(self, text: str, reason: str, stop_reason: int | None) -> Pushed:
+    def _end(self, text: str, reason: str, stop_reason: int | None) -> PushedText:
         """End the text and release what waits; an unfinished character may itself complete a stop string."""
         tail, matched = self._scan(self._detokenizer.flush(), True)
         if matched is not None:
-            return Pushed(1, text + tail, FINISH_STOP, matched)
-        return Pushed(1, text + tail + self._scanner.flush(), reason, stop_reason)
+            return PushedText(1, text + tail, FINISH_STOP, matched)
+        return PushedText(1, text + tail + self._scanner.flush(), reason, stop_reason)

@@ -6,12 +6,12 @@ Purpose: HTTP in, `dspark_spark.engine.api` out.
 from dspark_spark.http.app import build_app
 from dspark_spark.http.server import EndpointServer, make_server, serve
 from dspark_spark.http.settings import EndpointSettings, fingerprint
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 __all__ = [
-    "ChatTokenizer",
     "EndpointServer",
     "EndpointSettings",
+    "ServingTokenizer",
     "build_app",
     "fingerprint",
     "make_server",

@@ -23,7 +23,7 @@ from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.http.admission import REFUSED_PATHS, RERANK_PATHS
 from dspark_spark.http.body_budget import BodyBudget, LingeringClose
 from dspark_spark.http.completions import CompletionRoutes
-from dspark_spark.http.cross_origin import OriginHeaders, Preflights
+from dspark_spark.http.cross_origin import CorsPreflights, OriginHeaders
 from dspark_spark.http.decisions.routes import DecisionRoutes
 from dspark_spark.http.disconnect import EndWithClient
 from dspark_spark.http.hosts import HostGuard, RebindingGuard
@@ -38,7 +38,7 @@ from dspark_spark.http.openapi import ApiDocs
 from dspark_spark.http.rerank.decoder import DecoderReranker
 from dspark_spark.http.service import ServiceRoutes, StatusRoutes
 from dspark_spark.http.settings import EndpointSettings
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.requests.errors import (
     ApiError,
     answer_api_error,
@@ -46,13 +46,13 @@ from dspark_spark.requests.errors import (
     answer_http_exception,
     answer_too_deep,
 )
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 
 def build_app(
     engine: AsyncEngine,
-    tokenizer: ChatTokenizer,
-    metrics: Metrics,
+    tokenizer: ServingTokenizer,
+    metrics: ServerMetrics,
     settings: EndpointSettings,
     image_encoder: ImageEncoder | None = None,
 ) -> Starlette:
@@ -158,7 +158,7 @@ def _middleware(settings: EndpointSettings, weights_digest: object) -> list[Midd
     elif settings.is_loopback and not settings.asks_for_key:
         stack.append(Middleware(RebindingGuard, origins=origins))
     if origins:
-        stack = [Middleware(OriginHeaders, origins=origins), *stack, Middleware(Preflights, origins=origins)]
+        stack = [Middleware(OriginHeaders, origins=origins), *stack, Middleware(CorsPreflights, origins=origins)]
     if settings.asks_for_key:
         file = KeyFile(settings.api_key_file) if settings.api_key_file else None
         keys = key_digests(settings.api_key or ())

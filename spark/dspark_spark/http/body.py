@@ -3,8 +3,8 @@
 Purpose: the steps between the socket and a route, in order: content type, size, coding, JSON, refusals, types and
 ranges.
 Invariants: the first step that fails answers; nothing is tokenised or generated before all of them passed;
-no more than `max_body_bytes` are parsed, and `Media` bounds the files that are held beside them; every byte that
-is held counts against the budget of `body_budget`.
+no more than `max_body_bytes` are parsed, and `MediaHandling` bounds the files that are held beside them; every byte
+that is held counts against the budget of `body_budget`.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -30,7 +30,7 @@ _MAX_IGNORED_NAMES = 20
 _MAX_HEAP_BODY_BYTES = 2**20
 
 
-class Media(Enum):
+class MediaHandling(Enum):
     """What becomes of the files in a body. The value is the factor by which they may take it beyond the size limit.
 
     The factors are large, because an agent resends all its images in every turn.
@@ -75,14 +75,14 @@ async def read_model[Model: StrictModel](
     max_bytes: int,
     refusals: Mapping[str, Neutral] | None = None,
     *,
-    media: Media = Media.NONE,
+    media: MediaHandling = MediaHandling.NONE,
 ) -> Model:
     """Parse the body as `model`. Raises ApiError 400, 413, 415 or 503."""
     _, fields = await read_json(request, max_bytes, media)
     return await preparation.run_if_large(lambda: validate_fields(model, without_refusals(fields, refusals or {})))
 
 
-async def read_json(request: Request, max_bytes: int, media: Media) -> tuple[memoryview, dict[str, object]]:
+async def read_json(request: Request, max_bytes: int, media: MediaHandling) -> tuple[memoryview, dict[str, object]]:
     """Return the decompressed body, and its JSON object. Raises ApiError 400, 413, 415 or 503."""
     _require_json(request)
     read_limit_bytes = max_bytes * media.value
@@ -96,7 +96,7 @@ async def read_json(request: Request, max_bytes: int, media: Media) -> tuple[mem
         fields = await preparation.run_if_large(lambda: json_object(bytes(body)))
     else:
         fields, files = await preparation.run(parse_with_files, body, max_bytes)
-        if media is Media.DROPPED:
+        if media is MediaHandling.DROPPED:
             files.release()
             body_share(request.scope).resize(max_bytes)
         body_share(request.scope).files = files

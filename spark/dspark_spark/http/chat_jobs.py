@@ -15,26 +15,26 @@ from dspark_spark.chat.reasoning_budget import EFFORT_TOKENS, make_reasoning_bud
 from dspark_spark.chat.tools.grammar import call_grammar, parameter_kinds
 from dspark_spark.chat.tools.selection import ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
-from dspark_spark.engine.api import Grammar, GrammarEngine, SamplingParams, SchemaCheck, SchemaGaps
+from dspark_spark.engine.api import GrammarEngine, GrammarState, SamplingParams, SchemaCheck, SchemaGaps
 from dspark_spark.http.tool_share import ToolShareWarning
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import ContextOverflowError
 from dspark_spark.requests.generation_fields import GenerationFields
-from dspark_spark.requests.prompts import Ids, Prompt
+from dspark_spark.requests.prompts import Ids, TokenizedPrompt
 from dspark_spark.requests.sampling_parameters import truncate_prompt
 from dspark_spark.requests.structured import Constraint
 from dspark_spark.requests.text_limit import TextLimit
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 _MAX_TOOLS_BESIDE_RENDERING = 512
 """More tools take many seconds to compile, and are likely to overflow the context. So their prompt is checked first."""
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class ChatJob:
     """The engine's work for a request, how its output is parsed, and the request fields that have no effect."""
 
-    prompts: Sequence[Prompt]
+    prompts: Sequence[TokenizedPrompt]
     params: SamplingParams
     ignored_fields: Sequence[str]
     output_spec: OutputSpec = field(default_factory=OutputSpec)
@@ -47,7 +47,7 @@ class ChatJobs:
     """Builds the jobs of one model. `reasoning_parser` is None if reasoning is not parsed."""
 
     engine: GrammarEngine
-    tokenizer: ChatTokenizer
+    tokenizer: ServingTokenizer
     adapter: TemplateAdapter
     reasoning_parser: ReasoningParser | None
     tool_share_warning: ToolShareWarning | None = None
@@ -58,7 +58,7 @@ class ChatJobs:
         conversation: Conversation,
         params: SamplingParams,
         constraint: Constraint | None,
-    ) -> Job:
+    ) -> ChatJob:
         """Return the job of a conversation whose images are prepared. Raises ApiError 400."""
         selection = conversation.selection
         rendering = asyncio.create_task(self._render_to_fit(fields, conversation, params, constraint))
@@ -100,7 +100,7 @@ class ChatJobs:
             token_forcer=token_forcer,
             token_ban=make_reopening_ban(output_spec.budget, params.max_tokens, output_spec.calls),
         )
-        return Job([prompt], params, [*ignored, *gaps.ignored], output_spec, gaps.checks)
+        return ChatJob([prompt], params, [*ignored, *gaps.ignored], output_spec, gaps.checks)
 
     def _reasoning_limit(
         self, fields: GenerationFields, conversation: Conversation, reasoning: RequestReasoning | None
@@ -128,15 +128,15 @@ class ChatJobs:
         conversation: Conversation,
         params: SamplingParams,
         constraint: Constraint | None,
-    ) -> Prompt:
+    ) -> TokenizedPrompt:
         prompt = await preparation.run(self.render, fields, conversation, params, constraint)
         if fields.truncate_prompt_tokens is None and len(prompt.ids) >= self.engine.max_context:
             raise ContextOverflowError(len(prompt.ids), self.engine.max_context)
         return prompt
 
     async def _compile_answer(
-        self, selection: ToolSelection | None, constraint: Constraint | None, rendering: Awaitable[Prompt]
-    ) -> tuple[Grammar | None, SchemaGaps]:
+        self, selection: ToolSelection | None, constraint: Constraint | None, rendering: Awaitable[TokenizedPrompt]
+    ) -> tuple[GrammarState | None, SchemaGaps]:
         """Compile the grammar of what follows the reasoning, and return it with what it does not enforce.
 
         Even a cached grammar needs a new matcher, which takes about as long as rendering its tools. So both overlap.
@@ -151,8 +151,8 @@ class ChatJobs:
         return compiled, compiled.gaps
 
     async def _allow_reasoning(
-        self, answer: Grammar | None, selection: ToolSelection | None, reasoning: RequestReasoning | None
-    ) -> tuple[Grammar | None, SchemaGaps]:
+        self, answer: GrammarState | None, selection: ToolSelection | None, reasoning: RequestReasoning | None
+    ) -> tuple[GrammarState | None, SchemaGaps]:
         """Return the grammar of the whole output, and what it does not enforce of the calls in message headers."""
         match reasoning:
             case RequestReasoning(ChannelReasoningParser() as channel_parser, start) if answer or selection:
@@ -168,7 +168,7 @@ class ChatJobs:
         conversation: Conversation,
         params: SamplingParams,
         constraint: Constraint | None,
-    ) -> Prompt:
+    ) -> TokenizedPrompt:
         """Return the prompt alone, which needs no grammar to be compiled. Raises ApiError 400."""
         context = self.engine.max_context
         if constraint is not None:
@@ -176,7 +176,7 @@ class ChatJobs:
         if conversation.drops_oldest:
             conversation = conversation.truncate_history(self.tokenizer, self.adapter, context, params)
 
-        def render(rendered: Conversation) -> Prompt:
+        def render(rendered: Conversation) -> TokenizedPrompt:
             return rendered.render(
                 self.tokenizer, self.adapter, TextLimit(context, rendered.param, fields.truncated_side())
             )

@@ -27,7 +27,7 @@ from dspark_spark.http.answer_checks import AnswerChecks
 from dspark_spark.http.anthropic.reply import MessageReply, TokenCount
 from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
 from dspark_spark.http.body import ignored_headers, read_model
-from dspark_spark.http.chat_jobs import ChatJobs, Job
+from dspark_spark.http.chat_jobs import ChatJob, ChatJobs
 from dspark_spark.http.generation import Arrival, Generation
 from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.infill.fim_tokens import NO_FIM_TOKENS, FimTokens, fim_prompt_budget
@@ -44,23 +44,23 @@ from dspark_spark.http.responses.reply import ResponseReply
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import interrupt_at_shutdown
-from dspark_spark.http.stream import EventStream, Reply, failed_stream, frames
+from dspark_spark.http.stream import EventStream, ReplyFormat, failed_stream, frames
 from dspark_spark.http.tool_share import ToolShareWarning
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request, json_response
 from dspark_spark.requests.generation_fields import GenerationFields
-from dspark_spark.requests.prompts import Ids, Prompt, completion_prompts
+from dspark_spark.requests.prompts import Ids, TokenizedPrompt, completion_prompts
 from dspark_spark.requests.sampling_parameters import capped_headers, engine_requests, sampling_params
 from dspark_spark.requests.schema import ChatRequest, CompletionRequest
 from dspark_spark.requests.structured import constraint_of
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 COMPLETION_DEFAULT_TOKENS = 16
 """OpenAI's default budget of /v1/completions."""
 
 
-def _ignore_truncation_side(job: Job, fields: GenerationFields) -> Job:
+def _ignore_truncation_side(job: ChatJob, fields: GenerationFields) -> ChatJob:
     """Report `truncation_side` as ignored, since a prompt for infill keeps the text on both sides of its gap."""
     return replace(job, ignored_fields=[*job.ignored_fields, "truncation_side"]) if fields.truncation_side else job
 
@@ -74,8 +74,8 @@ class CompletionRoutes:
     """
 
     engine: AsyncEngine
-    tokenizer: ChatTokenizer
-    metrics: Metrics
+    tokenizer: ServingTokenizer
+    metrics: ServerMetrics
     settings: EndpointSettings
     adapter: TemplateAdapter
     depth: int
@@ -190,15 +190,15 @@ class CompletionRoutes:
         parses_reasoning = self.reasoning_parser is not None
         return await preparation.run_if_large(fields.as_conversation, parses_reasoning, self.images.refusal)
 
-    async def _raw_job(self, fields: GenerationFields, prompt_ids: Sequence[Ids], params: SamplingParams) -> Job:
+    async def _raw_job(self, fields: GenerationFields, prompt_ids: Sequence[Ids], params: SamplingParams) -> ChatJob:
         """Build the job of a plain completion, which has neither reasoning nor tool calls."""
-        prompts = [Prompt(ids) for ids in prompt_ids]
+        prompts = [TokenizedPrompt(ids) for ids in prompt_ids]
         if (constraint := await preparation.run_if_large(constraint_of, fields)) is None:
-            return Job(prompts, params, ())
+            return ChatJob(prompts, params, ())
         grammar = await constraint.compile(self.engine)
-        return Job(prompts, replace(params, grammar=grammar), (), schema_checks=grammar.gaps.checks)
+        return ChatJob(prompts, replace(params, grammar=grammar), (), schema_checks=grammar.gaps.checks)
 
-    async def _base_model_job(self, fields: ChatRequest, conversation: Conversation) -> Job:
+    async def _base_model_job(self, fields: ChatRequest, conversation: Conversation) -> ChatJob:
         params = await self._params(fields, BASE_MODEL_DEFAULT_TOKENS)
         prompt = await preparation.run(encode_for_base_model, conversation, self.tokenizer, self.engine.max_context)
         return await self._raw_job(fields, [prompt], params)
@@ -222,7 +222,7 @@ class CompletionRoutes:
             shapes=LogprobShapes(self.tokenizer, bool(fields.return_tokens_as_token_ids)),
         )
 
-    async def _chat_job(self, request: Request, fields: GenerationFields, conversation: Conversation) -> Job:
+    async def _chat_job(self, request: Request, fields: GenerationFields, conversation: Conversation) -> ChatJob:
         context = self.engine.max_context
         params = await self._params(fields, context)
         constraint = await preparation.run_if_large(constraint_of, fields)
@@ -238,7 +238,7 @@ class CompletionRoutes:
         )
 
     async def _answer(
-        self, request: Request, fields: GenerationFields, head: ReplyHead, reply: Reply, job: Job
+        self, request: Request, fields: GenerationFields, head: ReplyHead, reply: ReplyFormat, job: ChatJob
     ) -> Response:
         access_record(request.scope)["answer_id"] = head.id
         context = self.engine.max_context
@@ -259,7 +259,11 @@ class CompletionRoutes:
         return await _collect(self._generate(request, requests, job), reply, headers)
 
     def _generate(
-        self, request: Request, requests: Sequence[GenerateRequest], job: Job, finished_indexes: Collection[int] = ()
+        self,
+        request: Request,
+        requests: Sequence[GenerateRequest],
+        job: ChatJob,
+        finished_indexes: Collection[int] = (),
     ) -> Generation:
         record = access_record(request.scope)
         retry_after_s = self.settings.retry_after_s
@@ -272,7 +276,12 @@ class CompletionRoutes:
         return generation
 
     async def _stream(
-        self, request: Request, requests: Sequence[GenerateRequest], job: Job, reply: Reply, headers: dict[str, str]
+        self,
+        request: Request,
+        requests: Sequence[GenerateRequest],
+        job: ChatJob,
+        reply: ReplyFormat,
+        headers: dict[str, str],
     ) -> Response:
         """Start a stream, with a journal if it comes from the router."""
         keepalive_s = self.settings.keepalive_s
@@ -287,7 +296,9 @@ class CompletionRoutes:
         events = journaled_stream.frames(generation, reply, first, keepalive_s, journal)
         return EventStream(events, generation, headers | journaled_stream.HEADERS)
 
-    async def _resume(self, request: Request, requests: Sequence[GenerateRequest], job: Job, reply: Reply) -> Response:
+    async def _resume(
+        self, request: Request, requests: Sequence[GenerateRequest], job: ChatJob, reply: ReplyFormat
+    ) -> Response:
         """Continue a stream of another replica. Its client has got its headers there."""
         journal = find_journal(request.scope)
         assert journal is not None
@@ -311,14 +322,14 @@ class CompletionRoutes:
             await generation.aclose()
             raise
 
-    def _digest_job(self, requests: Sequence[GenerateRequest], job: Job) -> str:
+    def _digest_job(self, requests: Sequence[GenerateRequest], job: ChatJob) -> str:
         settings = self.settings
         # Only derived markers extend the options, so that other journals keep the digest of earlier releases.
         reply_options = (settings.reasoning_parser, settings.reasoning_budget, *job.output_spec.derived_markers)
         return digest_job(self.engine.describe(), requests, reply_options)
 
 
-async def _collect(generation: Generation, reply: Reply, headers: dict[str, str]) -> Response:
+async def _collect(generation: Generation, reply: ReplyFormat, headers: dict[str, str]) -> Response:
     generation.start()
     try:
         while not generation.finished:

@@ -52,7 +52,7 @@ class OriginHeaders:
         await self._app(scope, receive, send_with_origin)
 
 
-class Preflights:
+class CorsPreflights:
     """Answers CORS preflights. It runs before the API key check, because browsers send them without the key."""
 
     def __init__(self, app: ASGIApp, origins: re.Pattern[str]) -> None:

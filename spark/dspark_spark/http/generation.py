@@ -27,7 +27,7 @@ from dspark_spark.http.answer_checks import AnswerChecks, ChoiceChecker
 from dspark_spark.http.meter import RequestMeter
 from dspark_spark.http.shutdown import explain_shutdown
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request, engine_error, unavailable
 
 logger = logging.getLogger(__name__)
@@ -113,7 +113,7 @@ class Generation:
     def __init__(
         self,
         engine: AsyncEngine,
-        metrics: Metrics,
+        metrics: ServerMetrics,
         requests: Sequence[GenerateRequest],
         retry_after_s: int,
         record: dict[str, object],
@@ -230,7 +230,7 @@ class Generation:
 
 
 async def metered_deltas(
-    engine: AsyncEngine, metrics: Metrics, request: GenerateRequest, checker: ChoiceChecker | None = None
+    engine: AsyncEngine, metrics: ServerMetrics, request: GenerateRequest, checker: ChoiceChecker | None = None
 ) -> AsyncIterator[Delta]:
     """The engine's deltas of one request up to its finish reason, counted and timed on their way.
 

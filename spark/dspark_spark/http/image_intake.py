@@ -16,7 +16,7 @@ from starlette.requests import Request
 from dspark.images.interface import EncoderError, ImageEncoder, ImageError, NoImageEncoder, PreparedImage
 from dspark_spark.chat.conversation import Conversation
 from dspark_spark.chat.image_parts import ImagePart
-from dspark_spark.http.body import Media
+from dspark_spark.http.body import MediaHandling
 from dspark_spark.http.body_budget import body_share
 from dspark_spark.http.inline_files import InlineFiles
 from dspark_spark.http.middleware import cache_scope
@@ -46,9 +46,9 @@ class ImageIntake:
         return self.refusal is None
 
     @property
-    def media(self) -> Media:
+    def media(self) -> MediaHandling:
         """What becomes of the files in the body of a chat request."""
-        return Media.KEPT if self.takes_images else Media.DROPPED
+        return MediaHandling.KEPT if self.takes_images else MediaHandling.DROPPED
 
     async def prepare(
         self,

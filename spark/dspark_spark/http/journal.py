@@ -122,7 +122,7 @@ def digest_job(facts: Mapping[str, object], requests: Sequence[GenerateRequest],
     return hashlib.sha256(msgspec.json.encode([target, parameters, prompts, reply_options])).hexdigest()[:32]
 
 
-class Journal:
+class ResumeJournal:
     """The journal of a request from the router. Unless `is_resumed`, the answer is new, and the journal still empty.
 
     `weights_digest` is this replica's. With `is_check`, the router only asks whether the request is valid.
@@ -212,9 +212,9 @@ def _refusal(reason: str) -> ApiError:
     return ApiError(409, f"the stream cannot continue here: {reason}", code="stream_not_resumable")
 
 
-def find_journal(scope: Scope) -> Journal | None:
+def find_journal(scope: Scope) -> ResumeJournal | None:
     """Return the journal of a request that comes from the router."""
-    journal: Journal | None = scope.get(_SCOPE_KEY)
+    journal: ResumeJournal | None = scope.get(_SCOPE_KEY)
     return journal
 
 
@@ -230,7 +230,7 @@ class JournalIntake:
         headers = dict(scope.get("headers", ()))
         if hmac.compare_digest(headers.get(router_protocol.SECRET_HEADER, b""), self._secret):
             is_resumed = router_protocol.JOURNAL_BYTES_HEADER in headers
-            journal = Journal(is_resumed, self._weights_digest, is_check=router_protocol.CHECK_HEADER in headers)
+            journal = ResumeJournal(is_resumed, self._weights_digest, is_check=router_protocol.CHECK_HEADER in headers)
             scope[_SCOPE_KEY] = journal
             if journal.is_resumed:
                 body_bytes = _find_body_bytes(headers)

@@ -8,10 +8,10 @@ import msgspec
 
 from dspark_spark.engine.api import QueueState
 from dspark_spark.http.generation import Arrival, Generation
-from dspark_spark.http.journal import HEARTBEAT, DeltaEntry, Journal, encode_delta
+from dspark_spark.http.journal import HEARTBEAT, DeltaEntry, ResumeJournal, encode_delta
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import SHUTDOWN_CODE
-from dspark_spark.http.stream import Reply
+from dspark_spark.http.stream import ReplyFormat
 from dspark_spark.monitoring.finish_reasons import FINISH_LENGTH
 from dspark_spark.requests import router_protocol
 from dspark_spark.requests.errors import ApiError
@@ -36,7 +36,7 @@ class _ContextTooShortError(ApiError):
         super().__init__(502, message, type="api_error", code="replica_lost")
 
 
-async def replay(generation: Generation, reply: Reply, entries: Sequence[DeltaEntry | None]) -> None:
+async def replay(generation: Generation, reply: ReplyFormat, entries: Sequence[DeltaEntry | None]) -> None:
     """Bring the choices and the reply to the state that they had on the earlier replica. The client has the frames."""
     reply.opening()
     for count, entry in enumerate(entries, 1):
@@ -52,7 +52,7 @@ async def replay(generation: Generation, reply: Reply, entries: Sequence[DeltaEn
 
 
 async def frames(
-    generation: Generation, reply: Reply, first: Sequence[Arrival], keepalive_s: float, journal: Journal
+    generation: Generation, reply: ReplyFormat, first: Sequence[Arrival], keepalive_s: float, journal: ResumeJournal
 ) -> AsyncIterator[bytes]:
     """Yield the frames of `stream.frames` with their entries, and a ping whenever nothing else is to be sent."""
     try:
@@ -83,7 +83,7 @@ async def frames(
 
 
 async def start_after_headers(
-    generation: Generation, reply: Reply, settings: EndpointSettings, journal: Journal
+    generation: Generation, reply: ReplyFormat, settings: EndpointSettings, journal: ResumeJournal
 ) -> AsyncIterator[bytes]:
     """Start a moved stream whose headers have been sent, and yield its frames.
 
@@ -100,7 +100,7 @@ async def start_after_headers(
         yield frame
 
 
-def _format_arrival(reply: Reply, arrival: Arrival, journal: Journal) -> bytes:
+def _format_arrival(reply: ReplyFormat, arrival: Arrival, journal: ResumeJournal) -> bytes:
     """Return the frame of a delta, if it has any, and its entry. Raises ApiError if it would end the answer early."""
     choice, delta = arrival
     if delta.finish_reason == FINISH_LENGTH and choice.index in journal.short_indexes:
@@ -112,7 +112,7 @@ def _format_arrival(reply: Reply, arrival: Arrival, journal: Journal) -> bytes:
     return frame + format_entry(encode_delta(choice.index, delta))
 
 
-def _format_failure(reply: Reply, error: ApiError) -> bytes:
+def _format_failure(reply: ReplyFormat, error: ApiError) -> bytes:
     """Return the error event of a stream, with the entry that says whether another replica should continue it."""
     is_planned = error.body.error.code == SHUTDOWN_CODE or isinstance(error, _ContextTooShortError)
     if is_planned:

@@ -28,13 +28,13 @@ from dspark_spark.http.generation import CHOICES_AT_ONCE, ChoiceState, Generatio
 from dspark_spark.http.middleware import access_record, cache_scope
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import interrupt_at_shutdown
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import ApiError, bad_request
-from dspark_spark.requests.prompts import Ids, Prompt
+from dspark_spark.requests.prompts import Ids, TokenizedPrompt
 from dspark_spark.requests.schema import LabelFields
 from dspark_spark.requests.text_limit import TextLimit
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 PROMPTS_AT_ONCE = 2 * CHOICES_AT_ONCE
 ANSWER_PREFIX = "Answer:"
@@ -45,7 +45,7 @@ ANSWER_PREFIX = "Answer:"
 class LabelledPrompt:
     """A prompt that fits the context, and for each label the tokens that spell it, such as those of "A" and " A"."""
 
-    prompt: Prompt
+    prompt: TokenizedPrompt
     label_token_ids: Sequence[Ids]
 
 
@@ -63,8 +63,8 @@ class LabelReader:
     """Renders and runs the prompts of one language model."""
 
     engine: AsyncEngine
-    tokenizer: ChatTokenizer
-    metrics: Metrics
+    tokenizer: ServingTokenizer
+    metrics: ServerMetrics
     settings: EndpointSettings
     adapter: TemplateAdapter
 
@@ -78,7 +78,7 @@ class LabelReader:
         chat_template.fixed_time.set(datetime.now())  # a template that writes the time must give one prefix
         return model
 
-    def render(self, conversation: Conversation, *, begins_answer: bool) -> Prompt:
+    def render(self, conversation: Conversation, *, begins_answer: bool) -> TokenizedPrompt:
         """Return the prompt of a conversation, with reasoning switched off. Raises ApiError 400.
 
         With `begins_answer`, the prompt ends in `ANSWER_PREFIX`. That also gets past the reasoning of a model whose

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from dspark_spark.engine.api import TokenLogprob
 from dspark_spark.http.chunks import PromptLogprobs, RankedLogprob, TextLogprobs, TokenEntry, TopEntry
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 
 class TextOffsets:
@@ -33,7 +33,7 @@ class TextOffsets:
 class PlacedLogprobs:
     """One choice's logprobs, each kept until the parser knows which part of the answer its token's text is in."""
 
-    def __init__(self, tokenizer: ChatTokenizer, shown: Mapping[int, bytes]) -> None:
+    def __init__(self, tokenizer: ServingTokenizer, shown: Mapping[int, bytes]) -> None:
         self._tokenizer = tokenizer
         self._shown = shown
         self._offsets = TextOffsets()
@@ -60,7 +60,7 @@ class PlacedLogprobs:
 class LogprobShapes:
     """Formats logprobs for each route. With `as_ids`, tokens are named like "token_id:7", which is unambiguous."""
 
-    tokenizer: ChatTokenizer
+    tokenizer: ServingTokenizer
     as_ids: bool = False
 
     def chat(self, entries: Sequence[TokenLogprob]) -> list[TokenEntry]:

@@ -1,6 +1,6 @@
 """The clock and counters of one engine request.
 
-Purpose: turn the deltas of a request into the latency and token series of `Metrics`.
+Purpose: turn the deltas of a request into the latency and token series of `ServerMetrics`.
 Invariants: a request that the engine took in is counted once in `request_success_total`, one that it
 refused never; tokens are counted when they arrive.
 """
@@ -9,13 +9,13 @@ import time
 
 from dspark_spark.engine.api import Delta, EngineUnavailableError
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 
 
 class RequestMeter:
     """Starts its clock when made. `end` counts an abort unless a finish reason or a failure came before."""
 
-    def __init__(self, metrics: Metrics, prompt_count: int) -> None:
+    def __init__(self, metrics: ServerMetrics, prompt_count: int) -> None:
         self._metrics = metrics
         self._prompt_count = prompt_count
         self._started = self._latest = time.monotonic()

@@ -16,7 +16,7 @@ from dspark_spark.http.settings import ChatAdvice
 from dspark_spark.requests.prompts import Ids, not_empty, text_prompt
 from dspark_spark.requests.schema import ChatRequest
 from dspark_spark.requests.text_limit import TextLimit
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 BASE_MODEL_DEFAULT_TOKENS = 256
 """The default `max_tokens` for a base model, which seldom ends a text by itself."""
@@ -58,7 +58,7 @@ class OwnChat:
         )
 
 
-def encode_for_base_model(conversation: Conversation, tokenizer: ChatTokenizer, max_context: int) -> Ids:
+def encode_for_base_model(conversation: Conversation, tokenizer: ServingTokenizer, max_context: int) -> Ids:
     """Return the messages as one text. Each begins a line, except that an answer continues its question.
 
     Raises ApiError 400.

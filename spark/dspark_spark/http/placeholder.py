@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from dspark.process.origins import origin_pattern
-from dspark_spark.http.cross_origin import OriginHeaders, Preflights
+from dspark_spark.http.cross_origin import CorsPreflights, OriginHeaders
 from dspark_spark.http.server import make_server
 from dspark_spark.requests.errors import json_response, unavailable
 
@@ -37,7 +37,7 @@ class PlaceholderServer:
         self.is_serving = False
         self._app: ASGIApp = self._answer
         if allowed := origin_pattern(origins):
-            self._app = OriginHeaders(Preflights(self._answer, allowed), allowed)
+            self._app = OriginHeaders(CorsPreflights(self._answer, allowed), allowed)
 
     def start(self, reason: str) -> None:
         """Answer with this reason from now on. If it serves already, only the reason changes."""

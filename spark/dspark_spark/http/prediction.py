@@ -8,13 +8,13 @@ from dspark_spark.requests.chat_fields import Prediction
 from dspark_spark.requests.errors import OVERFLOW, bad_request
 from dspark_spark.requests.prompts import text_prompt
 from dspark_spark.requests.text_limit import TextLimit
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 _PATH = "prediction.content"
 
 
 def with_prediction(
-    requests: list[GenerateRequest], prediction: Prediction, tokenizer: ChatTokenizer, max_context: int
+    requests: list[GenerateRequest], prediction: Prediction, tokenizer: ServingTokenizer, max_context: int
 ) -> list[GenerateRequest]:
     """Attach the prediction to each request. Raises ApiError 400 if it is not text, or exceeds the context."""
     text = only_text(prediction.content, _PATH)

@@ -16,7 +16,7 @@ from msgspec import UNSET, UnsetType
 from dspark_spark.chat.messages import custom_input
 from dspark_spark.chat.output_parser import OutputParser, OutputSpec
 from dspark_spark.chat.reasoning import Phase
-from dspark_spark.chat.tools.parser import Call, ToolCallDelta
+from dspark_spark.chat.tools.parser import PartialToolCall, ToolCallDelta
 from dspark_spark.engine.api import Delta, SamplingParams, TokenLogprob
 from dspark_spark.http import chunks
 from dspark_spark.http.chunks import Answer, Choice
@@ -47,13 +47,13 @@ class ReplyHead:
         """Return the id of a part of the answer. It follows from the answer's, so every replica gives the same."""
         return f"{prefix}_{hashlib.sha256(f'{self.id} {prefix} {position}'.encode()).hexdigest()[:32]}"
 
-    def derive_call_id(self, call: Call, choice_index: int = 0) -> str:
+    def derive_call_id(self, call: PartialToolCall, choice_index: int = 0) -> str:
         """Return the id of a tool call, which is as long as OpenAI's."""
         return self.derive_item_id("call", choice_index, call.index)[: len("call_") + 24]
 
 
 class ChoicesReply(ABC):
-    """Implements `stream.Reply` for answers that have `choices`. `own_chat` is set if the request has `dspark_chat`."""
+    """The `stream.ReplyFormat` of answers with `choices`. `own_chat` is set for a request with `dspark_chat`."""
 
     whole_object: str
     chunk_object: str

@@ -23,14 +23,14 @@ from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.journal import find_journal
 from dspark_spark.http.settings import ChatAdvice, EndpointSettings
 from dspark_spark.monitoring import vllm_names
-from dspark_spark.monitoring.metrics import CONTENT_TYPE, Metrics
+from dspark_spark.monitoring.metrics import CONTENT_TYPE, ServerMetrics
 from dspark_spark.requests import preparation, router_protocol
 from dspark_spark.requests.defaults import NAMES
 from dspark_spark.requests.errors import ApiError, bad_request, json_response, unavailable
 from dspark_spark.requests.prompts import Ids, check_ids, text_prompt
 from dspark_spark.requests.schema import DetokenizeRequest, TokenizeRequest
 from dspark_spark.requests.text_limit import TextLimit
-from dspark_spark.requests.tokenizer import ChatTokenizer, TextTokenizer, spelled
+from dspark_spark.requests.tokenizer import ServingTokenizer, TextTokenizer, spelled
 
 
 class ModelMeta(msgspec.Struct):
@@ -133,7 +133,7 @@ class StatusRoutes(ABC):
 
     engine: EngineStatus
     tokenizer: TextTokenizer
-    metrics: Metrics
+    metrics: ServerMetrics
     settings: EndpointSettings
     started: int = field(default_factory=lambda: int(time.time()), kw_only=True)
 
@@ -222,7 +222,7 @@ class ServiceRoutes(StatusRoutes):
     """All routes of a language model that do not generate."""
 
     engine: AsyncEngine
-    tokenizer: ChatTokenizer
+    tokenizer: ServingTokenizer
     adapter: TemplateAdapter
     images: ImageIntake
 

@@ -21,7 +21,7 @@ DONE = b"data: [DONE]\n\n"
 STREAM_HEADERS = {"Cache-Control": "no-cache", "X-Accel-Buffering": "no"}
 
 
-class Reply(Protocol):
+class ReplyFormat(Protocol):
     """How a route words its answer: as the events of a stream (b"" for none), or whole."""
 
     def opening(self) -> bytes: ...
@@ -47,7 +47,7 @@ def event(body: object) -> bytes:
 
 
 async def frames(
-    generation: Generation, reply: Reply, first: Sequence[Arrival], keepalive_s: float
+    generation: Generation, reply: ReplyFormat, first: Sequence[Arrival], keepalive_s: float
 ) -> AsyncIterator[bytes]:
     """Frames of the answer. `first` is what was received before the headers went out, if anything; a heartbeat
     follows whenever nothing was sent for `keepalive_s` seconds."""
@@ -66,7 +66,7 @@ async def frames(
         yield reply.closing(generation.choices)
 
 
-def failed_stream(reply: Reply, error: ApiError) -> Response:
+def failed_stream(reply: ReplyFormat, error: ApiError) -> Response:
     """A stream that fails as soon as it has begun."""
     return Response(reply.opening() + reply.failure(error), headers=STREAM_HEADERS, media_type=EventStream.media_type)
 

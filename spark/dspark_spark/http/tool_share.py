@@ -9,7 +9,7 @@ from dataclasses import replace
 from dspark.process import logs
 from dspark_spark.chat.conversation import Conversation
 from dspark_spark.requests.errors import ApiError
-from dspark_spark.requests.prompts import Prompt
+from dspark_spark.requests.prompts import TokenizedPrompt
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +37,11 @@ class ToolShareWarning:
         self._tokens_by_tool_set: dict[int, int] = {}
 
     def check(
-        self, conversation: Conversation, prompt_tokens: int, max_context: int, render: Callable[[Conversation], Prompt]
+        self,
+        conversation: Conversation,
+        prompt_tokens: int,
+        max_context: int,
+        render: Callable[[Conversation], TokenizedPrompt],
     ) -> None:
         """Warn if it is due. `render` is the function that has made the `prompt_tokens` of `conversation`."""
         if self._has_warned or conversation.selection is None or prompt_tokens < MIN_TOOL_TOKENS:
@@ -62,7 +66,9 @@ class ToolShareWarning:
         logger.warning(_WARNING, f"{tool_tokens:,}", f"{prompt_tokens:,}", len(tools), f"{max_context:,}", extra=extra)
 
 
-def _count_tool_tokens(conversation: Conversation, prompt_tokens: int, render: Callable[[Conversation], Prompt]) -> int:
+def _count_tool_tokens(
+    conversation: Conversation, prompt_tokens: int, render: Callable[[Conversation], TokenizedPrompt]
+) -> int:
     try:
         return prompt_tokens - len(render(replace(conversation, selection=None)).ids)
     except ApiError:  # a template may refuse earlier calls without their tools, which must not fail the request

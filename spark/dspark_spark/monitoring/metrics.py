@@ -150,7 +150,7 @@ def _value(series: Counter | Gauge) -> float:
     return family.samples[0].value
 
 
-class Metrics:
+class ServerMetrics:
     """All series of one process, in a registry of their own."""
 
     def __init__(self, num_speculative_tokens: int) -> None:

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from dspark_spark.drafting.decode_time import NO_DECODE_TIME, DecodeTime
 from dspark_spark.drafting.leases import WorkerStatus
 from dspark_spark.drafting.source import DraftSource
-from dspark_spark.monitoring.metrics import NO_LOOKUPS, LookupCounts, Metrics, RoundRecord
+from dspark_spark.monitoring.metrics import NO_LOOKUPS, LookupCounts, RoundRecord, ServerMetrics
 
 
 @dataclass
-class Tally:
+class StepTally:
     """What happened in one engine step."""
 
     drafts: int = 0
@@ -80,7 +80,7 @@ class Tally:
 class LinkReporter:
     """Publishes what changed on the link since the last call."""
 
-    def __init__(self, metrics: Metrics) -> None:
+    def __init__(self, metrics: ServerMetrics) -> None:
         self._metrics = metrics
         self._reconnects = 0
         self._bumps = self._sent = 0

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from prometheus_client import Metric, generate_latest
 from prometheus_client.registry import Collector
 
-from dspark_spark.monitoring.metrics import PREFIX, Metrics
+from dspark_spark.monitoring.metrics import PREFIX, ServerMetrics
 
 SHARED_NAMES = frozenset(
     {
@@ -34,7 +34,7 @@ SHARED_NAMES = frozenset(
 
 @dataclass(frozen=True)
 class _RenamedMetrics(Collector):
-    metrics: Metrics
+    metrics: ServerMetrics
     model_name: str
 
     def collect(self) -> Iterator[Metric]:
@@ -51,6 +51,6 @@ def _vllm_name(name: str) -> str:
     return f"vllm:{name.removeprefix(PREFIX)}"
 
 
-def render(metrics: Metrics, model_name: str) -> bytes:
+def render(metrics: ServerMetrics, model_name: str) -> bytes:
     """Return the metrics that vLLM has too, as vLLM would name them, in Prometheus's text format."""
     return generate_latest(_RenamedMetrics(metrics, model_name))

@@ -6,7 +6,7 @@ from itertools import count as count_from
 from typing import cast
 from weakref import WeakValueDictionary
 
-from dspark.models.description import PANEL, Description
+from dspark.models.description import PANEL, ModelDescription
 from dspark.models.saved import RemoteSaved, Saved
 from dspark.models.segments import WindowTarget
 from dspark_spark.ranks import plans
@@ -42,7 +42,7 @@ class CacheLeader(ABC):
     A subclass says how a plan reaches the other processes.
     """
 
-    def __init__(self, local: NamedCaches, description: Description) -> None:
+    def __init__(self, local: NamedCaches, description: ModelDescription) -> None:
         self.description = description
         self._local = local
         self._handles: WeakValueDictionary[int, CacheHandle | SavedHandle] = WeakValueDictionary()

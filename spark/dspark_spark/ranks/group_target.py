@@ -10,20 +10,20 @@ import numpy as np
 from msgspec.msgpack import Decoder
 
 from dspark.models.config import DecoderConfig
-from dspark.models.description import Description
-from dspark.models.engines.shares import Share
+from dspark.models.description import ModelDescription
+from dspark.models.engines.shares import RankShare
 from dspark.models.saved import Saved
 from dspark.models.segments import ForwardResult, Logits, SavingTarget, Segment, Target
 from dspark.parallel.group import RankGroup
 from dspark.sampling.dyadic import Int64s
-from dspark.sampling.target_shards import ShardError, Shards
+from dspark.sampling.target_shards import ShardError, VocabularyShards
 from dspark_spark.ranks import plans, stored_shares
 from dspark_spark.ranks.cache_leader import CacheHandle, CacheLeader
 from dspark_spark.ranks.judging import GroupLogits
 from dspark_spark.ranks.plan_checks import PlanChecker, PlanError
-from dspark_spark.ranks.rank import REPLICATED, VOCABULARY, Rank, breaking_on_invalid_data
+from dspark_spark.ranks.rank import REPLICATED, VOCABULARY, TensorParallelRank, breaking_on_invalid_data
 
-Loader = Callable[[int, Share], Target]
+Loader = Callable[[int, RankShare], Target]
 """A function that loads a rank's share of the model, for a given number of positions."""
 
 
@@ -56,7 +56,7 @@ def follow(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, 
                 raise PlanError(f"rank 0 has sent a plan that the model refuses: {error}") from error
 
 
-def _run_plan(rank: Rank, plan: plans.Plan) -> None:
+def _run_plan(rank: TensorParallelRank, plan: plans.Plan) -> None:
     match plan:
         case plans.Forward():
             rank.forward(plan)
@@ -76,16 +76,18 @@ def _run_plan(rank: Rank, plan: plans.Plan) -> None:
 
 def _load(
     group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, positions: int
-) -> tuple[Rank, Description]:
+) -> tuple[TensorParallelRank, ModelDescription]:
     """Load this rank's share and wait for the others. Return the rank, and the description of the whole group."""
-    share = Share.of(config, group, whole_head=sampler != VOCABULARY, compact=group.compact, weights=group.weights)
+    share = RankShare.of(config, group, whole_head=sampler != VOCABULARY, compact=group.compact, weights=group.weights)
     model = load(positions, share)
     group.start()
     description = _describe_group(group, config, share, model.description)
-    return Rank(group, model, Shards(tuple(share.vocab_bounds)), sampler), description
+    return TensorParallelRank(group, model, VocabularyShards(tuple(share.vocab_bounds)), sampler), description
 
 
-def _describe_group(group: RankGroup, config: DecoderConfig, share: Share, local: Description) -> Description:
+def _describe_group(
+    group: RankGroup, config: DecoderConfig, share: RankShare, local: ModelDescription
+) -> ModelDescription:
     """Add up the ranks' sizes, and bind the layout to everything that decides the bits on any of them."""
     arithmetic = (local.layout, group.backend, share.compact, share.weights, share.heads, share.mlp)
     digest = int.from_bytes(hashlib.blake2b(repr(arithmetic).encode(), digest_size=7).digest())
@@ -110,7 +112,7 @@ def _describe_group(group: RankGroup, config: DecoderConfig, share: Share, local
 class GroupTarget(CacheLeader):
     """A `SavingTarget` and a `WindowTarget`. Every method raises GroupBrokenError once a rank has failed."""
 
-    def __init__(self, rank: Rank, description: Description) -> None:
+    def __init__(self, rank: TensorParallelRank, description: ModelDescription) -> None:
         super().__init__(rank, description)
         self._rank = rank
 

@@ -11,19 +11,19 @@ from dspark.sampling.grammar import GrammarError
 from dspark.sampling.group_verification import ShardedRound, TicketsAt, verify_rounds
 from dspark.sampling.logit_edits import BlockStates
 from dspark.sampling.target_shards import Query
-from dspark.sampling.verify import Verdict, verify_greedy, verify_match, verify_ratio
+from dspark.sampling.verify import RoundVerdict, verify_greedy, verify_match, verify_ratio
 from dspark.startup.speculative import RejectionMethod
 from dspark_proto import Lane
 from dspark_spark.engine.split_logits import Round, SplitLogits
 from dspark_spark.ranks.plans import Answer, Fetch
-from dspark_spark.ranks.rank import Rank
+from dspark_spark.ranks.rank import TensorParallelRank
 
 
 @dataclass(frozen=True)
 class GroupLogits(SplitLogits):
     """A view of some `rows` of the last pass. It is also the `ShardedLogits` of those rows' pass."""
 
-    rank: Rank
+    rank: TensorParallelRank
     rows: range
 
     @property
@@ -48,8 +48,8 @@ class GroupLogits(SplitLogits):
     def fetch_row(self, row: int) -> Logits:
         return cast(Logits, self._fetch([row])[0])
 
-    def verify(self, rounds: Sequence[Round], method: RejectionMethod) -> dict[int, Verdict | None]:
-        verdicts: dict[int, Verdict | None] = {}
+    def verify(self, rounds: Sequence[Round], method: RejectionMethod) -> dict[int, RoundVerdict | None]:
+        verdicts: dict[int, RoundVerdict | None] = {}
         undecided: dict[int, ShardedRound] = {}
         for sequence, proposal, row in rounds:
             with suppress(GrammarError):
@@ -70,7 +70,7 @@ class GroupLogits(SplitLogits):
             return self.rank.fetch(rows)
 
 
-def _verify_by_argmax(round_: ShardedRound, best: list[int]) -> Verdict | None:
+def _verify_by_argmax(round_: ShardedRound, best: list[int]) -> RoundVerdict | None:
     """Verify a greedy round by the argmaxes that came with the pass. Return None if its edits may change one."""
     verdict = verify_greedy(best, round_.drafts)
     for index in range(verdict.accepted + 1):
@@ -86,7 +86,7 @@ def _describe_round(round_: Round, method: RejectionMethod) -> ShardedRound:
     uses_ratio = not sequence.greedy and sequence.lane is not Lane.MATCH
     draft_rows = proposal.rows if proposal and uses_ratio else []
 
-    def rule(tickets_at: TicketsAt) -> Verdict:
+    def rule(tickets_at: TicketsAt) -> RoundVerdict:
         if proposal is None or not uses_ratio:
             # Without drafts this is a plain sample of the target, and on one-hot rows it is the greedy rule.
             return verify_match(tickets_at, drafts, sequence.anchor_position, sequence.keys())

@@ -6,7 +6,7 @@ A plan that passes addresses only slots, positions and tokens that exist, and ke
 import math
 from dataclasses import dataclass
 
-from dspark.models.description import PANEL, Description
+from dspark.models.description import PANEL, ModelDescription
 from dspark.models.segments import Segment
 from dspark_spark.ranks import plans
 
@@ -41,7 +41,7 @@ class PlanChecker:
     budget for KV caches, offloaded prefixes and a pass's buffers.
     """
 
-    def __init__(self, share: Description, vocab: int, max_bytes: float = math.inf) -> None:
+    def __init__(self, share: ModelDescription, vocab: int, max_bytes: float = math.inf) -> None:
         self._share = share
         self._vocab = vocab
         self._max_bytes = max_bytes

@@ -15,7 +15,7 @@ from dspark.errors import GroupBrokenError
 from dspark.models.saved import Saved
 from dspark.models.segments import DeviceLogits, ForwardResult, Logits, Target
 from dspark.parallel.group import RankGroup
-from dspark.sampling.target_shards import LogitShard, Query, ShardError, Shards
+from dspark.sampling.target_shards import LogitShard, Query, ShardError, VocabularyShards
 from dspark_spark.ranks import plans, stored_shares
 from dspark_spark.ranks.named_caches import NamedCaches
 from dspark_spark.ranks.plan_checks import PlanError
@@ -66,7 +66,7 @@ class _LocalLogits:
                 yield row, best, logits[index, best]
 
 
-class Rank(NamedCaches):
+class TensorParallelRank(NamedCaches):
     """One tensor-parallel rank, with its share of the `model`.
 
     `sampler` says who computes which logits: each rank its range of `head_shards` (`vocabulary`), rank 0 all of them
@@ -76,15 +76,17 @@ class Rank(NamedCaches):
     pass, so that greedy requests need no further plan.
     """
 
-    def __init__(self, group: RankGroup, model: Target, head_shards: Shards, sampler: str) -> None:
+    def __init__(self, group: RankGroup, model: Target, head_shards: VocabularyShards, sampler: str) -> None:
         super().__init__(model)
         self.group = group
         self.vocab = head_shards.vocab
         self.sampler = sampler
         self.best: list[int] = []
         self._head_shards = head_shards
-        self._whole_on = [Shards((0,) * (rank + 1) + (self.vocab,) * (group.size - rank)) for rank in range(group.size)]
-        self._shards: list[Shards] = []
+        self._whole_on = [
+            VocabularyShards((0,) * (rank + 1) + (self.vocab,) * (group.size - rank)) for rank in range(group.size)
+        ]
+        self._shards: list[VocabularyShards] = []
         self._logits = _LocalLogits(np.empty((0, 0), np.float32), ())
         self._logit_shard = LogitShard(group, self._shards, self._logits.read)
 

@@ -9,7 +9,7 @@ from functools import lru_cache
 from dspark_spark.engine.api import MAX_TAIL_TOKENS, Breakers, DryPenalty, SamplingParams
 from dspark_spark.requests.errors import unsupported_parameter
 from dspark_spark.requests.generation_fields import GenerationFields
-from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
+from dspark_spark.requests.tokenizer import ServingTokenizer, spelled
 
 _DEFAULT_BREAKERS = ("\n", ":", '"', "*")
 _MAX_BREAKER_BYTES = 40
@@ -23,7 +23,7 @@ _TEMPERATURE = ("temperature", "temp", "t")
 
 
 def add_llama_cpp_samplers(
-    params: SamplingParams, fields: GenerationFields, tokenizer: ChatTokenizer
+    params: SamplingParams, fields: GenerationFields, tokenizer: ServingTokenizer
 ) -> SamplingParams:
     """Return `params` with what the request asks for under llama.cpp's names. Raises ApiError 400."""
     if (chain := (fields.model_extra or {}).get("samplers")) and not _is_default_chain(chain):
@@ -65,7 +65,7 @@ def _is_default_chain(chain: object) -> bool:
     return "infill" in chain or (is_complete and [name for name in chain if name != "adaptive_p"][-1] in _TEMPERATURE)
 
 
-def _make_dry_penalty(multiplier: float, fields: GenerationFields, tokenizer: ChatTokenizer) -> DryPenalty:
+def _make_dry_penalty(multiplier: float, fields: GenerationFields, tokenizer: ServingTokenizer) -> DryPenalty:
     default = DryPenalty(multiplier)
     texts = _DEFAULT_BREAKERS if fields.dry_sequence_breakers is None else fields.dry_sequence_breakers
     return DryPenalty(
@@ -78,7 +78,7 @@ def _make_dry_penalty(multiplier: float, fields: GenerationFields, tokenizer: Ch
 
 
 @lru_cache(maxsize=8)
-def _tokenize_breakers(tokenizer: ChatTokenizer, breakers: frozenset[bytes]) -> Breakers:
+def _tokenize_breakers(tokenizer: ServingTokenizer, breakers: frozenset[bytes]) -> Breakers:
     """Return the token sequences of `breakers`. This searches the whole vocabulary, so the result is cached.
 
     A client chooses the breakers, so the search makes one pass however many and however long they are.
@@ -103,7 +103,7 @@ def _tokenize_breakers(tokenizer: ChatTokenizer, breakers: frozenset[bytes]) -> 
     return {token: frozenset(found) for token, found in tails.items()}
 
 
-def _split_breaker(tokenizer: ChatTokenizer, breaker: bytes) -> Iterator[tuple[bytes, tuple[int, ...]]]:
+def _split_breaker(tokenizer: ServingTokenizer, breaker: bytes) -> Iterator[tuple[bytes, tuple[int, ...]]]:
     """Yield each proper beginning of `breaker`, with the tokens of the rest."""
     for size in range(1, len(breaker)):
         tail = tokenizer.encode(breaker[size:].decode(errors="replace"), False)

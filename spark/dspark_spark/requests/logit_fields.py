@@ -8,10 +8,10 @@ from collections.abc import Mapping, Sequence
 
 from dspark_spark.requests.errors import bad_request, clip
 from dspark_spark.requests.prompts import Ids
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 
-def bias_by_id(tokenizer: ChatTokenizer, bias: Mapping[str, float]) -> dict[int, float]:
+def bias_by_id(tokenizer: ServingTokenizer, bias: Mapping[str, float]) -> dict[int, float]:
     """The bias with integer keys. Raises ApiError 400 for a key that is no token id."""
     last = tokenizer.vocab_size - 1
     by_id: dict[int, float] = {}
@@ -26,7 +26,7 @@ def bias_by_id(tokenizer: ChatTokenizer, bias: Mapping[str, float]) -> dict[int,
     return by_id
 
 
-def word_sequences(tokenizer: ChatTokenizer, words: Sequence[str]) -> tuple[Ids, ...]:
+def word_sequences(tokenizer: ServingTokenizer, words: Sequence[str]) -> tuple[Ids, ...]:
     """The token sequences to ban: each word as it begins a text, and as it follows a space. No sequence twice.
 
     Raises ApiError 400 for a word without tokens.

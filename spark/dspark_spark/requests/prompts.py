@@ -8,11 +8,11 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from dspark.images.interface import PreparedImage, PromptImage, Tile
+from dspark.images.interface import ImageTile, PreparedImage, PromptImage
 from dspark_spark.requests.errors import ContextOverflowError, bad_request
 from dspark_spark.requests.schema import CompletionRequest
 from dspark_spark.requests.text_limit import TextLimit
-from dspark_spark.requests.tokenizer import ChatTokenizer, TextTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer, TextTokenizer
 
 Ids = tuple[int, ...]
 
@@ -24,37 +24,37 @@ _TYPICAL_TOKEN_CHARS = 6
 
 
 @dataclass(frozen=True, slots=True)
-class Prompt:
+class TokenizedPrompt:
     """The token ids of a prompt, and the images among them."""
 
     ids: Ids
     images: tuple[PromptImage, ...] = ()
 
-    def drop_first(self, count: int) -> Prompt:
+    def drop_first(self, count: int) -> TokenizedPrompt:
         """Return the prompt without its first `count` tokens, and without the rest of an image that they end in."""
         for placed in self.images:
             if placed.start < count:
                 count = max(count, placed.start + len(image_token_ids(placed.image)))
         kept = tuple(replace(placed, start=placed.start - count) for placed in self.images if placed.start >= count)
-        return Prompt(self.ids[count:], kept)
+        return TokenizedPrompt(self.ids[count:], kept)
 
-    def keep_first(self, count: int) -> Prompt:
+    def keep_first(self, count: int) -> TokenizedPrompt:
         """Return the prompt's first `count` tokens, without the beginning of an image that they end in."""
         for placed in self.images:
             if placed.start < count < placed.start + len(image_token_ids(placed.image)):
                 count = placed.start
-        return Prompt(self.ids[:count], tuple(placed for placed in self.images if placed.start < count))
+        return TokenizedPrompt(self.ids[:count], tuple(placed for placed in self.images if placed.start < count))
 
 
 def image_token_ids(image: PreparedImage) -> list[int]:
     """Return the ids that stand for an image in a prompt, with the text tokens around its tiles."""
     ids: list[int] = []
     for piece in image.pieces:
-        ids += [IMAGE_TOKEN_ID] * piece.token_count if isinstance(piece, Tile) else [piece]
+        ids += [IMAGE_TOKEN_ID] * piece.token_count if isinstance(piece, ImageTile) else [piece]
     return ids
 
 
-def splice_images(ids: Sequence[int], image_by_id: Mapping[int, PreparedImage]) -> Prompt:
+def splice_images(ids: Sequence[int], image_by_id: Mapping[int, PreparedImage]) -> TokenizedPrompt:
     """Build a prompt in which each id that is a key of `image_by_id` is replaced by that image's tokens."""
     spliced: list[int] = []
     images = []
@@ -64,7 +64,7 @@ def splice_images(ids: Sequence[int], image_by_id: Mapping[int, PreparedImage]) 
             spliced += image_token_ids(image_by_id[token_id])
         else:
             spliced.append(token_id)
-    return Prompt(tuple(spliced), tuple(images))
+    return TokenizedPrompt(tuple(spliced), tuple(images))
 
 
 def max_prompt_bytes(tokenizer: TextTokenizer, max_context: int) -> int:
@@ -72,7 +72,7 @@ def max_prompt_bytes(tokenizer: TextTokenizer, max_context: int) -> int:
     return max_context * tokenizer.max_token_bytes
 
 
-def text_prompt(tokenizer: ChatTokenizer, text: str, limit: TextLimit, add_special: bool = True) -> Ids:
+def text_prompt(tokenizer: ServingTokenizer, text: str, limit: TextLimit, add_special: bool = True) -> Ids:
     """Ids of a text in which control tokens count as such; none for an empty text. Raises ContextOverflowError."""
     if limit.truncated_side is None:
         check_size(tokenizer, (text,), limit.max_context, limit.param)
@@ -99,7 +99,7 @@ def tokenize_kept_part(
         part_chars *= 2
 
 
-def check_size(tokenizer: ChatTokenizer, texts: Iterable[str], max_context: int, path: str) -> None:
+def check_size(tokenizer: ServingTokenizer, texts: Iterable[str], max_context: int, path: str) -> None:
     """Raise ApiError 400 for texts that cannot fit the context, however well they tokenize."""
     size = sum(len(text.encode()) for text in texts)
     if size > max_prompt_bytes(tokenizer, max_context):
@@ -107,7 +107,7 @@ def check_size(tokenizer: ChatTokenizer, texts: Iterable[str], max_context: int,
 
 
 def completion_prompts(
-    tokenizer: ChatTokenizer, fields: CompletionRequest, max_prompts: int, max_context: int
+    tokenizer: ServingTokenizer, fields: CompletionRequest, max_prompts: int, max_context: int
 ) -> list[Ids]:
     """Ids of each prompt of a /v1/completions body. Raises ApiError 400 with the path of the offending
     element."""
@@ -132,7 +132,9 @@ def check_ids(tokenizer: TextTokenizer, ids: Sequence[int], path: str) -> Ids:
     return tuple(ids)
 
 
-def _one_prompt(tokenizer: ChatTokenizer, fields: CompletionRequest, item: object, max_context: int, path: str) -> Ids:
+def _one_prompt(
+    tokenizer: ServingTokenizer, fields: CompletionRequest, item: object, max_context: int, path: str
+) -> Ids:
     if isinstance(item, str):
         limit = TextLimit(max_context, path, fields.truncated_side())
         return not_empty(text_prompt(tokenizer, item, limit, fields.add_special_tokens is not False), path)

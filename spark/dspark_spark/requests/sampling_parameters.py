@@ -17,8 +17,8 @@ from dspark_spark.requests.field_types import MAX_CHOICES
 from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.llama_cpp_samplers import add_llama_cpp_samplers
 from dspark_spark.requests.logit_fields import bias_by_id, word_sequences
-from dspark_spark.requests.prompts import Prompt, check_ids, not_empty
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.prompts import TokenizedPrompt, check_ids, not_empty
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 CAPPED_HEADER = "x-dspark-max-tokens"
 MAX_LOGPROBS = 2**20
@@ -28,7 +28,7 @@ _UNSIGNED = 2**64
 
 
 def sampling_params(
-    fields: GenerationFields, tokenizer: ChatTokenizer, defaults: SamplingDefaults, budget: int
+    fields: GenerationFields, tokenizer: ServingTokenizer, defaults: SamplingDefaults, budget: int
 ) -> SamplingParams:
     """The engine's view of the request, the same for all its choices; `budget` is the route's default.
 
@@ -70,7 +70,7 @@ def _signed(seed: int | None) -> int | None:
     return seed if seed is None or seed < _UNSIGNED // 2 else seed - _UNSIGNED
 
 
-def _require_a_first_token(params: SamplingParams, tokenizer: ChatTokenizer) -> None:
+def _require_a_first_token(params: SamplingParams, tokenizer: ServingTokenizer) -> None:
     """Bans that contradict each other at once; the engine finds those that do so later, after a stream has begun."""
     if params.allowed_token_ids is None:
         return
@@ -93,7 +93,12 @@ def _checked_lane(fields: GenerationFields, temperature: float) -> str:
 
 
 def engine_requests(
-    fields: GenerationFields, prompts: Sequence[Prompt], params: SamplingParams, max_context: int, name: str, scope: str
+    fields: GenerationFields,
+    prompts: Sequence[TokenizedPrompt],
+    params: SamplingParams,
+    max_context: int,
+    name: str,
+    scope: str,
 ) -> list[GenerateRequest]:
     """Build an engine request for each choice of each prompt. Raises ApiError 400.
 
@@ -150,7 +155,9 @@ def max_prompt_tokens(params: SamplingParams, max_context: int, fixed: int = 0) 
     return max(1, max_context - max(1, reserve, params.min_tokens))
 
 
-def truncate_prompt(prompt: Prompt, fields: GenerationFields, params: SamplingParams, max_context: int) -> Prompt:
+def truncate_prompt(
+    prompt: TokenizedPrompt, fields: GenerationFields, params: SamplingParams, max_context: int
+) -> TokenizedPrompt:
     """Cut the prompt as `truncate_prompt_tokens` and `truncation_side` ask. Raises ApiError 400 if nothing is left."""
     kept_tokens = fields.truncate_prompt_tokens
     if kept_tokens is None:

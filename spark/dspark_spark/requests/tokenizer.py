@@ -29,7 +29,7 @@ class TextTokenizer(Protocol):
         ...
 
 
-class ChatTokenizer(TextTokenizer, Protocol):
+class ServingTokenizer(TextTokenizer, Protocol):
     """Text and chats to ids, and back. `encode_chat` runs in worker threads too."""
 
     @property
@@ -95,7 +95,7 @@ class ChatTokenizer(TextTokenizer, Protocol):
         ...
 
 
-def spelled(tokenizer: ChatTokenizer, ids: Sequence[int]) -> bytes:
+def spelled(tokenizer: ServingTokenizer, ids: Sequence[int]) -> bytes:
     """The text of the ids, special tokens included."""
     special = tokenizer.special_texts
     return b"".join(

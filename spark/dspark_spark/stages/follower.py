@@ -52,7 +52,7 @@ def follow(
     """
     with group.following(), breaking_on_invalid_data(group):
         inbox = _Inbox(group)
-        follower = Follower(group, engine, local_size, max_bytes, fetched_layers)
+        follower = StageFollower(group, engine, local_size, max_bytes, fetched_layers)
         for request in inbox.read():
             reply = follower.handle(request)
             # A state from the disk tier comes in one message, and may have most of a GiB.
@@ -106,7 +106,7 @@ class _Inbox:
             self._changed.notify_all()
 
 
-class Follower:
+class StageFollower:
     """A pipeline stage's state, which is its layers if it has loaded any. `follow` explains the arguments."""
 
     def __init__(

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import chain
 
-from dspark.models.description import Description
+from dspark.models.description import ModelDescription
 from dspark.models.engines.packed.engine import PackedEngine
 from dspark.models.engines.packed.saved_layers import SavedLayers
 from dspark.models.engines.packed.stage import PackedStage
@@ -20,7 +20,7 @@ from dspark_spark.engine.expected_times import ExpectedTimes
 from dspark_spark.stages import messages, micro_batches
 from dspark_spark.stages.follower import measure_capacity
 from dspark_spark.stages.pipeline_target import PipelineTarget, StageRecord
-from dspark_spark.stages.relay import Relay
+from dspark_spark.stages.relay import StageRelay
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ class Pipeline:
         self.cache_limits: CacheLimits | None = None
         """What the fullest pipeline stage allows, once `choose_layers` has measured other machines."""
         self._local_size = local_size
-        self._relay = Relay(group)
+        self._relay = StageRelay(group)
         self._has_started = False
 
     def choose_layers(self, engine: PackedEngine, shape: CacheShape, sizes: CacheSizes | None = None) -> list[range]:
@@ -113,7 +113,7 @@ class Pipeline:
 
 def _describe_pipeline(
     last: PackedStage, cut: Sequence[range], layouts: list[str], saved_layers: SavedLayers | None
-) -> Description:
+) -> ModelDescription:
     """Describe all pipeline stages as one target. `layouts` are those of the stages before `last`."""
     # This names the format in which each stage's bytes stand apart. Files of dspark 0.8.0 have it in their keys.
     digest = hashlib.blake2b(repr((list(cut), layouts)).encode(), digest_size=8).hexdigest()

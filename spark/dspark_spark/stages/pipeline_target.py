@@ -17,7 +17,7 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
-from dspark.models.description import PANEL, Description
+from dspark.models.description import PANEL, ModelDescription
 from dspark.models.engines.layer_ranges import select_taps
 from dspark.models.engines.packed.saved_layers import SavedLayers
 from dspark.models.engines.packed.stage import PackedStage
@@ -30,7 +30,7 @@ from dspark_spark.ranks import plans, stored_shares
 from dspark_spark.ranks.cache_leader import CacheHandle, CacheLeader
 from dspark_spark.ranks.named_caches import NamedCaches
 from dspark_spark.stages import messages, micro_batches
-from dspark_spark.stages.relay import Call, Relay
+from dspark_spark.stages.relay import StageCall, StageRelay
 
 _WHOLE_TARGET_ARRAYS = 2
 """The arrays that the whole target saves: a header and the data. The format of `stored_shares` has more."""
@@ -110,10 +110,10 @@ class PipelineTarget(CacheLeader):
 
     def __init__(
         self,
-        relay: Relay,
+        relay: StageRelay,
         last: PackedStage,
         stages: Sequence[StageRecord],
-        description: Description,
+        description: ModelDescription,
         overhead_tokens: float,
         saved_layers: SavedLayers | None,
     ) -> None:
@@ -255,7 +255,7 @@ class PipelineTarget(CacheLeader):
         computing_s = EXPECTED_TIME_FACTOR * stage.times.predict_pass_s(work)
         limit_s = max(self._relay.allow_for_bytes(len(residual) + reply_bytes), computing_s)
         request = messages.MicroBatch(batch.plan, batch.tap_layers, residual)
-        self._relay.call(index, Call(request, messages.Rows, limit_s, reply_bytes, pass_on))
+        self._relay.call(index, StageCall(request, messages.Rows, limit_s, reply_bytes, pass_on))
 
     def _finish_one(self, batch: _MicroBatch, logit_rows: np.ndarray) -> ForwardResult:
         """Wait for a micro-batch, and run the host's layers on it. `logit_rows` count from its first token."""

@@ -18,10 +18,10 @@ from typing import Any
 
 from msgspec.msgpack import Decoder
 
-from dspark.parallel.connection import Connection, OutOfStepError
+from dspark.parallel.connection import OutOfStepError, RankConnection
 from dspark.parallel.group import RankGroup
 from dspark.parallel.message_link import MessageLink
-from dspark.process.progress import Stall
+from dspark.process.progress import StallTimer
 from dspark_spark.stages import messages
 
 MAX_IN_FLIGHT = 3
@@ -35,7 +35,7 @@ _POLL_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
-class Call[Reply: messages.Reply]:
+class StageCall[Reply: messages.Reply]:
     """A request to one pipeline stage, and what the host expects in return."""
 
     request: messages.Request
@@ -53,13 +53,13 @@ class _Stage:
 
     rank: int
     link: MessageLink[messages.Reply] = field(init=False)
-    calls: deque[Call[Any]] = field(default_factory=deque)
+    calls: deque[StageCall[Any]] = field(default_factory=deque)
     """The unanswered calls, of which the first `MAX_IN_FLIGHT` have been sent."""
     began_s: float = 0.0
     """The time at which the first of `calls` became the first."""
 
 
-class Relay:
+class StageRelay:
     """The links to all pipeline stages but the host's, which count from 0. Its waits raise GroupBrokenError."""
 
     def __init__(self, group: RankGroup) -> None:
@@ -82,8 +82,8 @@ class Relay:
         for stage in self._stages:
             stage.link.send(request)
 
-    def call(self, index: int, call: Call[Any]) -> None:
-        """Queue a call to one pipeline stage, without waiting. `Call.on_reply` may call this too."""
+    def call(self, index: int, call: StageCall[Any]) -> None:
+        """Queue a call to one pipeline stage, without waiting. `StageCall.on_reply` may call this too."""
         stage = self._stages[index]
         with self._changed:
             self.group.check()
@@ -104,7 +104,7 @@ class Relay:
             def keep(reply: Reply, _duration_s: float) -> None:
                 replies[index] = reply
 
-            self.call(index, Call(request, reply_type, limit_s, max_array_bytes, keep))
+            self.call(index, StageCall(request, reply_type, limit_s, max_array_bytes, keep))
 
         def wait_for_replies() -> list[Reply]:
             self.wait_until(lambda: len(replies) == len(requests))
@@ -116,7 +116,7 @@ class Relay:
 
     def wait_until(self, is_done: Callable[[], bool]) -> None:
         """Wait until the replies have made `is_done` true."""
-        stalls = [Stall(self.group.system.now_s()) for _ in self._stages]
+        stalls = [StallTimer(self.group.system.now_s()) for _ in self._stages]
         while True:
             self.on_wait()
             with self._changed:
@@ -134,16 +134,16 @@ class Relay:
                 rank, limit_s = late
                 heartbeats.end(f"{heartbeats.name(rank)} did not answer within {limit_s:.0f} s", rank)
 
-    def _excuse_idle_silence(self, stalls: list[Stall]) -> None:
+    def _excuse_idle_silence(self, stalls: list[StallTimer]) -> None:
         """Start the limits of the silent pipeline stages anew, if the group outlasts a silence and no client waits."""
         heartbeats = self.group.heartbeats
         if not (heartbeats.idle_silence_s and self.is_idle()):
             return
         for index, stage in enumerate(self._stages):
             if heartbeats.is_silent(stage.rank):
-                stalls[index] = Stall(self.group.system.now_s())
+                stalls[index] = StallTimer(self.group.system.now_s())
 
-    def _find_late_stage(self, stalls: Sequence[Stall]) -> tuple[int, float] | None:
+    def _find_late_stage(self, stalls: Sequence[StallTimer]) -> tuple[int, float] | None:
         """Return the rank of a pipeline stage that has exceeded the limit of its oldest call, and that limit."""
         now_s = self.group.system.now_s()
         for stage, stall in zip(self._stages, stalls, strict=True):
@@ -152,7 +152,7 @@ class Relay:
                 return stage.rank, limit_s
         return None
 
-    def _find_silent_stage(self, stalls: Sequence[Stall]) -> int | None:
+    def _find_silent_stage(self, stalls: Sequence[StallTimer]) -> int | None:
         """Return the rank of a pipeline stage that owes a reply and is silent, if the heartbeats would let that pass.
 
         Silence from before the call does not count. After an outage, TCP may hold back the heartbeats for as long
@@ -166,7 +166,7 @@ class Relay:
                 return stage.rank
         return None
 
-    def _connect(self, connection: Connection) -> _Stage:
+    def _connect(self, connection: RankConnection) -> _Stage:
         stage = _Stage(connection.peer)
         stage.link = MessageLink(
             self.group, connection, Decoder(messages.Reply), lambda reply: self._receive(stage, reply), _ENVELOPE_BYTES

@@ -91,7 +91,7 @@ def peers(
     as_json: Json = False,
 ) -> None:
     """Compare `dspark serve` with llama.cpp and ik_llama.cpp, on the same model and prompts, through HTTP."""
-    from dspark.bench.peer_servers import Capacity
+    from dspark.bench.peer_servers import ComparedCapacity
     from dspark.process.topology import default_threads
     from dspark.training.held_out import PROMPT_SETS
     from tests.benchmarks import peers as peers_benchmark
@@ -112,7 +112,7 @@ def peers(
         peer_threads or default_threads(),
         repetitions=repetitions,
         max_tokens=max_tokens,
-        capacity=Capacity(slots, max_context),
+        capacity=ComparedCapacity(slots, max_context),
         cases=peers_benchmark.chosen_cases(case or ()),
         serve_arguments=split_options(serve_args, "--serve-args"),
         starts=starts,

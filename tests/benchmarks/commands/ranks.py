@@ -29,11 +29,11 @@ def ranks(
     """Compare a tensor-parallel group with one rank: tokens, speed, and time to notice a failure."""
     if url and (len(url) != 2 or faults or options):
         raise typer.BadParameter("give it twice, without --faults or options of serve", param_hint="--url")
-    from dspark.bench.peer_servers import Server
+    from dspark.bench.peer_servers import RunningBenchServer
     from tests.benchmarks import ranks as measure
 
     if url:
-        result = measure.compare([Server(one, one) for one in url], prompts, max_tokens, progress)
+        result = measure.compare([RunningBenchServer(one, one) for one in url], prompts, max_tokens, progress)
     else:
         result = measure.run(options or [], tp, prompts, max_tokens, faults, progress)
     typer.echo(json.dumps(result, indent=2) if as_json else measure.as_table(result))

@@ -24,23 +24,23 @@ def let_short_names_take_any_download(model_names):
 
 
 def free_names_of_missing_sections(discovery):
-    find = discovery.Discovery.find
+    find = discovery.ModelDiscovery.find
 
     def find_without_missing_sections(self, name):
         present = [section for section in self.sections if os.path.exists(section.target)]
-        return find(self if present == list(self.sections) else discovery.Discovery(self.options, present), name)
+        return find(self if present == list(self.sections) else discovery.ModelDiscovery(self.options, present), name)
 
-    discovery.Discovery.find = find_without_missing_sections
+    discovery.ModelDiscovery.find = find_without_missing_sections
 
 
 def apply_system_option_on_resume(conversation):
-    resume = conversation.Conversation.resume
+    resume = conversation.TerminalChat.resume
 
     def resume_with_option(self, chat):
         resume(self, chat)
         self.history = replace(self.history, system=self.options.system or self.history.system)
 
-    conversation.Conversation.resume = resume_with_option
+    conversation.TerminalChat.resume = resume_with_option
 
 
 def resume_with_latest_model(chatting):

@@ -8,8 +8,8 @@ import pytest
 
 from dspark import native
 from dspark.drafters.answers.memory import GAP, START, AnswerMemory
-from dspark.drafters.answers.recall import SUFFIX_TOKENS, Answer, Recall
-from dspark.drafters.kind import Chain, DraftOutput, DraftPolicy
+from dspark.drafters.answers.recall import SUFFIX_TOKENS, AnswerInProgress, AnswerRecall
+from dspark.drafters.kind import DraftChain, DraftOutput, DraftPolicy
 from dspark.errors import UserError
 from dspark_proto import Lane
 
@@ -27,7 +27,7 @@ def answer_of(recall, tokens, scope=1):
 
 
 def taught(*texts, **sizes):
-    recall = Recall(AnswerMemory(**{"scopes": 2, "tokens": 4096} | sizes), VOCAB)
+    recall = AnswerRecall(AnswerMemory(**{"scopes": 2, "tokens": 4096} | sizes), VOCAB)
     for text in texts:
         recall.learn(answer_of(recall, text))
     return recall
@@ -71,7 +71,7 @@ def test_logits_are_mixed_by_the_rule_and_the_drafters_own_stay(policy):
     logits[4], answer, own = -np.inf, answer_of(recall, [1]), 1 / (1 + math.exp(-0.5))
     before = logits.copy()
     found = recall.path(answer, 2, nearly_greedy=policy.nearly_greedy)[1].copy()
-    mixed = recall.mixed(answer, Chain(0, 4, policy, [1, 2]), DraftOutput(logits, 0.5), IDS)
+    mixed = recall.mixed(answer, DraftChain(0, 4, policy, [1, 2]), DraftOutput(logits, 0.5), IDS)
     chances = own * np.exp(logits - logits.max())
     gains = chances[[3, 4]] * found["boosts"][:2] + found["masses"][:2]
     chances[[3, 4]] += gains
@@ -83,7 +83,11 @@ def test_logits_are_mixed_by_the_rule_and_the_drafters_own_stay(policy):
 
 def test_a_sure_token_without_a_logit_is_forced_and_faults_of_the_drafter_stay():
     recall, ids = taught(*[[1, 2, 3, 4, 5]] * 9), IDS[::2].copy()
-    answer, chain, logits = answer_of(recall, [1, 2, 3, 4]), Chain(0, 4, NEARLY_GREEDY, [4]), np.zeros(len(ids), "f4")
+    answer, chain, logits = (
+        answer_of(recall, [1, 2, 3, 4]),
+        DraftChain(0, 4, NEARLY_GREEDY, [4]),
+        np.zeros(len(ids), "f4"),
+    )
     forced = recall.mixed(answer, chain, DraftOutput(logits, None), ids)
     assert (forced.logits, forced.confidence_logit, forced.token) == (None, None, 5)
     assert math.isnan(recall.mixed(answer, chain, DraftOutput(logits, math.nan), ids).confidence_logit)
@@ -92,7 +96,7 @@ def test_a_sure_token_without_a_logit_is_forced_and_faults_of_the_drafter_stay()
 
 
 def test_an_answer_begins_behind_the_prompt_and_stays_small_whatever_it_is_told():
-    answer = Answer(1, max_tokens=40)
+    answer = AnswerInProgress(1, max_tokens=40)
     answer.record(0, [1, 2, 3])
     answer.begins_at(3)
     answer.record(1, [2, 3, 4, 5])
@@ -116,5 +120,5 @@ def test_the_oldest_answers_and_the_longest_resting_scope_make_room():
 
 
 def test_without_the_library_it_is_refused():
-    with native.using(native.Choice(None, "no compiler")), pytest.raises(UserError, match="no compiler"):
+    with native.using(native.LibraryChoice(None, "no compiler")), pytest.raises(UserError, match="no compiler"):
         taught()

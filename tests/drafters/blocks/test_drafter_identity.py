@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from dspark.app.options.settings import Link, ModelOptions, Ranks
+from dspark.app.options.settings import LinkOptions, ModelOptions, ParallelismOptions
 from dspark.app.serving import groups
 from dspark.app.serving.placement import RankPlacement
 from dspark.drafters.blocks import drafter_config
@@ -80,10 +80,10 @@ def test_ranks_compare_weights_and_not_names(tiny_pair, retrained, tmp_path, mon
         raise Joining(arguments[-1])
 
     def facts(drafter):
-        place = RankPlacement(Ranks(), 1, 2, 1, 2, "127.0.0.1", 1)
+        place = RankPlacement(ParallelismOptions(), 1, 2, 1, 2, "127.0.0.1", 1)
         settings = WorkerSettings("tcp://127.0.0.1:0", str(tiny_pair.target), declare(drafter, NAMED))
         with pytest.raises(Joining) as joining:
-            groups.run_worker(place, ModelOptions(max_context=64), Link(), settings)
+            groups.run_worker(place, ModelOptions(max_context=64), LinkOptions(), settings)
         return joining.value.args[0]
 
     monkeypatch.setattr(groups, "_rank_process", stop)

@@ -18,8 +18,8 @@ from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.kind import DraftPolicy, LoadSettings
 from dspark.drafters.register import kind_of
 from dspark.errors import UserError
-from dspark.models.engines.engine import Options
-from dspark.models.engines.shares import Share, check_ranks
+from dspark.models.engines.engine import ModelEngineOptions
+from dspark.models.engines.shares import RankShare, check_ranks
 from dspark.native import step_library
 from dspark.random_models import tiny_hybrid
 from dspark.random_models.tiny_pair import write_target
@@ -160,7 +160,7 @@ def test_a_drafter_for_qwen_3_5_borrows_embedding_and_head_from_inside_the_wrapp
     target = tiny_hybrid.write(tmp_path / "target")
     theirs = CASES[case](target)
     directory = theirs.save(tmp_path / "drafter")
-    described = steps.describe(locate(str(target)), Options())
+    described = steps.describe(locate(str(target)), ModelEngineOptions())
     pair = steps.choose(described, SpeculativeConfig(model=str(directory)), print, worker_origin=WorkerOrigin.USER)
     assert pair.drafter.config.target_layer_ids == (0, 2)
     for where in target, write_gguf(target, tmp_path / "target.gguf"):
@@ -276,7 +276,7 @@ def test_two_ranks_compute_the_logits_of_one(case, dtype, made, target, tmp_path
 
     def load_shard(group):
         with own_library(tmp_path / str(group.rank)):
-            return loaded(directory, target, dtype, share=Share.of(read(directory), group))
+            return loaded(directory, target, dtype, share=RankShare.of(read(directory), group))
 
     def base(network):
         contexts = network.new_contexts(1, 24)

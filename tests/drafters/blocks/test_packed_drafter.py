@@ -12,12 +12,12 @@ import torch
 from gguf import GGMLQuantizationType as Kind
 
 from dspark.drafters.blocks import packed_drafter
-from dspark.drafters.blocks.drafter_config import Convolution, DrafterConfig, Selector
+from dspark.drafters.blocks.drafter_config import ConvolutionConfig, DrafterConfig, SelectorConfig
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
 from dspark.drafters.blocks.packed_selector import best_tokens
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.families import from_hf
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.shapes import EMBED
@@ -184,7 +184,7 @@ def test_what_does_not_fit_the_slot_is_refused(drafter: PackedDrafter) -> None:
 
 
 DFLASH2 = {"markov_rank": 0, "confidence_head": False, "draft_vocab_size": TARGET.vocab_size, "first_row": 1}
-DFLASH2 |= {"convolution": Convolution(3, 16), "selector": Selector(8, 16)}
+DFLASH2 |= {"convolution": ConvolutionConfig(3, 16), "selector": SelectorConfig(8, 16)}
 
 
 def random_drafter(instructions=None, **changes):
@@ -224,7 +224,7 @@ def test_a_window_bounds_the_memory_of_a_slot():
 @pytest.mark.parametrize(("windows", "has_pool"), [((), True), ((0, 28), True), ((28, 28), False)])
 def test_only_a_cache_that_grows_with_the_context_is_limited_by_the_pool(windows, has_pool):
     spec = CheckpointSpec(Path(), replace(CONFIG, windows=windows))
-    assert spec.footprint(Options(device="cpu", dtype="packed")).has_kv_pool == has_pool
+    assert spec.footprint(ModelEngineOptions(device="cpu", dtype="packed")).has_kv_pool == has_pool
 
 
 def dflash2_logits(drafter, others):

@@ -12,7 +12,7 @@ import safetensors.numpy
 from dspark import native
 from dspark.drafters.blocks import dspark_checkpoint, phrases
 from dspark.drafters.blocks.phrases import BREAK, PhraseIndex
-from dspark.drafters.kind import Chain, DraftOutput, DraftPolicy, LoadSettings
+from dspark.drafters.kind import DraftChain, DraftOutput, DraftPolicy, LoadSettings
 from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import PHRASES
 from dspark.process import derived_cache
@@ -183,7 +183,7 @@ def test_a_worker_drafts_a_checkpoints_phrase_under_the_same_identity(tmp_path):
         drafter.open(0, None)
         drafter.add_tokens(0, 0, [4, 5])
         drafter.add_taps(0, 0, np.zeros((2, config.tap_width), np.uint16))
-        chain = Chain(0, 3, DraftPolicy(0.0, 1, Lane.GREEDY), [6])
+        chain = DraftChain(0, 3, DraftPolicy(0.0, 1, Lane.GREEDY), [6])
         drafter.begin([chain])
         for _ in range(chain.depth):
             (output,) = drafter.next_logits([chain])

@@ -18,7 +18,7 @@ from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.deepseek_v4 import config, tensors
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4
 from dspark.drafters.deepseek_v4.network import V4Network
-from dspark.drafters.kind import Chain, DraftPolicy
+from dspark.drafters.kind import DraftChain, DraftPolicy
 from dspark.errors import UserError
 from dspark.models.files.weight_digests import END_BYTES
 from dspark.native import step_library
@@ -84,7 +84,7 @@ def plugins_hello(served, **options):
 
 def first_logits(target, drafter=None, **others):
     outline, kind, spec, loading = find_drafter(settings(target, drafter, **others))
-    drafter, chain = kind.load(spec.location, outline, loading), Chain(0, 5, DraftPolicy(1, 0, Lane.RATIO), [7])
+    drafter, chain = kind.load(spec.location, outline, loading), DraftChain(0, 5, DraftPolicy(1, 0, Lane.RATIO), [7])
     drafter.open(0, None)
     drafter.add_taps(0, 0, np.full((2, spec.tap_width), 0x3F80, np.uint16))
     drafter.begin([chain])

@@ -19,7 +19,7 @@ from dspark.drafters.register import kind_of
 from dspark.errors import UserError
 from dspark.hub import hub_api
 from dspark.models.config import ModelConfigError
-from dspark.models.description import Description
+from dspark.models.description import ModelDescription
 from dspark.models.files import kept_files
 from dspark.random_models import tiny_hybrid
 from dspark.startup import drafter_choice, steps
@@ -95,7 +95,7 @@ def test_a_fine_tune_without_a_head_gets_copies_or_the_originals(dense, tmp_path
 
 
 def test_an_engine_without_the_tap_passes_the_head_over(dense):
-    sizes = Description(64, 288, 4, False, max_context=64, even_passes=True, position_bytes=1)
+    sizes = ModelDescription(64, 288, 4, False, max_context=64, even_passes=True, position_bytes=1)
     drafter, said = chosen(dense, outline=SourceOutline(open_target(str(dense)), sizes))
     assert drafter is None
     assert "MTP head is not used, because its engine" in said

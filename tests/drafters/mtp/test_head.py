@@ -5,11 +5,11 @@ import pytest
 import torch
 
 from dspark.app.doctor.drafted_rounds import GREEDY, SPARSE
-from dspark.drafters.kind import Chain
+from dspark.drafters.kind import DraftChain
 from dspark.drafters.small_model.shortlist import RECENT, Shortlists
 from dspark.random_models import tiny_hybrid
 from dspark.sampling.philox import Keys
-from dspark_workers.chain import ChainSampler, Draft
+from dspark_workers.chain import ChainSampler, ProposalBuilder
 from tests.drafters.mtp import plain_head
 from tests.drafters.mtp.heads import MISTAKES, load, published, with_mistake
 from tests.lab.fake_cuda import FakeCuda
@@ -34,7 +34,10 @@ def opened(drafter, slot, end, scope=None, text=TEXT):
 
 def outputs(drafter, chains):
     """Return the outputs of one round. `chains` holds each slot's anchor and drafts."""
-    live, found = [Chain(slot, 9, GREEDY, tokens[:1]) for slot, tokens in chains.items()], {slot: [] for slot in chains}
+    live, found = (
+        [DraftChain(slot, 9, GREEDY, tokens[:1]) for slot, tokens in chains.items()],
+        {slot: [] for slot in chains},
+    )
     drafter.begin(live)
     while live:
         for chain, output in zip(live, drafter.next_logits(live), strict=True):
@@ -164,7 +167,7 @@ def test_taps_that_do_not_fit_and_missing_tokens_are_refused(dense):
 @pytest.mark.parametrize("experts", [False, True])
 def test_no_pass_with_experts_follows_a_draw(experts, tmp_path):
     drafter = opened(load(tiny_hybrid.write(tmp_path, experts=experts)), 0, 9)
-    draft = Draft(Chain(0, 3, SPARSE, [5]), 9, Keys(1, 0, 1))
+    draft = ProposalBuilder(DraftChain(0, 3, SPARSE, [5]), 9, Keys(1, 0, 1))
     ChainSampler(drafter, 288).sample([draft])
     assert [len(row) > 1 for row in draft.proposal.rows] == [not experts, not experts, True]
 
@@ -174,7 +177,7 @@ def test_a_shortlist_has_the_requests_own_pages_and_no_others(dense):
     found = outputs(drafter, {0: [5, 170], 1: [200, 170]})
     pages = {slot: [sorted(set(one.ids // 32)) for one in chain] for slot, chain in found.items()}
     assert pages == {0: [[0, 3, 8]] * 2, 1: [[0, 6, 8]] * 2}
-    draft = Draft(Chain(0, 3, SPARSE, [5]), 3, Keys(1, 0, 1))
+    draft = ProposalBuilder(DraftChain(0, 3, SPARSE, [5]), 3, Keys(1, 0, 1))
     ChainSampler(drafter, 288).sample([draft])
     assert {page for row in draft.proposal.rows for page in row.ids // 32} == {0, 3, 8}
 

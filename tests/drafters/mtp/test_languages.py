@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 from dspark.app.doctor.drafted_rounds import GREEDY
-from dspark.drafters.kind import Chain
+from dspark.drafters.kind import DraftChain
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.mtp.round_cost import estimate_logit_cost
 from dspark.drafters.small_model.shortlist import LANGUAGE_TOKENS, RECENT, USUAL, Shortlists
-from dspark.models.config import Experts
+from dspark.models.config import MoeConfig
 from dspark.random_models import tiny_hybrid
 from tests.drafters.mtp.heads import load
 
@@ -84,7 +84,7 @@ def test_an_id_costs_less_beside_more_layers_and_counts_only_the_experts_that_ar
     head = replace(mtp.sizes(dense), vocab_size=VOCAB_SIZE, hidden_size=2560, intermediate_size=13_000)
     assert estimate_logit_cost(head, 32, 3) == pytest.approx(COST_AT_4B, rel=0.15)
     assert estimate_logit_cost(head, 64, 3) < 0.6 * estimate_logit_cost(head, 32, 3)
-    few, many = (replace(head, intermediate_size=512, experts=Experts(count, 8, 512)) for count in (256, 1024))
+    few, many = (replace(head, intermediate_size=512, experts=MoeConfig(count, 8, 512)) for count in (256, 1024))
     assert estimate_logit_cost(many, 40, 3) == pytest.approx(estimate_logit_cost(few, 40, 3), rel=0.1)
 
 
@@ -103,7 +103,7 @@ def test_a_prompt_counts_also_if_it_was_cached_and_not_for_another_request(with_
     foreign = [5, *range(40_000, 52_000, 2000), *[5] * 13]
 
     def first_outputs(*slots):
-        chains = [Chain(slot, 3, GREEDY, [7]) for slot in slots]
+        chains = [DraftChain(slot, 3, GREEDY, [7]) for slot in slots]
         drafter.begin(chains)
         return [(output.ids, output.logits.copy()) for output in drafter.next_logits(chains)]
 

@@ -9,8 +9,8 @@ from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup, standalone
 from dspark.drafters.mtp import network
 from dspark.drafters.mtp.stored import head_of, with_shared_matrices
-from dspark.models.engines.device import Device
-from dspark.models.engines.engine import Options
+from dspark.models.engines.device import EngineDevice
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.footprint import Offload, OffloadedPart
 from dspark.startup import memory
 from dspark.targets.outline import open_outline
@@ -28,7 +28,7 @@ def planned(dense, monkeypatch, capsys):
         machine = ModelOptions(**{"dtype": "bf16", "device": "cuda"} | options)
         target = engine(LLAMA_8B, machine.device)
         if gpu_gib:  # as llama.cpp has it
-            gpus = [Device("CUDA0", "a card", "gpu", gpu_gib * GIB, gpu_gib * GIB, "CUDA")]
+            gpus = [EngineDevice("CUDA0", "a card", "gpu", gpu_gib * GIB, gpu_gib * GIB, "CUDA")]
             parts = [OffloadedPart(n / 33 * target.weight_bytes(), n / 33) for n in range(34)]
             own = replace(target.footprint(), on_gpu=False, offload=Offload(gpus, parts))
             target.footprint = lambda: own
@@ -75,4 +75,6 @@ def test_a_head_that_nobody_named_is_left_out_where_it_has_no_room(planned, gib,
 def test_the_count_is_that_of_the_tensors_that_a_worker_loads(dense):
     head = head_of(outline := open_outline(str(dense)))
     stored = sum(one.data.nbytes for one in with_shared_matrices(head, outline).values())
-    assert network.footprint(head.config, Options(dtype="bf16")).weight_bytes == pytest.approx(stored, rel=0.02)
+    assert network.footprint(head.config, ModelEngineOptions(dtype="bf16")).weight_bytes == pytest.approx(
+        stored, rel=0.02
+    )

@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from dspark.app.doctor.drafted_rounds import GREEDY
-from dspark.drafters.kind import Chain, LoadSettings
+from dspark.drafters.kind import DraftChain, LoadSettings
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
 from dspark.models.config import ModelConfigError
@@ -61,7 +61,7 @@ def drafted_logits(drafter, slot=0, starts=ROUND_STARTS, taps=TAP_BITS, text=TOK
     for start, end in zip((0, *starts), starts, strict=False):
         drafter.add_taps(slot, start, taps[start:end])
         drafter.add_tokens(slot, start, text[start:end])
-        chain = Chain(slot, 9, GREEDY, [text[end]])
+        chain = DraftChain(slot, 9, GREEDY, [text[end]])
         drafter.begin([chain])
         rounds.append([])
         for draft in (*REJECTED_DRAFTS, 0):

@@ -31,12 +31,12 @@ import pytest
 
 from dspark.app.doctor.drafted_rounds import GREEDY
 from dspark.app.serving.local_worker import free_port
-from dspark.drafters.kind import Chain
+from dspark.drafters.kind import DraftChain
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.sampling.philox import Keys
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
-from dspark_workers.chain import ChainSampler, Draft
+from dspark_workers.chain import ChainSampler, ProposalBuilder
 from dspark_workers.slots import DraftSlots
 from tests.drafters.mtp import training
 from tests.drafters.mtp.heads import MISTAKES, Named, load, with_mistake
@@ -111,7 +111,9 @@ def rounds(target, peers=None):
             slots.extend(0, len(text) + extra, result.taps[: len(rows) + accepted])
             slots.add_tokens(0, len(text) + extra, rows + drafts[:accepted])
             text, rows = text + rows + drafts[:accepted], [best[accepted]]
-            sampler.sample([draft := Draft(Chain(0, DEPTH, GREEDY, list(rows)), len(text), Keys(0, 0, 0))])
+            sampler.sample(
+                [draft := ProposalBuilder(DraftChain(0, DEPTH, GREEDY, list(rows)), len(text), Keys(0, 0, 0))]
+            )
             own = draft.proposal.tokens
             drafts = peers[number][len(found[-1])] if peers else own
     return found

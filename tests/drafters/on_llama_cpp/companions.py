@@ -3,7 +3,7 @@
 import gguf
 import numpy as np
 
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.startup import steps
 from dspark.startup.speculative import SpeculativeConfig
@@ -29,7 +29,7 @@ def quantised(source, path, format_name):
 
 def choose(target, **how):
     said = []
-    described = steps.describe(locate(str(target)), Options(engine="packed"))
+    described = steps.describe(locate(str(target)), ModelEngineOptions(engine="packed"))
     return steps.choose(described, SpeculativeConfig(), said.append, **{"local_workers": 1} | how), said
 
 

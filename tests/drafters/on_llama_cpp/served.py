@@ -8,9 +8,9 @@ from unittest.mock import patch
 
 import numpy as np
 
-from dspark.app.options.settings import Decoding, Drafting, Link, ModelOptions, WorkerHttp
+from dspark.app.options.settings import DecodingOptions, DraftingOptions, LinkOptions, ModelOptions, WorkerHttp
 from dspark.app.serving import model_setup, worker_setup
-from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
+from dspark.app.serving.verifier_setup import VerifierOptions, VerifierRunner
 from dspark.models.segments import Segment
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.sequence import Sequence
@@ -115,8 +115,10 @@ def started(target, config=None, workers=1, **options):
 
 
 def worker_of(target, drafter, **options):
-    machine, drafting = machine_of(target, **options), Drafting(stop_below=0.0)
-    settings = worker_setup.worker_settings(machine, drafting, Link(), WorkerHttp(), drafter, "tcp://127.0.0.1:0", 1)
+    machine, drafting = machine_of(target, **options), DraftingOptions(stop_below=0.0)
+    settings = worker_setup.worker_settings(
+        machine, drafting, LinkOptions(), WorkerHttp(), drafter, "tcp://127.0.0.1:0", 1
+    )
     return server.build(settings)
 
 
@@ -128,7 +130,7 @@ def served(target, config=None, *, apart=False, worker=None, decoding=None, stop
     """
     model = started(target, config, workers=0 if apart else 1, **options)
     pair = model.pair
-    decoding = decoding or Decoding(draft_deadline_ms=600_000, adaptive_depth=False)
+    decoding = decoding or DecodingOptions(draft_deadline_ms=600_000, adaptive_depth=False)
     worker = worker_of(target, pair.drafter.directory) if apart else worker
     with ExitStack() as stack:
         addresses = [stack.enter_context(serving(worker))] if worker else []
@@ -136,10 +138,10 @@ def served(target, config=None, *, apart=False, worker=None, decoding=None, stop
             model = replace(model, pair=replace(pair, drafts_locally=False))
         verifier = VerifierOptions(
             decoding=decoding,
-            drafting=Drafting(stop_below=stop_below),
+            drafting=DraftingOptions(stop_below=stop_below),
             worker_addresses=addresses,
         )
-        spark = Verifier(model, verifier, SamplingDefaults()).load()
+        spark = VerifierRunner(model, verifier, SamplingDefaults()).load()
         if pair.drafter:
             stack.callback(spark.engine.link.close)
             wait_until(lambda: spark.engine.link.pump() or spark.engine.link.up)

@@ -16,7 +16,7 @@ import pytest
 
 from dspark.app.serving.local_worker import free_port
 from dspark.models.engines.llama_cpp import library
-from dspark.models.engines.llama_cpp.passes import Passes
+from dspark.models.engines.llama_cpp.passes import LlamaPasses
 from dspark.random_models.tiny_gguf import VOCAB
 from tests.drafters.on_llama_cpp import tiny
 from tests.drafters.on_llama_cpp.served import TOKENS, Traffic, agreement, by_place, conversation, letters, served
@@ -101,8 +101,8 @@ def test_drafts_are_those_of_llama_server(name, tmp_path, monkeypatch):
 
 def agreement_with_late_taps(target, places, monkeypatch):
     """The comparison must be able to fail."""
-    result = Passes.result
-    monkeypatch.setattr(Passes, "result", lambda self: replace(own := result(self), taps=np.roll(own.taps, 1, 0)))
+    result = LlamaPasses.result
+    monkeypatch.setattr(LlamaPasses, "result", lambda self: replace(own := result(self), taps=np.roll(own.taps, 1, 0)))
     with served(target) as wrong:
         same, met = agreement([one.rounds for one in conversation(wrong)[1]], places)
     print(f"with the taps of each pass moved by a row: {same} of {met}")
@@ -144,7 +144,7 @@ def chat_with_side_requests(ask):
 def test_a_second_turn_computes_no_more_than_in_llama_server(name, tmp_path, monkeypatch):
     """dspark's tokens are counted at the call into llama.cpp, from the request's arrival to its first token."""
     target = write_indexer_model(tmp_path, name)
-    rows = count_rows(monkeypatch, library.Context, "run")
+    rows = count_rows(monkeypatch, library.LlamaContext, "run")
 
     def ask_dspark(prompt):
         rows.clear()

@@ -10,7 +10,7 @@ from dspark.app.joining import task_files
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.on_llama_cpp import kind
 from dspark.errors import UserError
-from dspark.models.engines.device import Device
+from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.engine import AUTO_LAYERS
 from dspark.models.engines.llama_cpp import library
 from dspark.models.files.gguf_container import GgufContainer
@@ -61,7 +61,7 @@ def test_an_assistant_is_refused_by_name_in_a_worker_and_not_chosen_for_one(file
 def test_the_head_of_qwen_has_one_identity_wherever_it_is_computed(qwen):
     kinds, identities = [], set()
     for options in ({}, {"engine": "llama.cpp"}):
-        engine_options = replace(server.Options(), **options)
+        engine_options = replace(server.ModelEngineOptions(), **options)
         settings = server.WorkerSettings("tcp://127.0.0.1:0", qwen, None, engine_options=engine_options)
         target, found, spec, _ = server.find_drafter(settings)
         kinds.append(found)
@@ -149,7 +149,7 @@ def test_a_joined_machine_drafts_alike_from_the_bytes_that_it_is_given(name, fil
 @pytest.mark.usefixtures("unprobed")
 def test_the_plan_counts_a_head_on_the_gpu_and_leaves_another_drafter_what_remains(files, monkeypatch):
     def plan(name, free, config=None):
-        monkeypatch.setattr(library, "gpus", lambda: [Device("Vulkan0", "a card", "gpu", free, free, "Vulkan")])
+        monkeypatch.setattr(library, "gpus", lambda: [EngineDevice("Vulkan0", "a card", "gpu", free, free, "Vulkan")])
         started(files(name)[0], config, n_gpu_layers=AUTO_LAYERS, n_gpu_layers_draft=AUTO_LAYERS)
         return plans[-1]
 

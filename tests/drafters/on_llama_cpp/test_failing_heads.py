@@ -7,7 +7,7 @@ import pytest
 
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.on_llama_cpp import graph, kind
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.random_models import tiny_hybrid
 from tests.drafters.mtp import qwen4_head
 from tests.drafters.on_llama_cpp.served import letters, served, started, worker_of
@@ -48,4 +48,4 @@ def test_a_sound_head_passes_its_trial(name, files, tmp_path):
 def test_a_worker_does_not_give_llama_cpp_a_head_that_it_refuses(tmp_path):
     """This file has no vocabulary, which only llama.cpp asks for."""
     file = write_gguf(tiny_hybrid.write(tmp_path / "model"), tmp_path / "model.gguf", metadata={"vocab_size": 288})
-    assert not kind.should_run_mtp(mtp.name_of(str(file)), Options(engine="llama.cpp"))
+    assert not kind.should_run_mtp(mtp.name_of(str(file)), ModelEngineOptions(engine="llama.cpp"))

@@ -14,14 +14,14 @@ from dspark.app.serving import common_kv, model_setup, pinned_names
 from dspark.app.storage import pulling
 from dspark.drafters.on_llama_cpp import kind, weight_check
 from dspark.errors import UserError
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import llama_install, probe
 from dspark.models.files import kept_files
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.pairing.host import GuestState
 from dspark.startup import drafter_choice, siblings, steps
 from dspark.startup.drafter_choice import CompanionTerms
-from dspark.startup.memory_use import Memory
+from dspark.startup.memory_use import MemoryAmount
 from dspark.startup.request import MemoryRequest
 from dspark_proto.join.messages import Status
 from tests.drafters.on_llama_cpp import tiny
@@ -33,7 +33,7 @@ from tests.hub.local_hub import hub  # noqa: F401
 DSPARK = "dspark-llama-F32.gguf"
 DFLASH = "dflash-llama-F32.gguf"
 ON_HUB = "org/Tiny:F32"
-FREE = Memory(8 << 30)
+FREE = MemoryAmount(8 << 30)
 for_another_target = edit(embedding_length=128)
 with_nans = edit(lambda tensors: tensors | {"blk.0.ffn_up.weight": tensors["blk.0.ffn_up.weight"] * np.nan})
 
@@ -154,13 +154,15 @@ def test_a_failed_download_gives_the_next_choice(target, start, hub):  # noqa: F
 
 
 def test_a_workers_dtype_that_needs_llama_cpp_gives_the_next_choice(target, monkeypatch):
-    pair, said = choose(target, terms=CompanionTerms(Options(dtype="fp32")))
+    pair, said = choose(target, terms=CompanionTerms(ModelEngineOptions(dtype="fp32")))
     assert (pair.drafter, len(warnings_in(said))) == (None, 2)
     assert not any("drafts come from the" in line for line in said)
 
     pair, said = choose(target)  # only the plan learns the options
     monkeypatch.setitem(drafter_choice.SHIPPED, drafter_choice.model_fingerprint(str(target)), target.parent / "absent")
-    steps.fit(pair, MemoryRequest(), said.append, worker_options=Options(dtype="fp32"), worker_count=1, free=FREE)
+    steps.fit(
+        pair, MemoryRequest(), said.append, worker_options=ModelEngineOptions(dtype="fp32"), worker_count=1, free=FREE
+    )
     assert any("drafts come from the bundled DSpark drafter" in line for line in said)
 
 
@@ -230,7 +232,7 @@ def test_eagle3_in_a_worker_drafts_for_a_target_on_the_packed_engine(files):
 
 
 def test_a_server_with_guests_prefers_the_companion_to_a_draft_model_and_the_bundled_drafter(target, monkeypatch):
-    monkeypatch.setattr(siblings, "sibling_of", lambda _: siblings.Sibling(str(target), download_mb=0))
+    monkeypatch.setattr(siblings, "sibling_of", lambda _: siblings.SiblingDraftModel(str(target), download_mb=0))
     monkeypatch.setitem(drafter_choice.SHIPPED, drafter_choice.model_fingerprint(str(target)), target.parent / "absent")
     pair, said = choose(target, terms=CompanionTerms(has_guests=True))
     assert pair.companion_method == "dspark"

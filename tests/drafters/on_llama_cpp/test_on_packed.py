@@ -8,13 +8,13 @@ import pytest
 
 from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.drafters.blocks.gguf_drafter import GgufDrafter
-from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings
+from dspark.drafters.kind import DraftChain, DraftPolicy, LoadSettings
 from dspark.drafters.on_llama_cpp import kind, on_packed
 from dspark.errors import UserError
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.startup import drafter_choice, steps
-from dspark.startup.memory_use import Memory
+from dspark.startup.memory_use import MemoryAmount
 from dspark.startup.request import MemoryRequest
 from dspark.startup.speculative import SpeculativeConfig
 from dspark.startup.worker_origin import WorkerOrigin
@@ -72,7 +72,7 @@ def draft(target, drafter, engine, dtype="packed", path=None):
     taps = np.random.default_rng(0).standard_normal((40, spec.tap_width), np.float32)
     loaded.open(0, "")
     loaded.add_taps(0, 0, (taps.view(np.uint32) >> 16).astype(np.uint16))
-    chain = Chain(0, spec.max_depth, DraftPolicy(1.0, 0, Lane.RATIO), [tiny.LETTERS[0]])
+    chain = DraftChain(0, spec.max_depth, DraftPolicy(1.0, 0, Lane.RATIO), [tiny.LETTERS[0]])
     loaded.begin([chain])
     rows = np.full((spec.max_depth, tiny.VOCAB), -np.inf)
     for position, row in enumerate(rows):
@@ -186,7 +186,7 @@ def test_a_companion_on_the_hub_is_planned_from_its_header(files, hub, without_l
     target, drafter = files("dspark")
     hub.files = {target.name: target.read_bytes(), f"dspark/{drafter.name}": drafter.read_bytes()}
     pair, _ = choose("org/Tiny:F32")
-    assert pair.drafter.config.footprint(Options()).weight_bytes > 0
+    assert pair.drafter.config.footprint(ModelEngineOptions()).weight_bytes > 0
     assert hub.downloads == []
     assert steps.download(pair, print).companion_method == "dspark"
     assert hub.downloads == list(hub.files)
@@ -225,7 +225,7 @@ def test_a_named_drafter_that_neither_engine_takes_gives_both_reasons(folder):
     edit(hidden_activation="gelu")(folder / "dspark-llama-F32.gguf")
     spec = kind.read(str(folder / "dspark-llama-F32.gguf"), open_outline(str(folder / "llama-F32.gguf")).config)
     with pytest.raises(UserError, match=r"needs the engine llama\.cpp.*packed engine refuses it.*hidden_activation"):
-        spec.footprint(Options())
+        spec.footprint(ModelEngineOptions())
 
 
 def test_a_companion_that_is_too_large_gives_a_warning_and_the_next_choice(folder, monkeypatch):
@@ -237,7 +237,7 @@ def test_a_companion_that_is_too_large_gives_a_warning_and_the_next_choice(folde
     monkeypatch.setattr(kind.GraphSpec, "footprint", footprint)
     for too_large, method in ((["DSPARK"], "dflash"), (["DSPARK", "DFLASH"], None)):
         pair, said = choose(folder / "llama-F32.gguf")
-        how = {"worker_options": Options(), "worker_count": 1, "free": Memory(8 << 30)}
+        how = {"worker_options": ModelEngineOptions(), "worker_count": 1, "free": MemoryAmount(8 << 30)}
         pair, plan = steps.fit(pair, MemoryRequest(), said.append, **how)
         assert (pair.companion_method, plan.fits) == (method, True)
         assert sum("would take memory from the target" in line for line in said) == len(too_large)

@@ -9,9 +9,9 @@ import pytest
 
 from dspark.app.launcher import inspection
 from dspark.app.launcher.cluster import WORKER
-from dspark.app.options.settings import Decoding
+from dspark.app.options.settings import DecodingOptions
 from dspark.app.serving import process_setup
-from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
+from dspark.app.serving.verifier_setup import VerifierOptions, VerifierRunner
 from dspark.drafters.mtp.network import bf16_to_float32
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
@@ -19,7 +19,7 @@ from dspark.models.engines.llama_cpp import library
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.startup import drafter_choice
-from dspark.startup.siblings import Sibling
+from dspark.startup.siblings import SiblingDraftModel
 from dspark.startup.speculative import parse
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark_spark.requests.defaults import SamplingDefaults
@@ -68,17 +68,17 @@ def test_a_drafter_whose_context_finds_no_memory_is_dropped_unless_it_is_named(f
         raise ModelConfigError("failed to allocate compute pp buffers")
 
     def load(config):
-        options = VerifierOptions(decoding=Decoding(adaptive_depth=False))
-        return Verifier(started(files("glm")[0], config), options, SamplingDefaults()).load()
+        options = VerifierOptions(decoding=DecodingOptions(adaptive_depth=False))
+        return VerifierRunner(started(files("glm")[0], config), options, SamplingDefaults()).load()
 
-    def model(*words, make=library.Model, **how):
+    def model(*words, make=library.LlamaWeights, **how):
         assert not any(one() for one in models)  # the card has no room for two
         models.append(weakref.ref(made := make(*words, **how)))
         return made
 
     models = []
     monkeypatch.setattr(library, "DraftContext", refuse)
-    monkeypatch.setattr(library, "Model", model)
+    monkeypatch.setattr(library, "LlamaWeights", model)
     spark = load(None)
     assert "prompt lookup instead, because the MTP head does not load" in capsys.readouterr().out
     assert not models[-1]().setup.with_head
@@ -101,7 +101,7 @@ def test_a_companion_that_does_not_arrive_leaves_the_target_served(files, hub, m
 def test_verifier_and_worker_that_choose_apart_choose_as_earlier_releases_do(files, monkeypatch):
     """Either may be of 0.4.0, and the worker may lack llama.cpp."""
     target, small = (str(files(name)[0]) for name in ("glm", "dspark"))
-    monkeypatch.setattr(drafter_choice, "small_models", lambda target: [Sibling(small, 1, ())])
+    monkeypatch.setattr(drafter_choice, "small_models", lambda target: [SiblingDraftModel(small, 1, ())])
     monkeypatch.setattr(drafter_choice, "_read_draft_model", lambda model, *_: (model.name, None))
 
     def of_verifier(worker_origin):

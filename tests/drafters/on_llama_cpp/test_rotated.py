@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from dspark.drafters.on_llama_cpp import kind, standalone
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.stored_tensor import as_floats
 from dspark.targets.outline import open_outline
@@ -34,7 +34,7 @@ def test_a_block_drafter_borrows_unrotated_matrices(apart, files, tmp_path):
 
 def test_llama_cpp_never_gets_a_packing_that_it_cannot_read(tmp_path):
     path = write_copy(write_hybrid(tmp_path, **TERNARY_SIZES), tmp_path / "model.gguf", kind="PQ2_0", rotated=None)
-    assert not kind.should_run_mtp(f"mtp:{path}", Options(engine="llama.cpp"))
+    assert not kind.should_run_mtp(f"mtp:{path}", ModelEngineOptions(engine="llama.cpp"))
     *_, borrowed = standalone._read_from_target("output.weight", open_outline(str(path)))["output.weight"]
     assert np.array_equal(borrowed, as_floats(GgufFile(path).read_tensor("output.weight")))
 

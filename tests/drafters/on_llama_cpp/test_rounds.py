@@ -2,7 +2,7 @@
 
 import pytest
 
-from dspark.app.options.settings import Decoding, RequestGroups
+from dspark.app.options.settings import DecodingOptions, RequestGroups
 from dspark.models.engines.llama_cpp import library
 from dspark_spark.engine.pacing.pass_times import make_forward_timer
 from dspark_spark.monitoring.alarm import PROPOSALS, ZeroAcceptance
@@ -133,7 +133,7 @@ def test_the_planner_times_its_passes_beside_a_drafter_that_reads_the_cache(file
 def test_two_groups_take_turns_in_the_targets_cache(files):
     prompts, decoding = (
         [letters(1, 9), letters(2, 40)],
-        Decoding(adaptive_depth=False, request_groups=RequestGroups("2")),
+        DecodingOptions(adaptive_depth=False, request_groups=RequestGroups("2")),
     )
     with served(files("gemma")[0], decoding=decoding) as two, served(files("gemma")[0]) as one:
         assert_alike(two.answers(*prompts), one.answers(*prompts))

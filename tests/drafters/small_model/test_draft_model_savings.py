@@ -8,7 +8,7 @@ from safetensors.torch import load_file, save_file
 
 from dspark.drafters import draft_model
 from dspark.drafters.blocks import phrases
-from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings
+from dspark.drafters.kind import DraftChain, DraftPolicy, LoadSettings
 from dspark.drafters.small_model.lookup import guess_continuation
 from dspark.drafters.small_model.shortlist import FALLBACK_PAGES, FALLBACK_TOKENS, Shortlists
 from dspark.models.segments import Segment
@@ -19,7 +19,7 @@ from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark_proto import Lane
 from dspark_workers import draft_savings, server
-from dspark_workers.chain import ChainSampler, Draft
+from dspark_workers.chain import ChainSampler, ProposalBuilder
 from tests.drafters.translation.vocabularies import copy_with_another_token
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
@@ -61,7 +61,7 @@ def by_token(output):
 
 
 def first_logits(drafter, *slots):
-    chains = [Chain(slot, 4, GREEDY, TEXTS[slot][-1:]) for slot in slots]
+    chains = [DraftChain(slot, 4, GREEDY, TEXTS[slot][-1:]) for slot in slots]
     drafter.begin(chains)
     return [by_token(output) for output in drafter.next_logits(chains)]
 
@@ -75,7 +75,7 @@ def run_round(drafter, policy, seed=0):
         passes.append(len(segments[0].tokens))
         return forward(cache, segments, **options)
 
-    draft = Draft(Chain(0, 4, policy, TEXTS[0][-1:]), 3, Keys(seed, 0, 0))
+    draft = ProposalBuilder(DraftChain(0, 4, policy, TEXTS[0][-1:]), 3, Keys(seed, 0, 0))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(drafter._contexts._model, "forward", counted)
         ChainSampler(drafter, 288).sample([draft])
@@ -113,7 +113,7 @@ def test_working_ahead_keeps_its_shortlist_after_another_requests_round(model, p
         drafter = load(model, packed_pair, 32)
         for slot in rounds:
             first_logits(drafter, slot)
-        chains = [Chain(0, 4, GREEDY, [5, 71])]
+        chains = [DraftChain(0, 4, GREEDY, [5, 71])]
         outputs = {} if in_tree else dict(enumerate(drafter.next_logits(chains)))
         while not outputs:
             outputs = dict(drafter.branch_logits(chains))
@@ -184,7 +184,7 @@ def test_the_ratio_mode_runs_the_same_passes_with_a_corpus(sibling, packed_pair,
 
 def test_only_rounds_with_cheaper_drafts_get_the_lower_default_of_stop_below(sibling, packed_pair, monkeypatch):
     def stop_below_in_round(drafter, policy, slots=(0,), remember=False):
-        drafter.begin([Chain(slot, 4, policy, TEXTS[slot][-1:], remember) for slot in slots])
+        drafter.begin([DraftChain(slot, 4, policy, TEXTS[slot][-1:], remember) for slot in slots])
         return drafter.stop_below
 
     assert stop_below_in_round(load(sibling, packed_pair, None, stop_below=None), GREEDY) == draft_model.STOP_BELOW

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from dspark.drafters.kind import Chain, DraftPolicy
+from dspark.drafters.kind import DraftChain, DraftPolicy
 from dspark.drafters.small_model.contexts import LINE_STATES, ModelContexts
 from dspark.drafters.small_model.drafter import ModelDrafter
 from dspark_proto import Lane
@@ -40,7 +40,7 @@ class Drafting:
     def round(self, slot, depth, accepted):
         """How many rows it takes. Every draft is checked."""
         text, self.inner.rows = self.contexts.text(slot), 0
-        chain = Chain(slot, depth, DraftPolicy(0, 1, Lane.GREEDY), [_dice.randrange(5, VOCAB)])
+        chain = DraftChain(slot, depth, DraftPolicy(0, 1, Lane.GREEDY), [_dice.randrange(5, VOCAB)])
         self.drafter.begin([chain])
         for _ in range(depth):
             chain.tokens.append(int(next(self.drafter.next_logits([chain])).logits.argmax()))

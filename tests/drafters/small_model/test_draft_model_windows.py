@@ -12,7 +12,7 @@ from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.sharded import ShardedModel
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.packed.target import PackedTarget
-from dspark.models.engines.shares import Share
+from dspark.models.engines.shares import RankShare
 from dspark.models.segments import Segment
 from dspark.random_models.tiny_pair import write_target
 from dspark.targets.source import open_target
@@ -35,7 +35,7 @@ def on_ranks(size, folder):
     libraries = [own_library(folder / str(rank)).kwargs["return_value"] for rank in range(size)]
 
     def sharded(group):
-        model = packed(Share.of(CONFIG, group))
+        model = packed(RankShare.of(CONFIG, group))
         model._network.panels.native = libraries[group.rank]
         return ShardedModel(group, model, CONFIG.vocab_size)
 

@@ -6,7 +6,7 @@ from functools import partial
 import numpy as np
 import pytest
 
-from dspark.drafters.kind import Chain, DraftPolicy
+from dspark.drafters.kind import DraftChain, DraftPolicy
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.translation import drafter as translating
 from dspark.drafters.translation.drafter import TranslatingDrafter
@@ -14,7 +14,7 @@ from dspark.models.segments import ForwardResult
 from dspark.native import step_library
 from dspark.sampling.philox import Keys
 from dspark_proto import Lane
-from dspark_workers.chain import ChainSampler, Draft
+from dspark_workers.chain import ChainSampler, ProposalBuilder
 from tests.drafters.translation.vocabularies import PAIRS, TEXT, translator
 from tests.lab.sim.toy_states import StrictStates
 from tests.support.drafts import work_ahead
@@ -82,8 +82,8 @@ class Rounds:
         drafts = []
         for slot, count in enumerate(known):
             self.drafter.add_tokens(slot, 0, self.text[: count - 1])
-            chain = Chain(slot, depth, policy, [self.text[count - 1]], remember=True)
-            drafts.append(Draft(chain, count - 1, Keys(seed, 0, count)))
+            chain = DraftChain(slot, depth, policy, [self.text[count - 1]], remember=True)
+            drafts.append(ProposalBuilder(chain, count - 1, Keys(seed, 0, count)))
         self.model.passes.clear()
         self.sampler.sample(drafts)
         return drafts
@@ -164,7 +164,7 @@ def test_a_tree_prepares_the_same_drafts_as_single_guesses_in_fewer_passes(targe
             rounds.model.passes.clear()
             guesses = work_ahead(rounds.sampler, sent)
             pass_count += len(rounds.model.passes)
-            draft = Draft(Chain(0, 3, GREEDY, [rounds.text[count + 3]]), count + 3, sent.keys)
+            draft = ProposalBuilder(DraftChain(0, 3, GREEDY, [rounds.text[count + 3]]), count + 3, sent.keys)
             guesses.hand_over(tuple(rounds.text[count - 1 : count + 4]), draft)
             prepared.append([drafted.token for drafted in draft.prepared])
         return prepared, pass_count

@@ -5,15 +5,15 @@ from random import Random
 import pytest
 
 from dspark.drafters.translation import view as views
-from dspark.drafters.translation.view import Translator, View
-from dspark.drafters.translation.vocabulary import Vocabulary
+from dspark.drafters.translation.view import TranslatedText, WordTranslator
+from dspark.drafters.translation.vocabulary import TranslationVocabulary
 from dspark.targets.source import open_target
 from tests.drafters.translation.vocabularies import PAIRS, TEXT, translator, vocabulary
 
 
 def seen(pair, tokens, dice=None, room=1 << 20):
     """The drafter's tokens, after the target's came in portions that may overlap."""
-    view = View(pair, [], room)
+    view = TranslatedText(pair, [], room)
     while view.target_token_count < len(tokens) - 1:
         first = dice.randint(max(view.target_token_count - 3, 0), view.target_token_count) if dice else 0
         view.add(
@@ -49,7 +49,10 @@ def test_the_view_spells_the_committed_bytes_however_they_came(target, own):
 @pytest.mark.parametrize("target", ["llama3", "sentencepiece"])
 def test_a_published_drafter_sees_the_tokens_that_it_was_trained_on(target):
     own = open_target("embedded").tokenizer()
-    pair, text = Translator(vocabulary(target), Vocabulary(own, own.vocab_size)), TEXT[: TEXT.index("长城")] + "End"
+    pair, text = (
+        WordTranslator(vocabulary(target), TranslationVocabulary(own, own.vocab_size)),
+        TEXT[: TEXT.index("长城")] + "End",
+    )
     assert seen(pair, list(pair.target.spell(text.encode()))) == own.encode(text)
 
 
@@ -101,7 +104,7 @@ def test_a_text_that_outgrows_the_drafter_goes_on_from_its_end():
 @pytest.mark.parametrize("unit", ["word ", "长", " ", "\n", "7", "<|fim|>"])
 def test_a_round_translates_no_more_in_a_long_text_than_in_a_short_one(unit):
     pair = translator("llama3", "smollm")
-    view, longest = View(pair, [], 1 << 20), 0
+    view, longest = TranslatedText(pair, [], 1 << 20), 0
     for token in pair.target.tokenizer.encode(unit * 400):
         longest = max(longest, len(view.tail([token])[0]))
         view.add(view.target_token_count, [token])

@@ -5,8 +5,8 @@ from functools import cache
 
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, processors, trainers
 
-from dspark.drafters.translation.view import Translator
-from dspark.drafters.translation.vocabulary import Vocabulary
+from dspark.drafters.translation.view import WordTranslator
+from dspark.drafters.translation.vocabulary import TranslationVocabulary
 from dspark.models.text.splits import split_of
 from dspark.models.text.tokenizer import ChatTokenizer
 
@@ -58,12 +58,12 @@ def vocabulary(kind):
         start = [("<s>", tokenizer.token_to_id("<s>"))]
         tokenizer.post_processor = processors.TemplateProcessing(single="<s> $A", special_tokens=start)
     chat = ChatTokenizer(tokenizer, template, special_tokens={}, eos_ids=())
-    return Vocabulary(chat, chat.vocab_size + 3)
+    return TranslationVocabulary(chat, chat.vocab_size + 3)
 
 
 @cache
 def translator(target, own):
-    return Translator(vocabulary(target), vocabulary(own))
+    return WordTranslator(vocabulary(target), vocabulary(own))
 
 
 def copy_with_another_token(model, folder):

@@ -35,7 +35,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import pairwise, takewhile
 from typing import Any
 
-from dspark.soak.acceptance import Drafts, acceptance, fading, thirds
+from dspark.soak.acceptance import DraftTotals, acceptance, fading, thirds
 from tests.lab.chaos.prefix_folder import CAPACITY_BYTES
 from tests.lab.chaos.process_names import ENDPOINT, IMAGE_DECODER, IMAGE_ENCODER, JOINED_MACHINE, JOINED_WORKER
 from tests.lab.chaos.programs import JOINED_ENDURANCE
@@ -86,19 +86,19 @@ def check_endurance(timeline: Timeline) -> dict[str, Any]:
     }
 
 
-def sum_calm_drafts(moments: Sequence[Moment]) -> list[Drafts]:
+def sum_calm_drafts(moments: Sequence[Moment]) -> list[DraftTotals]:
     """Return the running totals of the drafts between faults.
 
     While no worker drafts, only prompt lookup does, whose acceptance is far higher. So the faults' share of a period
     would otherwise decide its acceptance.
     """
-    totals = [Drafts(0, 0)]
+    totals = [DraftTotals(0, 0)]
     for start, end in pairwise(moments):
         proposals, accepted = totals[-1]
         if start.calm and end.calm:
             proposals += end.drafts.proposals - start.drafts.proposals
             accepted += end.drafts.accepted - start.drafts.accepted
-        totals.append(Drafts(proposals, accepted))
+        totals.append(DraftTotals(proposals, accepted))
     return totals
 
 

@@ -38,7 +38,7 @@ from typing import Any, ClassVar
 
 import psutil
 
-from dspark.bench.endpoint_view import Metrics
+from dspark.bench.endpoint_view import MetricsReading
 from dspark.bench.processes import RestartableProcess, process_state
 from tests.lab.chaos.cluster import Cluster, Link
 from tests.lab.chaos.load import Load
@@ -84,7 +84,7 @@ class Fault(ABC):
         self.link = link
         self.load = load
         self.random = random
-        self._before: Metrics | None = None
+        self._before: MetricsReading | None = None
 
     def hold_s(self) -> float:
         """How long it goes on after it has been verified."""

@@ -48,7 +48,7 @@ from dspark.app.serving.local_worker import ReservedPort
 from dspark.bench.endpoint_view import EndpointView
 from dspark.bench.processes import RestartableProcess
 from dspark.bench.relay import RelayThread
-from dspark.pairing.store import FOLDER_VARIABLE, Store
+from dspark.pairing.store import FOLDER_VARIABLE, PairingStore
 from tests.lab.chaos.cluster import Cluster, command_of, common_options, start_endpoint
 from tests.lab.chaos.pairs import Pair
 from tests.lab.chaos.prefix_folder import PrefixFolder
@@ -97,10 +97,10 @@ class JoinedCluster(Cluster):
         return self.name_processes().get(LOCAL_WORKER)
 
 
-def pair_stores(folder: Path, allowed: Sequence[str] = (), name: str = "second") -> tuple[Store, Store]:
+def pair_stores(folder: Path, allowed: Sequence[str] = (), name: str = "second") -> tuple[PairingStore, PairingStore]:
     """Pair a host "first" with the guest `name`, which may offer the `allowed` services. Return their stores."""
-    host = Store(folder / "host")
-    guest = Store(folder / name)
+    host = PairingStore(folder / "host")
+    guest = PairingStore(folder / name)
     host.set_allowed(host.add("guest", guest.keys[0], name), allowed)
     guest.add("host", host.keys[0], "first")
     return host, guest

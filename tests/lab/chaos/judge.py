@@ -7,7 +7,7 @@ that a failed run says why.
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from dspark.bench.endpoint_view import Metrics
+from dspark.bench.endpoint_view import MetricsReading
 from dspark.soak.memory import MemoryRow
 from tests.lab.chaos.catalogue import DISTRIBUTION_PROMPT, Lane
 from tests.lab.chaos.client import Answer
@@ -109,7 +109,7 @@ COUNTS = (
 )
 
 
-def exercised(before: Metrics, after: Metrics, *, workers: bool, copies: bool) -> dict[str, int]:
+def exercised(before: MetricsReading, after: MetricsReading, *, workers: bool, copies: bool) -> dict[str, int]:
     """Return the growth of the counts that these draft sources must show. Lookup drafts do not count for a worker."""
     counts = {key: int(after.total(name) - before.total(name)) for key, name in (EXERCISED | COPIED).items()}
     if workers:

@@ -85,10 +85,10 @@ def vision_pair(directory: Path, method: str = DSPARK) -> Pair:
 def llama_pair(directory: Path, method: str = DRAFT_MODEL) -> Pair:
     """Random weights with a sliding window. In fp32 throughout, so that no batch changes a text. Raises UserError."""
     from dspark.models.engines import register
-    from dspark.models.engines.engine import LLAMA, Options
+    from dspark.models.engines.engine import LLAMA, ModelEngineOptions
     from dspark.random_models.tiny_gguf import UNROUNDED, write_gguf
 
-    register.candidates(Options(LLAMA))
+    register.candidates(ModelEngineOptions(LLAMA))
     noises = (0.0,) if method == PROMPT_LOOKUP else (0.0, 0.04, 0.05)
     target, *drafters = (write_gguf(directory / f"noise-{noise}.gguf", "olmo2", noise=noise) for noise in noises)
     return Pair(target, tuple(map(Path, drafters)), 128, 320, 300, method, options=UNROUNDED)

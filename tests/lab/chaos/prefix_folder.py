@@ -4,7 +4,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from dspark.bench.endpoint_view import Metrics
+from dspark.bench.endpoint_view import MetricsReading
 
 CAPACITY_BYTES = 8 << 20
 """Room for the texts that the load repeats, and so little more that the others keep being evicted."""
@@ -35,7 +35,7 @@ class PrefixFolder:
         self._names = names
         return sum(sizes[name] for name in lasting)
 
-    def exercised(self, before: Metrics, after: Metrics) -> dict[str, int]:
+    def exercised(self, before: MetricsReading, after: MetricsReading) -> dict[str, int]:
         """Return the counts of `judge.DISK_TIER`. A file that lived only between two measurements is not counted."""
         name = "prefix_cache_restored_from_disk_total"
         return {

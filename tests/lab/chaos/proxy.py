@@ -23,7 +23,7 @@ from typing import Any
 
 from dspark.bench.relay import RelayThread
 from dspark_proto.capture import Direction, Fault, Middle, Rule
-from dspark_proto.capture.faults import Action
+from dspark_proto.capture.faults import FaultAction
 from dspark_proto.transports import ClientTransport, open_client, open_server
 from tests.lab.chaos.probe import StatsProbe
 
@@ -39,7 +39,7 @@ class Proxy:
         """Forward to the address `worker`. `seed` decides which frames a rule with a probability hits."""
         self._worker = worker
         self._seed = seed
-        self._rules = {action: Rule(action, p=0.0) for action in Action}
+        self._rules = {action: Rule(action, p=0.0) for action in FaultAction}
         self._harmed: Counter[str] = Counter()
         self._passed_before = self._undeliverable_before = 0
         self._probes: list[StatsProbe] = []
@@ -100,7 +100,7 @@ class Proxy:
         return {"id": number, **self._counts()}
 
     def _switch_on(self, action: str, p: float, dir: str | None = None, **fields: int) -> None:
-        rule = self._rules[Action(action)]
+        rule = self._rules[FaultAction(action)]
         for name, value in fields.items():
             setattr(rule, name, value)
         rule.direction = Direction[dir.upper()] if dir else None

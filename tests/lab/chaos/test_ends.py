@@ -14,8 +14,8 @@ from typer.testing import CliRunner
 
 from dspark.app.serving import cores
 from dspark.app.serving.local_worker import READY_PREFIX
-from dspark.bench.endpoint_view import Metrics
-from dspark.bench.processes import StartError, process_state
+from dspark.bench.endpoint_view import MetricsReading
+from dspark.bench.processes import BenchChildStartError, process_state
 from tests.lab.chaos import cluster as clusters
 from tests.lab.chaos import run as runs
 from tests.lab.chaos.judge import COUNTS, EXERCISED
@@ -43,7 +43,7 @@ class StrawProxy:
 
 def held(leases: int = 0, slots_open: int | None = 0, **series: float) -> list[str]:
     view = SimpleNamespace(
-        metrics=lambda: Metrics(dict(series)), workers=lambda: {"tcp://p": {"state": "up", "leases": leases}}
+        metrics=lambda: MetricsReading(dict(series)), workers=lambda: {"tcp://p": {"state": "up", "leases": leases}}
     )
     link = SimpleNamespace(proxy=StrawProxy(slots_open), worker=SimpleNamespace(name="worker 0"))
     return leaks(SimpleNamespace(view=view, links=[link]), quiet_s=0)  # type: ignore[arg-type]
@@ -61,7 +61,7 @@ def test_what_is_held_after_the_load_is_named(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_series_are_summed_over_the_labels_that_are_not_given() -> None:
-    metrics = Metrics({'drops{cause="a",way="x"}': 1.0, 'drops{cause="b",way="x"}': 2.0, "drops_total": 9.0})
+    metrics = MetricsReading({'drops{cause="a",way="x"}': 1.0, 'drops{cause="b",way="x"}': 2.0, "drops_total": 9.0})
     assert metrics.total("drops") == 3.0
     assert metrics.total("drops", cause="b") == 2.0
     assert metrics.total("drops", cause="c") == 0.0
@@ -100,7 +100,7 @@ def test_a_start_that_fails_leaves_no_process_behind(tmp_path: Path, monkeypatch
     monkeypatch.setattr(clusters, "command_of", straw)
     pair = Pair("t", (tmp_path / "a", tmp_path / "b"), 8, 64, 100)
     with (
-        pytest.raises(StartError, match="no such target"),
+        pytest.raises(BenchChildStartError, match="no such target"),
         clusters.running(pair, 2, 4, 1, tmp_path, lambda text: None),
     ):
         pytest.fail("it cannot have come up")

@@ -149,10 +149,10 @@ class FakeView:
         self._drops, self._state = list(drops), state
 
     def metrics(self) -> Any:
-        from dspark.bench.endpoint_view import Metrics
+        from dspark.bench.endpoint_view import MetricsReading
 
         value = self._drops.pop(0) if len(self._drops) > 1 else self._drops[0]
-        return Metrics({'wire_drops_total{cause="bad_prefix_crc"}': value})
+        return MetricsReading({'wire_drops_total{cause="bad_prefix_crc"}': value})
 
     def state(self, address: str) -> str:
         return self._state

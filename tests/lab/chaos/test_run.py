@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from dspark.bench.endpoint_view import Metrics
+from dspark.bench.endpoint_view import MetricsReading
 from dspark.bench.processes import process_state
 from dspark.errors import UserError
 from tests.lab.chaos import cluster, endurance
@@ -42,8 +42,8 @@ def test_copies_have_no_workers_to_take_over_from(tmp_path: Path) -> None:
 
 
 def test_copies_are_no_evidence_for_workers() -> None:
-    after = Metrics({EXERCISED["accepted_drafts"]: 90, COPIED["accepted_copies"]: 90})
-    assert exercised(Metrics({}), after, workers=True, copies=True)["accepted_from_workers"] == 0
+    after = MetricsReading({EXERCISED["accepted_drafts"]: 90, COPIED["accepted_copies"]: 90})
+    assert exercised(MetricsReading({}), after, workers=True, copies=True)["accepted_from_workers"] == 0
 
 
 @pytest.mark.expensive

@@ -5,9 +5,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from dspark.bench.endpoint_view import Metrics
+from dspark.bench.endpoint_view import MetricsReading
 from dspark.errors import UserError
-from dspark.soak.acceptance import Drafts
+from dspark.soak.acceptance import DraftTotals
 from tests.lab.chaos.judge import exercised
 from tests.lab.chaos.programs import ENDURANCE, JOINED_ENDURANCE
 
@@ -32,7 +32,7 @@ class Moment(NamedTuple):
     at_s: float
     calm: bool
     processes: dict[str, Held]
-    drafts: Drafts
+    drafts: DraftTotals
     from_workers: int
     prefix_folder_bytes: int | None
 
@@ -99,7 +99,7 @@ def _moment(sample: dict[str, Any], at_s: float, calm: bool) -> Moment:
         for name, kib in memory_kib.items()
         if kib and not name.startswith("proxy")
     }
-    metrics = Metrics(sample["drafts"])
-    counts = exercised(Metrics({}), metrics, workers=True, copies=False)
+    metrics = MetricsReading(sample["drafts"])
+    counts = exercised(MetricsReading({}), metrics, workers=True, copies=False)
     folder_bytes = sample.get("prefix_folder_bytes")
-    return Moment(at_s, calm, processes, Drafts.of(metrics), counts["accepted_from_workers"], folder_bytes)
+    return Moment(at_s, calm, processes, DraftTotals.of(metrics), counts["accepted_from_workers"], folder_bytes)

@@ -13,21 +13,21 @@ from typing import Final
 
 from dspark_proto.join import messages as m
 from dspark_proto.join import pairing
-from dspark_proto.join.fields import JoinError, Part
-from dspark_proto.join.session import NUMBER_BYTES, STREAMS_MAX, Session
-from dspark_proto.join.task import File, Origin, Piece, Task
+from dspark_proto.join.fields import JoinError, JoinRecord
+from dspark_proto.join.session import NUMBER_BYTES, STREAMS_MAX, JoinSession
+from dspark_proto.join.task import HubOrigin, Task, TaskFile, TaskFilePiece
 from tests.lab.fuzzing.pair import Parcel, Side
 from tests.lab.fuzzing.trial import Escape
 
 HOST = Side.VERIFIER
 GUEST = Side.DRAFTER
 _PARTIES: Final = {HOST: pairing.Party(b"h" * 32, "first"), GUEST: pairing.Party(b"g" * 32, "second")}
-_CODE: Final = pairing.Code(7, ("copper", "violin"))
-_PIECES: Final = tuple(Piece(offset=offset, size=4096, digest=bytes(32)) for offset in (0, 8192))
-_ORIGIN: Final = Origin(repository="some/model", commit="0" * 40, name="model.safetensors")
+_CODE: Final = pairing.PairingCode(7, ("copper", "violin"))
+_PIECES: Final = tuple(TaskFilePiece(offset=offset, size=4096, digest=bytes(32)) for offset in (0, 8192))
+_ORIGIN: Final = HubOrigin(repository="some/model", commit="0" * 40, name="model.safetensors")
 _FILES: Final = (
-    File(name="config.json", size=4096, pieces=_PIECES[:1]),
-    File(name="model.safetensors", size=1 << 20, pieces=_PIECES, origin=_ORIGIN),
+    TaskFile(name="config.json", size=4096, pieces=_PIECES[:1]),
+    TaskFile(name="model.safetensors", size=1 << 20, pieces=_PIECES, origin=_ORIGIN),
 )
 _FRAME_S: Final = 0.2
 
@@ -59,15 +59,15 @@ class PairingTrial(JoinTrial):
 
     def __init__(self, *, knows_code: bool) -> None:
         super().__init__()
-        self._code = _CODE if knows_code else pairing.Code(_CODE.number, ("copper", "cello"))
+        self._code = _CODE if knows_code else pairing.PairingCode(_CODE.number, ("copper", "cello"))
         self._entropy = Random(0).randbytes
         self._guesses = 0
         self._invitation = pairing.Invitation(_CODE, _PARTIES[HOST], 0)
         self._connect()
 
     def _connect(self) -> None:
-        self._host = pairing.Host(self._invitation, self._entropy)
-        self._guest = pairing.Guest(self._code, _PARTIES[GUEST], self._entropy)
+        self._host = pairing.HostPairingAttempt(self._invitation, self._entropy)
+        self._guest = pairing.GuestPairingAttempt(self._code, _PARTIES[GUEST], self._entropy)
         self._has_proved = False
         self.sent.append(Parcel(HOST, self._guest.knock))
 
@@ -111,7 +111,7 @@ class LinkTrial(JoinTrial):
         self._open: dict[Side, set[int]] = {HOST: set(), GUEST: set()}
         self._held: Counter[tuple[Side, int]] = Counter()
         self._sessions = {
-            side: Session(partial(self._send, side), [m.DRAFTS], 0, is_host=side is HOST) for side in (GUEST, HOST)
+            side: JoinSession(partial(self._send, side), [m.DRAFTS], 0, is_host=side is HOST) for side in (GUEST, HOST)
         }
 
     def _send(self, side: Side, frame: bytes) -> None:
@@ -130,7 +130,7 @@ class LinkTrial(JoinTrial):
             raise Escape("limit", "a link holds too many streams or bytes")
         self._sessions[to].tick(now_s)
 
-    def _act(self, side: Side, session: Session, message: Part | m.Data | None) -> None:
+    def _act(self, side: Side, session: JoinSession, message: JoinRecord | m.Data | None) -> None:
         match message:
             case m.Hello():
                 session.tell(Task(number=1, target="model", target_files=_FILES) if side is HOST else m.Status(task=1))

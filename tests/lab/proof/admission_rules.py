@@ -19,27 +19,27 @@ from itertools import product
 
 import numpy as np
 
-from dspark.sampling.dyadic import Row
+from dspark.sampling.dyadic import ProposalRow
 from dspark.sampling.stopping_rules import (
     EarlyStop,
     FixedBudget,
-    Load,
     Number,
     StepCurve,
+    StepLoad,
     StoppingRule,
-    Visible,
+    StoppingRuleInput,
     admit,
     best_budget,
     survivals,
 )
-from dspark.sampling.tickets import Grid
-from dspark.sampling.verify import Verdict
+from dspark.sampling.tickets import TicketGrid
+from dspark.sampling.verify import RoundVerdict
 from tests.lab import oracle
 from tests.lab.oracle import Prefix, SequenceDistribution
 from tests.lab.proof.toys import SMALL, Case, Step, Toy, production, proposals, verdict_distribution
 
-ALONE = Load(requests=1, rows=1)
-TOGETHER = Load(requests=2, rows=2)
+ALONE = StepLoad(requests=1, rows=1)
+TOGETHER = StepLoad(requests=2, rows=2)
 CURVE = StepCurve({1: Fraction(10), 2: Fraction(12), 3: Fraction(14), 4: Fraction(19)})
 Confidence = Callable[[Toy, Prefix], Fraction]
 Depth = Callable[[Sequence[Fraction]], int]
@@ -71,7 +71,7 @@ def cut_to(case: Case, depth: int) -> Case:
 
 
 @cache
-def verdicts_of(toy: Toy, prefix: Prefix, tokens: Prefix, step: Step = production) -> dict[Verdict, Fraction]:
+def verdicts_of(toy: Toy, prefix: Prefix, tokens: Prefix, step: Step = production) -> dict[RoundVerdict, Fraction]:
     rows = tuple(toy.draft(prefix + tokens[:i]) for i in range(len(tokens)))
     case = Case(toy, prefix, rows, tokens)
     return verdict_distribution(lambda draws: step(case, draws), toy.grid.coin)
@@ -96,7 +96,7 @@ class Threshold:
 
     bar: Fraction
 
-    def admits(self, visible: Visible) -> bool:
+    def admits(self, visible: StoppingRuleInput) -> bool:
         return visible.confidences[-1] >= self.bar
 
 
@@ -132,11 +132,11 @@ class Memoryless(Toy):
     def target(self, prefix: Prefix) -> np.ndarray:
         return np.array(self.p_tickets)
 
-    def draft(self, prefix: Prefix) -> Row:
-        return Row(np.arange(len(self.q_counts), dtype=np.int32), np.array(self.q_counts))
+    def draft(self, prefix: Prefix) -> ProposalRow:
+        return ProposalRow(np.arange(len(self.q_counts), dtype=np.int32), np.array(self.q_counts))
 
 
-APPENDIX_A = Memoryless("DSpark appendix A", Grid(2, 20, 2520), 2, p_tickets=(14, 6), q_counts=(1, 1))
+APPENDIX_A = Memoryless("DSpark appendix A", TicketGrid(2, 20, 2520), 2, p_tickets=(14, 6), q_counts=(1, 1))
 
 
 def appendix_a_head(_toy: Toy, prefix: Prefix) -> Fraction:
@@ -149,7 +149,7 @@ def appendix_a_head(_toy: Toy, prefix: Prefix) -> Fraction:
 def uniform_toy(vocab: int) -> Memoryless:
     """q = p, uniform."""
     return Memoryless(
-        f"uniform on {vocab}", Grid(vocab, vocab, vocab), vocab, p_tickets=(1,) * vocab, q_counts=(1,) * vocab
+        f"uniform on {vocab}", TicketGrid(vocab, vocab, vocab), vocab, p_tickets=(1,) * vocab, q_counts=(1,) * vocab
     )
 
 

@@ -13,8 +13,8 @@ from fractions import Fraction
 
 from dspark.sampling.block_verification import verify_block
 from dspark.sampling.philox import Domain
-from dspark.sampling.tickets import Grid, pick
-from dspark.sampling.verify import Draws, Kind, Verdict
+from dspark.sampling.tickets import TicketGrid, pick
+from dspark.sampling.verify import Draws, LastTokenKind, RoundVerdict
 from tests.lab import oracle
 from tests.lab.proof.toys import Case, Step, Toy, proposals
 
@@ -23,15 +23,15 @@ Weigh = Callable[[Case, int, int], int]
 Keep = Callable[[Case, list[int], Draws], int]
 
 
-def exact_block_grid(mass: int, total: int) -> Grid:
+def exact_block_grid(mass: int, total: int) -> TicketGrid:
     """A grid whose coin divides by every probability and every mass of block verification: no rounding anywhere."""
-    return Grid(mass, total, math.lcm(*range(1, total * total + 1)))
+    return TicketGrid(mass, total, math.lcm(*range(1, total * total + 1)))
 
 
 TINY = exact_block_grid(4, 8)
 
 
-def production_block(case: Case, draws: Draws) -> Verdict:
+def production_block(case: Case, draws: Draws) -> RoundVerdict:
     """The code that serves."""
     return verify_block(case.tickets_at, case.rows, case.tokens, case.anchor_position, draws, case.grid)
 
@@ -141,19 +141,21 @@ class BlockParts:
     keep: Keep = _longest
     masses: Masses = _masses
 
-    def __call__(self, case: Case, draws: Draws) -> Verdict:
+    def __call__(self, case: Case, draws: Draws) -> RoundVerdict:
         weights = list(self._weights(case))
         kept = self.keep(case, weights, draws)
         depth = len(case.tokens)
         position = case.anchor_position + 1 + kept
         if kept == depth:
-            return Verdict(
-                depth, pick(case.tickets_at(depth), draws.draw64(Domain.BONUS, position), case.grid), Kind.BONUS
+            return RoundVerdict(
+                depth,
+                pick(case.tickets_at(depth), draws.draw64(Domain.BONUS, position), case.grid),
+                LastTokenKind.BONUS,
             )
         masses = self.masses(case, kept, weights[kept])
         masses = masses if any(masses) else _of_target(case, kept, weights[kept])
         token = oracle.pick(masses, draws.draw64(Domain.CORRECTION, position), case.grid.coin)
-        return Verdict(kept, token, Kind.CORRECTION)
+        return RoundVerdict(kept, token, LastTokenKind.CORRECTION)
 
     def _weights(self, case: Case) -> Iterator[int]:
         weight = case.grid.total

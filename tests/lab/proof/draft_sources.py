@@ -21,20 +21,20 @@ from typing import cast
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, DraftPolicy, tree_drafter_of
+from dspark.drafters.kind import DraftChain, DraftPolicy, tree_drafter_of
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import ModelDrafter
 from dspark.models.segments import ForwardResult, Segment
-from dspark.sampling.dyadic import MASS, Row
+from dspark.sampling.dyadic import MASS, ProposalRow
 from dspark.sampling.philox import Domain, Keys
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_proto import CONFIDENCE_MAX, Lane
 from dspark_spark.engine.prompt_lookup import choice
-from dspark_spark.engine.prompt_lookup.proposer import LookupProposer, Prediction
+from dspark_spark.engine.prompt_lookup.proposer import LookupProposer, PredictionCursor
 from dspark_workers.ahead.guesses import Guesses, Tokens
 from dspark_workers.ahead.sampled_guesses import SampledGuesses, can_draw_ahead
 from dspark_workers.ahead.verifier_stats import CutRates
-from dspark_workers.chain import ChainSampler, Draft, DraftedToken, Proposal
+from dspark_workers.chain import ChainSampler, DraftedToken, ProposalBuilder, WorkerProposal
 from dspark_workers.idle_work import begin_guesses
 from tests.lab import oracle
 from tests.lab.oracle import Prefix, SequenceDistribution
@@ -43,9 +43,9 @@ from tests.lab.proof.toys import Case, Step, Toy, proposals, verdict_distributio
 
 Script = dict[tuple[int, int], int]
 """Random numbers by round and position."""
-Reply = Callable[[ChainSampler, Draft], Proposal]
+Reply = Callable[[ChainSampler, ProposalBuilder], WorkerProposal]
 """What a worker sends for a round."""
-BeginGuesses = Callable[[ChainSampler, Draft, CutRates], Guesses]
+BeginGuesses = Callable[[ChainSampler, ProposalBuilder, CutRates], Guesses]
 """How a worker works ahead of the round that it has sent."""
 TakesLookup = Callable[[int, Prefix, Prefix], bool]
 """A rule that says whether a lookup draft is verified, from its planned depth, its tokens and the worker's drafts.
@@ -140,23 +140,23 @@ class _Worker:
         self._script = script
         self._depth = depth
 
-    def step(self, prefix: Prefix, round_: int) -> Draft:
+    def step(self, prefix: Prefix, round_: int) -> ProposalBuilder:
         """Commit `prefix`, and return the round after it."""
         self.drafter.add_tokens(0, 0, (0, *prefix)[:-1])
         return self.begin_round(prefix, round_)
 
-    def begin_round(self, prefix: Prefix, round_: int) -> Draft:
+    def begin_round(self, prefix: Prefix, round_: int) -> ProposalBuilder:
         *context, anchor = 0, *prefix
-        chain = Chain(0, self._depth, DraftPolicy(1.0, _WIDTH, Lane.RATIO), [anchor], remember=True)
-        return Draft(chain, len(context), cast(Keys, _ScriptedKeys(self._script, round_)))
+        chain = DraftChain(0, self._depth, DraftPolicy(1.0, _WIDTH, Lane.RATIO), [anchor], remember=True)
+        return ProposalBuilder(chain, len(context), cast(Keys, _ScriptedKeys(self._script, round_)))
 
-    def timed(self, reply: Reply, draft: Draft) -> tuple[Proposal, Fraction]:
+    def timed(self, reply: Reply, draft: ProposalBuilder) -> tuple[WorkerProposal, Fraction]:
         """The reply, and its probability to be in time on a machine that stalls at random."""
         before = self._model.time
         return reply(self.sampler, draft), Fraction(2, 2 + self._model.time - before)
 
 
-def served_reply(sampler: ChainSampler, draft: Draft) -> Proposal:
+def served_reply(sampler: ChainSampler, draft: ProposalBuilder) -> WorkerProposal:
     """The code that serves."""
     sampler.sample([draft])
     if draft.error is not None:
@@ -164,12 +164,14 @@ def served_reply(sampler: ChainSampler, draft: Draft) -> Proposal:
     return draft.proposal
 
 
-def _drafts(reply: Proposal) -> int:
+def _drafts(reply: WorkerProposal) -> int:
     """Rows from the first confidence of 0 on are fillers."""
     return [*reply.confidences, 0].index(0)
 
 
-def _verified(toy: Toy, prefix: Prefix, tokens: Sequence[int], rows: Sequence[Row], step: Step) -> SequenceDistribution:
+def _verified(
+    toy: Toy, prefix: Prefix, tokens: Sequence[int], rows: Sequence[ProposalRow], step: Step
+) -> SequenceDistribution:
     """Distribution of what a round appends. The rows are at the serving constants."""
     shares = (zip(row.ids.tolist(), (Fraction(n, MASS) for n in row.counts.tolist()), strict=True) for row in rows)
     return _appended(toy, prefix, tuple(tokens), tuple(map(tuple, shares)), step)
@@ -180,7 +182,7 @@ def _appended(toy: Toy, prefix: Prefix, tokens: Prefix, shares: _Rows, step: Ste
     if any(share.denominator > 2 for row in shares for _, share in row):
         raise ValueError("a draw depends on more than the top bit of its number")
     rows = tuple(
-        Row(np.array([token for token, _ in row], np.int32), np.array([int(q * toy.grid.mass) for _, q in row]))
+        ProposalRow(np.array([token for token, _ in row], np.int32), np.array([int(q * toy.grid.mass) for _, q in row]))
         for row in shares
     )
     return _case_distribution(Case(toy, prefix, rows, tokens), step)
@@ -224,7 +226,7 @@ def chain_distribution(
     """
     lengths: set[int] = set()
 
-    def sent(prefix: Prefix, script: Script) -> tuple[Proposal, Fraction]:
+    def sent(prefix: Prefix, script: Script) -> tuple[WorkerProposal, Fraction]:
         worker = _Worker(script, 3, _LONG if late else _SHORT, experts=experts)
         draft = worker.step(prefix, _FIRST_ROUND)
         proposal, in_time = worker.timed(reply, draft)
@@ -245,14 +247,14 @@ def chain_distribution(
     return distribution
 
 
-def stops_at_its_own_draw(sampler: ChainSampler, draft: Draft) -> Proposal:
+def stops_at_its_own_draw(sampler: ChainSampler, draft: ProposalBuilder) -> WorkerProposal:
     """A draft that is not the first of its row is thought unlikely, and becomes a filler."""
     reply = served_reply(sampler, draft)
     drawn = zip(reply.tokens, reply.rows, reply.confidences, strict=True)
     return replace(reply, confidences=[units if token == int(row.ids[0]) else 0 for token, row, units in drawn])
 
 
-def late_if_the_chain_is_long(sampler: ChainSampler, draft: Draft) -> Proposal:
+def late_if_the_chain_is_long(sampler: ChainSampler, draft: ProposalBuilder) -> WorkerProposal:
     """The chain ends by the confidences after its draws, as in the other modes. Without deadlines that is exact."""
     sampler.drafter.begin([draft.chain])
     draft.chain.work_is_fixed = True
@@ -264,25 +266,25 @@ def late_if_the_chain_is_long(sampler: ChainSampler, draft: Draft) -> Proposal:
     return draft.proposal
 
 
-def late_if_the_experts_are_slow(sampler: ChainSampler, draft: Draft) -> Proposal:
+def late_if_the_experts_are_slow(sampler: ChainSampler, draft: ProposalBuilder) -> WorkerProposal:
     """The number of passes is fixed before the first draw, but not their time."""
     sampler.drafter.even_passes = True
     return served_reply(sampler, draft)
 
 
-def fillers_as_drafts(sampler: ChainSampler, draft: Draft) -> Proposal:
+def fillers_as_drafts(sampler: ChainSampler, draft: ProposalBuilder) -> WorkerProposal:
     """Fillers are verified, each with its row of one entry: that wastes rows, and is exact."""
     reply = served_reply(sampler, draft)
     return replace(reply, confidences=[units or CONFIDENCE_MAX for units in reply.confidences])
 
 
-def fillers_with_another_row(sampler: ChainSampler, draft: Draft) -> Proposal:
+def fillers_with_another_row(sampler: ChainSampler, draft: ProposalBuilder) -> WorkerProposal:
     """Fillers are verified as if they had been drawn from two tokens."""
     reply = fillers_as_drafts(sampler, draft)
     rows = list(reply.rows)
     for place in range(draft.drawn, len(reply.tokens)):
         ids = sorted((reply.tokens[place], (reply.tokens[place] + 1) % 3))
-        rows[place] = Row(np.array(ids, np.int32), np.array([MASS // 2] * 2))
+        rows[place] = ProposalRow(np.array(ids, np.int32), np.array([MASS // 2] * 2))
     return replace(reply, rows=rows)
 
 
@@ -300,13 +302,13 @@ def ahead_distribution(
     hits: set[bool] = set()
     unforeseen_token = 2
 
-    def first(script: Script) -> tuple[_Worker, Draft]:
+    def first(script: Script) -> tuple[_Worker, ProposalBuilder]:
         worker = _Worker(script, 2, experts=experts, trees=trees)
         draft = worker.step((), _FIRST_ROUND)
         served_reply(worker.sampler, draft)
         return worker, draft
 
-    def second(committed: Prefix, script: Script) -> tuple[Proposal, Fraction]:
+    def second(committed: Prefix, script: Script) -> tuple[WorkerProposal, Fraction]:
         worker, sent = first(script)
         # With only three tokens, a drafter could foresee every outcome, and no round would be a miss.
         for drafted in sent.history:
@@ -314,7 +316,7 @@ def ahead_distribution(
         guesses = begin(worker.sampler, sent, CutRates())
         _work_ahead(guesses, slices)
 
-        def answer_step(sampler: ChainSampler, draft: Draft) -> Proposal:
+        def answer_step(sampler: ChainSampler, draft: ProposalBuilder) -> WorkerProposal:
             outcome = (0, *committed)
             guesses.hand_over(outcome, draft)
             hits.add(bool(draft.prepared or draft.prepared_outputs))
@@ -323,7 +325,7 @@ def ahead_distribution(
 
         return worker.timed(answer_step, worker.begin_round(committed, _FIRST_ROUND + 1))
 
-    def verify_reply(prefix: Prefix, reply: Proposal) -> SequenceDistribution:
+    def verify_reply(prefix: Prefix, reply: WorkerProposal) -> SequenceDistribution:
         return _verified(toy, prefix, reply.tokens[: _drafts(reply)], reply.rows[: _drafts(reply)], step)
 
     both: SequenceDistribution = defaultdict(Fraction)
@@ -350,14 +352,14 @@ def _work_ahead(guesses: Guesses, slices: int) -> None:
 def drawing_with(mutant: type[SampledGuesses]) -> BeginGuesses:
     """Return the served way of working ahead, with ``mutant`` in the place of `SampledGuesses`."""
 
-    def begin(sampler: ChainSampler, sent: Draft, cut_rates: CutRates) -> Guesses:
+    def begin(sampler: ChainSampler, sent: ProposalBuilder, cut_rates: CutRates) -> Guesses:
         chosen = mutant if can_draw_ahead(sampler.drafter, sent) else begin_guesses
         return chosen(sampler, sent, cut_rates)
 
     return begin
 
 
-def draws_with_any_passes(sampler: ChainSampler, sent: Draft, cut_rates: CutRates) -> Guesses:
+def draws_with_any_passes(sampler: ChainSampler, sent: ProposalBuilder, cut_rates: CutRates) -> Guesses:
     """Draw ahead whenever the drafter computes trees, even if the time of its passes depends on their tokens."""
     chosen = SampledGuesses if tree_drafter_of(sampler.drafter) else begin_guesses
     return chosen(sampler, sent, cut_rates)
@@ -370,7 +372,7 @@ def _is_likeliest(drafted: DraftedToken) -> bool:
 class BranchByItsDraw(SampledGuesses):
     """Sends the drawn chain only if it begins with the likeliest token, and otherwise that token alone."""
 
-    def hand_over(self, outcome: Tokens, draft: Draft) -> None:
+    def hand_over(self, outcome: Tokens, draft: ProposalBuilder) -> None:
         super().hand_over(outcome, draft)
         if draft.prepared and (first := draft.prepared[0]).row and not _is_likeliest(first):
             draft.prepared = [first._replace(token=int(first.row.ids[0]), row=None)]
@@ -380,7 +382,7 @@ class BranchByItsDraw(SampledGuesses):
 class DeeperAfterALikelyDraw(SampledGuesses):
     """Gives a hit its last prepared draft only if that is the likeliest token."""
 
-    def hand_over(self, outcome: Tokens, draft: Draft) -> None:
+    def hand_over(self, outcome: Tokens, draft: ProposalBuilder) -> None:
         super().hand_over(outcome, draft)
         if len(draft.prepared) > 1 and not _is_likeliest(draft.prepared[-1]):
             draft.prepared = draft.prepared[:-1]
@@ -403,14 +405,14 @@ def prompt_lookup_distribution(
     depths: set[int] = set()
     worker = {0: (1, 0.4)} if beside else {}
     worker_depth = 1 if beside else 0
-    baseline = choice.Baseline(
+    baseline = choice.NoLookupBaseline(
         CURVE, 1 + worker_depth, 1 + 0.4 * worker_depth, float(CURVE.seconds(1 + worker_depth)), worker, 0.0
     )
 
     @cache
     def one_round(prefix: Prefix) -> SequenceDistribution:
         text = [*_PROMPT, *prefix]
-        prediction = Prediction(_PREDICTED, text, len(_PROMPT)) if predicted else None
+        prediction = PredictionCursor(_PREDICTED, text, len(_PROMPT)) if predicted else None
         offer = LookupProposer(PromptLookupSettings(), text, len(_PROMPT), prediction).offer(3)
         depth = choice.choose_depths_by_gain({0: offer}, baseline).get(0, 0) if offer else 0
         depths.add(depth)

@@ -23,7 +23,7 @@ from dspark.sampling.grammar import TokenAutomaton
 from dspark.sampling.logit_edits import BlockStates, EditState, LogitEdits, first_state
 from dspark.sampling.processors import SamplingPolicy, process
 from dspark.sampling.tickets import target_tickets
-from dspark.sampling.verify import Draws, Verdict, verify_ratio
+from dspark.sampling.verify import Draws, RoundVerdict, verify_ratio
 from tests.lab import oracle
 from tests.lab.oracle import Prefix
 from tests.lab.proof.toys import SMALL, Case, Step, Toy
@@ -96,7 +96,7 @@ RowAt = Callable[[Case, BlockStates, int], Int64s]
 def with_rows(row_at: RowAt) -> Step:
     """A verification step over rows that ``row_at`` makes."""
 
-    def step(case: Case, draws: Draws) -> Verdict:
+    def step(case: Case, draws: Draws) -> RoundVerdict:
         states = _block_states(_toy_of(case), case.prefix, case.tokens)
         return verify_ratio(
             lambda index: row_at(case, states, index), case.rows, case.tokens, case.anchor_position, draws, case.grid
@@ -190,7 +190,7 @@ def without_rollback() -> Step:
     """An engine that advances one state while it verifies and does not take it back after a rejection."""
     left: dict[tuple[EditedToy, Prefix], EditState | None] = {}
 
-    def step(case: Case, draws: Draws) -> Verdict:
+    def step(case: Case, draws: Draws) -> RoundVerdict:
         toy = _toy_of(case)
         key = (toy, case.prefix)
         left.setdefault(key, committed_state(toy, case.prefix))

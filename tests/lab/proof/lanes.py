@@ -10,16 +10,16 @@ from collections.abc import Callable
 from dspark.sampling.dyadic import Int64s
 from dspark.sampling.philox import Domain
 from dspark.sampling.tickets import accepts, pick
-from dspark.sampling.verify import Draws, Kind, Verdict, sample_target_only, verify_greedy, verify_match
+from dspark.sampling.verify import Draws, LastTokenKind, RoundVerdict, sample_target_only, verify_greedy, verify_match
 from tests.lab.proof.toys import Case, Step
 
 
-def match_step(case: Case, draws: Draws) -> Verdict:
+def match_step(case: Case, draws: Draws) -> RoundVerdict:
     """The code that serves the match mode. It is given no row."""
     return verify_match(case.tickets_at, case.tokens, case.anchor_position, draws, case.grid)
 
 
-def greedy_step(case: Case, draws: Draws) -> Verdict:
+def greedy_step(case: Case, draws: Draws) -> RoundVerdict:
     """The code that serves the greedy mode, on target rows of temperature 0. It asks for no draw."""
     return verify_greedy([int(case.tickets_at(i).argmax()) for i in range(len(case.tokens) + 1)], case.tokens)
 
@@ -33,14 +33,16 @@ def _redrawn(redraw: Redraw) -> Step:
     The draft comes first in the cumulative sum that is sampled, so that "it is not the draft" is one run of the coin.
     """
 
-    def step(case: Case, draws: Draws) -> Verdict:
+    def step(case: Case, draws: Draws) -> RoundVerdict:
         first = case.anchor_position + 1
         for index, token in enumerate(case.tokens):
             coin = draws.draw64(Domain.TARGET_ONLY, first + index)
             if not accepts(coin, case.grid.mass, int(case.tickets_at(index)[token]), case.grid):
-                return Verdict(index, redraw(case, index, draws), Kind.CORRECTION)
+                return RoundVerdict(index, redraw(case, index, draws), LastTokenKind.CORRECTION)
         depth = len(case.tokens)
-        return Verdict(depth, sample_target_only(case.tickets_at(depth), first + depth, draws, case.grid), Kind.BONUS)
+        return RoundVerdict(
+            depth, sample_target_only(case.tickets_at(depth), first + depth, draws, case.grid), LastTokenKind.BONUS
+        )
 
     return step
 
@@ -75,7 +77,7 @@ MATCH_MUTANTS: dict[str, Step] = {
 MATCH_EQUIVALENTS: dict[str, Step] = {"accept x with p, else p without x": _redrawn(_fresh_without_x)}
 
 
-def _second_best_is_good_enough(case: Case, draws: Draws) -> Verdict:
+def _second_best_is_good_enough(case: Case, draws: Draws) -> RoundVerdict:
     """The greedy mode with a tolerance: a draft among the two largest logits is accepted."""
     best = []
     for index in range(len(case.tokens) + 1):
@@ -86,7 +88,7 @@ def _second_best_is_good_enough(case: Case, draws: Draws) -> Verdict:
     return verify_greedy(best, case.tokens)  # type: ignore[arg-type]
 
 
-def _row_off_by_one(case: Case, draws: Draws) -> Verdict:
+def _row_off_by_one(case: Case, draws: Draws) -> RoundVerdict:
     best = [int(case.tickets_at(max(i - 1, 0)).argmax()) for i in range(len(case.tokens) + 1)]
     return verify_greedy(best, case.tokens)
 

@@ -22,10 +22,10 @@ import numpy as np
 
 from dspark.sampling import verify
 from dspark.sampling.block_verification import verify_block
-from dspark.sampling.dyadic import Int64s, Row
+from dspark.sampling.dyadic import Int64s, ProposalRow
 from dspark.sampling.philox import Domain, Keys
-from dspark.sampling.tickets import STANDARD, TOTAL, Grid, residual
-from dspark.sampling.verify import Verdict
+from dspark.sampling.tickets import STANDARD, TOTAL, TicketGrid, residual
+from dspark.sampling.verify import RoundVerdict
 from tests.lab.proof.chi_square import ImpossibleError, Outcome, chi_square, z_test
 from tests.lab.proof.toys import Case, Step, Toy
 
@@ -93,12 +93,12 @@ class Observer:
     def verify_ratio(
         self,
         tickets_at: TicketsAt,
-        rows: Sequence[Row],
+        rows: Sequence[ProposalRow],
         tokens: Sequence[int],
         anchor_position: int,
         keys: Keys,
-        grid: Grid = STANDARD,
-    ) -> Verdict:
+        grid: TicketGrid = STANDARD,
+    ) -> RoundVerdict:
         """Run ``verify.verify_ratio``, or the step under test, and record its decisions."""
         if self.ratio is None:
             verdict = verify.verify_ratio(tickets_at, rows, tokens, anchor_position, keys, grid)
@@ -118,12 +118,12 @@ class Observer:
     def verify_block(
         self,
         tickets_at: TicketsAt,
-        rows: Sequence[Row],
+        rows: Sequence[ProposalRow],
         tokens: Sequence[int],
         anchor_position: int,
         keys: Keys,
-        grid: Grid = STANDARD,
-    ) -> Verdict:
+        grid: TicketGrid = STANDARD,
+    ) -> RoundVerdict:
         """Run ``verify_block``, and record only its tokens, since a block's drafts are not accepted one by one."""
         verdict = verify_block(tickets_at, rows, tokens, anchor_position, keys, grid)
         self._commit(BLOCK, tickets_at, tokens, anchor_position, keys, verdict)
@@ -135,21 +135,21 @@ class Observer:
         tokens: Sequence[int],
         anchor_position: int,
         noise: Keys,
-        grid: Grid = STANDARD,
-    ) -> Verdict:
+        grid: TicketGrid = STANDARD,
+    ) -> RoundVerdict:
         """Run ``verify.verify_match``, and record its tokens."""
         verdict = verify.verify_match(tickets_at, tokens, anchor_position, noise, grid)
         self._commit(MATCH, tickets_at, tokens, anchor_position, noise, verdict)
         return verdict
 
-    def sample_target_only(self, tickets: Int64s, position: int, keys: Keys, grid: Grid = STANDARD) -> int:
+    def sample_target_only(self, tickets: Int64s, position: int, keys: Keys, grid: TicketGrid = STANDARD) -> int:
         """Run ``verify.sample_target_only``, and record its token."""
         token = verify.sample_target_only(tickets, position, keys, grid)
         self._record(MATCH if keys.round == 0 else RATIO, tickets, position, keys, token)
         return token
 
     def _commit(
-        self, lane: str, tickets_at: TicketsAt, tokens: Sequence[int], anchor: int, keys: Keys, verdict: Verdict
+        self, lane: str, tickets_at: TicketsAt, tokens: Sequence[int], anchor: int, keys: Keys, verdict: RoundVerdict
     ) -> None:
         for index, token in enumerate([*tokens[: verdict.accepted], verdict.token]):
             self._record(lane, tickets_at(index), anchor + 1 + index, keys, token)
@@ -190,11 +190,11 @@ class ServedCase(Case):
         return self.rows_of_p(index)
 
 
-def _served_case(tickets_at: TicketsAt, rows: Sequence[Row], tokens: Sequence[int], anchor: int) -> ServedCase:
+def _served_case(tickets_at: TicketsAt, rows: Sequence[ProposalRow], tokens: Sequence[int], anchor: int) -> ServedCase:
     return ServedCase(Toy("served", STANDARD), (), tuple(rows), tuple(tokens), tickets_at, anchor)
 
 
-def _judged(place: int, tickets: Int64s, row: Row, token: int, accepted: bool) -> Judged:
+def _judged(place: int, tickets: Int64s, row: ProposalRow, token: int, accepted: bool) -> Judged:
     probability = int(np.minimum(tickets[row.ids], row.counts * STANDARD.scale).sum()) / TOTAL
     p = tickets[row.ids] / TOTAL
     q = row.counts / STANDARD.mass

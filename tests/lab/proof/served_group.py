@@ -11,13 +11,13 @@ from unittest import mock
 
 import numpy as np
 
-from dspark.app.options.settings import Link, ModelOptions, Ranks
+from dspark.app.options.settings import LinkOptions, ModelOptions, ParallelismOptions
 from dspark.app.serving import groups, placement, standalone, verifier_setup
 from dspark.app.serving.verifier_setup import VerifierOptions
-from dspark.sampling.verify import Verdict
+from dspark.sampling.verify import RoundVerdict
 from dspark.startup.speculative import RejectionMethod
 from dspark.startup.worker_origin import WorkerOrigin
-from dspark_spark.build import Spark
+from dspark_spark.build import LoadedVerifier
 from dspark_spark.engine import acceptance
 from dspark_spark.engine.batch import width
 from dspark_spark.engine.split_logits import Round
@@ -47,14 +47,16 @@ class ServedGroup:
     differences: int = 0
 
     @contextmanager
-    def load(self, options: ModelOptions, verifier: VerifierOptions) -> Iterator[Spark]:
+    def load(self, options: ModelOptions, verifier: VerifierOptions) -> Iterator[LoadedVerifier]:
         """Start the other ranks as ``dspark serve`` does, and load rank 0."""
-        place = placement.place(Ranks(tensor_parallel_size=self.size, step_deadline_s=_STEP_DEADLINE_S), {})
+        place = placement.place(
+            ParallelismOptions(tensor_parallel_size=self.size, step_deadline_s=_STEP_DEADLINE_S), {}
+        )
         pair = standalone.open_pair(
             options, verifier.decoding.speculative, lambda line: None, worker_origin=WorkerOrigin.USER
         )
         settings = verifier_setup.spark_settings(standalone.resolve_model(options, pair), verifier)
-        process = replace(groups.verifier_process(place, options, pair.engine, Link()), is_quiet=True)
+        process = replace(groups.verifier_process(place, options, pair.engine, LinkOptions()), is_quiet=True)
         with process.joined(is_stuck=lambda: False) as group, self._comparing():
             yield verifier_setup.load_spark(pair, replace(settings, group=group))
 
@@ -76,7 +78,9 @@ class ServedGroup:
     def _comparing(self) -> Iterator[None]:
         verify = GroupLogits.verify
 
-        def compare(logits: GroupLogits, rounds: Sequence[Round], method: RejectionMethod) -> dict[int, Verdict | None]:
+        def compare(
+            logits: GroupLogits, rounds: Sequence[Round], method: RejectionMethod
+        ) -> dict[int, RoundVerdict | None]:
             verdicts = verify(logits, rounds, method)
             for sequence, proposal, row in rounds:
                 whole = np.asarray(logits[row : row + width(proposal)])

@@ -27,15 +27,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from unittest import mock
 
-from dspark.app.options.settings import Decoding, ModelOptions, Remembering
+from dspark.app.options.settings import AnswerMemoryOptions, DecodingOptions, ModelOptions
 from dspark.app.serving import local_worker, standalone
 from dspark.app.serving.verifier_setup import VerifierOptions
-from dspark.bench.endpoint_view import EndpointView, Metrics
+from dspark.bench.endpoint_view import EndpointView, MetricsReading
 from tests.lab.proof.observer import Observer
 from tests.lab.proof.target_distribution import checked_dtype
 
 if TYPE_CHECKING:
-    from dspark_spark.build import Spark
+    from dspark_spark.build import LoadedVerifier
     from dspark_spark.engine.pacing.depth import DepthPlanner
 
 PROMPT = (*range(100, 114), 3, 14, 15, 92, 65, 35)
@@ -140,7 +140,7 @@ class Served:
     """A running endpoint with its engine, worker and observer. ``clients`` requests are sent at once."""
 
     pair: Pair
-    spark: Spark
+    spark: LoadedVerifier
     worker: Worker | None
     port: int
     observer: Observer
@@ -206,7 +206,7 @@ class Served:
 
     def count(self, name: str, **labels: str) -> float:
         """Sum of a series of the engine's metrics over the labels that are not given."""
-        return Metrics.parse(self.spark.metrics.render().decode()).total(name, **labels)
+        return MetricsReading.parse(self.spark.metrics.render().decode()).total(name, **labels)
 
     def drafts(self, *, copied: bool = False) -> Drafts:
         """Return the worker's draft counts so far, or with ``copied`` those of prompt lookup."""
@@ -288,10 +288,10 @@ def serve(
     observer: Observer,
     *,
     deadline_ms: int,
-    adaptive_depth: bool = Decoding().adaptive_depth,
+    adaptive_depth: bool = DecodingOptions().adaptive_depth,
     planner: type[DepthPlanner] | None = None,
     remembers: bool = False,
-    load_group: Callable[[ModelOptions, VerifierOptions], AbstractContextManager[Spark]] | None = None,
+    load_group: Callable[[ModelOptions, VerifierOptions], AbstractContextManager[LoadedVerifier]] | None = None,
     **speculative: object,
 ) -> Iterator[Served]:
     """Engine and endpoint of this process, with the observer between engine and verification.
@@ -309,9 +309,9 @@ def serve(
     machine = ModelOptions(str(pair.target), "cpu", checked_dtype(), 1, SLOTS, CONTEXT)
     with ExitStack() as stack:
         with steady_depth(planner or SteadyPlanner):
-            decoding = Decoding(config, deadline_ms, adaptive_depth=adaptive_depth)
+            decoding = DecodingOptions(config, deadline_ms, adaptive_depth=adaptive_depth)
             address = worker and worker.process.endpoint
-            remembering = Remembering(remember_answers=remembers)
+            remembering = AnswerMemoryOptions(remember_answers=remembers)
             verifier = VerifierOptions(
                 decoding=decoding, remembering=remembering, worker_addresses=[address] if address else []
             )
@@ -341,7 +341,7 @@ def _observed(observer: Observer) -> Any:
 
 
 @contextmanager
-def _endpoint(spark: Spark) -> Iterator[int]:
+def _endpoint(spark: LoadedVerifier) -> Iterator[int]:
     """The HTTP endpoint in a thread; its port."""
     from dspark_spark.engine.async_engine import EngineBridge
     from dspark_spark.http import EndpointSettings, build_app, make_server

@@ -16,20 +16,20 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from dspark.sampling.collectives import Group
+from dspark.sampling.collectives import SamplingRankGroup
 from dspark.sampling.dyadic import Float32s, Int64s
 from dspark.sampling.group_verification import ShardedRound, TicketsAt, verify_rounds
 from dspark.sampling.logit_edits import BlockStates, EditState
 from dspark.sampling.philox import Domain
 from dspark.sampling.processors import SamplingPolicy
-from dspark.sampling.target_shards import LogitShard, Query, Shards
+from dspark.sampling.target_shards import LogitShard, Query, VocabularyShards
 from dspark.sampling.tickets import TOTAL, accepts
-from dspark.sampling.verify import Draws, Kind, Verdict, verify_ratio
+from dspark.sampling.verify import Draws, LastTokenKind, RoundVerdict, verify_ratio
 from tests.lab.local_group import LocalGroup
 from tests.lab.oracle import Prefix, SequenceDistribution
 from tests.lab.proof.toys import Case, Toy, joint_distribution
 
-Rank = Callable[[Shards, Case, Draws], Verdict]
+Rank = Callable[[VocabularyShards, Case, Draws], RoundVerdict]
 """Rank 0's verdict on a case whose target rows are split."""
 Locate = Callable[[Sequence[int], int], tuple[int, int]]
 Totals = Callable[[list[int]], list[int]]
@@ -45,7 +45,7 @@ class LogitsOnThreads:
     def __init__(
         self,
         rows: Sequence[Float32s],
-        shards: Shards,
+        shards: VocabularyShards,
         total: int = TOTAL,
         answers: dict[tuple[bytes, ...], list[Any]] | None = None,
     ) -> None:
@@ -67,7 +67,7 @@ class LogitsOnThreads:
         self.fetched_rows.append(row)
         return self._rows[row]
 
-    def _replay(self, group: Group) -> list[Any]:
+    def _replay(self, group: SamplingRankGroup) -> list[Any]:
         local = self._shards.of(group.rank)
         parts = [row[local.start : local.stop] for row in self._rows]
         shard = LogitShard(group, [self._shards] * len(parts), parts.__getitem__, self._total)
@@ -79,26 +79,28 @@ def sharded_tickets(logits: LogitsOnThreads, policy: SamplingPolicy, state: Edit
     """Return the tickets of the first row that a rule sees which reads every token, or None if the row has none."""
     seen = []
 
-    def look(tickets_at: TicketsAt) -> Verdict:
+    def look(tickets_at: TicketsAt) -> RoundVerdict:
         seen.append(tickets_at(0))
-        return Verdict(0, 0, Kind.BONUS)
+        return RoundVerdict(0, 0, LastTokenKind.BONUS)
 
     verify_rounds(logits, [ShardedRound(0, policy, BlockStates(state, ()), (), [np.arange(logits.vocab)], look)])
     return seen[-1] if seen else None
 
 
 @lru_cache(maxsize=64)
-def _answers_for(toy: Toy, shards: Shards, prefix: Prefix, tokens: Prefix) -> dict[tuple[bytes, ...], list[Any]]:
+def _answers_for(
+    toy: Toy, shards: VocabularyShards, prefix: Prefix, tokens: Prefix
+) -> dict[tuple[bytes, ...], list[Any]]:
     return {}
 
 
-def production_rank(shards: Shards, case: Case, draws: Draws) -> Verdict:
+def production_rank(shards: VocabularyShards, case: Case, draws: Draws) -> RoundVerdict:
     """Run the code that serves. On a small grid, a truncated row must have a single survivor."""
     toy = case.toy
     rows = [toy.target_logits(case.prefix + case.tokens[:index]) for index in range(len(case.tokens) + 1)]
     logits = LogitsOnThreads(rows, shards, case.grid.total, _answers_for(toy, shards, case.prefix, case.tokens))
 
-    def rule(tickets_at: TicketsAt) -> Verdict:
+    def rule(tickets_at: TicketsAt) -> RoundVerdict:
         def on_grid(index: int) -> Int64s:
             return tickets_at(index) // (TOTAL // case.grid.total if toy.policy.truncates else 1)
 
@@ -116,7 +118,7 @@ def sharded_distribution(
     toy: Toy, bounds: tuple[int, ...], depth: int, length: int, rank: Rank
 ) -> SequenceDistribution:
     """Return the joint distribution that rank 0 finds."""
-    return joint_distribution(toy, depth, length, lambda case, draws: rank(Shards(bounds), case, draws))
+    return joint_distribution(toy, depth, length, lambda case, draws: rank(VocabularyShards(bounds), case, draws))
 
 
 def _everything(totals: list[int]) -> list[int]:
@@ -143,7 +145,7 @@ class ShardParts:
     locate: Locate = _locate
     residual_totals: Totals = _everything
 
-    def __call__(self, shards: Shards, case: Case, draws: Draws) -> Verdict:
+    def __call__(self, shards: VocabularyShards, case: Case, draws: Draws) -> RoundVerdict:
         for index, (row, token) in enumerate(zip(case.rows, case.tokens, strict=True)):
             position = case.anchor_position + 1 + index
             tickets = case.tickets_at(index)
@@ -151,12 +153,16 @@ class ShardParts:
                 counts = np.array([row.count(other) for other in range(shards.vocab)], dtype=np.int64)
                 masses = np.maximum(tickets - counts * case.grid.scale, 0)
                 coin = draws.draw64(Domain.CORRECTION, position)
-                return Verdict(index, self._pick(shards, masses, self.residual_totals, coin, case), Kind.CORRECTION)
+                return RoundVerdict(
+                    index, self._pick(shards, masses, self.residual_totals, coin, case), LastTokenKind.CORRECTION
+                )
         depth = len(case.tokens)
         coin = draws.draw64(Domain.BONUS, case.anchor_position + 1 + depth)
-        return Verdict(depth, self._pick(shards, case.tickets_at(depth), _everything, coin, case), Kind.BONUS)
+        return RoundVerdict(
+            depth, self._pick(shards, case.tickets_at(depth), _everything, coin, case), LastTokenKind.BONUS
+        )
 
-    def _pick(self, shards: Shards, masses: Int64s, count: Totals, coin: int, case: Case) -> int:
+    def _pick(self, shards: VocabularyShards, masses: Int64s, count: Totals, coin: int, case: Case) -> int:
         parts = [masses[start:stop] for start, stop in pairwise(shards.bounds)]
         totals = count([int(part.sum()) for part in parts])
         owner, rest = self.locate(totals, coin * sum(totals) // case.grid.coin)

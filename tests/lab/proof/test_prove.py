@@ -16,10 +16,10 @@ import pytest
 
 from dspark.errors import UserError
 from dspark.sampling import group_verification
-from dspark.sampling.dyadic import MASS, Row
+from dspark.sampling.dyadic import MASS, ProposalRow
 from dspark.sampling.philox import Domain, Keys
 from dspark.sampling.tickets import TOTAL
-from dspark.sampling.verify import Draws, Kind, Verdict, sample_target_only
+from dspark.sampling.verify import Draws, LastTokenKind, RoundVerdict, sample_target_only
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
 from tests.lab.proof import prove, report, served_sources, tier0, tier1, tier2, tier3
 from tests.lab.proof.chi_square import (
@@ -295,7 +295,7 @@ def test_plots_are_in_the_page_where_matplotlib_is(monkeypatch: pytest.MonkeyPat
 def test_what_the_observer_expects_by_hand() -> None:
     """p = (1/2, 1/4, 1/4), q = (1/4, 3/4, 0): acceptance 1/2; q under p has mean 5/16."""
     tickets = np.array([TOTAL // 2, TOTAL // 4, TOTAL // 4])
-    row = Row(np.array([0, 1], np.int32), np.array([MASS // 4, 3 * MASS // 4]))
+    row = ProposalRow(np.array([0, 1], np.int32), np.array([MASS // 4, 3 * MASS // 4]))
     observer = Observer()
     verdict = observer.verify_ratio(lambda _: tickets, [row], [1], 9, Keys(5, 0, 1))
     (draft,) = observer.judged
@@ -411,9 +411,9 @@ def test_tier_2_sees_texts_of_another_distribution(served: Served) -> None:
 def test_the_acceptance_test_sees_an_exact_but_slow_lane(served: Served) -> None:
     """Rejecting every draft in favour of a plain sample of p keeps the distribution."""
 
-    def never(case: Case, draws: Draws) -> Verdict:
+    def never(case: Case, draws: Draws) -> RoundVerdict:
         token = sample_target_only(case.tickets_at(0), case.anchor_position + 1, draws)
-        return Verdict(0, token, Kind.CORRECTION)
+        return RoundVerdict(0, token, LastTokenKind.CORRECTION)
 
     served.observer.ratio = never
     served.observer.clear()

@@ -12,11 +12,11 @@ from itertools import pairwise, product
 import numpy as np
 import pytest
 
-from dspark.sampling.dyadic import Int64s, Row, draw, pack_rows, sparse_row, validate_reply
+from dspark.sampling.dyadic import Int64s, ProposalRow, draw, pack_rows, sparse_row, validate_reply
 from dspark.sampling.philox import Domain, Keys
 from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.tickets import TOTAL, accepts, pick, residual
-from dspark.sampling.verify import Kind, Verdict, verify_ratio
+from dspark.sampling.verify import LastTokenKind, RoundVerdict, verify_ratio
 
 pytestmark = pytest.mark.system
 
@@ -31,7 +31,7 @@ BAR_63 = 131.370
 LOGITS = np.array([0.5, 0.15, -0.15, -0.5], dtype=np.float32)
 
 Prefix = tuple[int, ...]
-Verify = Callable[[Callable[[int], Int64s], Sequence[Row], Sequence[int], int, Keys], Verdict]
+Verify = Callable[[Callable[[int], Int64s], Sequence[ProposalRow], Sequence[int], int, Keys], RoundVerdict]
 
 
 @cache
@@ -40,7 +40,7 @@ def target(prefix: Prefix) -> Int64s:
 
 
 @cache
-def proposal(prefix: Prefix) -> Row:
+def proposal(prefix: Prefix) -> ProposalRow:
     """The drafter ranks the tokens in reverse and misses half of them, so most drafts are rejected."""
     return sparse_row(-_logits(prefix), None, 1.0, SUPPORT)
 
@@ -50,20 +50,20 @@ def _logits(prefix: Prefix) -> np.ndarray:
     return np.random.default_rng(seed).permutation(LOGITS)
 
 
-def over_the_wire(rows: list[Row], tokens: list[int]) -> list[Row]:
+def over_the_wire(rows: list[ProposalRow], tokens: list[int]) -> list[ProposalRow]:
     ids, q = np.zeros((DEPTH, SUPPORT), np.int32), np.zeros((DEPTH, SUPPORT), np.float32)
     entries = np.zeros(DEPTH, np.int32)
     pack_rows(rows, SUPPORT, ids, q, entries)
     return validate_reply(np.array(tokens, np.int32), entries, ids, q, VOCAB, DEPTH, SUPPORT)
 
 
-def decode(seed: int, verify: Verify) -> tuple[Prefix, list[Verdict]]:
+def decode(seed: int, verify: Verify) -> tuple[Prefix, list[RoundVerdict]]:
     """One request: rounds of draft and verify until LENGTH tokens are committed."""
     committed: Prefix = ()
-    verdicts: list[Verdict] = []
+    verdicts: list[RoundVerdict] = []
     while len(committed) < LENGTH:
         keys = Keys(seed, generation=0, round=len(verdicts))
-        rows: list[Row] = []
+        rows: list[ProposalRow] = []
         drafts: list[int] = []
         for _ in range(DEPTH):
             row = proposal((*committed, *drafts))
@@ -103,28 +103,30 @@ def test_joint_of_three_tokens_has_the_targets_distribution() -> None:
 
 
 def correction_from_p(
-    tickets_at: Callable[[int], Int64s], rows: Sequence[Row], tokens: Sequence[int], anchor: int, keys: Keys
-) -> Verdict:
+    tickets_at: Callable[[int], Int64s], rows: Sequence[ProposalRow], tokens: Sequence[int], anchor: int, keys: Keys
+) -> RoundVerdict:
     """The planted bug: after a rejection, sample the target instead of the residual."""
     for index, (row, token) in enumerate(zip(rows, tokens, strict=True)):
         tickets, position = tickets_at(index), anchor + 1 + index
         coin = keys.draw64(Domain.ACCEPTANCE, position)
         if not accepts(coin, row.count(token), int(tickets[token])):
-            return Verdict(index, pick(tickets, keys.draw64(Domain.CORRECTION, position)), Kind.CORRECTION)
+            return RoundVerdict(
+                index, pick(tickets, keys.draw64(Domain.CORRECTION, position)), LastTokenKind.CORRECTION
+            )
     coin = keys.draw64(Domain.BONUS, anchor + 1 + len(rows))
-    return Verdict(len(rows), pick(tickets_at(len(rows)), coin), Kind.BONUS)
+    return RoundVerdict(len(rows), pick(tickets_at(len(rows)), coin), LastTokenKind.BONUS)
 
 
 def correction_with_the_acceptance_coin(
-    tickets_at: Callable[[int], Int64s], rows: Sequence[Row], tokens: Sequence[int], anchor: int, keys: Keys
-) -> Verdict:
+    tickets_at: Callable[[int], Int64s], rows: Sequence[ProposalRow], tokens: Sequence[int], anchor: int, keys: Keys
+) -> RoundVerdict:
     """The planted bug: the correction shares the noise of the acceptance."""
     verdict = verify_ratio(tickets_at, rows, tokens, anchor, keys)
-    if verdict.kind is Kind.BONUS:
+    if verdict.kind is LastTokenKind.BONUS:
         return verdict
     index = verdict.accepted
     coin = keys.draw64(Domain.ACCEPTANCE, anchor + 1 + index)
-    return Verdict(index, pick(residual(tickets_at(index), rows[index]), coin), Kind.CORRECTION)
+    return RoundVerdict(index, pick(residual(tickets_at(index), rows[index]), coin), LastTokenKind.CORRECTION)
 
 
 def test_residuals_have_two_tokens() -> None:

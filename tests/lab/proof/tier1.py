@@ -13,14 +13,14 @@ from functools import cache, partial
 import numpy as np
 
 from dspark import native
-from dspark.native import Choice
+from dspark.native import LibraryChoice
 from dspark.sampling.audit import audit_draw
 from dspark.sampling.dense import dense_row, pack_dense_rows, validate_dense_reply
 from dspark.sampling.dyadic import (
     MASS,
     Float32s,
     Int64s,
-    Row,
+    ProposalRow,
     draw,
     pack_rows,
     softmax64,
@@ -29,7 +29,7 @@ from dspark.sampling.dyadic import (
 )
 from dspark.sampling.philox import Domain, Keys
 from dspark.sampling.processors import SamplingPolicy, process, target_row
-from dspark.sampling.target_shards import Shards
+from dspark.sampling.target_shards import VocabularyShards
 from dspark.sampling.tickets import STANDARD, TOTAL, accepts
 from dspark.sampling.verify import sample_target_only
 from tests.lab import oracle
@@ -84,7 +84,7 @@ class RandomToy(Toy):
     def target(self, prefix: Prefix) -> Int64s:
         return _random_target(self, prefix)
 
-    def draft(self, prefix: Prefix) -> Row:
+    def draft(self, prefix: Prefix) -> ProposalRow:
         return sparse_row(self.draft_logits(prefix), None, self.draft_temperature, self.support)
 
 
@@ -106,7 +106,7 @@ def _case(toy: RandomToy, keys: Keys, depth: int) -> Case:
     """A proposal as the worker makes it."""
     prefix: Prefix = (1, 0)
     tokens: Prefix = ()
-    rows: list[Row] = []
+    rows: list[ProposalRow] = []
     for _ in range(depth):
         rows.append(toy.draft(prefix + tokens))
         position = len(prefix) + len(tokens) + 100
@@ -118,7 +118,7 @@ def _target_lists(case: Case) -> list[list[int]]:
     return [case.tickets_at(index).tolist() for index in range(len(case.tokens) + 1)]
 
 
-def _as_dict(row: Row) -> dict[int, int]:
+def _as_dict(row: ProposalRow) -> dict[int, int]:
     return dict(zip(row.ids.tolist(), row.counts.tolist(), strict=True))
 
 
@@ -204,9 +204,9 @@ class FixedToy(Toy):
     def target(self, prefix: Prefix) -> Int64s:
         return np.array(self.tickets, dtype=np.int64)
 
-    def draft(self, prefix: Prefix) -> Row:
+    def draft(self, prefix: Prefix) -> ProposalRow:
         ids, counts = zip(*self.counts, strict=True)
-        return Row(np.array(ids, dtype=np.int32), np.array(counts, dtype=np.int64))
+        return ProposalRow(np.array(ids, dtype=np.int32), np.array(counts, dtype=np.int64))
 
 
 _SCALE = STANDARD.scale
@@ -301,7 +301,7 @@ def _row_claims() -> Iterator[Claim]:
 
 
 def _on_path(name: str, _: Subject) -> str | None:
-    numpy_only = native.using(Choice(None, "asked for by the proof"))
+    numpy_only = native.using(LibraryChoice(None, "asked for by the proof"))
     with numpy_only if name == "numpy" else nullcontext():
         return first_difference(_proposal_rows())
 
@@ -327,7 +327,7 @@ def _wanted(logits: Float32s, values: list[Fraction], temperature: float, suppor
     return {token: count for token, count in zip(chosen, oracle.allocate(weights, MASS), strict=True) if count}
 
 
-def _sparse_trip(name: str, row: Row, support: int, vocab: int) -> Iterator[Pair]:
+def _sparse_trip(name: str, row: ProposalRow, support: int, vocab: int) -> Iterator[Pair]:
     token = np.array([draw(row, MASS // 2)], np.int32)
     ids = np.zeros((1, support), np.int32)
     q = np.zeros((1, support), np.float32)
@@ -338,7 +338,7 @@ def _sparse_trip(name: str, row: Row, support: int, vocab: int) -> Iterator[Pair
     yield f"{name}, support {support}, draw", int(token[0]), oracle.draw(_as_dict(row), MASS // 2)
 
 
-def _dense_trip(name: str, row: Row, vocab: int) -> Iterator[Pair]:
+def _dense_trip(name: str, row: ProposalRow, vocab: int) -> Iterator[Pair]:
     q = np.full((1, vocab + 3), 9, dtype=np.float32)
     pack_dense_rows([row], vocab, q)
     (read,) = validate_dense_reply(np.array([draw(row, MASS - 1)], np.int32), q, vocab, 1)
@@ -363,8 +363,8 @@ def _target_rows() -> Iterator[Pair]:
 # --- shards, audit ---------------------------------------------------------------------------------------------------
 
 
-def _splits(size: int) -> tuple[Shards, ...]:
-    return Shards.even(size, 2), Shards((0, 0, size // 3, size))
+def _splits(size: int) -> tuple[VocabularyShards, ...]:
+    return VocabularyShards.even(size, 2), VocabularyShards((0, 0, size // 3, size))
 
 
 def _sharded_rows() -> Iterator[Pair]:

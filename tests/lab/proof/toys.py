@@ -18,11 +18,11 @@ from functools import cache
 
 import numpy as np
 
-from dspark.sampling.dyadic import Int64s, Row, allocate, softmax64, top_indices
+from dspark.sampling.dyadic import Int64s, ProposalRow, allocate, softmax64, top_indices
 from dspark.sampling.philox import Domain
 from dspark.sampling.processors import SamplingPolicy, process
-from dspark.sampling.tickets import Grid, target_tickets
-from dspark.sampling.verify import Draws, Verdict, verify_ratio
+from dspark.sampling.tickets import TicketGrid, target_tickets
+from dspark.sampling.verify import Draws, RoundVerdict, verify_ratio
 from tests.lab import oracle
 from tests.lab.oracle import Prefix, SequenceDistribution
 
@@ -31,9 +31,9 @@ Drawn = Callable[["Toy", Prefix], dict[int, Fraction]]
 """Distribution of the token that a worker drafts after a prefix."""
 
 
-def exact_grid(mass: int, total: int) -> Grid:
+def exact_grid(mass: int, total: int) -> TicketGrid:
     """A grid whose coin every acceptance ratio and every residual mass divides: no rounding anywhere."""
-    return Grid(mass, total, math.lcm(*range(1, total + 1)))
+    return TicketGrid(mass, total, math.lcm(*range(1, total + 1)))
 
 
 SMALL = exact_grid(8, 16)
@@ -45,7 +45,7 @@ class Toy:
     """An autoregressive target and drafter over a tiny vocabulary; rows depend on the whole prefix."""
 
     name: str
-    grid: Grid
+    grid: TicketGrid
     vocab: int = 3
     support: int = 2
     policy: SamplingPolicy = field(default_factory=SamplingPolicy)
@@ -64,7 +64,7 @@ class Toy:
         """The target before truncation: what a verifier must not compare q with."""
         return _target(self, prefix, SamplingPolicy())
 
-    def draft(self, prefix: Prefix) -> Row:
+    def draft(self, prefix: Prefix) -> ProposalRow:
         return _draft(self, prefix)
 
     def p(self, prefix: Prefix) -> list[Fraction]:
@@ -90,12 +90,12 @@ def _target(toy: Toy, prefix: Prefix, policy: SamplingPolicy) -> Int64s:
 
 
 @cache
-def _draft(toy: Toy, prefix: Prefix) -> Row:
+def _draft(toy: Toy, prefix: Prefix) -> ProposalRow:
     logits = toy.draft_logits(prefix)
     chosen = top_indices(logits, toy.support)
     counts = allocate(softmax64(logits[chosen], toy.draft_temperature), toy.grid.mass)
     kept = counts > 0
-    return Row(chosen[kept].astype(np.int32), counts[kept])
+    return ProposalRow(chosen[kept].astype(np.int32), counts[kept])
 
 
 @dataclass(frozen=True)
@@ -104,11 +104,11 @@ class Case:
 
     toy: Toy
     prefix: Prefix
-    rows: tuple[Row, ...]
+    rows: tuple[ProposalRow, ...]
     tokens: Prefix
 
     @property
-    def grid(self) -> Grid:
+    def grid(self) -> TicketGrid:
         return self.toy.grid
 
     @property
@@ -123,10 +123,10 @@ class Case:
         return self.toy.target(self.prefix + self.tokens[:index])
 
 
-Step = Callable[[Case, Draws], Verdict]
+Step = Callable[[Case, Draws], RoundVerdict]
 
 
-def production(case: Case, draws: Draws) -> Verdict:
+def production(case: Case, draws: Draws) -> RoundVerdict:
     """The code that serves."""
     return verify_ratio(case.tickets_at, case.rows, case.tokens, case.anchor_position, draws, case.grid)
 
@@ -149,11 +149,11 @@ class Scripted:
         return self.script[use]
 
 
-def verdict_distribution(run: Callable[[Draws], Verdict], coin: int) -> dict[Verdict, Fraction]:
+def verdict_distribution(run: Callable[[Draws], RoundVerdict], coin: int) -> dict[RoundVerdict, Fraction]:
     """Exact distribution of a step: every draw is uniform on [0, coin)."""
-    distribution: dict[Verdict, Fraction] = {}
+    distribution: dict[RoundVerdict, Fraction] = {}
 
-    def follow(script: dict[Use, int]) -> Verdict | Use:
+    def follow(script: dict[Use, int]) -> RoundVerdict | Use:
         try:
             return run(Scripted(script))
         except _Asked as asked:
@@ -161,7 +161,7 @@ def verdict_distribution(run: Callable[[Draws], Verdict], coin: int) -> dict[Ver
 
     def explore(script: dict[Use, int], weight: Fraction) -> None:
         outcome = follow(script)
-        if isinstance(outcome, Verdict):
+        if isinstance(outcome, RoundVerdict):
             distribution[outcome] = distribution.get(outcome, Fraction(0)) + weight
             return
         for low, high in _intervals(lambda value: follow({**script, outcome: value}), coin):
@@ -215,7 +215,7 @@ def proposals(
 ) -> Iterator[tuple[Case, Fraction]]:
     """Every chain that the drafter can draw, with its exact probability."""
 
-    def extend(rows: tuple[Row, ...], tokens: Prefix, share: Fraction) -> Iterator[tuple[Case, Fraction]]:
+    def extend(rows: tuple[ProposalRow, ...], tokens: Prefix, share: Fraction) -> Iterator[tuple[Case, Fraction]]:
         if len(tokens) == depth:
             yield Case(toy, prefix, rows, tokens), share
             return

@@ -13,7 +13,7 @@ from functools import cache
 from itertools import product
 from math import prod
 
-from dspark.sampling.stopping_rules import Load, Number, StepCurve, best_budget, survivals
+from dspark.sampling.stopping_rules import Number, StepCurve, StepLoad, best_budget, survivals
 from dspark_proto import CONFIDENCE_MAX
 from dspark_vllm.confidences import handed_over
 from tests.lab import oracle
@@ -52,7 +52,7 @@ def adaptive_distribution(handed: Handed, head: Confidence, *, seeded: bool) -> 
         running = [request for request, text in enumerate(texts) if len(text) < LENGTH]
         if not running:
             return {texts[1] if seeded else texts[0] + texts[1]: Fraction(1)}
-        budget = best_budget([survivals(earlier[one]) for one in running], Load(len(running), len(running)), _CURVE)
+        budget = best_budget([survivals(earlier[one]) for one in running], StepLoad(len(running), len(running)), _CURVE)
         found: SequenceDistribution = {}
         for drafts, share in _drafts(toys, texts, shared=seeded and len(texts[0]) == len(texts[1])):
             chains = tuple(map(shown, toys, texts, drafts, strict=True))

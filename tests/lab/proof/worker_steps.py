@@ -13,12 +13,22 @@ from fractions import Fraction
 import numpy as np
 
 from dspark.sampling.dense import validate_dense_reply
-from dspark.sampling.dyadic import MASS, Float32s, Int32s, Row, RowError, RowFault, allocate, softmax64, validate_reply
+from dspark.sampling.dyadic import (
+    MASS,
+    Float32s,
+    Int32s,
+    ProposalRow,
+    RowError,
+    RowFault,
+    allocate,
+    softmax64,
+    validate_reply,
+)
 from tests.lab.oracle import Prefix
 from tests.lab.proof.toys import Toy, drawn_from_the_row
 
-ReadSparse = Callable[[Int32s, Int32s, Int32s, Float32s, int, int, int], Sequence[Row]]
-ReadDense = Callable[[Int32s, Float32s, int, int], list[Row]]
+ReadSparse = Callable[[Int32s, Int32s, Int32s, Float32s, int, int, int], Sequence[ProposalRow]]
+ReadDense = Callable[[Int32s, Float32s, int, int], list[ProposalRow]]
 
 
 # --- draws ---------------------------------------------------------------------------------------------------------
@@ -61,7 +71,7 @@ class SparseReply:
     q: Float32s
     vocab: int
 
-    def read(self, reader: ReadSparse) -> Sequence[Row]:
+    def read(self, reader: ReadSparse) -> Sequence[ProposalRow]:
         return reader(self.tokens, self.entries, self.ids, self.q, self.vocab, *self.q.shape)
 
 
@@ -97,7 +107,7 @@ class DenseReply:
     q: Float32s
     vocab: int
 
-    def read(self, reader: ReadDense) -> list[Row]:
+    def read(self, reader: ReadDense) -> list[ProposalRow]:
         return reader(self.tokens, self.q, self.vocab, len(self.tokens))
 
 
@@ -116,7 +126,7 @@ FAULTY_DENSE: dict[RowFault, DenseReply] = {
 
 def zero_counts_pass(
     tokens: Int32s, entries: Int32s, ids: Int32s, q: Float32s, vocab: int, depth: int, support: int
-) -> Sequence[Row]:
+) -> Sequence[ProposalRow]:
     """Takes a row for granted where a count is zero; such a draft is always accepted."""
     try:
         return validate_reply(tokens, entries, ids, q, vocab, depth, support)
@@ -126,6 +136,6 @@ def zero_counts_pass(
         return []
 
 
-def padding_is_not_read(tokens: Int32s, q: Float32s, vocab: int, depth: int) -> list[Row]:
+def padding_is_not_read(tokens: Int32s, q: Float32s, vocab: int, depth: int) -> list[ProposalRow]:
     """Looks at the columns of the vocabulary alone."""
     return validate_dense_reply(tokens, q[:, :vocab], vocab, depth)

@@ -12,10 +12,10 @@ from functools import lru_cache
 
 import numpy as np
 
-from dspark.sampling.dyadic import Int64s, Row, allocate
+from dspark.sampling.dyadic import Int64s, ProposalRow, allocate
 from dspark.sampling.philox import Domain
 from dspark.sampling.tickets import accepts, pick, residual
-from dspark.sampling.verify import Draws, Kind, Verdict
+from dspark.sampling.verify import Draws, LastTokenKind, RoundVerdict
 from tests.lab.proof.toys import Case, Step, production
 
 Accept = Callable[[Case, int, int], bool]
@@ -54,14 +54,16 @@ class Parts:
     acceptance_coin: Coin = _ACCEPTANCE
     correction_coin: Coin = _CORRECTION
 
-    def __call__(self, case: Case, draws: Draws) -> Verdict:
+    def __call__(self, case: Case, draws: Draws) -> RoundVerdict:
         for index in range(len(case.tokens)):
             if not self.accept(case, index, self.acceptance_coin(case, index, draws)):
                 coin = self.correction_coin(case, index, draws)
-                return Verdict(index, pick(self.correction(case, index), coin, case.grid), Kind.CORRECTION)
+                return RoundVerdict(
+                    index, pick(self.correction(case, index), coin, case.grid), LastTokenKind.CORRECTION
+                )
         depth = len(case.tokens)
         coin = _coin_of(Domain.BONUS)(case, depth, draws)
-        return Verdict(depth, pick(self.bonus(case, depth), coin, case.grid), Kind.BONUS)
+        return RoundVerdict(depth, pick(self.bonus(case, depth), coin, case.grid), LastTokenKind.BONUS)
 
 
 def _proposal_number(case: Case, index: int, draws: Draws) -> int:
@@ -77,18 +79,18 @@ def _coin_of_the_first(case: Case, index: int, draws: Draws) -> int:
     return _ACCEPTANCE(case, 0, draws)
 
 
-def _dense(case: Case, row: Row) -> Int64s:
+def _dense(case: Case, row: ProposalRow) -> Int64s:
     masses = np.zeros(case.vocab, dtype=np.int64)
     masses[row.ids] = row.counts * case.grid.scale
     return masses
 
 
-def _reallocated(case: Case, row: Row, weights: np.ndarray) -> Row:
+def _reallocated(case: Case, row: ProposalRow, weights: np.ndarray) -> ProposalRow:
     counts = allocate(weights / weights.sum(), case.grid.mass)
-    return Row(row.ids[counts > 0], counts[counts > 0])
+    return ProposalRow(row.ids[counts > 0], counts[counts > 0])
 
 
-def _with_rows(change: Callable[[Case, int], Row]) -> Step:
+def _with_rows(change: Callable[[Case, int], ProposalRow]) -> Step:
     """The verifier believes in other rows than the ones that were drawn from."""
 
     @lru_cache(maxsize=4096)
@@ -104,12 +106,12 @@ def _unchecked(case: Case, index: int, tickets: Int64s) -> Int64s:
     return _or_p(case, index, np.maximum(tickets - _dense(case, case.rows[index]), 0))
 
 
-def _sharpened(case: Case, index: int) -> Row:
+def _sharpened(case: Case, index: int) -> ProposalRow:
     row = case.rows[index]
     return _reallocated(case, row, row.counts.astype(np.float64) ** 2)
 
 
-def _unconditioned(case: Case, index: int) -> Row:
+def _unconditioned(case: Case, index: int) -> ProposalRow:
     """The backbone row without the drafted predecessor; a count of 1 stands in where the token is absent."""
     row = case.toy.draft(case.prefix + (0,) * index)
     if row.count(case.tokens[index]):
@@ -117,13 +119,13 @@ def _unconditioned(case: Case, index: int) -> Row:
     return case.rows[index]
 
 
-def _one_entry_dropped(case: Case, index: int) -> Row:
+def _one_entry_dropped(case: Case, index: int) -> ProposalRow:
     row = case.rows[index]
     others = np.flatnonzero(row.ids != case.tokens[index])
     if others.size == 0:
         return row
     kept = np.delete(np.arange(len(row)), others[-1])
-    return _reallocated(case, Row(row.ids[kept], row.counts[kept]), row.counts[kept].astype(np.float64))
+    return _reallocated(case, ProposalRow(row.ids[kept], row.counts[kept]), row.counts[kept].astype(np.float64))
 
 
 def _on_support(case: Case, index: int) -> Int64s:
@@ -176,12 +178,12 @@ def _bonus_from_q(case: Case, index: int) -> Int64s:
     return _dense(case, case.toy.draft(case.prefix + case.tokens[:index]))
 
 
-def _admit_only_zero(case: Case, draws: Draws) -> Verdict:
+def _admit_only_zero(case: Case, draws: Draws) -> RoundVerdict:
     """Admission that looks at the drafted token: keep the proposal only when it starts with token 0."""
     return production(case if case.tokens[0] == 0 else replace(case, rows=(), tokens=()), draws)
 
 
-def _discard_by_length(case: Case, draws: Draws) -> Verdict:
+def _discard_by_length(case: Case, draws: Draws) -> RoundVerdict:
     """A reply that is as long as its rows: a late one is dropped, and how long it is says what was drafted."""
     entries = sum(len(row) for row in case.rows)
     return production(case if entries % 2 == 0 else replace(case, rows=(), tokens=()), draws)
@@ -225,21 +227,21 @@ def _accept_from_one(case: Case, index: int, coin: int) -> bool:
     return _accept_or_equal(case, index, coin + 1)
 
 
-def _without_bonus(case: Case, draws: Draws) -> Verdict:
+def _without_bonus(case: Case, draws: Draws) -> RoundVerdict:
     """A round that ends with its last accepted draft."""
     verdict = production(case, draws)
-    if verdict.kind is Kind.BONUS and case.tokens:
-        return Verdict(len(case.tokens) - 1, case.tokens[-1], Kind.BONUS)
+    if verdict.kind is LastTokenKind.BONUS and case.tokens:
+        return RoundVerdict(len(case.tokens) - 1, case.tokens[-1], LastTokenKind.BONUS)
     return verdict
 
 
-def _capped_afterwards(case: Case, draws: Draws) -> Verdict:
+def _capped_afterwards(case: Case, draws: Draws) -> RoundVerdict:
     """A round cut to one token after it was verified; that token is the accepted draft, where it was accepted."""
     verdict = production(case, draws)
-    return Verdict(0, case.tokens[0], verdict.kind) if verdict.accepted else verdict
+    return RoundVerdict(0, case.tokens[0], verdict.kind) if verdict.accepted else verdict
 
 
-def _discarded_by_a_coin(case: Case, draws: Draws) -> Verdict:
+def _discarded_by_a_coin(case: Case, draws: Draws) -> RoundVerdict:
     """Some proposals are late, whatever they hold."""
     late = draws.draw64(Domain.TEST, case.anchor_position) * 2 < case.grid.coin
     return production(replace(case, rows=(), tokens=()) if late else case, draws)

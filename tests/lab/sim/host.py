@@ -23,7 +23,7 @@ from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta
 from dspark_spark.engine.cache.transfers import URGENT_PIECES
 from dspark_spark.engine.engine import Engine
-from dspark_spark.engine.events import Event, Stage, StageOutput
+from dspark_spark.engine.events import Event, StageOutput, StepStage
 from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.monitoring.finish_reasons import FINISH_ERROR
 from tests.lab.sim.client import SimClient, poison
@@ -192,7 +192,7 @@ class Host(Process):
 
     def _fail_requests(self, engine: Engine, error: GroupBrokenError) -> None:
         """Shut the engine down after the loss of a rank, and check that every request has ended."""
-        if engine.stage in (Stage.VERIFY, Stage.JUDGE):
+        if engine.stage in (StepStage.VERIFY, StepStage.JUDGE):
             self.discards["group_failed"] += sum(
                 proposal is not None for _, proposal in engine.current_step.batch.decoding
             )
@@ -213,30 +213,30 @@ class Host(Process):
         traffic = self.traffic
         options = self._options
         self.system.wait(lambda: traffic.open or not traffic.closing)
-        stage = self._run_stage(engine, Stage.ADMIT, traffic.events()).stage
+        stage = self._run_stage(engine, StepStage.ADMIT, traffic.events()).stage
         traffic.admitted(engine.scheduler.sequences())
-        if stage is Stage.ADMIT:
+        if stage is StepStage.ADMIT:
             self._pause((options.forward_us[0] // 4, options.forward_us[1] // 4))
             return
         self._ask(engine)
-        if self._run_stage(engine, Stage.WAIT).awaited:
+        if self._run_stage(engine, StepStage.WAIT).awaited:
             self.system.wait(lambda: not engine.current_step.awaited())
             self._pause(options.read_us)
         generations = self._read(engine)
-        self._run_stage(engine, Stage.VERIFY)
+        self._run_stage(engine, StepStage.VERIFY)
         self._pause(options.forward_us, engine.current_step.batch.decode_rows() * options.row_us)
-        self._run_stage(engine, Stage.JUDGE)
+        self._run_stage(engine, StepStage.JUDGE)
         self._commit(engine, generations)
-        self._run_stage(engine, Stage.RECORD)
+        self._run_stage(engine, StepStage.RECORD)
 
-    def _run_stage(self, engine: Engine, stage: Stage, events: Iterable[Event] = ()) -> StageOutput:
+    def _run_stage(self, engine: Engine, stage: StepStage, events: Iterable[Event] = ()) -> StageOutput:
         """Run one stage, and check how many KV entries it has copied and which buffers it still holds."""
         assert engine.stage is stage
         self.target.moved = 0
         output = engine.run_stage(events, self.clock())
         if self.target.moved > PIECE * (URGENT_PIECES + 1 if self._options.pooled else 1):
             self._ledger.violate("not_live", f"{self.name}: all wait for the copy of {self.target.moved} positions")
-        if stage in (Stage.ADMIT, Stage.READ):
+        if stage in (StepStage.ADMIT, StepStage.READ):
             for check in self.staging_checks:
                 check()
         return self._deliver(output)
@@ -273,7 +273,7 @@ class Host(Process):
             # After a mismatch, the link would silently send the context again, so the output would not reveal it.
             if contexts.client.given(lease) != sequence.computed:
                 self._ledger.violate("wrong_context", f"session {lease.session}: taps and cache end apart")
-        self._run_stage(engine, Stage.ASK)
+        self._run_stage(engine, StepStage.ASK)
         rounds = [round_ for round_ in (*engine.current_step.due, *engine.rounds.in_flight) if round_.asked]
         self._asked_ns = {round_: self._asked_ns.get(round_, self._world_clock.now_ns) for round_ in rounds}
         if rounds:
@@ -298,7 +298,7 @@ class Host(Process):
                 if self._options.reads_tokens:
                     self._drawn[slot] = [*reply.confidences, 0].index(0)
                     self._ledger.counts["fillers"] += request.depth - self._drawn[slot]
-        self._run_stage(engine, Stage.READ)
+        self._run_stage(engine, StepStage.READ)
         for block in blocks:
             poison(block)
         return generations
@@ -326,7 +326,7 @@ class Host(Process):
                     sequence.lease.session, sequence.round, self.index, int(sequence.request.cache_salt)
                 )
         self.proposals += len(consumed)
-        self._run_stage(engine, Stage.COMMIT)
+        self._run_stage(engine, StepStage.COMMIT)
 
     def _watch_quarantines(self) -> None:
         """Report each reply that the verifier finds invalid, so the ledger can compare that with the faults."""

@@ -16,13 +16,13 @@ import dspark_proto.frame as frame_module
 import dspark_proto.replies as replies_module
 import dspark_proto.slots as slots_module
 from dspark.errors import GroupBrokenError
-from dspark.models.rollback import Advance, RollbackTracker
+from dspark.models.rollback import RollbackTracker, StateAdvance
 from dspark.models.segments import Segment
-from dspark.parallel.connection import Connection
+from dspark.parallel.connection import RankConnection
 from dspark.parallel.group import RankGroup
 from dspark.parallel.heartbeats import Heartbeats
 from dspark.sampling.audit import AuditPlan
-from dspark.sampling.dyadic import MASS, Row
+from dspark.sampling.dyadic import MASS, ProposalRow
 from dspark.sampling.philox import Keys
 from dspark_proto import Key, Lease, SlotState, StepItem, body_checksum, crc32c
 from dspark_proto.drafter import credit as drafter_credit
@@ -31,8 +31,8 @@ from dspark_proto.drafter import slot_table as drafter_slots
 from dspark_proto.limits import PREFIX_BYTES
 from dspark_proto.staging import LeaseState, Staging
 from dspark_proto.verifier import rounds as verifier_rounds
-from dspark_proto.verifier.leases import Leases
-from dspark_proto.verifier.slot_table import SlotTable
+from dspark_proto.verifier.leases import ReceiveLeases
+from dspark_proto.verifier.slot_table import VerifierSlotTable
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.proposals import Proposal
@@ -48,13 +48,13 @@ from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.pacing.account import DraftAccount
 from dspark_spark.engine.prompt_lookup import choice
-from dspark_spark.engine.prompt_lookup.proposer import Prediction
+from dspark_spark.engine.prompt_lookup.proposer import PredictionCursor
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.ranks.named_caches import NamedCaches
 from dspark_spark.ranks.plans import CopyRows
-from dspark_spark.ranks.rank import Rank
+from dspark_spark.ranks.rank import TensorParallelRank
 from dspark_spark.stages import follower, messages, micro_batches
-from dspark_spark.stages.relay import Relay
+from dspark_spark.stages.relay import StageRelay
 
 Change = tuple[Any, str, Any]
 """An owner, the name of one of its attributes or keys, and the value it has while the bug is planted."""
@@ -91,27 +91,27 @@ def _nothing(*_arguments: object) -> None:
 
 def _any_key(field: str) -> list[Change]:
     """The prefix's generation or round is whatever the slot has."""
-    admit = verifier_rounds.Rounds._admit
+    admit = verifier_rounds.VerifierRounds._admit
 
-    def lax(self: verifier_rounds.Rounds, prefix: Any) -> Any:
+    def lax(self: verifier_rounds.VerifierRounds, prefix: Any) -> Any:
         if self._shared.negotiated is None or prefix.slot >= self._shared.negotiated.max_slots:
             return admit(self, prefix)
         slot = self._table[prefix.slot]
         return admit(self, replace(prefix, **{field: max(0, getattr(slot, field))}))
 
-    return [(verifier_rounds.Rounds, "_admit", lax)]
+    return [(verifier_rounds.VerifierRounds, "_admit", lax)]
 
 
 def _any_owner(field: str) -> list[Change]:
     """A reply's session or epoch is not looked at."""
-    check = verifier_rounds.Rounds._check_reply_owner
+    check = verifier_rounds.VerifierRounds._check_reply_owner
 
-    def lax(self: verifier_rounds.Rounds, slot: Any, session: int, epoch: int) -> None:
+    def lax(self: verifier_rounds.VerifierRounds, slot: Any, session: int, epoch: int) -> None:
         if field == "epoch" and self._shared.negotiated is not None:
             epoch = self._shared.negotiated.peer_epoch
         check(self, slot, slot.session if field == "session" else session, epoch)
 
-    return [(verifier_rounds.Rounds, "_check_reply_owner", lax)]
+    return [(verifier_rounds.VerifierRounds, "_check_reply_owner", lax)]
 
 
 def _any_digest() -> list[Change]:
@@ -161,9 +161,9 @@ def _any_control() -> list[Change]:
 
 
 def _repeated_step() -> list[Change]:
-    take_item = drafter_rounds.Rounds._take_item
+    take_item = drafter_rounds.DrafterRounds._take_item
 
-    def redraw(self: drafter_rounds.Rounds, item: StepItem, *more: Any) -> Any:
+    def redraw(self: drafter_rounds.DrafterRounds, item: StepItem, *more: Any) -> Any:
         slot = self._table.get(item.slot)
         if slot.item is not None and item.round == slot.round and slot.state is not SlotState.DORMANT:
             slot.state = SlotState.READY
@@ -172,7 +172,7 @@ def _repeated_step() -> list[Change]:
             slot.known_tokens = ()  # else the digest check, which has moved on, would refuse the STEP
         return take_item(self, item, *more)
 
-    return [(drafter_rounds.Rounds, "_take_item", redraw)]
+    return [(drafter_rounds.DrafterRounds, "_take_item", redraw)]
 
 
 def _same_round() -> list[Change]:
@@ -195,13 +195,13 @@ def _no_round_in_key() -> list[Change]:
 
 
 def _early_reuse() -> list[Change]:
-    def drop(self: Leases, slot: Any) -> None:
+    def drop(self: ReceiveLeases, slot: Any) -> None:
         lease = slot.lease
         slot.lease = None
         if lease is not None and lease.state is LeaseState.LEASED:
             lease.abandon()
 
-    return [(Leases, "drop", drop)]
+    return [(ReceiveLeases, "drop", drop)]
 
 
 def _shared_block() -> list[Change]:
@@ -218,19 +218,19 @@ def _shared_block() -> list[Change]:
 
 
 def _late_generation() -> list[Change]:
-    def kill(self: SlotTable, slot: Any) -> None:
+    def kill(self: VerifierSlotTable, slot: Any) -> None:
         slot.move("fail", "slot")
         slot.begin(slot.generation, 0)
         self._leases.drop(slot)
 
-    return [(SlotTable, "kill_generation", kill)]
+    return [(VerifierSlotTable, "kill_generation", kill)]
 
 
 def _leak_at_close() -> list[Change]:
     def keep(_self: Any, _slot: Any, _prefix: Any, _message: Any) -> list[Any]:
         return []
 
-    return [(drafter_slots.SlotTable, "on_close", keep)]
+    return [(drafter_slots.DrafterSlotTable, "on_close", keep)]
 
 
 def _unsent_close() -> list[Change]:
@@ -255,7 +255,7 @@ def _gap() -> list[Change]:
     return [
         (drafter_credit, "check_context", follow),
         (drafter_rounds, "check_step", lax),
-        (drafter_rounds.Rounds, "_check_digest", staticmethod(_nothing)),
+        (drafter_rounds.DrafterRounds, "_check_digest", staticmethod(_nothing)),
     ]
 
 
@@ -345,21 +345,21 @@ def _one_scope() -> list[Change]:
 
 
 def _unsure_copy() -> list[Change]:
-    def halves(token: int) -> Row:
-        return Row(np.array(sorted((token, token ^ 1)), np.int32), np.array([MASS // 2] * 2))
+    def halves(token: int) -> ProposalRow:
+        return ProposalRow(np.array(sorted((token, token ^ 1)), np.int32), np.array([MASS // 2] * 2))
 
     return [(choice, "CertainRows", lambda tokens: list(map(halves, tokens)))]
 
 
 def _foreign_prediction() -> list[Change]:
-    make = Prediction.__init__
+    make = PredictionCursor.__init__
     first = []
 
-    def shared(self: Prediction, predicted: Any, text: list[int], prompt_length: int) -> None:
+    def shared(self: PredictionCursor, predicted: Any, text: list[int], prompt_length: int) -> None:
         first.append(predicted)
         make(self, first[0], text, prompt_length)
 
-    return [(Prediction, "__init__", shared)]
+    return [(PredictionCursor, "__init__", shared)]
 
 
 def _free_copy() -> list[Change]:
@@ -438,8 +438,8 @@ def _unheld_taps() -> list[Change]:
 
 
 def _no_rollback() -> list[Change]:
-    def take_all(self: RollbackTracker, segments: Any) -> list[Advance]:
-        return [Advance(one.start, one.start + len(one.tokens)) for one in segments]
+    def take_all(self: RollbackTracker, segments: Any) -> list[StateAdvance]:
+        return [StateAdvance(one.start, one.start + len(one.tokens)) for one in segments]
 
     return [(RollbackTracker, "plan", take_all), (RollbackTracker, "allows", lambda *_: True)]
 
@@ -455,25 +455,25 @@ def _uncopied_rows() -> list[Change]:
     change = NamedCaches.change_cache
 
     def on_rank_0(self: NamedCaches, plan: Any) -> None:
-        if not (isinstance(self, Rank) and self.group.rank and isinstance(plan, CopyRows)):
+        if not (isinstance(self, TensorParallelRank) and self.group.rank and isinstance(plan, CopyRows)):
             change(self, plan)
 
     return [(NamedCaches, "change_cache", on_rank_0)]
 
 
 def _any_step() -> list[Change]:
-    write = Connection._write
-    read = Connection._read_header
+    write = RankConnection._write
+    read = RankConnection._read_header
     return [
-        (Connection, "_write", lambda self, kind, _step, body: write(self, kind, 0, body)),
-        (Connection, "_read_header", lambda self, kind, _step: read(self, kind, 0)),
+        (RankConnection, "_write", lambda self, kind, _step, body: write(self, kind, 0, body)),
+        (RankConnection, "_read_header", lambda self, kind, _step: read(self, kind, 0)),
     ]
 
 
 def _unheard_beats() -> list[Change]:
     read = Heartbeats._read
 
-    def forgetful(self: Heartbeats, connection: Connection, line: bytearray) -> None:
+    def forgetful(self: Heartbeats, connection: RankConnection, line: bytearray) -> None:
         heard = dict(self._heard)
         read(self, connection, line)
         self._heard = heard
@@ -482,7 +482,7 @@ def _unheard_beats() -> list[Change]:
 
 
 def _ignored_loss() -> list[Change]:
-    def carry_on(self: RankGroup, _connection: Connection, transfer: Any, what: Any) -> Any:
+    def carry_on(self: RankGroup, _connection: RankConnection, transfer: Any, what: Any) -> Any:
         try:
             return transfer(what, self.step)
         except OSError:
@@ -499,10 +499,10 @@ def _ignored_loss() -> list[Change]:
 
 
 def _late_rows() -> list[Change]:
-    receive = Relay._receive
-    last_replies: dict[object, tuple[Relay, messages.Rows]] = {}
+    receive = StageRelay._receive
+    last_replies: dict[object, tuple[StageRelay, messages.Rows]] = {}
 
-    def prefer_leftover(self: Relay, stage: Any, reply: messages.Reply) -> None:
+    def prefer_leftover(self: StageRelay, stage: Any, reply: messages.Reply) -> None:
         if isinstance(reply, messages.Rows):
             key = (self.group.system, stage.rank, len(reply.residual), len(reply.taps))
             last_relay, last_rows = last_replies.get(key, (self, reply))
@@ -511,20 +511,20 @@ def _late_rows() -> list[Change]:
                 reply = last_rows
         receive(self, stage, reply)
 
-    return [(Relay, "_receive", prefer_leftover)]
+    return [(StageRelay, "_receive", prefer_leftover)]
 
 
 def _wrong_stage_blamed() -> list[Change]:
-    find_late_stage = Relay._find_late_stage
+    find_late_stage = StageRelay._find_late_stage
 
-    def blame_last(self: Relay, stalls: Any) -> tuple[int, float] | None:
+    def blame_last(self: StageRelay, stalls: Any) -> tuple[int, float] | None:
         late = find_late_stage(self, stalls)
         if late is None:
             return None
         _, limit_s = late
         return self.group.size - 1, limit_s
 
-    return [(Relay, "_find_late_stage", blame_last)]
+    return [(StageRelay, "_find_late_stage", blame_last)]
 
 
 def _lingering_stage() -> list[Change]:

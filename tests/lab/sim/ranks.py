@@ -13,7 +13,7 @@ from typing import cast
 
 from dspark.errors import GroupBrokenError
 from dspark.models.segments import Target
-from dspark.parallel.connection import Connection
+from dspark.parallel.connection import RankConnection
 from dspark.parallel.group import RankGroup
 from dspark.parallel.rendezvous import Membership
 from tests.lab.sim.clock import VirtualClock
@@ -96,8 +96,8 @@ class Ranks(ABC):
             follower.kill()
 
     def _join_group(self, rank: int, system: SimSystem, sockets_by_peer: dict[int, Sockets]) -> RankGroup:
-        work = [Connection(cast(socket, ends.work), peer) for peer, ends in sockets_by_peer.items()]
-        heartbeats = [Connection(cast(socket, ends.heartbeats), peer) for peer, ends in sockets_by_peer.items()]
+        work = [RankConnection(cast(socket, ends.work), peer) for peer, ends in sockets_by_peer.items()]
+        heartbeats = [RankConnection(cast(socket, ends.heartbeats), peer) for peer, ends in sockets_by_peer.items()]
         hosts = [f"node{number}" for number in range(self._options.ranks)]
         membership = Membership(rank, "simulated", hosts, work, heartbeats)
         group = RankGroup(membership, LOAD_DEADLINE_S, self._options.rank_deadline_ms / 1000, system)

@@ -12,13 +12,13 @@ from typing import Any, NamedTuple, cast
 
 from greenlet import getcurrent, greenlet
 
-from dspark.parallel.system import Condition, Flag, System
+from dspark.parallel.system import Condition, Flag, RankSystem
 from tests.lab.sim.process import Process
 
 Predicate = Callable[[], object]
 
 
-class SimSystem(System):
+class SimSystem(RankSystem):
     """What a thread does not catch ends the world as a crash."""
 
     def __init__(self, process: Process) -> None:

@@ -1,6 +1,6 @@
 """Two tensor-parallel ranks: the production plans, collectives and sharded sampler, around the toy target."""
 
-from dspark.models.engines.shares import Share
+from dspark.models.engines.shares import RankShare
 from dspark.models.segments import Target
 from dspark.parallel.group import RankGroup
 from dspark_spark.ranks import group_target
@@ -22,7 +22,7 @@ class TensorParallelRanks(Ranks):
         group.connect("tcp", "cpu")
         group_target.follow(group, self._target.config, self._options.sampler, self._load)
 
-    def _load(self, _positions: int, share: Share) -> Target:
+    def _load(self, _positions: int, share: RankShare) -> Target:
         part = self._target.share(share, self._compute, lambda: self._has_ended)
         return add_states(part, self._options, self._ledger)
 

@@ -8,7 +8,7 @@ import pytest
 
 from dspark.parallel.message_link import MessageLink
 from dspark_spark.stages import follower
-from dspark_spark.stages.relay import MAX_IN_FLIGHT, Relay
+from dspark_spark.stages.relay import MAX_IN_FLIGHT, StageRelay
 from tests.lab.sim.faults import RANK_KINDS
 from tests.lab.sim.options import draw_options
 from tests.lab.sim.world import World
@@ -49,14 +49,14 @@ def test_a_world_with_stages_repeats():
 
 
 def test_without_faults_no_group_ends_although_the_queues_of_the_stages_fill(monkeypatch):
-    call = Relay.call
+    call = StageRelay.call
     queue_lengths = []
 
     def call_and_measure(relay, index, request):
         call(relay, index, request)
         queue_lengths.append(len(relay._stages[index].calls))
 
-    monkeypatch.setattr(Relay, "call", call_and_measure)
+    monkeypatch.setattr(StageRelay, "call", call_and_measure)
     monkeypatch.setattr(follower, "_MAX_WAITING_REQUESTS", 1)
     options = replace(draw_options(SEED, 16), groups=1, slots=3, prompt_max=70, prefill_chunk=256)
     result = World(SEED, 16, 40, [], options=options).run()

@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from dspark.drafters.translation import view
-from dspark.drafters.translation.view import Translator
+from dspark.drafters.translation.view import WordTranslator
 from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.ranks.rank import REPLICATED, REQUESTS, VOCABULARY
@@ -117,8 +117,8 @@ def test_a_worker_with_another_tokenizer_reads_the_committed_text_under_faults(m
     result = World(SEED, 4, 300, options=options).run()
     assert (options.translated, result.violations) == (True, [])
     assert result.exercised["tokens_accepted"] > 0
-    spell = Translator.spell
-    monkeypatch.setattr(Translator, "spell", lambda self, word: spell(self, word)[::-1])
+    spell = WordTranslator.spell
+    monkeypatch.setattr(WordTranslator, "spell", lambda self, word: spell(self, word)[::-1])
     monkeypatch.setattr(view, "LONG_WORD", 4)
     assert World(SEED, 4, 300, options=options).run().violations[0].kind == "wrong_context"
 

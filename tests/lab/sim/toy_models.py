@@ -14,7 +14,7 @@ from struct import Struct
 
 import numpy as np
 
-from dspark.sampling.dyadic import MASS, Row
+from dspark.sampling.dyadic import MASS, ProposalRow
 from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.tickets import TOTAL
 from dspark_proto import Buffer
@@ -40,14 +40,14 @@ def tap_row(salt: int, position: int, token: int) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class DraftRow:
-    """One row of the drafter, ready for use: values for the oracle, a `Row` for the worker, bytes for the wire.
+    """One row of the drafter, ready for use: values for the oracle, a `ProposalRow` for the worker, bytes for the wire.
 
     ids_bytes and q_bytes have `support` entries; dense_bytes has one value per token of the vocabulary.
     """
 
     ids: tuple[int, ...]
     counts: tuple[int, ...]
-    row: Row
+    row: ProposalRow
     ids_bytes: bytes
     q_bytes: bytes
     dense_bytes: bytes
@@ -149,7 +149,7 @@ def _draft_row(rng: Random, masses: list[int], support: int) -> DraftRow:
 
 def made_row(ids: list[int], counts: list[int], support: int, vocab: int) -> DraftRow:
     """Build the `DraftRow` that gives these counts to these token ids."""
-    row = Row(np.array(ids, dtype=np.int32), np.array(counts, dtype=np.int64))
+    row = ProposalRow(np.array(ids, dtype=np.int32), np.array(counts, dtype=np.int64))
     padding = [0] * ((support or len(ids)) - len(ids))
     dense = array("f", [0.0] * vocab)
     for token, count in zip(ids, counts, strict=True):

@@ -14,8 +14,8 @@ from dspark.drafters.draft_model import ModelSpec
 from dspark.drafters.mtp.kind import MtpSpec
 from dspark.models import saved
 from dspark.models.config import DecoderConfig
-from dspark.models.description import Description
-from dspark.models.engines.shares import Share
+from dspark.models.description import ModelDescription
+from dspark.models.engines.shares import RankShare
 from dspark.models.saved import Saved
 from dspark.models.segments import ForwardResult, Segment, Target
 from dspark.parallel.group import RankGroup
@@ -66,7 +66,7 @@ class ToyTarget:
             tied_embeddings=True,
             qk_norm=False,
         )
-        self.description = Description.of_decoder(self.config, 1, compiled=True)
+        self.description = ModelDescription.of_decoder(self.config, 1, compiled=True)
         self._models = models
         self.text = text
         self._ledger = ledger
@@ -86,7 +86,7 @@ class ToyTarget:
         part.lacks_memory = False  # a failed transfer would end the group
         return part
 
-    def share(self, share: Share, compute: Callable[[int], None], is_stale: Callable[[], bool]) -> ToyTarget:
+    def share(self, share: RankShare, compute: Callable[[int], None], is_stale: Callable[[], bool]) -> ToyTarget:
         """Return a tensor-parallel rank's part. `compute` takes that rank's time in each pass."""
         group = cast(RankGroup, share.ranks)
         part = self.copy_for_rank(group.rank, is_stale)

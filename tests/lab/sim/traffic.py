@@ -7,7 +7,7 @@ from random import Random
 
 from dspark_proto import Lane
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
-from dspark_spark.engine.events import Cancel, Event, Submit
+from dspark_spark.engine.events import CancelRequest, Event, SubmitRequest
 from dspark_spark.engine.sequence import NO_SLOT, Sequence
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR, FINISH_LENGTH
 from tests.lab.sim.ledger import Ledger
@@ -117,7 +117,7 @@ class Traffic:
         kept = (token for token in text[len(prompt) :] if rng.randrange(30))
         return tuple(token if rng.randrange(30) else rng.randrange(models.vocab) for token in kept)
 
-    def _submit(self) -> Submit:
+    def _submit(self) -> SubmitRequest:
         rng = self._rng
         options = self._options
         self._count += 1
@@ -137,12 +137,12 @@ class Traffic:
             name, prompt, params, lane=lane, priority=priority, cache_salt=salt, prediction=expected
         )
         self.open[name] = None
-        return Submit(request, partial(self._receive, request, []))
+        return SubmitRequest(request, partial(self._receive, request, []))
 
-    def _cancel(self, name: str) -> Cancel:
+    def _cancel(self, name: str) -> CancelRequest:
         self._trace.emit("abort", name)
         self._cancelled.add(name)
-        return Cancel(name)
+        return CancelRequest(name)
 
     def _receive(self, request: GenerateRequest, answer: list[int], delta: Delta) -> None:
         name = request.request_id

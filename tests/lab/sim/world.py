@@ -37,7 +37,7 @@ from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
 from dspark_spark.drafting.draft_pool import SEED_S, DraftPool
 from dspark_spark.drafting.leases import LOSS_PAUSE_MAX_S
 from dspark_spark.drafting.link.handshake import QUARANTINE_MAX_S, RETRY_MAX_S
-from dspark_spark.drafting.pool_members import BACKOFF_MAX_S, Member
+from dspark_spark.drafting.pool_members import BACKOFF_MAX_S, PoolMember
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.pacing import account
 from tests.lab.sim.client import SimClient
@@ -279,7 +279,7 @@ class World:
     def _source(self, spark: Host) -> DraftPool:
         parameters = self._parameters(spark.index + 1)
         members = [
-            Member(f"w{worker}", parameters, self.options.deadline_ms, partial(_same, client))
+            PoolMember(f"w{worker}", parameters, self.options.deadline_ms, partial(_same, client))
             for worker, client in enumerate(spark.clients)
         ]
         choice = None

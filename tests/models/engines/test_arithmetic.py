@@ -20,7 +20,7 @@ import pytest
 from safetensors.numpy import save_file
 
 from dspark.models.engines import arithmetic, register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.packed import engine, weights
 from dspark.models.families import from_hf
 from dspark.models.segments import FINAL_NORM, Segment
@@ -96,7 +96,7 @@ def write_model(folder, name):
 
 
 def load(path, positions=1024, **options):
-    return register.choose(open_target(str(path)), Options(threads=1, **options)).load(positions)
+    return register.choose(open_target(str(path)), ModelEngineOptions(threads=1, **options)).load(positions)
 
 
 def load_packed(path, instructions="plain", **options):
@@ -173,7 +173,7 @@ def test_the_layout_on_torch_does_not_follow_the_timing_of_arms_sets(tmp_path, m
     monkeypatch.setattr("dspark.native.step_library.usable_instructions", lambda: ("neon_dotprod", "neon_i8mm"))
     monkeypatch.setattr("dspark.models.engines.on_torch.engine.best_instructions", lambda: "neon_dotprod")
     source = open_target(str(write_model(tmp_path, "dense")))
-    assert register.choose(source, Options(engine="torch", dtype="fp32")).kernels == "neon_i8mm"
+    assert register.choose(source, ModelEngineOptions(engine="torch", dtype="fp32")).kernels == "neon_i8mm"
 
 
 @pytest.mark.parametrize("instructions", usable_instructions())

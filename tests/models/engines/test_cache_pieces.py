@@ -10,7 +10,7 @@ import pytest
 
 from dspark.models.config import DecoderConfig
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.saved import TRANSFER_BLOCK
 from dspark.models.segments import Segment
@@ -19,8 +19,10 @@ from dspark.random_models.tiny_pair import write_target, write_target_with_head
 from dspark.targets.source import open_target
 
 TEXT = random.Random(1).choices(range(5, 200), k=600)
-PACKED, TORCH = Options("packed", threads=1), Options("torch", dtype="fp32")
-LLAMA = Options("llama.cpp", threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
+PACKED, TORCH = ModelEngineOptions("packed", threads=1), ModelEngineOptions("torch", dtype="fp32")
+LLAMA = ModelEngineOptions(
+    "llama.cpp", threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off"
+)
 write_wide = partial(write_target, head_dim=64, max_position_embeddings=1024)
 CASES = {
     "packed": (write_wide, PACKED),

@@ -12,17 +12,17 @@ from pathlib import Path
 import psutil
 import pytest
 
-from dspark.app.options.settings import Decoding, ModelOptions
+from dspark.app.options.settings import DecodingOptions, ModelOptions
 from dspark.app.serving import model_setup, process_setup, standalone, verifier_setup
 from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import library
-from dspark.models.engines.llama_cpp.setup import Setup
+from dspark.models.engines.llama_cpp.setup import LlamaLoadSettings
 from dspark.models.engines.llama_cpp.target import LlamaCppTarget
 from dspark.models.segments import Segment
 from dspark.random_models import published_sizes, random_gguf
-from dspark.startup.memory_use import GIB, Memory
+from dspark.startup.memory_use import GIB, MemoryAmount
 from dspark.startup.plan import make_plan
 from dspark.targets.source import open_target
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
@@ -44,11 +44,11 @@ def allocated(context):
 def test_one_request_of_32k_takes_no_more_than_in_llama_cpp(tmp_path, name):
     file, length = tmp_path / "model.gguf", 1 << 15
     random_gguf.write(file, random_gguf.named(name, None), "Q4_K_M", print, hollow=True)
-    hollow = library.Model(file, Setup(), headers_only=True)
+    hollow = library.LlamaWeights(file, LlamaLoadSettings(), headers_only=True)
     theirs = allocated(
-        library.Context(hollow, 1, length, max_tokens=2048, max_outputs=1, window_only=True)
+        library.LlamaContext(hollow, 1, length, max_tokens=2048, max_outputs=1, window_only=True)
     )  # llama-server -np 1
-    for engine in (register.choose(open_target(str(file)), Options(one, n_gpu_layers=0)) for one in ENGINES):
+    for engine in (register.choose(open_target(str(file)), ModelEngineOptions(one, n_gpu_layers=0)) for one in ENGINES):
         stated = cache_bytes(engine.footprint(), 1, length)
         print(f"\n{name} on {engine.name}: {stated / MIB:.0f} MiB, {stated / theirs:.3f} of llama.cpp's own")
         assert 0.95 * theirs < stated < 1.05 * theirs
@@ -71,7 +71,10 @@ def in_fresh_process(function, *arguments):
 
 def fill(file, name, slots, length):
     """Return how much a fresh process grows by loading the model and filling every slot, and the stated size."""
-    engine, process = register.choose(open_target(file), Options(name, threads=1, n_gpu_layers=0)), psutil.Process()
+    engine, process = (
+        register.choose(open_target(file), ModelEngineOptions(name, threads=1, n_gpu_layers=0)),
+        psutil.Process(),
+    )
     footprint, before = engine.footprint(), process.memory_info().rss
     model = engine.load(length)
     cache, shared = model.new_cache(slots, length), length - model.description.rollback
@@ -105,8 +108,10 @@ def serve_on_one_slot(file, engine_name):
     )
     process_setup.prepare(options)
     pair = standalone.open_pair(options, '{"num_speculative_tokens": 0}')
-    plan = make_plan(pair.engine.footprint(), Memory(64 * GIB), model_setup.memory_request(options))
-    settings = verifier_setup.spark_settings(model_setup.fit(options, pair), VerifierOptions(decoding=Decoding()))
+    plan = make_plan(pair.engine.footprint(), MemoryAmount(64 * GIB), model_setup.memory_request(options))
+    settings = verifier_setup.spark_settings(
+        model_setup.fit(options, pair), VerifierOptions(decoding=DecodingOptions())
+    )
     before = psutil.Process().memory_info().rss
     runner = verifier_setup.load_spark(pair, settings).engine
     deltas = []

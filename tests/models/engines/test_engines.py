@@ -22,7 +22,7 @@ from dspark.app.serving import (
 from dspark.errors import UserError
 from dspark.models.files import gguf_container
 from dspark.native import step_library
-from dspark.startup.siblings import Sibling
+from dspark.startup.siblings import SiblingDraftModel
 from dspark.targets import outline, source
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="no compiled pass")
@@ -128,7 +128,7 @@ def test_start_up_opens_target_and_drafter_once(monkeypatch, sibling_pair, role,
     monkeypatch.setattr(local_worker, "stop_all", lambda workers, drains: None)
     names = ["embedded"] if drafter in ("shipped", "method") else [str(sibling_pair.target), str(sibling_pair.drafter)]
     config = json.dumps({"draft model": {"model": names[-1]}, "method": {"method": "dspark"}}.get(drafter, {}))
-    monkeypatch.setattr("dspark.startup.drafter_choice.small_models", lambda _: [Sibling(names[-1], 1, ())])
+    monkeypatch.setattr("dspark.startup.drafter_choice.small_models", lambda _: [SiblingDraftModel(names[-1], 1, ())])
     words = [*role, names[0], "--speculative-config", config, "--port=0", "--threads=1", "--fixed-depth"]
     result = CliRunner().invoke(cli.app, words)
     assert result.exit_code == 7, (result.output, result.exception)

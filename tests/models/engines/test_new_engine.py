@@ -18,20 +18,20 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from typer.testing import CliRunner
 
 from dspark.app import cli
-from dspark.app.options.settings import ModelOptions, Ranks
+from dspark.app.options.settings import ModelOptions, ParallelismOptions
 from dspark.app.serving import model_setup, standalone
 from dspark.app.serving.placement import place
 from dspark.drafters import draft_model
-from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings
+from dspark.drafters.kind import DraftChain, DraftPolicy, LoadSettings
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.models.config import ModelConfigError
-from dspark.models.description import Description
+from dspark.models.description import ModelDescription
 from dspark.models.engines.engine import ModelEngine
 from dspark.models.engines.register import ENGINES
 from dspark.models.segments import ForwardResult
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.random_models.gguf_writer import new_gguf
-from dspark.startup.memory_use import Memory
+from dspark.startup.memory_use import MemoryAmount
 from dspark.startup.plan import make_plan
 from dspark.startup.request import MemoryRequest
 from dspark.startup.worker_origin import WorkerOrigin
@@ -96,7 +96,7 @@ class ToyEngine(ModelEngine):
         super().__init__(source, options)
         self._story = story_of(source)
         sizes = source.file.sizes()
-        self.description = Description(
+        self.description = ModelDescription(
             sizes.hidden_size,
             sizes.vocab_size,
             sizes.layers,
@@ -224,7 +224,7 @@ def test_a_draft_model_drafts_no_more_than_it_can_take_back(reciter):
     target = standalone.open_pair(ModelOptions(reciter, dtype="packed"), "{}").outline
     drafter = draft_model.load(Path(reciter), target, LoadSettings("cpu", "packed", 1, 64))
     drafter.open(0, None)
-    chain = Chain(0, 8, DraftPolicy(0, 1, Lane.RATIO), [0])
+    chain = DraftChain(0, 8, DraftPolicy(0, 1, Lane.RATIO), [0])
     drafter.begin([chain])
     while len(chain.tokens) < 9 and next(drafter.next_logits([chain])) is not None:
         chain.tokens.append(1)
@@ -236,7 +236,9 @@ def test_the_context_is_planned_from_the_description(reciter):
 
     def tokens(**changes):
         engine.description = replace(engine.description, **changes)
-        return make_plan(engine.footprint(), Memory((1 + 4 * 8 * 17) << 20), MemoryRequest(slots=8)).context.tokens
+        return make_plan(
+            engine.footprint(), MemoryAmount((1 + 4 * 8 * 17) << 20), MemoryRequest(slots=8)
+        ).context.tokens
 
     assert tokens() == 16384  # a quarter of the memory beside the weights gives each slot 17 MiB
     assert tokens(slot_bytes=2 << 20) == 14336
@@ -274,7 +276,7 @@ def test_a_refusal_has_the_reason_of_every_engine(reciter, tmp_path):
         model_setup.open_engine(replace(silent, engine="toy"))
     with pytest.raises(ModelConfigError, match=r"^--tensor-parallel-size 2: the engine runs on one rank only"):
         model_setup.open_engine(
-            ModelOptions(reciter, dtype="packed", engine="toy"), place(Ranks(tensor_parallel_size=2), {})
+            ModelOptions(reciter, dtype="packed", engine="toy"), place(ParallelismOptions(tensor_parallel_size=2), {})
         )
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from dspark.models.config import RING_SPARE_TOKENS, DecoderConfig
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.native import step_library
@@ -111,7 +111,7 @@ def test_a_packed_slot_goes_back_as_far_as_its_ring_reaches_and_a_short_one_has_
 def test_llama_cpp_needs_no_more_cells_than_it_has(tmp_path, monkeypatch, slots, steps):
     """This window leaves no spare cell from rounding."""
     monkeypatch.setattr(tiny_gguf, "WINDOW", 256)
-    options = Options(threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
+    options = ModelEngineOptions(threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
     engine = register.choose(open_target(tiny_gguf.write_gguf(tmp_path / "model.gguf", "olmo2")), options)
     wanted = [whole(engine.load(256), text) for text in TEXTS]
     check_any_calls(engine.load(), wanted, slots, steps, lambda *both: np.testing.assert_allclose(*both, atol=1e-3))

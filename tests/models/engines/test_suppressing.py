@@ -12,7 +12,7 @@ from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
-from dspark.models.engines.engine import LLAMA, Options
+from dspark.models.engines.engine import LLAMA, ModelEngineOptions
 from dspark.models.segments import Segment
 from dspark.sampling.guidance import GrammarCompiler, GrammarSpec
 from dspark.sampling.logprobs import LOWEST
@@ -48,7 +48,7 @@ def with_config(pair, folder, suppressed):
 
 
 def load(source, positions=512, share=None, **options):
-    return register.choose(source, Options(role="verifier", threads=1, **options)).load(positions, share)
+    return register.choose(source, ModelEngineOptions(role="verifier", threads=1, **options)).load(positions, share)
 
 
 @pytest.fixture(scope="module")

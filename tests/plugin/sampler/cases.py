@@ -6,7 +6,7 @@ from functools import cached_property
 import numpy as np
 import torch
 
-from dspark.sampling.dyadic import MASS, Row, greedy_row, sparse_row
+from dspark.sampling.dyadic import MASS, ProposalRow, greedy_row, sparse_row
 from dspark.sampling.processors import SamplingPolicy, target_row
 
 DEPTH = 3
@@ -25,7 +25,7 @@ class Case:
     name: str
     logits: torch.Tensor
     policy: SamplingPolicy
-    worker_rows: list[Row]
+    worker_rows: list[ProposalRow]
 
     @cached_property
     def rows(self):
@@ -89,7 +89,7 @@ def tiny_probabilities():
     counts = np.array([1, 1, 1, 2, MASS // 2, MASS // 2 - 5])
     logits = target_logits()
     logits[:, ids] = PEAK_LOGIT + np.log([1e-8, 1e-30, 0.5, 1e-12, 1e-7, 1e-20]).astype(np.float32)
-    return Case("tiny probabilities", torch.tensor(logits), SamplingPolicy(), [Row(ids, counts)] * 2)
+    return Case("tiny probabilities", torch.tensor(logits), SamplingPolicy(), [ProposalRow(ids, counts)] * 2)
 
 
 def with_q():

@@ -26,7 +26,7 @@ from vllm.v1.worker.gpu.states import RequestState
 
 from dspark.sampling.dyadic import pack_rows
 from dspark_spark.drafting.proposals import RowTable
-from dspark_spark.drafting.reply_reader import Answers
+from dspark_spark.drafting.reply_reader import RoundProposals
 from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.proposer import Proposer
 from tests.lab.fake_vllm import input_batch
@@ -188,7 +188,7 @@ class ControlledSampler:
 
     def propose(self, proposals):
         """Pass a worker's proposal for each case through the plugin, and return the drafts that vLLM gets."""
-        answers = Answers()
+        answers = RoundProposals()
         for case, proposal in zip(self.cases, proposals, strict=True):
             if proposal.tokens:
                 answers.proposals[self._slot(case)] = proposal

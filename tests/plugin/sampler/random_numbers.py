@@ -11,7 +11,7 @@ import numpy as np
 
 from dspark.sampling import philox
 from dspark.sampling.tickets import STANDARD, residual
-from dspark.sampling.verify import Kind, verify_ratio
+from dspark.sampling.verify import LastTokenKind, verify_ratio
 
 COINS = 1 << 31
 NOISE_WORDS = 1 << 32
@@ -61,7 +61,7 @@ def exact_round(tickets, rows, drafts, coins, noise_words):
     """Return the tokens that a round commits without rounding. All arguments are lists by the index in the round."""
     verdict = verify_with_coins(tickets, rows, drafts, coins)
     index = verdict.accepted
-    masses = tickets[index] if verdict.kind is Kind.BONUS else residual(tickets[index], rows[index])
+    masses = tickets[index] if verdict.kind is LastTokenKind.BONUS else residual(tickets[index], rows[index])
     noise = -np.log(-np.log1p(-(noise_words[index] + 0.5) / NOISE_WORDS))
     with np.errstate(divide="ignore"):
         return [*drafts[:index], int((np.log(masses) + noise).argmax())]

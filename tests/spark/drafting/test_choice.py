@@ -13,7 +13,7 @@ from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.leases import WorkerStatus, WorkerTotals
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.support.pool_helpers import PROMPT
 from tests.support.rig import CLOCK, LENGTH, PoolRig, Wire, build_rig, plain_settings
 
@@ -31,7 +31,7 @@ class Served:
         pool = DraftPool([], CLOCK.now_ns, DrafterChoice(has_local=True, in_passes=False))
         sizes = plain_settings(slots=4, max_context=LENGTH, prefill_chunk=32, **settings)
         self.core = Engine(parts.model, parts.tokenizer, sizes, parts.drafter, pool, lambda rows: 0.01)
-        self.rig = PoolRig(parts, EngineRunner(self.core, Metrics(parts.drafter.depth)), None)
+        self.rig = PoolRig(parts, EngineRunner(self.core, ServerMetrics(parts.drafter.depth)), None)
         self.machines = MemberSync(pool, self, [], self.joined, self.member_at)
         self._step, self._now_ns, self.core.run_stage = self.core.run_stage, 0, self.step
 

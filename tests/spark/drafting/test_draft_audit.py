@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from dspark.sampling.dyadic import Row
+from dspark.sampling.dyadic import ProposalRow
 from dspark.sampling.philox import Keys
 from dspark_proto import MessageType
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import DraftRound
-from dspark_workers.chain import Proposal
+from dspark_workers.chain import WorkerProposal
 from tests.support.drafts import tamper
 from tests.support.rig import Parts, Reader, Rig, build_rig
 
@@ -94,24 +94,24 @@ def test_a_lower_rate_audits_a_share(parts: Parts, rig: Rig, rate: float, least:
 
 # -- wrong draws -----------------------------------------------------------------------------------------------
 
-Lie = Callable[[Proposal], Proposal]
+Lie = Callable[[WorkerProposal], WorkerProposal]
 
 
-def _another_token(proposal: Proposal) -> Proposal:
+def _another_token(proposal: WorkerProposal) -> WorkerProposal:
     """Replace the first draft by another token of its row, unless the row has no other."""
     drawn = proposal.tokens[0]
     other = next((int(token) for token in proposal.rows[0].ids if token != drawn), drawn)
     return replace(proposal, tokens=[other, *proposal.tokens[1:]])
 
 
-def _moved_mass(proposal: Proposal) -> Proposal:
+def _moved_mass(proposal: WorkerProposal) -> WorkerProposal:
     """The token is the draw of the true row; the row on the wire is another one, with the token's mass cut down."""
     row, token = proposal.rows[0], proposal.tokens[0]
     counts = row.counts.copy()
     place = int(row.ids.searchsorted(token))
     counts[place - 1] += counts[place] - 1
     counts[place] = 1
-    return replace(proposal, rows=[Row(row.ids, counts), *proposal.rows[1:]])
+    return replace(proposal, rows=[ProposalRow(row.ids, counts), *proposal.rows[1:]])
 
 
 @pytest.mark.parametrize("lie", [_another_token, _moved_mass])
@@ -163,15 +163,15 @@ def test_a_worker_with_another_key_is_found(rig: Rig, monkeypatch: pytest.Monkey
     assert reader.last.stats.accepted == 0
 
 
-def _lie_to_one(draft) -> Proposal:
+def _lie_to_one(draft) -> WorkerProposal:
     return _another_token(draft.proposal) if draft.keys.seed == 2 else draft.proposal
 
 
 def test_a_stale_reply_is_found(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker that answers with the drafts of the round before: tokens and rows agree, every checksum is right."""
-    made: list[Proposal] = []
+    made: list[WorkerProposal] = []
 
-    def stale(draft) -> Proposal:
+    def stale(draft) -> WorkerProposal:
         made.append(draft.proposal)
         return made[-2] if len(made) == 4 else made[-1]
 

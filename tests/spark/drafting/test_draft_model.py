@@ -7,7 +7,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from dspark.drafters.kind import Chain, DraftPolicy
+from dspark.drafters.kind import DraftChain, DraftPolicy
 from dspark.drafters.small_model import drafter as small_drafter
 from dspark.native import step_library
 from dspark.random_models.tiny_pair import write_target
@@ -16,7 +16,7 @@ from dspark.startup.speculative import PromptLookupSettings
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark_proto import Lane
-from dspark_workers.chain import ChainSampler, Draft
+from dspark_workers.chain import ChainSampler, ProposalBuilder
 from dspark_workers.idle_work import is_remote_host
 from tests.support.drafts import passes, tamper, work_ahead
 from tests.support.rig import LENGTH, build_pool_rig, build_rig, plain_settings, with_draft_model
@@ -85,7 +85,9 @@ def second_rounds(parts, monkeypatch, text, lane, *, guesses=0, even=True):
     drafter.even_passes, sampler = even, ChainSampler(drafter, len(drafter.draft_ids))
 
     def drafted(tokens, keys, ahead=None):
-        draft = Draft(Chain(0, 6, DraftPolicy(0.8, 32, lane), tokens[-1:], remember=True), len(tokens) - 1, keys)
+        draft = ProposalBuilder(
+            DraftChain(0, 6, DraftPolicy(0.8, 32, lane), tokens[-1:], remember=True), len(tokens) - 1, keys
+        )
         seen.clear()
         if ahead:
             ahead.hand_over(tuple(tokens[len(text) - 1 :]), draft)
@@ -341,8 +343,8 @@ def test_nothing_is_drawn_ahead_unless_the_sent_chain_is_in_the_cache(make, monk
     sampler = worker._chains
     sampler.drafter.open(0, None)
     sampler.drafter.add_tokens(0, 0, PROMPT[:-1])
-    chain = Chain(0, 6, DraftPolicy(0.8, 32, Lane.RATIO), PROMPT[-1:], remember=True)
-    sent = Draft(chain, len(PROMPT) - 1, Keys(0, 0, round=100))
+    chain = DraftChain(0, 6, DraftPolicy(0.8, 32, Lane.RATIO), PROMPT[-1:], remember=True)
+    sent = ProposalBuilder(chain, len(PROMPT) - 1, Keys(0, 0, round=100))
     sampler.sample([sent])
     sampler.drafter._unready.add(0)
     seen = passes(worker, monkeypatch)

@@ -16,7 +16,7 @@ import pytest
 
 from dspark.drafters.draft_window import with_draft_window
 from dspark.errors import UserError
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.startup import speculative
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
@@ -323,7 +323,7 @@ def test_an_mtp_head_is_spared_only_what_it_can_have_kept(head):
 @pytest.mark.parametrize("kind", ["block", "model", "head"])
 def test_a_footprint_is_that_of_the_window(request, kind):
     spec = request.getfixturevalue(kind).drafter.config
-    whole, short = (with_draft_window(spec, window).footprint(Options()) for window in (NO_WINDOW, WINDOW))
+    whole, short = (with_draft_window(spec, window).footprint(ModelEngineOptions()) for window in (NO_WINDOW, WINDOW))
     assert (whole.max_context, short.max_context) == (spec.max_context, WINDOW)
     # The worker keeps the taps that stay in the window when it slides.
     kept_tap_bytes = (WINDOW - WINDOW_STEP) * spec.tap_width * BYTES_PER_TAP_VALUE

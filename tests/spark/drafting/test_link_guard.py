@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from dspark_spark.drafting.link.guard import Reopening
+from dspark_spark.drafting.link.guard import ReopeningTransport
 from tests.support.pool_helpers import TOKENS, check_text, prompts, start
 from tests.support.rig import Parts, Wire, build_pool_rig, build_rig
 
@@ -48,7 +48,7 @@ def test_a_transport_is_opened_again_once_that_works() -> None:
             raise tries.pop()
         return client
 
-    reopening = Reopening(connect, 0.001)
+    reopening = ReopeningTransport(connect, 0.001)
     assert (reopening.send([b""]), reopening.poll(0)) == (False, ())
     while (opened := reopening.taken()) is None:
         pass
@@ -64,7 +64,7 @@ def test_a_transport_that_nobody_wants_any_more_is_closed() -> None:
         may_open.wait(10)
         return client
 
-    reopening = Reopening(connect, 0.0)
+    reopening = ReopeningTransport(connect, 0.0)
     assert opening.wait(10)
     reopening.close()
     may_open.set()

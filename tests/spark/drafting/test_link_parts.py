@@ -6,14 +6,14 @@ import pytest
 from dspark_proto import Lane, decode_frame
 from dspark_proto.limits import SILENT_HEARTBEATS
 from dspark_spark.drafting.leases import NS, DraftLease, DraftRequest, DraftRound
-from dspark_spark.drafting.link.channel import Channel
-from dspark_spark.drafting.link.credit import ContextCredit
-from dspark_spark.drafting.link.dispatch import Dispatcher
-from dspark_spark.drafting.link.handshake import Handshake
-from dspark_spark.drafting.link.liveness import PROBE_MS, Liveness
+from dspark_spark.drafting.link.channel import LinkChannel
+from dspark_spark.drafting.link.credit import CreditWatch
+from dspark_spark.drafting.link.dispatch import LinkEventDispatcher
+from dspark_spark.drafting.link.handshake import LinkHandshake
+from dspark_spark.drafting.link.liveness import PROBE_MS, LinkLiveness
 from dspark_spark.drafting.link.records import LinkCounts
-from dspark_spark.drafting.link.rounds import Rounds
-from dspark_spark.drafting.link.slot_table import SlotTable
+from dspark_spark.drafting.link.rounds import LinkRounds
+from dspark_spark.drafting.link.slot_table import LinkSlotTable
 from tests.proto.wire_pairs import MS, TAP_ROW_BYTES, connect, parameters
 
 
@@ -23,15 +23,15 @@ class Bench:
     def __init__(self):
         self.now, self.reachable, self.sent, self.downs = 0, True, [], []
         connection = connect(drafter=parameters(200, max_slots=2, max_in_flight=2, context_credit_rows=8)).verifier
-        self.channel = Channel(
+        self.channel = LinkChannel(
             "worker", connection, self, lambda: self, lambda: self.now, self.downs.append, LinkCounts()
         )
-        self.handshake = Handshake(self.channel, set())
+        self.handshake = LinkHandshake(self.channel, set())
         self.handshake.accepted()
-        self.credit = ContextCredit(self.channel)
-        self.slots = SlotTable(self.channel, self.handshake, self.credit)
-        self.liveness = Liveness(self.channel, self.slots)
-        self.rounds = Rounds(self.channel, self.slots, self.liveness, deadline_ms=1000)
+        self.credit = CreditWatch(self.channel)
+        self.slots = LinkSlotTable(self.channel, self.handshake, self.credit)
+        self.liveness = LinkLiveness(self.channel, self.slots)
+        self.rounds = LinkRounds(self.channel, self.slots, self.liveness, deadline_ms=1000)
 
     def send(self, frames):
         self.sent += [decode_frame(frame).message.NAME for frame in frames]
@@ -109,6 +109,8 @@ def test_liveness_probes_once_per_interval(bench):
 def test_the_dispatcher_makes_one_late_round_of_two_late_slots(bench):
     leases = [bench.lease(5), bench.lease(6)]
     bench.now = bench.ask(*leases).until_ns
-    Dispatcher(bench.channel, bench.handshake, bench.credit, bench.slots, bench.rounds, bench.liveness).expire()
+    LinkEventDispatcher(
+        bench.channel, bench.handshake, bench.credit, bench.slots, bench.rounds, bench.liveness
+    ).expire()
     assert (bench.channel.health.late_rounds, bench.channel.counts.discards) == (1, {"late": 2})
     assert [lease.lost for lease in leases] == [True, True]

@@ -7,9 +7,9 @@ from unittest.mock import Mock
 from dspark_proto.transports.base import ProxyLostError
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
-from dspark_spark.drafting.link.channel import Channel
-from dspark_spark.drafting.pool_members import Member
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.drafting.link.channel import LinkChannel
+from dspark_spark.drafting.pool_members import PoolMember
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.monitoring.tally import LinkReporter
 from tests.benchmarks.wire import SPARSE
 
@@ -18,9 +18,9 @@ def test_restarts_back_off_and_each_is_logged_and_counted_once(monkeypatch, capl
     client = Mock(["send", "poll", "close"])
     client.poll.side_effect = ProxyLostError("hung", "the UCX proxy was silent")
     pauses_s = []
-    monkeypatch.setattr(Channel, "give_up_client", lambda channel, pause_s: pauses_s.append(pause_s))
-    pool = DraftPool([Member("ucx://127.0.0.1:1", SPARSE.parameters(epoch=1, slots=1), 1000, lambda: client)])
-    metrics = Metrics(1)
+    monkeypatch.setattr(LinkChannel, "give_up_client", lambda channel, pause_s: pauses_s.append(pause_s))
+    pool = DraftPool([PoolMember("ucx://127.0.0.1:1", SPARSE.parameters(epoch=1, slots=1), 1000, lambda: client)])
+    metrics = ServerMetrics(1)
     reporter = LinkReporter(metrics)
     for _ in range(9):
         pool.pump()

@@ -20,7 +20,7 @@ from dspark_proto.hello import Hello
 from dspark_proto.messages import Open, Row, Step
 from dspark_proto.registry import Representation
 from dspark_proto.transports import Security
-from dspark_spark.build import Spark, SparkSettings, build
+from dspark_spark.build import LoadedVerifier, SparkSettings, build
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_workers import server
 from tests.conftest import TinyPair
@@ -229,7 +229,7 @@ def served(tiny_pair: TinyPair, secret_file: Path) -> Iterator[str]:
     assert worker.parameters.versions == (V2, WireVersion.V2_1, V1)
 
 
-def build_for(pair: TinyPair, endpoint: str, **changes: Any) -> Spark:
+def build_for(pair: TinyPair, endpoint: str, **changes: Any) -> LoadedVerifier:
     opened = standalone.open_pair(ModelOptions(str(pair.target), dtype="fp32", threads=1), pair.speculative(4))
     engine = plain_settings(slots=2, max_context=128)
     return build(opened, SparkSettings(workers=[endpoint], draft_deadline_ms=5000, engine=engine, **changes))

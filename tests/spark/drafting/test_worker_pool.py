@@ -12,7 +12,7 @@ import pytest
 from dspark.drafters.draft_window import with_draft_window
 from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.engines.packed.weights import address_of
-from dspark_spark.engine.step import Step
+from dspark_spark.engine.step import EngineStep
 from dspark_workers import server
 from tests.support.rig import build_rig, plain_settings
 
@@ -58,7 +58,7 @@ def collect_drafts(rig, prompts):
     They come with their confidences, which show damage to a context that is too slight to change a token.
     """
     drafts = {}
-    decide = Step.decide
+    decide = EngineStep.decide
 
     def record_and_decide(step, method):
         for sequence, proposal in step.batch.decoding:
@@ -66,7 +66,7 @@ def collect_drafts(rig, prompts):
                 drafts[tuple(sequence.tokens)] = (proposal.tokens, proposal.confidences)
         decide(step, method)
 
-    with patch.object(Step, "decide", record_and_decide):
+    with patch.object(EngineStep, "decide", record_and_decide):
         rig.finish(*[rig.ask(prompt, max_tokens=48) for prompt in prompts])
     return drafts
 

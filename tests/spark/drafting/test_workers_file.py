@@ -12,7 +12,7 @@ from dspark.app.launcher import membership
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import standalone
 from dspark.errors import UserError
-from dspark_spark.build import Spark, SparkSettings, build
+from dspark_spark.build import LoadedVerifier, SparkSettings, build
 from dspark_spark.drafting import workers_file
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
@@ -155,7 +155,7 @@ def test_it_looks_by_itself_until_it_is_stopped(told: Told, tmp_path: Path) -> N
 # -- the rank that is built of it ------------------------------------------------------------------------------
 
 
-def build_with(pair: TinyPair, path: Path | None, worker: Sequence[str] = ()) -> Spark:
+def build_with(pair: TinyPair, path: Path | None, worker: Sequence[str] = ()) -> LoadedVerifier:
     opened = standalone.open_pair(ModelOptions(str(pair.target), dtype="fp32", threads=1), pair.speculative(3))
     return build(
         opened,

@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from dspark.models.description import Description
+from dspark.models.description import ModelDescription
 from dspark.models.segments import ForwardResult
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.engine import Engine
-from dspark_spark.engine.events import Submit
+from dspark_spark.engine.events import SubmitRequest
 from dspark_spark.engine.settings import EngineSettings
 
 VOCAB, ACTIVE, STEP_S = 8192, 8, 0.02
@@ -45,7 +45,7 @@ class ExpertTarget:
 
     def __init__(self, experts):
         self.experts, self.now_s, self.passes, self.scripts = experts, 0.0, [], {}
-        self.description = Description(
+        self.description = ModelDescription(
             1, VOCAB, 1, True, max_context=2048, even_passes=False, position_bytes=1, rollback=None, cuts_anywhere=True
         )
 
@@ -91,7 +91,7 @@ class Served:
             prompt = (VOCAB - 1 - number, *prompt)
             self.target.scripts[prompt[0]] = [*prompt, *answer]
             params = SamplingParams(temperature=0.0, max_tokens=len(answer))
-            events.append(Submit(GenerateRequest(str(number), prompt, params, speculate), print))
+            events.append(SubmitRequest(GenerateRequest(str(number), prompt, params, speculate), print))
         written = 0
         while events or self.engine.busy:
             output, events = self.engine.run_stage(events, round(self.target.now_s * 1e9)), []

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.random_models import tiny_gguf
 from dspark.targets.source import open_target
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
@@ -98,7 +98,7 @@ def test_a_request_that_shares_the_cells_of_an_idle_chat_leaves_it_cached():
 @pytest.mark.parametrize("architecture", ["gemma2", "olmo2", "lfm2"])
 def test_llama_cpp_runs_more_tokens_than_it_has_cells(tmp_path, monkeypatch, architecture):
     monkeypatch.setattr(tiny_gguf, "WINDOW", 4096 if architecture == "gemma2" else 96)
-    options = Options(threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
+    options = ModelEngineOptions(threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
     model = register.choose(open_target(tiny_gguf.write_gguf(tmp_path / "model.gguf", architecture)), options).load()
     dice = random.Random(0)
     system = [*dice.choices(range(5, 200), k=1100), END]

@@ -4,9 +4,15 @@ import re
 
 import pytest
 
-from dspark_spark.engine.pacing.backoff import Backoff, State
+from dspark_spark.engine.pacing.backoff import BackoffState, SpeculationBackoff
 
-LETTERS = {State.DRAFTING: "D", State.WATCHING: "W", State.PLAIN: "p", State.BARE: "b", State.DIP: "v"}
+LETTERS = {
+    BackoffState.DRAFTING: "D",
+    BackoffState.WATCHING: "W",
+    BackoffState.PLAIN: "p",
+    BackoffState.BARE: "b",
+    BackoffState.DIP: "v",
+}
 
 
 def states(steps, *, expensive=False):
@@ -15,7 +21,7 @@ def states(steps, *, expensive=False):
     In `steps`, a digit is a load at which drafts do not pay. A `+` before it says that they do, and a `c` after it that
     the step has a lookup draft.
     """
-    backoff, seen = Backoff(lambda requests: expensive), ""
+    backoff, seen = SpeculationBackoff(lambda requests: expensive), ""
     for pay, requests, copied in re.findall(r"(\+?)(\d)(c?)", steps):
         backoff.begin_step(int(requests), drafts_pay=bool(pay))
         if copied:
@@ -44,7 +50,7 @@ def test_transitions(steps, expensive, wanted):
 
 
 def test_a_step_in_which_nobody_can_draft_ends_a_pause():
-    backoff = Backoff(lambda requests: False)
+    backoff = SpeculationBackoff(lambda requests: False)
     backoff.begin_step(2, drafts_pay=False)
     backoff.reset(0)
     backoff.begin_step(1, drafts_pay=True)

@@ -17,7 +17,7 @@ from dspark_proto import MessageType
 from dspark_spark.engine.api import EngineUnavailableError, GenerateRequest, SamplingParams
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.conftest import TinyPair
 from tests.lab import oracle
 from tests.support.rig import Parts, Reader, Rig, build_rig, load_parts, plain_settings, type_of
@@ -38,7 +38,7 @@ def rig(parts: Parts) -> Rig:
 def alone(parts: Parts, prompt: Sequence[int], **params: Any) -> Reader:
     """The answer of an engine that has no drafter at all."""
     core = Engine(parts.model, parts.tokenizer, plain_settings(2, 256, 64))
-    engine = EngineRunner(core, Metrics(0))
+    engine = EngineRunner(core, ServerMetrics(0))
     reader = Reader()
     values: dict[str, Any] = {"temperature": 0.0, "max_tokens": 24, "ignore_eos": True, **params}
     engine.submit(GenerateRequest("only", tuple(prompt), SamplingParams(**values)), reader.deltas.append)

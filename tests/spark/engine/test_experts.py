@@ -6,7 +6,7 @@ from itertools import accumulate
 import pytest
 
 from dspark.bench.text_scoring import OWN_TEXT
-from dspark.sampling.stopping_rules import EarlyStop, Load
+from dspark.sampling.stopping_rules import EarlyStop, StepLoad
 from dspark.training.code_prompts import EDITS
 from dspark_spark.engine.pacing.pass_times import MAX_PROFILED_TOKENS
 from tests.spark.engine.expert_target import STEP_S, Served
@@ -72,4 +72,4 @@ def test_the_early_stop_comes_near_the_best_depth_though_it_cannot_look_past_an_
     speeds = [
         tokens / curve.seconds(rows) for rows, tokens in enumerate(accumulate(confidence**n for n in range(8)), 1)
     ]
-    assert speeds[EarlyStop(curve).depth([confidence] * 7, Load(1, 1))] >= max(speeds[0], 0.9 * max(speeds))
+    assert speeds[EarlyStop(curve).depth([confidence] * 7, StepLoad(1, 1))] >= max(speeds[0], 0.9 * max(speeds))

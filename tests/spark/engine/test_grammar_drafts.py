@@ -12,7 +12,7 @@ from dspark.sampling.logit_edits import LogitEdits, first_state
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
-from dspark_spark.engine.batch import Batch
+from dspark_spark.engine.batch import ForwardBatch
 from dspark_spark.engine.grammar_drafts import make_grammar_draft
 from dspark_spark.engine.pacing.early_stop import drop_useless_drafts
 from dspark_spark.engine.sequence import new_sequence
@@ -107,7 +107,7 @@ CYCLE = [{FIRST: 1, OTHER: 1}, {SECOND: 2, OTHER: 2}, {FORCED: 3}, {LAST_FORCED:
 def test_drafts_that_cannot_save_a_step_take_no_rows(lane, drafts, verified):
     params = SamplingParams(temperature=float(lane != "greedy"), seed=1, grammar=TokenAutomaton(CYCLE, EOS + 1))
     sequence = new_sequence(GenerateRequest("r", (1,), params, lane=lane), MergingTokenizer(), EOS + 1, 99)
-    cut = drop_useless_drafts(Batch([(sequence, None)], []), {sequence.slot: Proposal(drafts, [])})
+    cut = drop_useless_drafts(ForwardBatch([(sequence, None)], []), {sequence.slot: Proposal(drafts, [])})
     assert cut[sequence.slot].tokens == drafts[:verified]
 
 

@@ -13,7 +13,7 @@ from dspark_spark.engine.pacing.group_choice import (
     MIN_INTERVAL_CYCLES,
     WINDOW_CYCLES,
     GroupChoice,
-    Trials,
+    GroupCountTrials,
 )
 
 
@@ -111,7 +111,7 @@ def test_ranges_of_sizes_choose_for_themselves() -> None:
 
 
 def test_a_trial_among_sizes_that_nobody_knows_ends() -> None:
-    trials = Trials()
+    trials = GroupCountTrials()
     for _ in range(WINDOW_CYCLES):
         trials.observe(8, 1.0, 0.5)
     assert trials.is_in_trial

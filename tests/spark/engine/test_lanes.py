@@ -15,8 +15,8 @@ from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.lanes import LANES, choose_lane
 from dspark_spark.engine.runner import EngineRunner
-from dspark_spark.monitoring.metrics import Metrics
-from dspark_workers.chain import Proposal
+from dspark_spark.monitoring.metrics import ServerMetrics
+from dspark_workers.chain import WorkerProposal
 from tests.conftest import TinyPair
 from tests.support.drafts import tamper
 from tests.support.rig import Parts, Reader, Rig, build_rig, load_parts, plain_settings, type_of
@@ -50,7 +50,7 @@ def answer(rig: Rig, lane: str, **options: Any) -> Reader:
 def without_a_drafter(parts: Parts, lane: str, **options: Any) -> list[int]:
     """The answer of an engine that knows no drafter and no link."""
     core = Engine(parts.model, parts.tokenizer, plain_settings(2, 256, 32))
-    alone = EngineRunner(core, Metrics(0))
+    alone = EngineRunner(core, ServerMetrics(0))
     reader = Reader()
     alone.submit(request("only", lane, **options), reader.deltas.append)
     while not reader.finish:
@@ -280,10 +280,10 @@ def test_resets_reconnects_and_lost_rounds_do_not_change_the_text(rig: Rig, part
 def test_no_worker_can_change_the_text(rig: Rig, parts: Parts, monkeypatch: pytest.MonkeyPatch, trick: str) -> None:
     """Drafts that were drawn from nothing, under a declared row that says so of itself: slower, and nothing else."""
 
-    def lie(draft) -> Proposal:
+    def lie(draft) -> WorkerProposal:
         tokens = draft.proposal.tokens
         lies = [(t * 31 + 5) % 288 for t in tokens] if trick == "nonsense" else tokens[:1] * len(tokens)
-        return Proposal(lies, [greedy_row(t) for t in lies], [0] * len(lies))
+        return WorkerProposal(lies, [greedy_row(t) for t in lies], [0] * len(lies))
 
     tamper(monkeypatch, rig.wire.worker, lie)
     reader = answer(rig, "match")

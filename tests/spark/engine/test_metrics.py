@@ -13,11 +13,11 @@ from dspark_spark.drafting.leases import WorkerState, WorkerStatus
 from dspark_spark.engine.api import GenerateRequest, QueueState, SamplingParams
 from dspark_spark.engine.async_engine import EngineBridge
 from dspark_spark.engine.queue_watch import QueueWatch
-from dspark_spark.monitoring.metrics import CONTENT_TYPE, Metrics, RoundRecord
+from dspark_spark.monitoring.metrics import CONTENT_TYPE, RoundRecord, ServerMetrics
 from dspark_spark.monitoring.tally import LinkReporter
 
 
-def samples(metrics: Metrics) -> dict[str, float]:
+def samples(metrics: ServerMetrics) -> dict[str, float]:
     """Series name with labels -> value, as Prometheus would parse it."""
     found = {}
     for family in text_string_to_metric_families(metrics.render().decode()):
@@ -70,15 +70,15 @@ ZERO_FROM_THE_START = [
 
 @pytest.mark.parametrize("series", ZERO_FROM_THE_START)
 def test_series_exist_with_zero_before_anything_happened(series: str) -> None:
-    assert samples(Metrics(num_speculative_tokens=3))[series] == 0
+    assert samples(ServerMetrics(num_speculative_tokens=3))[series] == 0
 
 
 def test_without_speculation_there_are_no_positions() -> None:
-    assert not [name for name in samples(Metrics(0)) if "per_pos_total" in name]
+    assert not [name for name in samples(ServerMetrics(0)) if "per_pos_total" in name]
 
 
 def test_round_adds_up() -> None:
-    metrics = Metrics(2)
+    metrics = ServerMetrics(2)
     record = RoundRecord(
         drafts=3,
         drafted_tokens=6,
@@ -106,7 +106,7 @@ def test_round_adds_up() -> None:
 
 
 def test_link_and_load() -> None:
-    metrics = Metrics(1)
+    metrics = ServerMetrics(1)
     metrics.set_load(running=3, waiting=2)
     metrics.set_worker_up(True)
     metrics.record_worker_reconnect()
@@ -125,7 +125,7 @@ def test_link_and_load() -> None:
 
 
 def test_the_pool_is_shown_as_it_is_now() -> None:
-    metrics = Metrics(1)
+    metrics = ServerMetrics(1)
     a, b = WorkerStatus("tcp://a:1", "up", 3, None), WorkerStatus("tcp://b:2", "late", 1, "slow")
     metrics.set_pool([a, b, WorkerStatus("tcp://a:1", "draining", 2, None)])
     seen = samples(metrics)
@@ -140,7 +140,7 @@ def test_the_pool_is_shown_as_it_is_now() -> None:
 
 
 def test_what_a_worker_gives_has_series_once_it_is_known() -> None:
-    metrics = Metrics(1)
+    metrics = ServerMetrics(1)
     gives = {"round_trip_ms": 2.0, "drafted": 9, "accepted": 4, "gain": 1.1, "freed_bytes": 7}
     metrics.set_pool([WorkerStatus("a", "up", 0, None, **gives), WorkerStatus("b", "up", 0, None, is_used=False)])
     names = "round_trip_seconds", "draft_tokens_total", "accepted_tokens_total", "gain_ratio", "freed_bytes", "used"
@@ -149,7 +149,7 @@ def test_what_a_worker_gives_has_series_once_it_is_known() -> None:
 
 
 def test_takeovers_and_recoveries_are_published_once() -> None:
-    metrics, pool = Metrics(1), DraftPool([])
+    metrics, pool = ServerMetrics(1), DraftPool([])
     reporter = LinkReporter(metrics)
     pool.failovers["late"] += 2
     pool.respeculations += [0.5, 1.5]
@@ -168,7 +168,7 @@ def test_version_names_every_worker() -> None:
     engine.outage = None
     engine.slow_prefills = []
     engine.link.shown = (WorkerStatus("tcp://a:1", "up", 3, None), WorkerStatus("tcp://b:2", "late", 1, "slow"))
-    engine.metrics = Metrics(1)
+    engine.metrics = ServerMetrics(1)
     engine.metrics.alarms.set("pool_degraded", "why")
     unknown = {"wire_version": None, "slots": None, "epoch": None, "place": "remote", "is_used": True, "note": None}
     unknown |= {"round_trip_ms": None, "drafted": 0, "verified": 0, "accepted": 0, "gain": None, "freed_bytes": None}
@@ -197,7 +197,7 @@ def test_version_names_every_worker() -> None:
 
 
 async def test_a_request_counts_its_wait_once_it_has_a_slot() -> None:
-    metrics = Metrics(0)
+    metrics = ServerMetrics(0)
     states = []
     request = GenerateRequest("a", (1,), SamplingParams(), on_queue_state=states.append)
     watch = QueueWatch()
@@ -214,7 +214,7 @@ async def test_a_request_counts_its_wait_once_it_has_a_slot() -> None:
 
 
 def test_request_series() -> None:
-    metrics = Metrics(1)
+    metrics = ServerMetrics(1)
     metrics.record_prompt(7)
     metrics.record_delta(3, 0.2, is_first=True)
     metrics.record_delta(2, 0.05, is_first=False)
@@ -229,13 +229,13 @@ def test_request_series() -> None:
 
 
 def test_two_registries_in_one_process_do_not_mix() -> None:
-    first, second = Metrics(1), Metrics(1)
+    first, second = ServerMetrics(1), ServerMetrics(1)
     first.record_prompt(5)
     assert samples(second)["dspark:prompt_tokens_total"] == 0
 
 
 def test_threads_lose_no_round() -> None:
-    metrics = Metrics(1)
+    metrics = ServerMetrics(1)
     record = RoundRecord(drafts=1, drafted_tokens=1, verified_tokens=1, accepted_per_position=(1,))
 
     def many() -> None:

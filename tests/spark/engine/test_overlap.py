@@ -9,8 +9,8 @@ import pytest
 
 from dspark_proto import MessageType, ProposalReady
 from dspark_spark.drafting.leases import DraftRequest, DraftRound
-from dspark_spark.engine.batch import Batch
-from dspark_spark.engine.events import Stage
+from dspark_spark.engine.batch import ForwardBatch
+from dspark_spark.engine.events import StepStage
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.pacing.group_choice import WINDOW_CYCLES
 from dspark_spark.engine.pacing.request_groups import GroupRound, next_groups
@@ -207,7 +207,7 @@ def test_cancel_whether_the_reply_is_there_or_not(rig: Rig, arrived: bool) -> No
     rig.turns(3)
     rig.wire.frozen = not arrived
     core = rig.engine.core
-    while core.run_stage((), 0).stage is not Stage.ADMIT:  # STEP for one group, and the other is verified
+    while core.run_stage((), 0).stage is not StepStage.ADMIT:  # STEP for one group, and the other is verified
         pass
     if arrived:
         rig.link.pump()
@@ -371,13 +371,13 @@ def test_a_stop_uses_what_was_known_when_the_drafts_were_asked_for(
     used: list[object] = []
     ask = rig.engine.core.rounds._ask
 
-    def note_ask(batch: Batch, *more: Any) -> GroupRound:
+    def note_ask(batch: ForwardBatch, *more: Any) -> GroupRound:
         round_ = ask(batch, *more)
         if round_.asked:
             known.append(planner.curve(1).seconds(3))
         return round_
 
-    def note_cut(curve: object, batch: Batch, proposals: dict[int, Any], asked: object) -> dict[int, Any]:
+    def note_cut(curve: object, batch: ForwardBatch, proposals: dict[int, Any], asked: object) -> dict[int, Any]:
         used.append(curve.seconds(3))
         return proposals
 
@@ -425,7 +425,7 @@ def test_a_request_that_ended_takes_its_reply_with_it() -> None:
     ready = cast(ProposalReady, SimpleNamespace(lease=SimpleNamespace(release=lambda: released.append(0))))
     asked = dict.fromkeys((0, 1), cast(DraftRequest, "a request"))
     replies = DraftRound(0, {1}, {0: ready})
-    round_ = GroupRound(Batch([(a, None), (b, None), (c, None)], []), asked, {2: "budget"}, replies, 3, None)
+    round_ = GroupRound(ForwardBatch([(a, None), (b, None), (c, None)], []), asked, {2: "budget"}, replies, 3, None)
     assert not round_.drop(some(0)[0])  # another request in the same slot
     assert (round_.drop(a), released, replies.ready) == (True, [0], {})
     assert not round_.drop(a)
@@ -437,7 +437,9 @@ def test_a_request_that_ended_takes_its_reply_with_it() -> None:
 def test_a_proposal_that_was_discarded_is_not_counted_twice() -> None:
     (a,) = some(0)
     replies = DraftRound(0, set())  # neither awaited nor ready: the link has counted it
-    assert not GroupRound(Batch([(a, None)], []), {0: cast(DraftRequest, "a request")}, {}, replies, 1, None).drop(a)
+    assert not GroupRound(
+        ForwardBatch([(a, None)], []), {0: cast(DraftRequest, "a request")}, {}, replies, 1, None
+    ).drop(a)
 
 
 def test_a_worker_that_drafts_before_the_send_returns_is_timed_as_the_drafter(parts: Parts, monkeypatch) -> None:

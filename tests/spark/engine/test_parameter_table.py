@@ -192,5 +192,5 @@ def test_cell(packed, name, lane, count):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["top_k", "tool call in free text"])
 def test_the_table_finds_a_correction_that_is_drawn_from_p(packed, monkeypatch, name):
-    monkeypatch.setattr(block_verification.Branch, "correction", lambda self, u64: pick(self.tickets, u64))
+    monkeypatch.setattr(block_verification.VerificationBranch, "correction", lambda self, u64: pick(self.tickets, u64))
     assert p_value(tokens_with_laws(packed, name, generate(packed, name, "ratio", MANY, True))) < ALPHA

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import engine
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.targets.source import open_target
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 def test_sizes_beyond_the_snapshots_take_one_pass_and_no_copy_of_the_state(tmp_path, monkeypatch):
     monkeypatch.setattr(engine, "_count_snapshots", lambda *_, **__: 4)
     source = open_target(write_gguf(tmp_path / "model.gguf", "lfm2"))
-    model = register.choose(source, Options(threads=1, n_gpu_layers=0)).load(None)
+    model = register.choose(source, ModelEngineOptions(threads=1, n_gpu_layers=0)).load(None)
     assert model.description.verifies_separately
     cache = model.new_cache(1, MAX_PROFILED_TOKENS)
     model.new_cache = lambda *_: cache

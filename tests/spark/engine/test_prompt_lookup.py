@@ -8,7 +8,7 @@ import pytest
 
 from dspark import native
 from dspark.drafters.answers.memory import AnswerMemory
-from dspark.drafters.answers.recall import Recall
+from dspark.drafters.answers.recall import AnswerRecall
 from dspark.models.segments import Segment
 from dspark.sampling.stopping_rules import StepCurve
 from dspark.startup.speculative import PromptLookupSettings
@@ -16,11 +16,11 @@ from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.pacing.backoff import PLAIN_STEPS
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.prompt_lookup import proposer as copiers
-from dspark_spark.engine.prompt_lookup.choice import Baseline, choose_depths_by_gain
+from dspark_spark.engine.prompt_lookup.choice import NoLookupBaseline, choose_depths_by_gain
 from dspark_spark.engine.prompt_lookup.matches import TRUSTED_MATCH_TOKENS, SuffixAutomaton
-from dspark_spark.engine.prompt_lookup.proposer import RETRY_ROUNDS, LookupProposer, Offer, Prediction
+from dspark_spark.engine.prompt_lookup.proposer import RETRY_ROUNDS, LookupDrafts, LookupProposer, PredictionCursor
 from dspark_spark.engine.runner import EngineRunner
-from dspark_spark.monitoring.metrics import LookupCounts, Metrics, RoundRecord
+from dspark_spark.monitoring.metrics import LookupCounts, RoundRecord, ServerMetrics
 from tests.support.rig import LENGTH, Rig, build_rig, plain_settings
 
 PROMPT = [3, 14, 15, 92, 65, 35]
@@ -64,7 +64,7 @@ def test_memory_grows_no_faster_than_the_text(text):
 def offered(prompt, answer, predicted=(), **settings):
     """The drafts that are offered before each token of the answer, and the prediction."""
     text, offers = list(prompt), []
-    prediction = Prediction(tuple(predicted), text, len(text)) if predicted else None
+    prediction = PredictionCursor(tuple(predicted), text, len(text)) if predicted else None
     copier = LookupProposer(PromptLookupSettings(**settings), text, len(text), prediction)
     for token in answer:
         offer = copier.offer(32)
@@ -120,7 +120,7 @@ def test_a_prediction_counts_its_tokens_that_appeared(answer, counts):
 
 def test_the_end_of_an_answer_does_not_index_the_rest_of_a_long_prediction():
     predicted = FILE * 500
-    prediction = Prediction(predicted, [5, *FILE[:4]], 1)
+    prediction = PredictionCursor(predicted, [5, *FILE[:4]], 1)
     assert prediction.counts() == (4, len(predicted) - 4)
     assert prediction._index.length == copiers.MAX_INDEXED_TOKENS
 
@@ -193,11 +193,11 @@ def test_a_long_text_is_taken_in_by_parts(monkeypatch):
 def plan(row_s, depth=0, expected=0.0, draft_s=0.0):
     curve = StepCurve({1: 1.0, 65: 1 + 64 * row_s})
     seconds = curve.seconds(1 + depth) + draft_s
-    return Baseline(curve, 1 + depth, 1 + expected, seconds, {0: (depth, expected)} if depth else {}, draft_s)
+    return NoLookupBaseline(curve, 1 + depth, 1 + expected, seconds, {0: (depth, expected)} if depth else {}, draft_s)
 
 
 def depth(chance, *planned):
-    return choose_depths_by_gain({0: Offer(range(32), iter([chance] * 32))}, plan(*planned)).get(0, 0)
+    return choose_depths_by_gain({0: LookupDrafts(range(32), iter([chance] * 32))}, plan(*planned)).get(0, 0)
 
 
 def test_a_copy_is_as_deep_as_its_chances_and_the_cost_of_rows_justify():
@@ -217,7 +217,10 @@ def test_the_worker_keeps_the_rounds_in_which_it_promises_more():
 )
 def test_copies_for_several_requests_must_gain_more_than_a_trace(requests, offers, chance, taken):
     planned = DepthPlanner(4, 64, lambda rows: 1 + rows / 14).estimate_without_lookup({}, requests)
-    assert len(choose_depths_by_gain({slot: Offer([1], iter([chance])) for slot in range(offers)}, planned)) == taken
+    assert (
+        len(choose_depths_by_gain({slot: LookupDrafts([1], iter([chance])) for slot in range(offers)}, planned))
+        == taken
+    )
 
 
 # -- in the engine ---------------------------------------------------------------------------------------------
@@ -231,7 +234,7 @@ def copying(parts, copies=None, **settings):
         plain_settings(4, LENGTH, 32, **settings),
         lookup_settings=copies or PromptLookupSettings(),
     )
-    return Rig(parts, EngineRunner(core, Metrics(4)), None)
+    return Rig(parts, EngineRunner(core, ServerMetrics(4)), None)
 
 
 @pytest.mark.parametrize("params", [{}, {"temperature": 0.05, "seed": 3, "lane": "match"}], ids=["greedy", "seeded"])
@@ -289,7 +292,7 @@ def test_a_prediction_takes_rounds_from_a_drafter_that_reads_taps_and_gives_them
 
 
 def test_accepted_copies_do_not_hide_a_drafter_that_is_never_right():
-    metrics = Metrics(4)
+    metrics = ServerMetrics(4)
     for _ in range(70):
         metrics.record_round(
             RoundRecord(verified_drafts=2, accepted_per_position=(1,), lookups=LookupCounts(1, 1, 1, 1))
@@ -351,7 +354,7 @@ def test_a_rest_of_any_length_loses_no_taps(packed, monkeypatch, rest):
 
 @pytest.mark.skipif(native.choice().library is None, reason="it needs the compiled library")
 def test_a_short_copy_from_earlier_answers_is_worth_expensive_rows_and_a_long_one_a_workers_round():
-    recall = Recall(AnswerMemory(scopes=1, tokens=1024), 999)
+    recall = AnswerRecall(AnswerMemory(scopes=1, tokens=1024), 999)
 
     def copier(*answer):
         made = LookupProposer(PromptLookupSettings(), [900, *answer], 1, None)

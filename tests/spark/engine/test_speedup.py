@@ -9,7 +9,7 @@ from dspark_spark.drafting.decode_time import DecodeTime
 from dspark_spark.drafting.drafter_label import label_drafter
 from dspark_spark.drafting.leases import WorkerStatus
 from dspark_spark.engine.pacing.depth import DepthPlanner
-from dspark_spark.monitoring.metrics import Metrics, RoundRecord
+from dspark_spark.monitoring.metrics import RoundRecord, ServerMetrics
 from tests.support.rig import Wire, build_pool_rig, build_rig
 
 pytestmark = pytest.mark.on_packed
@@ -91,7 +91,7 @@ def test_drafters_take_turns_when_requests_come_one_at_a_time(parts, drafters, d
 
 
 def test_the_shown_speedup_starts_anew_with_other_drafters_and_the_counters_go_on():
-    metrics = Metrics(1)
+    metrics = ServerMetrics(1)
     old = WorkerStatus("a", "up", 0, None, drafter="old")
     metrics.set_pool([old])
     metrics.record_round(RoundRecord(decode_time=DecodeTime(2.0, 3.0)))

@@ -12,7 +12,7 @@ from dspark_proto import Lane
 from dspark_spark.engine.pacing.depth import DepthPlanner, StepTiming
 from dspark_spark.engine.pacing.pass_times import PassTimes
 from dspark_spark.engine.prompt_lookup.choice import choose_depths_by_gain
-from dspark_spark.engine.prompt_lookup.proposer import Offer
+from dspark_spark.engine.prompt_lookup.proposer import LookupDrafts
 from tests.benchmarks.bench_graph_replays import STEP_S, Gpu, serve_on_gpu
 from tests.benchmarks.bench_simulated_servers import SCENARIOS, Machine, simulate
 from tests.drafters.mtp.heads import parts_of
@@ -159,4 +159,4 @@ def test_noise_does_not_move_the_held_size():
 def test_lookup_drafts_leave_the_held_size_only_for_a_large_gain(probability, depth):
     planner = DepthPlanner(3, 17, Gpu(0.3).run_pass, reuses_graph=True)
     baseline = planner.estimate_without_lookup(planner.plan({0: (Lane.GREEDY, 3)}, 1), 1)
-    assert choose_depths_by_gain({0: Offer([1] * 16, iter([probability] * 16))}, baseline) == {0: depth}
+    assert choose_depths_by_gain({0: LookupDrafts([1] * 16, iter([probability] * 16))}, baseline) == {0: depth}

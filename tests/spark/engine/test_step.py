@@ -6,7 +6,7 @@ import pytest
 
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.async_engine import EngineBridge
-from dspark_spark.engine.events import Cancel, Stage
+from dspark_spark.engine.events import CancelRequest, StepStage
 from tests.support.rig import build_rig
 
 PROMPT = (5, 6, 7, 8)
@@ -41,11 +41,11 @@ def test_a_step_names_the_drafts_that_it_lacks_and_does_not_wait(rig, reader, mo
     timeouts, poll = set(), rig.wire.poll
     monkeypatch.setattr(rig.wire, "poll", lambda timeout_ms: timeouts.add(timeout_ms) or poll(0))
     rig.wire.frozen = True
-    run_to(rig, Stage.READ)
+    run_to(rig, StepStage.READ)
     output = rig.engine.core.run_stage((), 0)
-    assert (output.stage, [round_.waiting for round_ in output.awaited]) == (Stage.READ, [{0}])
+    assert (output.stage, [round_.waiting for round_ in output.awaited]) == (StepStage.READ, [{0}])
     rig.wire.thaw()
-    assert run_to(rig, Stage.ADMIT).record.verified_tokens == 4
+    assert run_to(rig, StepStage.ADMIT).record.verified_tokens == 4
     assert timeouts == {0}
 
 
@@ -65,25 +65,25 @@ def test_a_text_is_decoded_after_the_next_step_has_left(rig, reader, monkeypatch
     monkeypatch.setattr(rig.engine, "_thread", object())  # as in a server, another turn follows
     rig.engine.step()
     rig.engine.step()
-    assert stages == [Stage.READ]
+    assert stages == [StepStage.READ]
 
 
 def test_a_sound_round_reports_no_discards_so_that_their_series_exists(rig, reader):
-    assert dict(run_to(rig, Stage.ADMIT).record.target_only) == {"discarded": 0}
+    assert dict(run_to(rig, StepStage.ADMIT).record.target_only) == {"discarded": 0}
 
 
 def test_deltas_are_the_same_when_read_again(rig, reader):
-    while (output := rig.engine.core.run_stage((), 0)).stage is not Stage.RECORD:
+    while (output := rig.engine.core.run_stage((), 0)).stage is not StepStage.RECORD:
         rig.link.pump()
     first = output.deltas
     assert output.deltas[0][1] is first[0][1]
 
 
 def test_a_cancellation_waits_for_the_end_of_the_turn(rig, reader):
-    run_to(rig, Stage.JUDGE)
-    run_to(rig, Stage.ADMIT, Cancel("only"))
+    run_to(rig, StepStage.JUDGE)
+    run_to(rig, StepStage.ADMIT, CancelRequest("only"))
     assert reader.finish is None
-    run_to(rig, Stage.ADMIT)
+    run_to(rig, StepStage.ADMIT)
     assert reader.finish == "abort"
     rig.check_idle()
 

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dspark_spark.engine.api import SamplingParams
-from dspark_spark.engine.text import IncrementalDetokenizer, Pushed, StopScanner, TextStream
+from dspark_spark.engine.text import IncrementalDetokenizer, PushedText, StopScanner, TextStream
 
 EOS, OTHER_EOS = 300, 301
 PIECES = {256: b"hello", 257: b" wor", 258: b"ld", 259: b"\xf0\x9f", 260: b"\xa6\x9cx", 261: b"STOPPER"}
@@ -25,7 +25,7 @@ def stream(max_tokens: int = 100, already: int = 0, **params: object) -> TextStr
     return TextStream(PieceTokenizer(), sampling, (EOS, OTHER_EOS), already)
 
 
-def play(text_stream: TextStream, rounds: Sequence[Sequence[int]]) -> tuple[str, list[int], Pushed | None]:
+def play(text_stream: TextStream, rounds: Sequence[Sequence[int]]) -> tuple[str, list[int], PushedText | None]:
     """Text, kept ids and the last result of rounds that end with the text or with the script."""
     text, pushed = "", None
     kept: list[int] = []
@@ -40,8 +40,8 @@ def play(text_stream: TextStream, rounds: Sequence[Sequence[int]]) -> tuple[str,
 
 def test_plain_rounds() -> None:
     text_stream = stream()
-    assert text_stream.push([256, 257]) == Pushed(2, "hello wor")
-    assert text_stream.push([258]) == Pushed(1, "ld")
+    assert text_stream.push([256, 257]) == PushedText(2, "hello wor")
+    assert text_stream.push([258]) == PushedText(1, "ld")
     assert text_stream.token_count == 3
     assert text_stream.remaining == 97
 
@@ -62,30 +62,30 @@ def test_character_split_over_rounds_waits_for_its_end() -> None:
 
 def test_stop_token_beats_the_budget_and_drops_what_follows() -> None:
     pushed = stream(max_tokens=5, stop_token_ids=(83,)).push([10, 11, 83, 20, 21, 22])
-    assert pushed == Pushed(3, "\n\x0b", "stop", 83)
+    assert pushed == PushedText(3, "\n\x0b", "stop", 83)
 
 
 def test_stop_beyond_the_budget_is_length() -> None:
-    assert stream(max_tokens=2, stop_token_ids=(83,)).push([65, 66, 83]) == Pushed(2, "AB", "length")
+    assert stream(max_tokens=2, stop_token_ids=(83,)).push([65, 66, 83]) == PushedText(2, "AB", "length")
 
 
 def test_stop_on_the_very_last_token_of_the_budget_is_stop() -> None:
-    assert stream(max_tokens=3, stop_token_ids=(83,)).push([65, 66, 83]) == Pushed(3, "AB", "stop", 83)
-    assert stream(max_tokens=2, stop=("B",)).push([65, 66]) == Pushed(2, "A", "stop", "B")
-    assert stream(max_tokens=2).push([65, EOS]) == Pushed(2, "A", "stop")
+    assert stream(max_tokens=3, stop_token_ids=(83,)).push([65, 66, 83]) == PushedText(3, "AB", "stop", 83)
+    assert stream(max_tokens=2, stop=("B",)).push([65, 66]) == PushedText(2, "A", "stop", "B")
+    assert stream(max_tokens=2).push([65, EOS]) == PushedText(2, "A", "stop")
 
 
 def test_eos_counts_and_shows_nothing() -> None:
-    assert stream().push([65, OTHER_EOS, 66]) == Pushed(2, "A", "stop")
+    assert stream().push([65, OTHER_EOS, 66]) == PushedText(2, "A", "stop")
 
 
 def test_ignore_eos_goes_on_unless_the_id_is_a_stop_token() -> None:
-    assert stream(ignore_eos=True).push([65, EOS, 66]) == Pushed(3, "AB")
-    assert stream(ignore_eos=True, stop_token_ids=(EOS,)).push([65, EOS, 66]) == Pushed(2, "A", "stop", EOS)
+    assert stream(ignore_eos=True).push([65, EOS, 66]) == PushedText(3, "AB")
+    assert stream(ignore_eos=True, stop_token_ids=(EOS,)).push([65, EOS, 66]) == PushedText(2, "A", "stop", EOS)
 
 
 def test_eos_is_named_before_a_stop_token_of_the_same_id() -> None:
-    assert stream(stop_token_ids=(EOS,)).push([EOS]) == Pushed(1, "", "stop")
+    assert stream(stop_token_ids=(EOS,)).push([EOS]) == PushedText(1, "", "stop")
 
 
 @pytest.mark.parametrize("width", [1, 2, 3, 7, 20])
@@ -100,7 +100,7 @@ def test_stop_string_over_rounds_of_any_width(width: int) -> None:
 
 
 def test_text_before_and_after_a_stop_inside_one_token() -> None:
-    assert stream(stop=("OPP",)).push([256, 261, 257]) == Pushed(2, "helloST", "stop", "OPP")
+    assert stream(stop=("OPP",)).push([256, 261, 257]) == PushedText(2, "helloST", "stop", "OPP")
 
 
 def test_text_that_may_become_a_stop_is_held_back_and_released_when_it_does_not() -> None:
@@ -112,7 +112,7 @@ def test_text_that_may_become_a_stop_is_held_back_and_released_when_it_does_not(
 
 def test_held_text_is_released_at_eos_and_at_the_budget() -> None:
     assert stream(stop=("abcd",)).push([*b"xabc", EOS]).text == "xabc"
-    assert stream(stop=("abcd",), max_tokens=4).push(list(b"xabcd")) == Pushed(4, "xabc", "length")
+    assert stream(stop=("abcd",), max_tokens=4).push(list(b"xabcd")) == PushedText(4, "xabc", "length")
 
 
 @pytest.mark.parametrize(("text", "stop"), [("aaab", "aab"), ("ababac", "abac"), ("##\n##\n#", "##\n#")])
@@ -123,18 +123,18 @@ def test_near_miss_that_overlaps_the_match_is_no_obstacle(text: str, stop: str) 
 
 
 def test_stop_that_completes_first_wins_and_the_longest_of_those() -> None:
-    assert stream(stop=("abcd", "bc")).push(list(b"xabcd")) == Pushed(4, "xa", "stop", "bc")
-    assert stream(stop=("bc", "abc")).push(list(b"xabc")) == Pushed(4, "x", "stop", "abc")
+    assert stream(stop=("abcd", "bc")).push(list(b"xabcd")) == PushedText(4, "xa", "stop", "bc")
+    assert stream(stop=("bc", "abc")).push(list(b"xabc")) == PushedText(4, "x", "stop", "abc")
 
 
 def test_stop_string_comes_before_a_later_stop_token_and_eos() -> None:
-    assert stream(stop=("b",), stop_token_ids=(99,)).push([*b"abc", EOS]) == Pushed(2, "a", "stop", "b")
+    assert stream(stop=("b",), stop_token_ids=(99,)).push([*b"abc", EOS]) == PushedText(2, "a", "stop", "b")
 
 
 def test_unfinished_character_becomes_a_replacement_at_the_end() -> None:
     assert stream().push([65, 259, EOS]).text == "A\ufffd"
-    assert stream(max_tokens=2).push([65, 259]) == Pushed(2, "A\ufffd", "length")
-    assert stream(max_tokens=2, stop=("\ufffd",)).push([65, 259]) == Pushed(2, "A", "stop", "\ufffd")
+    assert stream(max_tokens=2).push([65, 259]) == PushedText(2, "A\ufffd", "length")
+    assert stream(max_tokens=2, stop=("\ufffd",)).push([65, 259]) == PushedText(2, "A", "stop", "\ufffd")
 
 
 def test_flush_is_for_ends_that_push_did_not_see() -> None:
@@ -159,11 +159,11 @@ def test_push_after_the_end_is_refused() -> None:
 def test_rebuilt_stream_goes_on_counting() -> None:
     text_stream = stream(max_tokens=5, already=3)
     assert text_stream.remaining == 2
-    assert text_stream.push(list(b"abc")) == Pushed(2, "ab", "length")
+    assert text_stream.push(list(b"abc")) == PushedText(2, "ab", "length")
 
 
 def test_empty_round_changes_nothing() -> None:
-    assert stream().push([]) == Pushed(0, "")
+    assert stream().push([]) == PushedText(0, "")
 
 
 def test_empty_stop_string_is_refused() -> None:

@@ -22,7 +22,7 @@ from dspark_spark.engine.api import Delta, GenerateRequest, SpeculationStats, To
 from dspark_spark.engine.text import TextStream
 from dspark_spark.http import EndpointSettings, build_app, make_server
 from dspark_spark.http.server import EndpointServer
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.support.processes import wait_until
 
 BOS, EOS = 256, 257
@@ -135,7 +135,7 @@ class Endpoint:
 
     url: str
     engine: ScriptedEngine
-    metrics: Metrics
+    metrics: ServerMetrics
     tokenizer: ByteChatTokenizer
     http: httpx.Client
     server: EndpointServer
@@ -193,7 +193,7 @@ def running_endpoint(
 ) -> Iterator[Endpoint]:
     """Serve on 127.0.0.1 from a thread; the server is stopped on leaving."""
     tokenizer = tokenizer or ByteChatTokenizer()
-    engine, metrics = ScriptedEngine(tokenizer, compiler), Metrics(num_speculative_tokens=3)
+    engine, metrics = ScriptedEngine(tokenizer, compiler), ServerMetrics(num_speculative_tokens=3)
 
     def build_model_app(model_settings: EndpointSettings):
         return build_app(engine, tokenizer, metrics, model_settings, image_encoder)

@@ -12,7 +12,7 @@ from unittest import mock
 
 import pytest
 
-from dspark.images.interface import EncoderError, ImageError, Tile
+from dspark.images.interface import EncoderError, ImageError, ImageTile
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.body_budget import BodyShare
 from tests.spark.chat import families
@@ -33,7 +33,7 @@ class Encoder:
             raise ImageError("it is bad")
         if file[:5] == b"crash":
             raise EncoderError("it has crashed")
-        return SimpleNamespace(digest=bytes(32), pieces=[Tile(1, 1)], file=file)
+        return SimpleNamespace(digest=bytes(32), pieces=[ImageTile(1, 1)], file=file)
 
 
 @pytest.fixture(scope="module")

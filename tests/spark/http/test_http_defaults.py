@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from dspark.app.options.settings import Http
+from dspark.app.options.settings import HttpOptions
 from dspark.app.serving import chat_advice, default_pair, endpoints
 from dspark.errors import UserError
 from dspark.models.files.gguf_container import GgufContainer
@@ -104,7 +104,9 @@ def test_a_wrong_value_is_named(folder: str, config: str, override: str, words: 
 
 def test_single_options_win_over_the_json_and_the_model(folder, serve_with):
     values = {"temperature": 0, "top_k": 0, "min_p": 0.1, "presence_penalty": 1.5, "frequency_penalty": -1}
-    http = Http(override_generation_config='{"temperature": 2, "top_p": 0.5}', max_tokens=5, repeat_penalty=2, **values)
+    http = HttpOptions(
+        override_generation_config='{"temperature": 2, "top_p": 0.5}', max_tokens=5, repeat_penalty=2, **values
+    )
     defaults = endpoints.sampling_defaults(folder, "auto", endpoints.merge_sampling_options(http))
     with serve_with(endpoints.endpoint_settings(http, defaults, {})) as endpoint:
         endpoint.chat()

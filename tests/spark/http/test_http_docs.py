@@ -11,7 +11,7 @@ from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.refusals import UNSUPPORTED_FEATURES
 from dspark_spark.http.rerank.request import RerankRequest
 from dspark_spark.http.responses.request import ResponseRequest
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.requests.schema import ChatRequest, CompletionRequest, EmbeddingRequest
 
 
@@ -53,5 +53,5 @@ def test_refused_parameters_are_documented():
 
 
 def test_series_are_documented():
-    series = re.findall(r"^# TYPE dspark:(\S+) ", Metrics(1).render().decode(), re.MULTILINE)
+    series = re.findall(r"^# TYPE dspark:(\S+) ", ServerMetrics(1).render().decode(), re.MULTILINE)
     assert missing([name for name in series if not name.endswith("_created")], page("metrics.md")) == []

@@ -8,7 +8,7 @@ import pytest
 
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
 from dspark_spark.http.generation import metered_deltas
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 
 REQUEST = GenerateRequest("r", (1, 2, 3), SamplingParams())
 
@@ -31,7 +31,7 @@ class OneGenerationEngine:
             self.is_closed = True
 
 
-def drain(engine: Any, metrics: Metrics) -> list[Delta]:
+def drain(engine: Any, metrics: ServerMetrics) -> list[Delta]:
     async def collect() -> list[Delta]:
         return [delta async for delta in metered_deltas(engine, metrics, REQUEST)]
 
@@ -40,14 +40,14 @@ def drain(engine: Any, metrics: Metrics) -> list[Delta]:
 
 def test_deltas_after_the_finish_reason_are_not_read_and_the_engine_is_told() -> None:
     end = Delta(token_ids=(7,), finish_reason="stop")
-    engine, metrics = OneGenerationEngine([end, Delta("late")]), Metrics(0)
+    engine, metrics = OneGenerationEngine([end, Delta("late")]), ServerMetrics(0)
     assert drain(engine, metrics) == [end]
     assert engine.is_closed
     assert b'request_success_total{finished_reason="stop"} 1.0' in metrics.render()
 
 
 def test_end_without_a_finish_reason_is_an_error() -> None:
-    engine, metrics = OneGenerationEngine([Delta("a", (1,))]), Metrics(0)
+    engine, metrics = OneGenerationEngine([Delta("a", (1,))]), ServerMetrics(0)
     with pytest.raises(RuntimeError, match="without a finish reason"):
         drain(engine, metrics)
     assert b'request_success_total{finished_reason="error"} 1.0' in metrics.render()
@@ -55,7 +55,7 @@ def test_end_without_a_finish_reason_is_an_error() -> None:
 
 def test_delta_without_tokens_is_no_latency_event() -> None:
     deltas = [Delta("a", (1, 2)), Delta("held back"), Delta(finish_reason="stop")]
-    metrics = Metrics(0)
+    metrics = ServerMetrics(0)
     drain(OneGenerationEngine(deltas), metrics)
     rendered = metrics.render()
     assert b"dspark:time_to_first_token_seconds_count 1.0" in rendered

@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from dspark.app.options.settings import Http
+from dspark.app.options.settings import HttpOptions
 from dspark.app.serving.endpoints import endpoint_settings
 from dspark_spark.requests.defaults import SamplingDefaults
 
@@ -58,5 +58,5 @@ def test_local_pages_programs_and_proxies_are_served(endpoint):
     ],
 )
 def test_the_options_decide(serve_with, options, status):
-    with serve_with(endpoint_settings(Http(**options), SamplingDefaults(), {})) as endpoint:
+    with serve_with(endpoint_settings(HttpOptions(**options), SamplingDefaults(), {})) as endpoint:
         assert ask(endpoint, PAGE | {"x-api-key": "key"}).status_code == status

@@ -17,7 +17,7 @@ from PIL import ExifTags, Image
 
 from dspark.images.decoding import decode_image
 from dspark.images.formats import PILLOW_FORMATS
-from dspark.images.interface import EncoderError, NoImageEncoder, Tile
+from dspark.images.interface import EncoderError, ImageTile, NoImageEncoder
 from dspark_spark.chat.media import MAX_IMAGES
 from dspark_spark.chat.tools.template_adapter import probe_template
 from dspark_spark.http import EndpointSettings
@@ -62,7 +62,7 @@ class ScriptedEncoder:
         if file == b"crash":
             raise EncoderError("the image encoder has crashed")
         height, width, _ = decode_image(file).shape
-        return ScriptedImage(hashlib.sha256(file).digest(), (*OPENING, Tile(width // 8, height // 8), *CLOSING))
+        return ScriptedImage(hashlib.sha256(file).digest(), (*OPENING, ImageTile(width // 8, height // 8), *CLOSING))
 
 
 ENCODER = ScriptedEncoder()
@@ -167,7 +167,7 @@ def test_every_template_keeps_the_images_of_users_and_tools(family):
     conversation = request.as_conversation(True, image_refusal=None)
     images = {part.placeholder: ENCODER.prepare(part.read_file()) for part in conversation.image_parts}
     prompt = conversation.with_images(images, ()).render(tokenizer, probe_template(tokenizer), TextLimit(9999))
-    assert [placed.image.pieces[1] for placed in prompt.images] == [Tile(1, 3), Tile(4, 2)]
+    assert [placed.image.pieces[1] for placed in prompt.images] == [ImageTile(1, 3), ImageTile(4, 2)]
 
 
 def test_typed_markers_stay_text(server):

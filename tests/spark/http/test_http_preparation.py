@@ -13,7 +13,7 @@ from dspark.models.text import chat_template
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark_spark.chat import rendering
 from dspark_spark.http import EndpointSettings, build_app, openapi
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.requests import json_size, preparation, text_limit
 from dspark_spark.requests.errors import ApiError, ContextOverflowError
 from dspark_spark.requests.text_limit import TextLimit
@@ -42,7 +42,7 @@ def find_validated_lists(schema):
 
 
 def test_every_route_that_takes_a_body_has_a_model_by_which_the_tests_find_it():
-    app = build_app(ScriptedEngine(), ByteChatTokenizer(), Metrics(0), EndpointSettings())
+    app = build_app(ScriptedEngine(), ByteChatTokenizer(), ServerMetrics(0), EndpointSettings())
     assert {route.path for route in app.routes if "POST" in route.methods} <= MODELS.keys()
 
 

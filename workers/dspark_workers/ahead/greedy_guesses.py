@@ -13,13 +13,13 @@ from math import prod
 from dspark.drafters.kind import DraftOutput, tree_drafter_of
 from dspark_workers.ahead.guesses import FIRST_PASS_VALUE, MIN_SAVED_PASSES, Guess, Guesses, Tokens
 from dspark_workers.ahead.verifier_stats import CutRates
-from dspark_workers.chain import ChainSampler, Draft, DraftedToken
+from dspark_workers.chain import ChainSampler, DraftedToken, ProposalBuilder
 
 
 class GreedyGuesses(Guesses):
     """Grows a tree of predictions, best first. Guesses that lie on one path share its predictions."""
 
-    def __init__(self, sampler: ChainSampler, sent: Draft, cut_rates: CutRates) -> None:
+    def __init__(self, sampler: ChainSampler, sent: ProposalBuilder, cut_rates: CutRates) -> None:
         super().__init__(sampler, sent, cut_rates)
         self._tree_drafter = tree_drafter_of(sampler.drafter)
         # The next draft after each sequence of tokens, or None where the drafter has none. Drafts that were sent but
@@ -43,7 +43,7 @@ class GreedyGuesses(Guesses):
             self._predict_after(list(self._next_batch))
         self._next_batch = self._choose_batch(self._guesses)
 
-    def hand_over(self, outcome: Tokens, draft: Draft) -> None:
+    def hand_over(self, outcome: Tokens, draft: ProposalBuilder) -> None:
         draft.prepared = list(self._follow(outcome))[: draft.chain.depth]
         depth = len(draft.prepared)
         if 0 < depth < len(self._probabilities_verified):

@@ -6,9 +6,9 @@ from dataclasses import dataclass, replace
 from itertools import accumulate
 from operator import mul
 
-from dspark.drafters.kind import Chain
+from dspark.drafters.kind import DraftChain
 from dspark_workers.ahead.verifier_stats import CutRates
-from dspark_workers.chain import ChainSampler, Draft, DraftedToken
+from dspark_workers.chain import ChainSampler, DraftedToken, ProposalBuilder
 
 MIN_SAVED_PASSES = 0.025
 """The value that the best draft of a pass must have. Further passes would take energy, and gain less than 1 %."""
@@ -34,7 +34,7 @@ class Guess:
 class Guesses(ABC):
     """The work ahead for one request until its next STEP. `sent` is the round that the target verifies meanwhile."""
 
-    def __init__(self, sampler: ChainSampler, sent: Draft, cut_rates: CutRates) -> None:
+    def __init__(self, sampler: ChainSampler, sent: ProposalBuilder, cut_rates: CutRates) -> None:
         self.sent = sent
         self._sampler = sampler
         self._cut_rates = cut_rates
@@ -53,13 +53,13 @@ class Guesses(ABC):
         """Run one pass. `fitting_passes` is how many are expected to end before the STEP, including this one."""
 
     @abstractmethod
-    def hand_over(self, outcome: Tokens, draft: Draft) -> None:
+    def hand_over(self, outcome: Tokens, draft: ProposalBuilder) -> None:
         """Give the next round's `draft` what has been prepared for `outcome`, if anything.
 
         Call this before the outcome is added to the drafter's context.
         """
 
-    def _make_chain(self, tokens: Sequence[int]) -> Chain:
+    def _make_chain(self, tokens: Sequence[int]) -> DraftChain:
         return replace(self.sent.chain, tokens=list(tokens), work_is_fixed=False, ends_below=0.0)
 
     def _predict_bonus_token(self) -> DraftedToken | None:

@@ -10,7 +10,7 @@ from dspark.drafters.kind import DraftOutput
 from dspark_workers.ahead.greedy_guesses import GreedyGuesses
 from dspark_workers.ahead.guesses import Tokens
 from dspark_workers.ahead.verifier_stats import CutRates
-from dspark_workers.chain import ChainSampler, Draft
+from dspark_workers.chain import ChainSampler, ProposalBuilder
 
 NEARLY_CERTAIN_CONFIDENCE = 0.8
 """The confidence from which a round is expected to take the likeliest token without a draw."""
@@ -19,12 +19,12 @@ NEARLY_CERTAIN_CONFIDENCE = 0.8
 class LogitGuesses(GreedyGuesses):
     """Follows each guess while its drafts are nearly certain, and keeps the drafter's outputs on the way."""
 
-    def __init__(self, sampler: ChainSampler, sent: Draft, cut_rates: CutRates) -> None:
+    def __init__(self, sampler: ChainSampler, sent: ProposalBuilder, cut_rates: CutRates) -> None:
         super().__init__(sampler, sent, cut_rates)
         self._predictions.clear()  # the logits of the drafts that were sent are gone
         self._outputs: dict[Tokens, DraftOutput] = {}
 
-    def hand_over(self, outcome: Tokens, draft: Draft) -> None:
+    def hand_over(self, outcome: Tokens, draft: ProposalBuilder) -> None:
         if outcome in self._outputs:
             anchor_index = len(outcome) - 1
             draft.prepared_outputs = {

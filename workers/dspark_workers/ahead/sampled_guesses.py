@@ -21,13 +21,13 @@ from math import inf
 from dspark.drafters.kind import HostDrafter, tree_drafter_of
 from dspark_workers.ahead.guesses import FIRST_PASS_VALUE, MIN_SAVED_PASSES, Guess, Guesses, Tokens
 from dspark_workers.ahead.verifier_stats import CutRates
-from dspark_workers.chain import USUAL_CONFIDENCE, ChainSampler, Draft
+from dspark_workers.chain import USUAL_CONFIDENCE, ChainSampler, ProposalBuilder
 
 MAX_PLANNED_PASSES = 16
 """The limit on a plan's length, and so on the wait of a STEP that comes much earlier than those before it."""
 
 
-def can_draw_ahead(drafter: HostDrafter, sent: Draft) -> bool:
+def can_draw_ahead(drafter: HostDrafter, sent: ProposalBuilder) -> bool:
     """Return whether `SampledGuesses` can prepare the round after `sent`.
 
     Some verifiers number a round by its anchor's position. The keys of a wrong guess could then be a later round's.
@@ -40,7 +40,7 @@ def can_draw_ahead(drafter: HostDrafter, sent: Draft) -> bool:
 class SampledGuesses(Guesses):
     """Plans a depth for each likely outcome, and then draws those chains side by side."""
 
-    def __init__(self, sampler: ChainSampler, sent: Draft, cut_rates: CutRates) -> None:
+    def __init__(self, sampler: ChainSampler, sent: ProposalBuilder, cut_rates: CutRates) -> None:
         super().__init__(sampler, sent, cut_rates)
         tree_drafter = tree_drafter_of(sampler.drafter)
         assert tree_drafter is not None
@@ -48,7 +48,7 @@ class SampledGuesses(Guesses):
         self._needs_full_depth = not sampler.drafter.stop_below
         self._is_planned = False
         self._batches: deque[list[Tokens]] = deque()  # the outcomes that advance in each remaining pass
-        self._drafts: dict[Tokens, Draft] = {}
+        self._drafts: dict[Tokens, ProposalBuilder] = {}
 
     def estimate_saved_passes(self) -> float:
         if not self._is_planned:
@@ -61,7 +61,7 @@ class SampledGuesses(Guesses):
         else:
             self._plan(min(fitting_passes - 1, MAX_PLANNED_PASSES))
 
-    def hand_over(self, outcome: Tokens, draft: Draft) -> None:
+    def hand_over(self, outcome: Tokens, draft: ProposalBuilder) -> None:
         guessed = self._drafts.get(outcome)
         if guessed is None or guessed.keys != draft.keys:
             return
@@ -95,12 +95,12 @@ class SampledGuesses(Guesses):
             self._batches.append([guess.outcome for guess in batch])
         self._drafts = {guess.outcome: self._begin_round(guess) for guess in guesses if guess.depth}
 
-    def _begin_round(self, guess: Guess) -> Draft:
+    def _begin_round(self, guess: Guess) -> ProposalBuilder:
         """Return the round that would follow a guess. If the verifier skips its number, that only causes a miss."""
         sent = self.sent
         chain = replace(self._make_chain(guess.outcome), depth=guess.depth, work_is_fixed=True)
         keys = replace(sent.keys, round=(sent.keys.round + 1) % 2**32)
-        return Draft(chain, sent.anchor_position + len(guess.outcome) - 1, keys, answer=sent.answer)
+        return ProposalBuilder(chain, sent.anchor_position + len(guess.outcome) - 1, keys, answer=sent.answer)
 
     def _draw_batch(self) -> None:
         drafts = [self._drafts[outcome] for outcome in self._batches.popleft()]

@@ -31,7 +31,7 @@ import msgspec
 from msgspec import Meta
 
 from dspark import __version__
-from dspark.app.options.settings import Sampler
+from dspark.app.options.settings import RankSamplingMode
 from dspark.errors import UserError
 from dspark.models.engines import arithmetic
 from dspark.models.engines.engine import KvCacheDtypeName, QuantizationName
@@ -117,7 +117,7 @@ class RankSettings(GroupSettings, frozen=True, kw_only=True):
     """The settings of two tensor-parallel ranks."""
 
     guest_parts: Annotated[int, Meta(gt=0, lt=SHARE_PARTS)]
-    sampler: Sampler
+    sampler: RankSamplingMode
 
     def __post_init__(self) -> None:
         if len(self.hosts) != 2:

@@ -10,7 +10,7 @@ from dspark.app.joining.compute.negotiations import STOPPED
 from dspark.app.joining.compute.pass_log import PassLog
 from dspark.errors import GroupBrokenError, UserError
 from dspark.models.segments import Target
-from dspark_spark.build import Spark
+from dspark_spark.build import LoadedVerifier
 from dspark_spark.engine.target_tasks import DistributedTarget
 from dspark_spark.ranks.group_target import GroupTarget
 from dspark_spark.stages.pipeline_target import PipelineTarget
@@ -21,7 +21,7 @@ _POLL_INTERVAL_S = 0.2
 class EngineAccess:
     """Runs probes in the engine thread of `spark`. Waiting for a result raises UserError after `close`."""
 
-    def __init__(self, spark: Spark) -> None:
+    def __init__(self, spark: LoadedVerifier) -> None:
         self.whole_log = PassLog()
         """The passes of the unsplit target."""
         self.log = self.whole_log

@@ -13,7 +13,7 @@ from dspark.app.joining.compute.negotiation import PairedGuests
 from dspark.app.joining.compute.negotiations import GuestNegotiations
 from dspark.app.joining.compute.probes import MachineSpeed
 from dspark.models.engines.engine import ModelEngine
-from dspark.pairing.host import Host
+from dspark.pairing.host import PairingHost
 from dspark.pairing.ports import FIRST_CONNECT_TIMEOUT_S, PortError
 from dspark_proto.join.messages import COMPUTE, MEMORY
 
@@ -104,5 +104,5 @@ class StartupGuestSearch:
         return f". On a further machine, run:  {format_join(self._host)}{remedy}"
 
 
-def format_join(host: Host) -> str:
+def format_join(host: PairingHost) -> str:
     return f"dspark join {host.code} --compute" if host.code else "dspark join --compute"

@@ -20,7 +20,7 @@ from dspark.models.files.gguf_source import find_block
 from dspark.models.files.ngram_table import GGUF_SCALE, GGUF_TABLE
 from dspark.models.files.target_source import TargetSource
 from dspark_proto.join.fields import shown
-from dspark_proto.join.task import BLOCK_BYTES, WEIGHTS, File, Task
+from dspark_proto.join.task import BLOCK_BYTES, WEIGHTS, Task, TaskFile
 
 _TOO_LARGE = "the model's files exceed what a link can transfer: use --nnodes instead"
 _EVERY_STAGE = -1
@@ -58,7 +58,7 @@ class LayerFiles:
         except ValueError:
             raise UserError(_TOO_LARGE) from None
 
-    def _select(self, file: File, layers: range) -> File:
+    def _select(self, file: TaskFile, layers: range) -> TaskFile:
         path = self.sources[file]
         if not WEIGHTS.fullmatch(file.name) or not isinstance(path, Path):
             return file

@@ -14,7 +14,7 @@ from dspark.models.config import DecoderConfig
 from dspark.models.engines.engine import PACKED, ModelEngine
 from dspark.models.engines.layer_ranges import ModelCosts, check_stages, find_layer
 from dspark.models.engines.packed.engine import PackedEngine
-from dspark.models.engines.shares import Ranks, Share, check_ranks, compact_bytes_per_token
+from dspark.models.engines.shares import NetworkRanks, RankShare, check_ranks, compact_bytes_per_token
 from dspark.models.files.stored_tensor import StoredTensor, stored_bytes
 from dspark.startup.stage_caches import CacheSizes
 from dspark.startup.stage_cuts import count_layer_bytes
@@ -151,7 +151,7 @@ def _add_file_bytes(costs: ModelCosts, config: DecoderConfig, stored: Mapping[st
 
 
 class _RanksStub(NamedTuple):
-    """A stand-in for `Ranks`, with only the fields that a `Share` needs in order to divide the heads."""
+    """A stand-in for `NetworkRanks`, with only the fields that a `RankShare` needs in order to divide the heads."""
 
     rank: int
     size: int = 2
@@ -159,12 +159,12 @@ class _RanksStub(NamedTuple):
 
 def _list_kv_shares(config: DecoderConfig, stored: Mapping[str, StoredTensor]) -> dict[int, tuple[float, float]]:
     try:
-        host = Share.of(config, cast(Ranks, _RanksStub(0)), compact=True).aligned_to(stored)
+        host = RankShare.of(config, cast(NetworkRanks, _RanksStub(0)), compact=True).aligned_to(stored)
     except UserError:  # the target cannot have ranks
         return {}
-    guest = replace(host, ranks=cast(Ranks, _RanksStub(1)))
+    guest = replace(host, ranks=cast(NetworkRanks, _RanksStub(1)))
 
-    def find_kv_share(share: Share, guest_parts: int) -> float:
+    def find_kv_share(share: RankShare, guest_parts: int) -> float:
         return len(replace(share, weights=(SHARE_PARTS - guest_parts, guest_parts)).kv_heads) / config.kv_heads
 
     return {parts: (find_kv_share(host, parts), find_kv_share(guest, parts)) for parts in range(1, SHARE_PARTS)}

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 
 from dspark.app.joining.compute import control, probes, tls
 from dspark.app.joining.offering import TaskPublisher
-from dspark.app.options.settings import Ranks
+from dspark.app.options.settings import ParallelismOptions
 from dspark.errors import UserError
-from dspark.pairing.host import GuestState, Host
+from dspark.pairing.host import GuestState, PairingHost
 from dspark_proto.join.fields import shown
 from dspark_proto.join.messages import COMPUTE, encode
 from dspark_proto.join.task import Task
@@ -24,9 +24,9 @@ NO_DRAFTING = "the plan is to compute with this one"
 class PairedGuests:
     """A server's paired machines, and the options with which they become its ranks."""
 
-    host: Host
+    host: PairingHost
     publisher: TaskPublisher
-    ranks: Ranks
+    ranks: ParallelismOptions
 
 
 class TaskRefusedError(UserError):

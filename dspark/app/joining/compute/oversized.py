@@ -15,11 +15,11 @@ from dspark.app.joining.compute.layouts import Layout, LayoutPlanner, RankLayout
 from dspark.app.joining.compute.model_sizes import ModelSizes, find_obstacles
 from dspark.app.joining.compute.negotiation import NO_DRAFTING, PairedGuests
 from dspark.app.joining.compute.speedups import estimate_baseline
-from dspark.app.options.settings import ComputeMode, Joining
+from dspark.app.options.settings import ComputeMode, JoiningOptions
 from dspark.models.engines.engine import ModelEngine
 from dspark.models.engines.footprint import Footprint
 from dspark.startup import memory, spread
-from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory, count_usable_bytes
+from dspark.startup.memory_use import GIB, MARGIN_BYTES, MemoryAmount, count_usable_bytes
 from dspark.startup.request import MemoryRequest, given_or
 from dspark.startup.stage_caches import CacheSizes
 from dspark.startup.stage_cuts import count_layer_bytes
@@ -41,7 +41,7 @@ class FixedSplit:
         return isinstance(self.layout, RankLayout)
 
     @property
-    def memory(self) -> Memory:
+    def memory(self) -> MemoryAmount:
         """The memory of a single machine that could hold as much as the layout's machines can."""
         host_bytes = self.planner.host_bytes
         guest_bytes = sum(machine.usable_bytes for machine in self.layout.guests)
@@ -54,7 +54,7 @@ class FixedSplit:
             lost_bytes = len(self.layout.guests) * layer_bytes  # a layer cannot be split between stages
             pooled_bytes = max(host_bytes + guest_bytes - lost_bytes, sizes.needed_bytes)
         margin_bytes = min(MARGIN_BYTES, pooled_bytes / 3)  # the memory plan subtracts it again
-        return Memory(int(pooled_bytes + margin_bytes))
+        return MemoryAmount(int(pooled_bytes + margin_bytes))
 
 
 def _bound_caches(footprint: Footprint, request: MemoryRequest) -> CacheSizes:
@@ -71,7 +71,7 @@ def wait_for_guests(
     guests: PairedGuests,
     engine: ModelEngine,
     request: MemoryRequest,
-    joining: Joining,
+    joining: JoiningOptions,
     report_wait: Callable[[str], None] = lambda reason: None,
     *,
     has_image_encoder: bool,

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from dspark.app.joining.compute.engine_access import EngineAccess
 from dspark.app.joining.compute.layouts import Layout, StageLayout
 from dspark.app.joining.compute.roster import GuestRoster
-from dspark.app.serving.split_server import RETRY_INTERVAL_S, Parts, PartSource, SplitServer
+from dspark.app.serving.split_server import RETRY_INTERVAL_S, PartSource, SplitServer, TargetPlacement
 from dspark.errors import GroupBrokenError
 from dspark.models.config import ModelConfigError
 from dspark.parallel.group import RankGroup
@@ -23,7 +23,7 @@ from dspark.startup.cache_limits import CacheLimits
 from dspark_spark.stages.pipeline import Pipeline
 
 if TYPE_CHECKING:
-    from dspark_spark.build import Spark
+    from dspark_spark.build import LoadedVerifier
     from dspark_spark.engine.cache.hand_over import HandOverLimits
 
 logger = logging.getLogger(__name__)
@@ -96,7 +96,7 @@ class PairedParts(PartSource):
             self._delivered.notify()
 
     @contextmanager
-    def form_group(self, server: SplitServer) -> Iterator[Parts]:
+    def form_group(self, server: SplitServer) -> Iterator[TargetPlacement]:
         delivery = self._await_delivery(server)
         self.load_count += 1
         layout = delivery.layout
@@ -105,9 +105,9 @@ class PairedParts(PartSource):
             self.access.begin_log(layout)
         try:
             if group is not None and isinstance(layout, StageLayout):
-                yield Parts(Pipeline(group), layout.layers, delivery.limits, delivery.confirm)
+                yield TargetPlacement(Pipeline(group), layout.layers, delivery.limits, delivery.confirm)
             else:
-                yield Parts(group, (), delivery.limits, delivery.confirm)
+                yield TargetPlacement(group, (), delivery.limits, delivery.confirm)
         except Exception as error:
             is_loading = not delivery.failure.done()
             delivery.report(str(error) or type(error).__name__)
@@ -140,7 +140,7 @@ class PairedParts(PartSource):
             return delivery
 
     @contextmanager
-    def watch(self, server: SplitServer, spark: Spark) -> Iterator[None]:
+    def watch(self, server: SplitServer, spark: LoadedVerifier) -> Iterator[None]:
         self._roster.publish_in(spark.group_facts)
         overlong = spark.engine.core.overlong
         overlong.max_wait_s = self.max_wait_s

@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from dspark_spark.engine.batch import Batch
+from dspark_spark.engine.batch import ForwardBatch
 
 MIN_CHAT_STEPS = 64
 """The number of decode steps that a chat speedup needs. Fewer would mostly show momentary noise."""
@@ -61,7 +61,7 @@ class PassLog:
     def knows_chats(self) -> bool:
         return len(self.chat_steps) >= MIN_CHAT_STEPS
 
-    def record_pass(self, batch: Batch, pass_s: float) -> None:
+    def record_pass(self, batch: ForwardBatch, pass_s: float) -> None:
         """Record a pass that has just ended."""
         previous = self._previous
         self._previous = None

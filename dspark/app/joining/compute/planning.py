@@ -14,7 +14,7 @@ from dspark.startup.stage_cuts import count_layer_bytes
 
 if TYPE_CHECKING:
     from dspark.app.joining.compute.oversized import FixedSplit
-    from dspark.app.serving.verifier_setup import Verifier
+    from dspark.app.serving.verifier_setup import VerifierRunner
 
 _NOMINAL_SPEED = probes.MachineSpeed(weights_per_s=1e10, products_per_s=1e11)
 _TAP_BYTES = 4
@@ -22,7 +22,7 @@ _TAP_BYTES = 4
 
 
 def make_planner(
-    verifier: Verifier, start: FixedSplit | None, obstacles: LayoutObstacles, *, is_forced: bool
+    verifier: VerifierRunner, start: FixedSplit | None, obstacles: LayoutObstacles, *, is_forced: bool
 ) -> LayoutPlanner:
     """Return the planner of a server's target. `start` is given if the target does not fit this machine.
 
@@ -61,7 +61,7 @@ def make_planner(
     return beside_drafter if beside_drafter.choose(start.layout.guests) else planner
 
 
-def _count_drafter_bytes(verifier: Verifier) -> tuple[float, int]:
+def _count_drafter_bytes(verifier: VerifierRunner) -> tuple[float, int]:
     """Return the memory that drafting takes on this machine: for weights, and for each token of the KV pool."""
     model = verifier.model
     if model.pair.drafter is None:

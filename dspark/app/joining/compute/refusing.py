@@ -7,14 +7,14 @@ from contextlib import closing, contextmanager
 from dspark.app.joining.compute import control
 from dspark.app.joining.compute.roster import GuestRoster
 from dspark.app.joining.compute.steps import DismissStep
-from dspark.pairing.host import Host
+from dspark.pairing.host import PairingHost
 from dspark_proto.join.messages import COMPUTE
 
 POLL_INTERVAL_S = 0.5
 
 
 @contextmanager
-def refuse_offers(host: Host, roster: GuestRoster, reason: str) -> Iterator[None]:
+def refuse_offers(host: PairingHost, roster: GuestRoster, reason: str) -> Iterator[None]:
     """Give `reason` to each guest that offers to compute during the block, once for each of its links."""
     stop = threading.Event()
 

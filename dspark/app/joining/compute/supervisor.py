@@ -34,9 +34,9 @@ from dspark.app.joining.compute.oversized import FixedSplit
 from dspark.app.joining.compute.paired_parts import GroupDelivery, PairedParts
 from dspark.app.joining.compute.probes import LinkSpeed, MachineSpeed
 from dspark.app.joining.compute.trials import LayoutTrials
-from dspark.app.serving.endpoints import Endpoint
+from dspark.app.serving.endpoints import BoundEndpoint
 from dspark.app.serving.split_server import SplitServer
-from dspark.app.serving.verifier_setup import Verifier
+from dspark.app.serving.verifier_setup import VerifierRunner
 from dspark.errors import UserError
 from dspark.models.files import kept_files
 from dspark.parallel.group import RankGroup
@@ -60,7 +60,7 @@ class ComputeSupervisor:
     def __init__(
         self,
         guests: PairedGuests,
-        verifier: Verifier,
+        verifier: VerifierRunner,
         obstacles: LayoutObstacles,
         start: FixedSplit | None,
         *,
@@ -81,7 +81,7 @@ class ComputeSupervisor:
         self._loaded: tuple[Layout, RankGroup] | None = None
         self._stop = threading.Event()
 
-    def serve(self, endpoint: Endpoint, on_taking_port: Callable[[], None]) -> None:
+    def serve(self, endpoint: BoundEndpoint, on_taking_port: Callable[[], None]) -> None:
         """Serve until a signal. Raises UserError if the target itself cannot be loaded."""
         self._server = SplitServer(self._parts, self._verifier, endpoint, on_taking_port)
         thread = threading.Thread(target=self._supervise, name="compute", daemon=True)

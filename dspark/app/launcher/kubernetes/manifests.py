@@ -38,7 +38,7 @@ from dspark.app.launcher.role_commands import (
 )
 from dspark.app.launcher.vllm_role import DRAIN_MARKER_VARIABLE, DRAIN_VARIABLE
 from dspark.app.router import control
-from dspark.app.serving.common_kv import Advice
+from dspark.app.serving.common_kv import ReplicaKvAdvice
 from dspark.errors import UserError
 from dspark.process import secret_files
 from dspark_spark.requests import router_protocol
@@ -441,16 +441,18 @@ class _RoleObjectBuilder(_ObjectBuilder):
             volumes[MODELS] = {"name": "models", "persistentVolumeClaim": {"claimName": self._settings.models_claim}}
         return volumes
 
-    def _advise(self) -> Advice:
+    def _advise(self) -> ReplicaKvAdvice:
         """Tell a verifier behind the router where to ask for the endpoint's context.
 
         It names Services and no pods, so that scaling changes no pod's template.
         """
         if self._cluster.router is None or not self._is_routed or self._service.kind != SPARK:
-            return Advice()
+            return ReplicaKvAdvice()
         names = dict.fromkeys((self._cluster.router.routes_to[0], self._service.name))
         groups = [_RoleObjectBuilder(self._cluster, self._cluster.services[name]) for name in names]
-        return Advice(peer_urls=tuple(f"http://{group._name}-ready:{group._ports['port']}" for group in groups))
+        return ReplicaKvAdvice(
+            peer_urls=tuple(f"http://{group._name}-ready:{group._ports['port']}" for group in groups)
+        )
 
     def _container(self, replica: ReplicaSpec, master: str) -> Object:
         service = self._service

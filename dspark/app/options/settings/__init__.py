@@ -8,39 +8,39 @@ keyword where `dspark.app.serving` builds the settings of the verifier or the wo
 are declared in `common`.
 """
 
-from dspark.app.options.settings.endpoint import Http
-from dspark.app.options.settings.links import ComputeMode, Joining, Lend, Link
+from dspark.app.options.settings.endpoint import HttpOptions
+from dspark.app.options.settings.links import ComputeMode, JoiningOptions, LendOptions, LinkOptions
 from dspark.app.options.settings.model import ModelOptions
-from dspark.app.options.settings.monitoring import LogFormat, LogLevel, Logs, WorkerHttp
-from dspark.app.options.settings.ranks import Backend, RankExchange, Ranks, Sampler
+from dspark.app.options.settings.monitoring import LogFormat, LogLevel, LogOptions, WorkerHttp
+from dspark.app.options.settings.ranks import ParallelismOptions, RankExchange, RankSamplingMode, RankTransport
 from dspark.app.options.settings.speculation import (
-    Decoding,
-    Drafting,
-    Remembering,
+    AnswerMemoryOptions,
+    DecodingOptions,
+    DraftingOptions,
     RequestGroups,
-    Shorthands,
+    SpeculativeShorthands,
     WorkAhead,
 )
 
 __all__ = [
-    "Backend",
+    "AnswerMemoryOptions",
     "ComputeMode",
-    "Decoding",
-    "Drafting",
-    "Http",
-    "Joining",
-    "Lend",
-    "Link",
+    "DecodingOptions",
+    "DraftingOptions",
+    "HttpOptions",
+    "JoiningOptions",
+    "LendOptions",
+    "LinkOptions",
     "LogFormat",
     "LogLevel",
-    "Logs",
+    "LogOptions",
     "ModelOptions",
+    "ParallelismOptions",
     "RankExchange",
-    "Ranks",
-    "Remembering",
+    "RankSamplingMode",
+    "RankTransport",
     "RequestGroups",
-    "Sampler",
-    "Shorthands",
+    "SpeculativeShorthands",
     "WorkAhead",
     "WorkerHttp",
 ]

@@ -19,7 +19,7 @@ def _sampling_option(text: str, minimum: float, maximum: float | None) -> Any:
 
 
 @dataclass(frozen=True, slots=True)
-class Http:
+class HttpOptions:
     """The address, the access rules, the limits and the request defaults of the HTTP endpoint."""
 
     TITLE: ClassVar[str] = "HTTP endpoint"

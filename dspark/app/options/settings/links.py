@@ -25,7 +25,7 @@ class ComputeMode(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Joining:
+class JoiningOptions:
     """The server's options for paired machines."""
 
     TITLE: ClassVar[str] = "A second machine"
@@ -62,7 +62,7 @@ class Joining:
 
 
 @dataclass(frozen=True, slots=True)
-class Lend:
+class LendOptions:
     """The options with which a paired machine takes offloaded layers of the server's model."""
 
     TITLE: ClassVar[str] = "Lending memory"
@@ -92,7 +92,7 @@ class Lend:
 
 
 @dataclass(frozen=True, slots=True)
-class Link:
+class LinkOptions:
     """The keys and wire versions of the link between verifier and worker."""
 
     TITLE: ClassVar[str] = "Link between verifier and worker"

@@ -22,7 +22,7 @@ class LogFormat(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Logs:
+class LogOptions:
     """The level and the format of the log."""
 
     TITLE: ClassVar[str] = "Logs and monitoring"
@@ -45,7 +45,7 @@ class Logs:
 class WorkerHttp:
     """The HTTP port on which a worker reports its health and metrics."""
 
-    TITLE: ClassVar[str] = Logs.TITLE
+    TITLE: ClassVar[str] = LogOptions.TITLE
 
     http_port: Annotated[
         int | None, Option(min=0, max=65535, help="Serve /health, /ready, /metrics and /version on this port.")

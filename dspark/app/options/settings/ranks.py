@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar
 from typer import Option
 
 
-class Backend(StrEnum):
+class RankTransport(StrEnum):
     """The transport over which ranks exchange hidden states."""
 
     AUTO = "auto"
@@ -24,7 +24,7 @@ class RankExchange(StrEnum):
     COMPACT = "compact"
 
 
-class Sampler(StrEnum):
+class RankSamplingMode(StrEnum):
     """The way in which ranks divide the output head and the sampling."""
 
     VOCABULARY = "vocabulary"
@@ -33,7 +33,7 @@ class Sampler(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Ranks:
+class ParallelismOptions:
     """The options of tensor and pipeline parallelism. `placement` combines them with torchrun's variables."""
 
     TITLE: ClassVar[str] = "Tensor and pipeline parallelism"
@@ -65,16 +65,16 @@ class Ranks:
         ),
     ] = None
     distributed_backend: Annotated[
-        Backend,
+        RankTransport,
         Option(
             help="How ranks exchange data. 'auto' takes nccl on GPUs; on CPUs it takes shm on one host and tcp between "
             "hosts, or gloo for more than two ranks with --private-network."
         ),
-    ] = Backend.AUTO
+    ] = RankTransport.AUTO
     tp_sampler: Annotated[
-        Sampler,
+        RankSamplingMode,
         Option(help="How ranks split the output head and the sampling: by token ids, not at all, or by requests."),
-    ] = Sampler.VOCABULARY
+    ] = RankSamplingMode.VOCABULARY
     rank_exchange: Annotated[
         RankExchange,
         Option(

@@ -25,7 +25,7 @@ class RequestGroups(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Decoding:
+class DecodingOptions:
     """The verifier's side of speculative decoding."""
 
     TITLE: ClassVar[str] = "Speculation"
@@ -59,7 +59,7 @@ class Decoding:
 
 
 @dataclass(frozen=True, slots=True)
-class Shorthands:
+class SpeculativeShorthands:
     """The fields of --speculative-config that other engines have options for."""
 
     TITLE: ClassVar[str] = "Speculation"
@@ -110,7 +110,7 @@ class WorkAhead(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Drafting:
+class DraftingOptions:
     """The worker's side of speculative decoding. `serve` passes these options to its workers."""
 
     TITLE: ClassVar[str] = "Speculation"
@@ -164,7 +164,7 @@ class Drafting:
 
 
 @dataclass(frozen=True, slots=True)
-class Remembering:
+class AnswerMemoryOptions:
     """The use of earlier answers as a source of drafts, in the verifier and in its workers."""
 
     TITLE: ClassVar[str] = "Speculation"

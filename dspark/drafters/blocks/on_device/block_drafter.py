@@ -30,7 +30,7 @@ from dspark.drafters.blocks.on_device.block_steps import (
     UPLOADED_ROWS,
     BlockSteps,
 )
-from dspark.drafters.kind import Chain, Shape
+from dspark.drafters.kind import DraftChain, GpuRoundShape
 from dspark.drafters.round_buffers import SHORTEST_SPAN, doublings, rounded_up
 from dspark.models.segments import Taps
 
@@ -106,11 +106,11 @@ class DeviceBlockDrafter(BlockSlots):
             self._steps.write(count)
         return count > 0
 
-    def ready(self, chains: Sequence[Chain]) -> list[bool]:
+    def ready(self, chains: Sequence[DraftChain]) -> list[bool]:
         """Return which requests can get drafts. All can, because the round itself writes their pending rows."""
         return [True] * len(chains)
 
-    def stage(self, chains: Sequence[Chain], batch: int) -> int:
+    def stage(self, chains: Sequence[DraftChain], batch: int) -> int:
         """Fill in one record for each chain, pad the records to `batch`, and return the context-length bucket."""
         if self._pending_rows > self._steps.rows_of_round(batch):
             self.catch_up()
@@ -132,7 +132,7 @@ class DeviceBlockDrafter(BlockSlots):
                 record[len(record) - len(text) :] = text
         return rounded_up(int(records[:, CONTEXT_LENGTH].max()), self.spans)
 
-    def stage_dummy_inputs(self, shape: Shape, random: np.random.Generator) -> None:
+    def stage_dummy_inputs(self, shape: GpuRoundShape, random: np.random.Generator) -> None:
         """Stage random requests with one context row each, for warm-up and graph capture."""
         _, records = self.buffers.host_records(shape.batch)
         for slot in range(shape.batch):
@@ -154,6 +154,6 @@ class DeviceBlockDrafter(BlockSlots):
         self._pending_rows = 0
         self._steps.upload(batch, rows)
 
-    def record_drafts(self, chain: Chain, drafts: Sequence[int]) -> int:
+    def record_drafts(self, chain: DraftChain, drafts: Sequence[int]) -> int:
         """Return how many drafts are valid. There is nothing to record, since drafts never enter this KV cache."""
         return chain.depth

@@ -20,7 +20,7 @@ from dspark.drafters.blocks.block_sizes import BlockSizes
 from dspark.drafters.blocks.history import MAX_NGRAM
 from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork
 from dspark.drafters.blocks.phrases import GREEDY_REPETITION_BIAS, SAMPLED_REPETITION_BIAS
-from dspark.drafters.kind import Shape
+from dspark.drafters.kind import GpuRoundShape
 from dspark.drafters.round_buffers import MAX_REQUESTS, RoundBuffers
 
 MAX_SEARCHED_TOKENS = 4096
@@ -94,7 +94,7 @@ class BlockSteps:
         rows = self.buffers.rows[:count]
         self._write(rows, rows[:, ROW_SLOT])
 
-    def first(self, shape: Shape) -> None:
+    def first(self, shape: GpuRoundShape) -> None:
         network = self._network
         _, records = self.buffers.records(shape.batch)
         rows = self.buffers.rows[: self.rows_of_round(shape.batch)]
@@ -109,7 +109,7 @@ class BlockSteps:
         # An unknown token is -1 in the text. It becomes -2 in the query, so that two unknown tokens do not match.
         self._predict(shape, base[:, 0], hidden[:, 0], records[:, ANCHOR], None, recent.where(recent >= 0, -2))
 
-    def next(self, shape: Shape) -> None:
+    def next(self, shape: GpuRoundShape) -> None:
         saved = {name: rows[: shape.batch] for name, rows in self._saved.items()}
         base, hidden = (saved[name].index_select(1, self.buffers.position)[:, 0] for name in ("base", "hidden"))
         previous = self.buffers.previous[: shape.batch]
@@ -129,7 +129,7 @@ class BlockSteps:
         return self._saved[name][: len(values)].copy_(values)
 
     def _predict(
-        self, shape: Shape, base: Tensor, hidden: Tensor, previous: Tensor, state: Tensor | None, recent: Tensor
+        self, shape: GpuRoundShape, base: Tensor, hidden: Tensor, previous: Tensor, state: Tensor | None, recent: Tensor
     ) -> None:
         """Write one position's logits and confidences into the buffers.
 
@@ -172,7 +172,7 @@ class BlockSteps:
         in_shard_mask = clamped == logit_indices
         return logits.scatter_add(1, clamped[:, None], (bonuses * in_shard_mask)[:, None])
 
-    def _gather_logits(self, logits: Tensor, shape: Shape) -> Tensor:
+    def _gather_logits(self, logits: Tensor, shape: GpuRoundShape) -> Tensor:
         """Return the logits of the whole draft vocabulary. `ShardedSteps` overrides this for tensor parallelism."""
         return logits
 

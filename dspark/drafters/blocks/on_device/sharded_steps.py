@@ -13,10 +13,10 @@ from msgspec.msgpack import Decoder
 from torch import Tensor
 
 from dspark.drafters.blocks.on_device.block_steps import BlockSteps
-from dspark.drafters.kind import Shape
+from dspark.drafters.kind import GpuRoundShape
 from dspark.parallel.group import RankGroup
 from dspark.sampling.device_rows import best_places
-from dspark.sampling.target_shards import Shards
+from dspark.sampling.target_shards import VocabularyShards
 
 
 class _Plan(Struct, array_like=True):
@@ -35,7 +35,7 @@ class ShardedSteps(BlockSteps):
     def __init__(self, group: RankGroup, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._group = group
-        self._local_ids = Shards.even(self.whole.draft_vocab_size, group.size).of(group.rank)
+        self._local_ids = VocabularyShards.even(self.whole.draft_vocab_size, group.size).of(group.rank)
         group.start()
 
     def follow(self) -> None:
@@ -56,10 +56,10 @@ class ShardedSteps(BlockSteps):
     def write(self, count: int) -> None:
         self._run_on_all_ranks(_Plan("write", (count,)))
 
-    def first(self, shape: Shape) -> None:
+    def first(self, shape: GpuRoundShape) -> None:
         self._run_on_all_ranks(_Plan("first", tuple(shape)))
 
-    def next(self, shape: Shape) -> None:
+    def next(self, shape: GpuRoundShape) -> None:
         self._run_on_all_ranks(_Plan("next", tuple(shape)))
 
     def _run_on_all_ranks(self, plan: _Plan) -> None:
@@ -70,9 +70,9 @@ class ShardedSteps(BlockSteps):
         if plan.step not in ("first", "next"):
             getattr(super(), plan.step)(*plan.numbers)
         elif plan.step == "first":
-            super().first(Shape(*plan.numbers))
+            super().first(GpuRoundShape(*plan.numbers))
         else:
-            shape = Shape(*plan.numbers)
+            shape = GpuRoundShape(*plan.numbers)
             buffers = self.buffers
             # Only the leader has sampled, so every rank takes its position and tokens.
             drawn = self._all_gather(torch.cat([buffers.position, buffers.previous]).float())[0]
@@ -83,7 +83,7 @@ class ShardedSteps(BlockSteps):
     def _add_bonuses(self, logits: Tensor, logit_indices: Tensor, bonuses: Tensor) -> Tensor:
         return super()._add_bonuses(logits, logit_indices - self._local_ids.start, bonuses)
 
-    def _gather_logits(self, logits: Tensor, shape: Shape) -> Tensor:
+    def _gather_logits(self, logits: Tensor, shape: GpuRoundShape) -> Tensor:
         """Merge every rank's top-k logits, which include the global top-k. All other logits become -inf."""
         size = self._group.size
         vocab_size = self.whole.draft_vocab_size

@@ -38,7 +38,7 @@ from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.models.engines.on_torch.linear import Linear
 from dspark.models.engines.on_torch.loading import as_tensor
 from dspark.models.engines.on_torch.rotation import RopeTable
-from dspark.models.engines.shares import Share
+from dspark.models.engines.shares import RankShare
 from dspark.models.shapes import EMBED
 
 _SELECTOR = ("hidden_projection.weight", "predecessor_codebook", "successor_codebook")
@@ -60,7 +60,7 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         *,
         linear: Callable[[Tensor], Operator] = Linear,
         max_positions: int | None = None,
-        share: Share | None = None,
+        share: RankShare | None = None,
     ) -> None:
         self.config = config
         all_reduce: Operator = share.ranks.sum_tensor if share else lambda whole: whole

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from torch import Tensor
 from torch.nn import functional as F
 
-from dspark.drafters.blocks.drafter_config import Convolution, DrafterConfig
+from dspark.drafters.blocks.drafter_config import ConvolutionConfig, DrafterConfig
 from dspark.models.engines.on_torch.rotation import rotate
 
 Operator = Callable[[Tensor], Tensor]
@@ -84,7 +84,7 @@ class _Convolution:
     group of features.
     """
 
-    def __init__(self, sizes: Convolution, base: Tensor, projection: Operator) -> None:
+    def __init__(self, sizes: ConvolutionConfig, base: Tensor, projection: Operator) -> None:
         self._base = base.view(2, sizes.rows, -1, sizes.group)
         self._projection = projection
 

@@ -7,13 +7,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.device import Device
+from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.embedding import MAX_PASS_INPUTS, Embed, EmbeddingModel, InputTokenizer
-from dspark.models.engines.engine import AUTO_LAYERS, LLAMA, Options, refuse_holes
+from dspark.models.engines.engine import AUTO_LAYERS, LLAMA, ModelEngineOptions, refuse_holes
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.engine import LlamaCppEngine, select_gpus
 from dspark.models.engines.llama_cpp.library.embedding_context import EmbeddingContext
-from dspark.models.engines.llama_cpp.setup import Setup
+from dspark.models.engines.llama_cpp.setup import LlamaLoadSettings
 from dspark.models.files import encoder_tokenizers, gguf_purpose, kept_files
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_target import GgufSource
@@ -28,9 +28,9 @@ _FP16_BYTES = 2
 class LlamaEmbeddingModel(EmbeddingModel):
     engine_name = LLAMA
 
-    def __init__(self, source: GgufSource, options: Options, context_limit: int) -> None:
+    def __init__(self, source: GgufSource, options: ModelEngineOptions, context_limit: int) -> None:
         super().__init__(source, options, context_limit)
-        self._setup = Setup.of(options)
+        self._setup = LlamaLoadSettings.of(options)
         self._file = source.file.container
         self._file.check_llama_cpp_formats()
         pooling = gguf_purpose.read_pooling(self._file.optional, options.pooling)
@@ -83,7 +83,7 @@ class LlamaEmbeddingModel(EmbeddingModel):
         refuse_holes(self.source, self._options)
         path = gguf_paths(self.source.path)[0]
         setup = self._setup if self.gpus else replace(self._setup, gpu_layers=0)
-        model = library.Model(path, setup, self.gpus)
+        model = library.LlamaWeights(path, setup, self.gpus)
         try:
             return EmbeddingContext(
                 model,
@@ -105,7 +105,7 @@ class LlamaEmbeddingModel(EmbeddingModel):
         can_split_input = self._is_causal and self.pooling == "last"
         return self._setup.micro_batch_tokens if can_split_input else self._max_pass_tokens
 
-    def _choose_gpus(self) -> list[Device]:
+    def _choose_gpus(self) -> list[EngineDevice]:
         """Return the GPUs to use. Unless the user has asked for them, a model that does not fit runs on the CPU."""
         gpus = select_gpus(self._options)
         is_requested = self._options.n_gpu_layers not in (None, AUTO_LAYERS) or self._options.device != "cpu"

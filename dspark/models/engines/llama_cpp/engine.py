@@ -12,19 +12,19 @@ from dataclasses import replace
 from pathlib import Path
 
 from dspark.models.config import MAX_REPLAY_TOKENS, RING_SPARE_TOKENS, ModelConfigError, TargetSizes
-from dspark.models.description import MAX_WHOLE_SPAN_TOKENS, Description
+from dspark.models.description import MAX_WHOLE_SPAN_TOKENS, ModelDescription
 from dspark.models.engines.decoders import DecoderEngine
-from dspark.models.engines.device import RPC, Device
-from dspark.models.engines.engine import AUTO, PACKED, ModelEngine, Options, OutOfScopeError
+from dspark.models.engines.device import RPC, EngineDevice
+from dspark.models.engines.engine import AUTO, PACKED, ModelEngine, ModelEngineOptions, OutOfScopeError
 from dspark.models.engines.footprint import Footprint, Offload
 from dspark.models.engines.llama_cpp import library, llama_install, offload, probe
 from dspark.models.engines.llama_cpp.indexer_slots import INDEXER_ARCHITECTURES, CompressedSlots, IndexerSlots
 from dspark.models.engines.llama_cpp.recurrent_slots import RecurrentSlots
 from dspark.models.engines.llama_cpp.rpc import servers
-from dspark.models.engines.llama_cpp.setup import Setup
+from dspark.models.engines.llama_cpp.setup import LlamaLoadSettings
 from dspark.models.engines.llama_cpp.target import HEADER_BYTES, MAX_BATCH_OUTPUTS, LlamaCppTarget
 from dspark.models.engines.llama_cpp.tokenizer import LlamaCppTokenizer
-from dspark.models.engines.shares import Share
+from dspark.models.engines.shares import RankShare
 from dspark.models.files import hadamard
 from dspark.models.files.gguf_container import GgufContainer, gguf_paths
 from dspark.models.files.gguf_target import GgufSource
@@ -88,13 +88,13 @@ class LlamaCppEngine(ModelEngine):
 
     dtype = PACKED
 
-    def __init__(self, source: TargetSource, options: Options) -> None:
+    def __init__(self, source: TargetSource, options: ModelEngineOptions) -> None:
         super().__init__(source, options)
         gguf, self._paths = _require_gguf(source)
         file = gguf.file.container
         sizes = gguf.file.sizes()
         hadamard.check_key_names(file, allows_unknown=options.engine != AUTO)
-        facts = probe.probe_model(self._paths[0], file_digest(self._paths), Setup.of(options))
+        facts = probe.probe_model(self._paths[0], file_digest(self._paths), LlamaLoadSettings.of(options))
         architecture = file.required("general.architecture")
         self._recurrent_slots = _choose_recurrent_slots(facts, architecture)
         self._facts = facts
@@ -122,14 +122,14 @@ class LlamaCppEngine(ModelEngine):
             raise OutOfScopeError(reason)
 
     @staticmethod
-    def check_options(options: Options) -> None:
+    def check_options(options: ModelEngineOptions) -> None:
         if options.engine == AUTO:  # unlike dspark's engines, llama.cpp has an 8-bit KV cache on any device
             DecoderEngine.check_options(replace(options, kv_cache_dtype="auto"))
         if options.quantization != "none":
             raise OutOfScopeError(
                 f"--quantization {options.quantization}: llama.cpp runs a file as it is: take a quantised GGUF instead"
             )
-        Setup.of(options)
+        LlamaLoadSettings.of(options)
         servers.parse_names(options.rpc)
 
     @staticmethod
@@ -139,7 +139,7 @@ class LlamaCppEngine(ModelEngine):
         gguf.file.container.required("tokenizer.ggml.model")
         probe.check_vocabulary(paths[0], file_digest(paths))
         needs_nfc = bool(gguf.file.container.optional(NFC_KEY, False))
-        tokenizer = LlamaCppTokenizer(library.Vocabulary(paths[0]), needs_nfc=needs_nfc)
+        tokenizer = LlamaCppTokenizer(library.LlamaVocabulary(paths[0]), needs_nfc=needs_nfc)
         tokenizer.readout = read_gguf_readout(gguf.file.container.optional)
         return tokenizer
 
@@ -151,7 +151,7 @@ class LlamaCppEngine(ModelEngine):
         if options.max_num_batched_tokens:  # llama.cpp divides it into micro-batches
             return options.max_num_batched_tokens
         has_local_gpu = options.n_gpu_layers != 0 and any(gpu.backend != RPC for gpu in self.gpus)
-        return Setup.of(options).micro_batch_tokens if has_local_gpu else super().prefill_chunk_tokens()
+        return LlamaLoadSettings.of(options).micro_batch_tokens if has_local_gpu else super().prefill_chunk_tokens()
 
     def footprint(self) -> Footprint:
         general = super().footprint()
@@ -161,7 +161,7 @@ class LlamaCppEngine(ModelEngine):
             general,
             weight_bytes=general.weight_bytes - head_bytes,
             pageable_bytes=sum(offload.list_expert_bytes(self)) if self.options.mmap_experts else 0,
-            micro_batch_tokens=Setup.of(self.options).micro_batch_tokens,
+            micro_batch_tokens=LlamaLoadSettings.of(self.options).micro_batch_tokens,
             activation_bytes=general.activation_bytes + ring_cell_bytes,
             logits_bytes=MAX_BATCH_OUTPUTS * self.description.vocab_size * _FP32_BYTES,
             mask_bytes=_MASK_BYTES,
@@ -172,9 +172,9 @@ class LlamaCppEngine(ModelEngine):
             offload=offload.describe(self, cpu_lm_head=self._cpu_lm_head),
         )
 
-    def _load(self, positions: int | None, share: Share | None) -> LlamaCppTarget:
+    def _load(self, positions: int | None, share: RankShare | None) -> LlamaCppTarget:
         setup = replace(
-            Setup.of(self.options, step_library.threads()),
+            LlamaLoadSettings.of(self.options, step_library.threads()),
             short_context=self._short_context,
             cpu_lm_head=self._cpu_lm_head,
             has_bidirectional_images=self._has_bidirectional_images,
@@ -193,7 +193,7 @@ class LlamaCppEngine(ModelEngine):
             and huge_pages.are_offered()
             and host_weight_bytes <= host_memory.free_bytes() / 2
         )
-        model = library.Model(self._paths[0], setup, gpus, in_huge_pages=in_huge_pages)
+        model = library.LlamaWeights(self._paths[0], setup, gpus, in_huge_pages=in_huge_pages)
         if self.options.role == "verifier":
             logger.info(NEAR_TIES)
             if advice := _advise_on_cpu_kernels(placement if gpus else None):
@@ -211,7 +211,7 @@ class LlamaCppEngine(ModelEngine):
         if options.moe_cache_mib and not self.gpus:
             raise ModelConfigError("--moe-cache-mib: this cache is in VRAM, and llama.cpp uses no GPU: leave it out")
 
-    def _describe_full_cache(self, gguf: GgufSource, sizes: TargetSizes, architecture: str) -> Description:
+    def _describe_full_cache(self, gguf: GgufSource, sizes: TargetSizes, architecture: str) -> ModelDescription:
         """Describe the model with a KV cache that keeps every position, even in sliding-window layers."""
         facts = self._facts
         file = gguf.file.container
@@ -227,7 +227,7 @@ class LlamaCppEngine(ModelEngine):
             header_bytes = HEADER_BYTES * (window + sizes.layers)
             saved_state_bytes = facts.state_bytes + window * facts.position_bytes + header_bytes
             rollback = self._snapshots or MAX_REPLAY_TOKENS
-        return Description(
+        return ModelDescription(
             sizes.hidden_size,
             sizes.vocab_size,
             sizes.layers,
@@ -262,12 +262,12 @@ class LlamaCppEngine(ModelEngine):
 
     def _find_max_image_span_tokens(self) -> int | None:
         if self._has_bidirectional_images:
-            return max(MAX_WHOLE_SPAN_TOKENS, Setup.of(self.options).micro_batch_tokens)
+            return max(MAX_WHOLE_SPAN_TOKENS, LlamaLoadSettings.of(self.options).micro_batch_tokens)
         # With M-RoPE, the tokens of a span share one position, so none of them leaves a sliding window before the rest.
         stays_in_window = self._facts.has_mrope and self._facts.window > 0
         return MAX_WHOLE_SPAN_TOKENS if stays_in_window else None
 
-    def _describe_for_length(self, positions: int) -> Description:
+    def _describe_for_length(self, positions: int) -> ModelDescription:
         """Describe the model for slots of this length. Sliding-window layers keep only a window if that is smaller."""
         full = self._full_cache_description
         window = self._facts.window
@@ -298,7 +298,7 @@ def _require_gguf(source: TargetSource) -> tuple[GgufSource, list[Path]]:
     return source, gguf_paths(source.path)
 
 
-def _takes_embeddings(facts: probe.Facts, architecture: str) -> bool:
+def _takes_embeddings(facts: probe.LlamaModelFacts, architecture: str) -> bool:
     """Return whether a pass may have embeddings in place of tokens. llama.cpp aborts on them for a few text models."""
     if architecture in ("glm4", "glm4moe"):
         return facts.has_mrope
@@ -312,13 +312,13 @@ def _has_bidirectional_images(file: GgufContainer, architecture: str) -> bool:
     return architecture == "gemma3"
 
 
-def _choose_recurrent_slots(facts: probe.Facts, architecture: str) -> type[RecurrentSlots]:
+def _choose_recurrent_slots(facts: probe.LlamaModelFacts, architecture: str) -> type[RecurrentSlots]:
     if not facts.moves_rows:
         return CompressedSlots
     return IndexerSlots if architecture in INDEXER_ARCHITECTURES else RecurrentSlots
 
 
-def _list_tap_layers(facts: probe.Facts, architecture: str) -> tuple[int, ...]:
+def _list_tap_layers(facts: probe.LlamaModelFacts, architecture: str) -> tuple[int, ...]:
     layers = [EMBEDDING_TAP, *range(facts.tapped)] if facts.tapped else []
     if layers and architecture in _LAST_LAYER_TAP_ARCHITECTURES:
         layers.append(facts.tapped)
@@ -327,14 +327,14 @@ def _list_tap_layers(facts: probe.Facts, architecture: str) -> tuple[int, ...]:
     return tuple(layers)
 
 
-def _remote_devices(options: Options) -> list[Device]:
+def _remote_devices(options: ModelEngineOptions) -> list[EngineDevice]:
     """Connect to the servers of `--rpc`, and return their devices."""
     if options.rpc and (reason := llama_install.rpc_obstacle()):
         raise ModelConfigError(f"--rpc {options.rpc}: {reason}")
     return [device for name in servers.parse_names(options.rpc) for device in servers.get_proxy(name).devices]
 
 
-def select_gpus(options: Options) -> list[Device]:
+def select_gpus(options: ModelEngineOptions) -> list[EngineDevice]:
     """Return the local GPUs that may take layers. `--device cuda:N` selects one, in a ROCm build too."""
     if options.gpus is not None:
         return list(options.gpus)
@@ -349,7 +349,7 @@ def select_gpus(options: Options) -> list[Device]:
     return gpus
 
 
-def _count_snapshots(facts: probe.Facts, options: Options, *, displaces_experts: bool) -> int:
+def _count_snapshots(facts: probe.LlamaModelFacts, options: ModelEngineOptions, *, displaces_experts: bool) -> int:
     """Return how many snapshots of its recurrent state each slot keeps.
 
     Snapshots cover only the last pass, so they are useless to a draft model, which rolls back several. They do not

@@ -7,8 +7,8 @@ no state, such as DeepSeek-V3.2, have no such limit, and use plain `Slots`.
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from dspark.models.engines.llama_cpp.library import MAX_SEQUENCES, Context
-from dspark.models.engines.llama_cpp.passes import Chunk, Passes
+from dspark.models.engines.llama_cpp.library import MAX_SEQUENCES, LlamaContext
+from dspark.models.engines.llama_cpp.passes import LlamaPasses, SlotChunk
 from dspark.models.engines.llama_cpp.recurrent_slots import RecurrentSlots
 from dspark.models.engines.llama_cpp.slots import require_scratch
 from dspark.models.saved import TRANSFER_BLOCK, Bytes
@@ -35,7 +35,7 @@ class _RangeCutter:
     can be staged in an undeclared sequence, which takes no memory, and the blocks are then cut from that.
     """
 
-    def __init__(self, context: Context, scratch: int, empty_state: Bytes) -> None:
+    def __init__(self, context: LlamaContext, scratch: int, empty_state: Bytes) -> None:
         self._context = context
         self._scratch = scratch
         self._empty_state = empty_state
@@ -86,7 +86,7 @@ class IndexerSlots(RecurrentSlots):
     outdated then. A pass would also pool the indexer's keys from the range's start on, in cells that a slot shares.
     """
 
-    def __init__(self, context: Context, slots: int, length: int, rollback: int) -> None:
+    def __init__(self, context: LlamaContext, slots: int, length: int, rollback: int) -> None:
         super().__init__(context, slots, length, rollback)
         self._cutter = _RangeCutter(context, self._scratch, self._empty_state)
 
@@ -99,7 +99,7 @@ class IndexerSlots(RecurrentSlots):
         self._cutter.unstage()
         super()._restore_parts(parts, slot, start, end)
 
-    def _run(self, passes: Passes, chunks: Sequence[Chunk]) -> None:
+    def _run(self, passes: LlamaPasses, chunks: Sequence[SlotChunk]) -> None:
         self._cutter.unstage()
         super()._run(passes, chunks)
 

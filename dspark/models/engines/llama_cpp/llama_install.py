@@ -30,7 +30,7 @@ GPU_LIBRARIES = ("metal", "cuda", "hip", "vulkan", "sycl", "musa", "opencl", "ca
 
 
 @dataclass(frozen=True, slots=True)
-class Backend:
+class LlamaBuildBackend:
     """A back end of llama.cpp, and the tools that building it needs."""
 
     name: str
@@ -50,14 +50,14 @@ class Backend:
         return not self.compiler or bool(self.find_compiler())
 
 
-CPU = Backend("the CPU")
-METAL = Backend("Metal", "GGML_METAL")
-CUDA = Backend("CUDA", "GGML_CUDA", "nvcc", "the CUDA toolkit", "/usr/local/cuda/bin")
-ROCM = Backend("ROCm", "GGML_HIP", "hipconfig", "ROCm", "/opt/rocm/bin")
-VULKAN = Backend("Vulkan", "GGML_VULKAN", "glslc", "the Vulkan SDK")
+CPU = LlamaBuildBackend("the CPU")
+METAL = LlamaBuildBackend("Metal", "GGML_METAL")
+CUDA = LlamaBuildBackend("CUDA", "GGML_CUDA", "nvcc", "the CUDA toolkit", "/usr/local/cuda/bin")
+ROCM = LlamaBuildBackend("ROCm", "GGML_HIP", "hipconfig", "ROCm", "/opt/rocm/bin")
+VULKAN = LlamaBuildBackend("Vulkan", "GGML_VULKAN", "glslc", "the Vulkan SDK")
 
 
-def detect_backend() -> Backend:
+def detect_backend() -> LlamaBuildBackend:
     """Return the best back end for this machine. CUDA needs only NVIDIA's driver, but ROCm must be installed."""
     if platform.system() == "Darwin":
         return METAL if platform.machine() == "arm64" else CPU
@@ -76,7 +76,7 @@ def detect_backend() -> Backend:
     return VULKAN if vendor_ids & {_AMD, _INTEL, _NVIDIA} else CPU
 
 
-def fallback_backend(backend: Backend) -> Backend | None:
+def fallback_backend(backend: LlamaBuildBackend) -> LlamaBuildBackend | None:
     """Return the back end to try for the same GPU after the vendor's has failed, or None."""
     return VULKAN if backend in (CUDA, ROCM) and not DXG.exists() else None
 

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 import numpy as np
 
 from dspark.models.engines.device import RAM, RPC
-from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, Options
+from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, ModelEngineOptions
 from dspark.models.engines.footprint import DEFAULT_MICRO_BATCH_TOKENS, PLANNED, Offload, OffloadedPart, Planned
 from dspark.models.engines.llama_cpp import library, llama_install
 from dspark.models.engines.llama_cpp.rpc import servers
-from dspark.models.engines.llama_cpp.setup import EXPERTS_PATTERN, Setup
+from dspark.models.engines.llama_cpp.setup import EXPERTS_PATTERN, LlamaLoadSettings
 from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.target_source import TargetSource
 
@@ -28,7 +28,7 @@ _EXPERTS = re.compile(rf"\.{EXPERTS_PATTERN}")
 _FLOAT_TYPES = ("F32", "F16", "BF16")
 
 
-def gpu_reason(source: TargetSource, options: Options) -> str | None:
+def gpu_reason(source: TargetSource, options: ModelEngineOptions) -> str | None:
     """Return why a GPU makes llama.cpp preferable to dspark's engines for this model, or None."""
     if options.n_gpu_layers != AUTO_LAYERS or options.gpus is not None or not isinstance(source, GgufSource):
         return None
@@ -59,7 +59,7 @@ def keeps_lm_head_local(engine: ModelEngine) -> bool:
     From there, each token's logits would cross the network, which are about a hundred times its hidden state. That pays
     only for a GPU on a link that carries them in less time than the CPU needs for the head.
     """
-    shares = Setup.of(engine.options).tensor_split or [1] * len(engine.gpus)
+    shares = LlamaLoadSettings.of(engine.options).tensor_split or [1] * len(engine.gpus)
     used_devices = [gpu for gpu, share in zip(engine.gpus, shares, strict=False) if share]
     if not used_devices or used_devices[-1].backend != RPC:
         return False
@@ -90,7 +90,7 @@ def describe(engine: ModelEngine, *, cpu_lm_head: bool = False) -> Offload | Non
         requested_layers = layers
     else:
         requested_layers = len(parts) - 1
-    setup = Setup.of(engine.options)
+    setup = LlamaLoadSettings.of(engine.options)
     expert_bytes = list_expert_bytes(engine)
     return Offload(
         gpus=engine.gpus,

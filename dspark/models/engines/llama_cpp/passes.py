@@ -12,12 +12,12 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark.models.engines.llama_cpp.library import Context, ImageInput, TokenSpan
+from dspark.models.engines.llama_cpp.library import ImageInput, LlamaContext, TokenSpan
 from dspark.models.engines.llama_cpp.slot_images import SlotImages
 from dspark.models.segments import FINAL_NORM, ForwardResult, ImageSpan, Logits, Taps
 
 
-class Chunk(NamedTuple):
+class SlotChunk(NamedTuple):
     """Consecutive tokens of one slot, from position `start` on."""
 
     slot: int
@@ -29,18 +29,22 @@ class Chunk(NamedTuple):
     """The number of leading tokens that are replayed."""
     images: SlotImages = SlotImages()
 
-    def part(self, begin: int, end: int) -> Chunk:
+    def part(self, begin: int, end: int) -> SlotChunk:
         """Return the chunk that holds `tokens[begin:end]`."""
         first_index = self.first_index + max(0, begin - self.replayed)
         replayed = max(0, min(end, self.replayed) - begin)
-        return Chunk(self.slot, self.start + begin, self.tokens[begin:end], first_index, replayed, self.images)
+        return SlotChunk(self.slot, self.start + begin, self.tokens[begin:end], first_index, replayed, self.images)
 
 
-class Passes:
+class LlamaPasses:
     """The passes of one `forward` over `token_count` tokens. If one pass is enough, its logits are not copied."""
 
     def __init__(
-        self, context: Context, token_count: int = 0, logit_indices: Sequence[int] = (), tap_layers: Sequence[int] = ()
+        self,
+        context: LlamaContext,
+        token_count: int = 0,
+        logit_indices: Sequence[int] = (),
+        tap_layers: Sequence[int] = (),
     ) -> None:
         self._context = context
         self._logit_indices = list(logit_indices)
@@ -50,8 +54,8 @@ class Passes:
         self._logits: list[Logits] = []
         self._computed_indices: list[int] = []  # the token that each row of `_logits` belongs to
 
-    def run(self, chunks: Sequence[Chunk]) -> None:
-        """Run the chunks in order, with as many in each pass as fit. Raises the errors of `Context.run`."""
+    def run(self, chunks: Sequence[SlotChunk]) -> None:
+        """Run the chunks in order, with as many in each pass as fit. Raises the errors of `LlamaContext.run`."""
         text_chunks = []
         for chunk in chunks:
             if not chunk.images.spans:
@@ -76,15 +80,15 @@ class Passes:
             logits = logits[[row_of[index] for index in self._logit_indices]]
         return ForwardResult(logits, self._taps)
 
-    def _run_image(self, chunk: Chunk, span: ImageSpan) -> None:
+    def _run_image(self, chunk: SlotChunk, span: ImageSpan) -> None:
         parts = list(self._split(chunk))
         if self._context.has_bidirectional_images and len(parts) > 1:
             raise ValueError(f"an image of {len(chunk.tokens)} tokens, or its logits, do not fit one pass")
         for part in parts:
             self._run_batch([part], part.images.make_input(span, part.start, part.start + len(part.tokens)))
 
-    def _run_text(self, chunks: Sequence[Chunk]) -> None:
-        batch = list[Chunk]()
+    def _run_text(self, chunks: Sequence[SlotChunk]) -> None:
+        batch = list[SlotChunk]()
         token_count = 0
         outputs = 0
         for chunk in (part for whole in chunks for part in self._split(whole)):
@@ -103,7 +107,7 @@ class Passes:
         if batch:
             self._run_batch(batch)
 
-    def _split(self, chunk: Chunk) -> Iterator[Chunk]:
+    def _split(self, chunk: SlotChunk) -> Iterator[SlotChunk]:
         """Yield parts of a chunk that each fit one pass.
 
         The chunk stays whole if it can, because the snapshots of a recurrent state cover only the last pass.
@@ -116,12 +120,12 @@ class Passes:
         for begin in range(0, count, step):
             yield chunk if count <= step else chunk.part(begin, begin + step)
 
-    def _logit_indices_in(self, chunk: Chunk) -> list[int]:
+    def _logit_indices_in(self, chunk: SlotChunk) -> list[int]:
         indices = self._sorted_logit_indices
         end = chunk.first_index + len(chunk.tokens) - chunk.replayed
         return indices[bisect_left(indices, chunk.first_index) : bisect_left(indices, end)]
 
-    def _run_batch(self, batch: list[Chunk], image: ImageInput | None = None) -> None:
+    def _run_batch(self, batch: list[SlotChunk], image: ImageInput | None = None) -> None:
         if self._logits:
             self._logits[-1] = self._logits[-1].copy()  # this pass may write over them
         spans = []
@@ -143,14 +147,14 @@ class Passes:
         elif self._tap_layers:
             self._store_taps(batch)
 
-    def _store_output_taps(self, batch: list[Chunk], outputs: list[int]) -> None:
+    def _store_output_taps(self, batch: list[SlotChunk], outputs: list[int]) -> None:
         """Store the taps of the tokens with logits, and zeros for the other tokens."""
         for chunk in batch:
             self._taps[chunk.first_index : chunk.first_index + len(chunk.tokens) - chunk.replayed] = 0
         if outputs:
             self._taps[outputs] = _bf16_bits(self._context.read_tap(FINAL_NORM, len(outputs)))
 
-    def _store_taps(self, batch: list[Chunk]) -> None:
+    def _store_taps(self, batch: list[SlotChunk]) -> None:
         token_count = sum(len(chunk.tokens) for chunk in batch)
         first = 0
         bits = _bf16_bits(np.hstack([self._context.read_tap(layer, token_count) for layer in self._tap_layers]))

@@ -29,7 +29,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.engines.llama_cpp import library, messages
 from dspark.models.engines.llama_cpp.library import user_build
 from dspark.models.engines.llama_cpp.library.vocabulary import read_end_tokens
-from dspark.models.engines.llama_cpp.setup import Setup
+from dspark.models.engines.llama_cpp.setup import LlamaLoadSettings
 from dspark.process.shared_files import put_bytes
 from dspark.process.user_folders import user_folder
 
@@ -44,7 +44,7 @@ _EVERY_BYTE = "".join(map(chr, [*range(0x800), *range(0x800, 0xD800, 0x400), *ra
 
 
 @dataclass(frozen=True, slots=True)
-class Facts:
+class LlamaModelFacts:
     """What llama.cpp reports about a model. The field names are the keys of the cached JSON."""
 
     max_context: int
@@ -68,10 +68,10 @@ class Facts:
     has_mrope: bool = False
 
 
-def probe_model(path: Path, identity: str, setup: Setup) -> Facts:
+def probe_model(path: Path, identity: str, setup: LlamaLoadSettings) -> LlamaModelFacts:
     """Return the facts about a model. `identity` is a digest of all parts of its GGUF. Raises ModelConfigError."""
     question = ["model", setup.key_type, setup.value_type, setup.flash_attention]
-    return Facts(**_ask_cached(path, identity, question, set(Facts.__slots__)))
+    return LlamaModelFacts(**_ask_cached(path, identity, question, set(LlamaModelFacts.__slots__)))
 
 
 def check_vocabulary(path: Path, identity: str) -> None:
@@ -145,9 +145,9 @@ def _print_answer(answer: dict[str, Any]) -> None:
     print(json.dumps(answer), flush=True)
 
 
-def _examine_model(path: Path, setup: Setup) -> None:
+def _examine_model(path: Path, setup: LlamaLoadSettings) -> None:
     """Print the model's facts without taps. Then try the taps, and print the facts again if that does not abort."""
-    model = library.Model(path, setup, headers_only=True)
+    model = library.LlamaWeights(path, setup, headers_only=True)
 
     def exit_once_planned(line: str) -> None:
         """Report the taps once their graph is built, and exit, since there are no weights to compute it with."""
@@ -156,7 +156,7 @@ def _examine_model(path: Path, setup: Setup) -> None:
             os._exit(0)
 
     try:
-        context = library.Context(model, _SEQUENCES, _CELLS, max_tokens=32, max_outputs=32, snapshots=1)
+        context = library.LlamaContext(model, _SEQUENCES, _CELLS, max_tokens=32, max_outputs=32, snapshots=1)
     except ModelConfigError as error:
         raise ModelConfigError(f"llama.cpp cannot run {path} ({error})") from None
     if not (model.continues_text and context.is_causal):
@@ -168,7 +168,7 @@ def _examine_model(path: Path, setup: Setup) -> None:
     context.run([library.TokenSpan(0, 0, [0], [0])])
 
 
-def _read_facts(model: library.Model, context: library.Context) -> Facts:
+def _read_facts(model: library.LlamaWeights, context: library.LlamaContext) -> LlamaModelFacts:
     """Collect the facts from the model, and from what llama.cpp logged while it created the context."""
     lines = [line for _, line in context.init_log]
     sizes = [(line, re.search(r"\bsize = +([\d.]+) MiB", line)) for line in lines if "buffer" not in line]
@@ -183,7 +183,7 @@ def _read_facts(model: library.Model, context: library.Context) -> Facts:
         states_mib = _compressor_state_bytes(lines) * _SEQUENCES * (1 + context.snapshots) / 2**20
     has_window_cache = len(kv_caches_mib) == 2 and any(line.startswith("llama_kv_cache_iswa") for line in lines)
     has_rings = has_window_cache and shares_entries and not model.has_mrope and not model.recurrent
-    return Facts(
+    return LlamaModelFacts(
         max_context=model.max_context,
         window=model.window,
         position_bytes=math.ceil(sum(kv_caches_mib) * 2**20 / _CELLS),
@@ -205,10 +205,10 @@ def _compressor_state_bytes(lines: list[str]) -> int:
 
 
 def _examine_drafter(path: Path, target: Path, *, is_head: bool) -> None:
-    model = library.Model(path, Setup(with_head=True), headers_only=True)
-    target_model = model if path == target else library.Model(target, Setup(), headers_only=True)
+    model = library.LlamaWeights(path, LlamaLoadSettings(with_head=True), headers_only=True)
+    target_model = model if path == target else library.LlamaWeights(target, LlamaLoadSettings(), headers_only=True)
     try:
-        target_context = library.Context(target_model, 1, 256, max_tokens=32, max_outputs=32)
+        target_context = library.LlamaContext(target_model, 1, 256, max_tokens=32, max_outputs=32)
         draft_context = library.DraftContext(model, 1, 256, max_tokens=32, is_head=is_head, target=target_context)
         _print_answer({"cells": draft_context.cells})
     except ModelConfigError as error:
@@ -217,7 +217,7 @@ def _examine_drafter(path: Path, target: Path, *, is_head: bool) -> None:
 
 def _examine_lone_head(path: Path, *, runs_pass: bool) -> None:
     # With `maps_experts`, no weights are copied out of the mapped file.
-    model = library.Model(path, Setup(with_head=True, maps_experts=True), headers_only=not runs_pass)
+    model = library.LlamaWeights(path, LlamaLoadSettings(with_head=True, maps_experts=True), headers_only=not runs_pass)
     context = library.DraftContext(model, 1, 256, max_tokens=32, is_head=True)
     if runs_pass:
         context.run_with_states([library.TokenSpan(0, 0, [0], [0])], np.zeros((1, model.state_size), np.float32))
@@ -231,12 +231,13 @@ def _main(path: str, question: str, *arguments: str) -> None:
         elif question in ("lone head", "pass of head"):
             _examine_lone_head(Path(path), runs_pass=question == "pass of head")
         elif question == "vocabulary":
-            vocabulary = library.Vocabulary(Path(path))
+            vocabulary = library.LlamaVocabulary(Path(path))
             vocabulary.tokenize(_EVERY_BYTE)
             _print_answer({"tokens": len(vocabulary.pieces())})
         else:
             _examine_model(
-                Path(path), Setup(key_type=arguments[0], value_type=arguments[1], flash_attention=arguments[2])
+                Path(path),
+                LlamaLoadSettings(key_type=arguments[0], value_type=arguments[1], flash_attention=arguments[2]),
             )
     except ModelConfigError as error:
         _print_answer({"refusal": str(error)})

@@ -35,15 +35,15 @@ from typing import NamedTuple
 import numpy as np
 
 from dspark.models import saved
-from dspark.models.engines.llama_cpp.library import Context
-from dspark.models.engines.llama_cpp.passes import Chunk, Passes
-from dspark.models.engines.llama_cpp.slots import Slots, check_position
+from dspark.models.engines.llama_cpp.library import LlamaContext
+from dspark.models.engines.llama_cpp.passes import LlamaPasses, SlotChunk
+from dspark.models.engines.llama_cpp.slots import LlamaKvSlots, check_position
 from dspark.models.rollback import RollbackTracker
 from dspark.models.saved import Bytes, Saved
 from dspark.models.segments import Segment
 
 
-class Checkpoint(NamedTuple):
+class RecurrentCheckpoint(NamedTuple):
     """A copy of the recurrent state after `position` tokens. It is never modified."""
 
     position: int
@@ -57,24 +57,24 @@ class _Sequence:
     tokens: list[int] = field(default_factory=list)
     has_state: bool = True
     """Whether llama.cpp holds the state after the slot's KV entries, which may be fewer than its tokens."""
-    checkpoint: Checkpoint | None = None
+    checkpoint: RecurrentCheckpoint | None = None
     snapshot_floor: int | None = None
     """The lowest position that snapshots can roll back to. It is None unless they are known to be this slot's."""
 
 
-class RecurrentSlots(Slots):
+class RecurrentSlots(LlamaKvSlots):
     """Slots with a recurrent state each, which can be rolled back by up to `rollback` positions."""
 
     _trailing_arrays = 1  # the tokens
 
-    def __init__(self, context: Context, slots: int, length: int, rollback: int) -> None:
+    def __init__(self, context: LlamaContext, slots: int, length: int, rollback: int) -> None:
         super().__init__(context, slots, length)
         self._tracker = RollbackTracker(slots, rollback)
         self._rollback = rollback
         self._sequences = [_Sequence() for _ in range(slots)]
         self._empty_state = context.save(0, state_only=True)
 
-    def forward(self, segments: Sequence[Segment], passes: Passes) -> None:
+    def forward(self, segments: Sequence[Segment], passes: LlamaPasses) -> None:
         """Run the segments so that each can later be rolled back to its rollback floor.
 
         The tokens before that floor get a pass of their own only if a checkpoint has to be taken after them.
@@ -103,7 +103,7 @@ class RecurrentSlots(Slots):
             self._images[slot] = images.without_embeddings_before(promised_floor - self._rollback)
             rollback_floor = images.next_boundary(promised_floor)
             tokens = sequence.tokens[state_position:]
-            whole = Chunk(slot, state_position, tokens, first_index, start - state_position, images)
+            whole = SlotChunk(slot, state_position, tokens, first_index, start - state_position, images)
             end = len(sequence.tokens)
             split = self._last_pass_start(state_position, start, rollback_floor, end)
             if split > state_position:
@@ -163,7 +163,7 @@ class RecurrentSlots(Slots):
 
     def restore_state(self, arrays: Saved, slot: int) -> None:
         """Load what `save_state` returned, and drop the slot's later positions."""
-        checkpoint = Checkpoint(self._checksums.verify_state(arrays), arrays[1])
+        checkpoint = RecurrentCheckpoint(self._checksums.verify_state(arrays), arrays[1])
         self._tracker.reset(slot)
         self._ensure_length(slot, checkpoint.position)
         self._load_checkpoint(checkpoint, slot)
@@ -218,7 +218,7 @@ class RecurrentSlots(Slots):
             self._lengths[slot] = floor
             self._sequences[slot].checkpoint = self._take_checkpoint(slot)
 
-    def _load_checkpoint(self, checkpoint: Checkpoint, slot: int) -> None:
+    def _load_checkpoint(self, checkpoint: RecurrentCheckpoint, slot: int) -> None:
         self._sequences[slot].has_state = False
         self._sequences[slot].snapshot_floor = None
         self.context.restore(checkpoint.data, slot, state_only=True)
@@ -226,8 +226,8 @@ class RecurrentSlots(Slots):
         self._lengths[slot] = checkpoint.position
         self._sequences[slot].has_state = True
 
-    def _take_checkpoint(self, slot: int) -> Checkpoint:
-        return Checkpoint(self._lengths[slot], self.context.save(slot, state_only=True))
+    def _take_checkpoint(self, slot: int) -> RecurrentCheckpoint:
+        return RecurrentCheckpoint(self._lengths[slot], self.context.save(slot, state_only=True))
 
     def _ensure_length(self, slot: int, end: int) -> None:
         """Recompute the KV entries before `end` that a rollback has dropped, since the caller still counts on them."""
@@ -239,16 +239,16 @@ class RecurrentSlots(Slots):
         tokens = self._sequences[slot].tokens
         check_position(slot, position, len(tokens))
         state_position = self._roll_back(slot, position)
-        replay = Chunk(
+        replay = SlotChunk(
             slot,
             state_position,
             tokens[state_position:position],
             replayed=position - state_position,
             images=self._images[slot],
         )
-        self._run(Passes(self.context), [replay])
+        self._run(LlamaPasses(self.context), [replay])
 
-    def _run(self, passes: Passes, chunks: Sequence[Chunk]) -> None:
+    def _run(self, passes: LlamaPasses, chunks: Sequence[SlotChunk]) -> None:
         chunks = [chunk for chunk in chunks if len(chunk.tokens)]
         if len(chunks) > 1:
             for slot in range(self.slots):

@@ -5,7 +5,7 @@ import re
 from dataclasses import dataclass
 
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.footprint import DEFAULT_MICRO_BATCH_TOKENS
 
 CACHE_TYPES = {
@@ -28,7 +28,7 @@ EXPERTS_PATTERN = r"ffn_(up|down|gate|gate_up)_(ch|)exps"
 
 
 @dataclass(frozen=True, slots=True)
-class Setup:
+class LlamaLoadSettings:
     """The settings with which llama.cpp loads a model and creates its contexts."""
 
     gpu_layers: int = 0
@@ -61,7 +61,7 @@ class Setup:
     """Whether a pass must have cells for a whole micro-batch even when all slots are full."""
 
     @classmethod
-    def of(cls, options: Options, threads: int = 1) -> Setup:
+    def of(cls, options: ModelEngineOptions, threads: int = 1) -> LlamaLoadSettings:
         """Build the setup for `options`. `threads` applies unless they give a number. Raises ModelConfigError."""
         types = {"--cache-type-k": options.cache_type_k, "--cache-type-v": options.cache_type_v}
         for option, name in types.items():

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 
 from dspark.models import saved
 from dspark.models.engines.llama_cpp.checksums import Checksums
-from dspark.models.engines.llama_cpp.library import Context
-from dspark.models.engines.llama_cpp.passes import Chunk, Passes
+from dspark.models.engines.llama_cpp.library import LlamaContext
+from dspark.models.engines.llama_cpp.passes import LlamaPasses, SlotChunk
 from dspark.models.engines.llama_cpp.slot_images import SlotImages
 from dspark.models.engines.shared_cells import SharedCells
 from dspark.models.saved import TRANSFER_BLOCK, Bytes, Saved
@@ -38,7 +38,7 @@ def check_position(slot: int, position: int, length: int) -> None:
         raise ValueError(f"slot {slot} holds {length} positions, not {position}")
 
 
-class Slots:
+class LlamaKvSlots:
     """A KV cache with `slots` slots of up to `length` positions each.
 
     `window` is the model's sliding window, or 0. llama.cpp saves only what the last position attends to, so a range is
@@ -48,7 +48,7 @@ class Slots:
     _trailing_arrays = 0
     """The number of arrays that a subclass appends to what `_save_parts` returns."""
 
-    def __init__(self, context: Context, slots: int, length: int, window: int = 0) -> None:
+    def __init__(self, context: LlamaContext, slots: int, length: int, window: int = 0) -> None:
         self.context = context
         self.slots = slots
         self.length = length
@@ -68,7 +68,7 @@ class Slots:
                 f"llama.cpp's KV cache is full: it holds {self.context.cells} positions, not {needed_cells}"
             )
 
-    def forward(self, segments: Sequence[Segment], passes: Passes) -> None:
+    def forward(self, segments: Sequence[Segment], passes: LlamaPasses) -> None:
         """Roll each slot back to its segment's start, and run the segments. A failure leaves the slots rolled back."""
         chunks = []
         first_index = 0
@@ -77,7 +77,7 @@ class Slots:
             self._truncate(segment.slot, segment.start)
             images = self._images[segment.slot].updated(segment.images, segment.start)
             self._images[segment.slot] = images.without_embeddings_before(self.length)
-            chunks.append(Chunk(segment.slot, segment.start, segment.tokens, first_index, images=images))
+            chunks.append(SlotChunk(segment.slot, segment.start, segment.tokens, first_index, images=images))
             first_index += len(segment.tokens)
         try:
             passes.run(chunks)
@@ -169,7 +169,7 @@ class Slots:
         return self.context.truncate(slot, self._images[slot].translate(length))
 
 
-class SeparateSlots(Slots):
+class SeparateSlots(LlamaKvSlots):
     """Slots that each have cells of their own, between which llama.cpp copies only whole sequences."""
 
     def _share(self, source: int, sequence: int, start: int, end: int) -> None:

@@ -4,11 +4,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from dspark.models.config import ModelConfigError
-from dspark.models.description import Description, layer_of_tap
+from dspark.models.description import ModelDescription, layer_of_tap
 from dspark.models.engines.llama_cpp import library
-from dspark.models.engines.llama_cpp.passes import Passes
+from dspark.models.engines.llama_cpp.passes import LlamaPasses
 from dspark.models.engines.llama_cpp.recurrent_slots import RecurrentSlots
-from dspark.models.engines.llama_cpp.slots import MAX_TIMING_LENGTH, SeparateSlots, Slots
+from dspark.models.engines.llama_cpp.slots import MAX_TIMING_LENGTH, LlamaKvSlots, SeparateSlots
 from dspark.models.engines.llama_cpp.window_slots import RingContext, WindowSlots
 from dspark.models.saved import TRANSFER_BLOCK, Saved
 from dspark.models.segments import ForwardResult, Segment
@@ -34,8 +34,8 @@ class LlamaCppTarget:
 
     def __init__(
         self,
-        model: library.Model,
-        description: Description,
+        model: library.LlamaWeights,
+        description: ModelDescription,
         snapshots: int = 0,
         recurrent_slots: type[RecurrentSlots] = RecurrentSlots,
     ) -> None:
@@ -44,7 +44,7 @@ class LlamaCppTarget:
         self._snapshots = snapshots
         self._recurrent_slots = recurrent_slots
 
-    def new_cache(self, slots: int, length: int, pool: int | None = None) -> Slots:
+    def new_cache(self, slots: int, length: int, pool: int | None = None) -> LlamaKvSlots:
         """Create a KV cache, which allocates all its memory at once. Raises ModelConfigError."""
         model = self.model
         description = self.description
@@ -75,7 +75,7 @@ class LlamaCppTarget:
                     moe_cache_bytes=moe_cache_bytes,
                 )
                 return WindowSlots(ring_context, slots, length, window)
-            context = library.Context(
+            context = library.LlamaContext(
                 model,
                 slots + 1 if has_scratch else slots,
                 cells,
@@ -91,23 +91,23 @@ class LlamaCppTarget:
                 "give fewer --slots, or a smaller --max-context"
             ) from None
         if description.rollback is None:
-            return (SeparateSlots if model.needs_separate_sequences else Slots)(context, slots, length, window)
+            return (SeparateSlots if model.needs_separate_sequences else LlamaKvSlots)(context, slots, length, window)
         return self._recurrent_slots(context, slots, length, description.rollback)
 
-    def copy_kv(self, cache: Slots, source: int, slot: int, count: int, start: int = 0) -> None:
+    def copy_kv(self, cache: LlamaKvSlots, source: int, slot: int, count: int, start: int = 0) -> None:
         cache.copy(source, slot, count, start)
 
-    def free_slot(self, cache: Slots, slot: int, keep: int = 0) -> None:
+    def free_slot(self, cache: LlamaKvSlots, slot: int, keep: int = 0) -> None:
         cache.clear(slot, keep)
 
-    def saved_bytes(self, cache: Slots, count: int) -> int:
+    def saved_bytes(self, cache: LlamaKvSlots, count: int) -> int:
         parts = 1 + count // cache.part_length
         return count * (self.description.position_bytes + HEADER_BYTES) + parts * _PART_HEADER_BYTES
 
-    def save_kv(self, cache: Slots, slot: int, count: int, start: int = 0) -> Saved:
+    def save_kv(self, cache: LlamaKvSlots, slot: int, count: int, start: int = 0) -> Saved:
         return cache.save(slot, count, start)
 
-    def restore_kv(self, cache: Slots, saved: Saved, slot: int, count: int, start: int = 0) -> None:
+    def restore_kv(self, cache: LlamaKvSlots, saved: Saved, slot: int, count: int, start: int = 0) -> None:
         cache.restore(saved, slot, count, start)
 
     def save_state(self, cache: RecurrentSlots | WindowSlots, slot: int, position: int) -> Saved:
@@ -121,7 +121,7 @@ class LlamaCppTarget:
 
     def forward(
         self,
-        cache: Slots,
+        cache: LlamaKvSlots,
         segments: Sequence[Segment],
         *,
         tap_layers: Sequence[int] = (),
@@ -150,7 +150,7 @@ class LlamaCppTarget:
                 raise ValueError(f"a token of slot {slot} is none of the model's {description.vocab_size}")
         cache.check_capacity(segments)
         cache.context.set_taps(tap_layers)
-        passes = Passes(cache.context, token_count, logit_indices, tap_layers)
+        passes = LlamaPasses(cache.context, token_count, logit_indices, tap_layers)
         cache.forward(segments, passes)
         return passes.result()
 

@@ -34,7 +34,7 @@ class LlamaCppTokenizer(ChatTokenizer):
     As in dspark's tokenizer, a control token decodes to no bytes, and a token that only pads decodes to its spelling.
     """
 
-    def __init__(self, vocabulary: library.Vocabulary, template: str = "", *, needs_nfc: bool = False) -> None:
+    def __init__(self, vocabulary: library.LlamaVocabulary, template: str = "", *, needs_nfc: bool = False) -> None:
         self._vocabulary = vocabulary
         self._needs_nfc = needs_nfc
         self.vocab_size = vocabulary.size

@@ -13,16 +13,16 @@ import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from dspark.models.description import Description
-from dspark.models.engines.llama_cpp.library import Context, ImageInput, Model, TokenSpan
-from dspark.models.engines.llama_cpp.passes import Passes
-from dspark.models.engines.llama_cpp.slots import Slots
+from dspark.models.description import ModelDescription
+from dspark.models.engines.llama_cpp.library import ImageInput, LlamaContext, LlamaWeights, TokenSpan
+from dspark.models.engines.llama_cpp.passes import LlamaPasses
+from dspark.models.engines.llama_cpp.slots import LlamaKvSlots
 from dspark.models.rollback import RollbackTracker
 from dspark.models.saved import TRANSFER_BLOCK, Bytes, Saved
 from dspark.models.segments import Segment
 
 
-class RingContext(Context):
+class RingContext(LlamaContext):
     """A context that pins the cells which a rollback needs.
 
     Its sequences are the slots, then their twins, and then the scratch sequence.
@@ -30,8 +30,8 @@ class RingContext(Context):
 
     def __init__(
         self,
-        model: Model,
-        description: Description,
+        model: LlamaWeights,
+        description: ModelDescription,
         slots: int,
         cells: int,
         *,
@@ -129,7 +129,7 @@ class RingContext(Context):
         return first
 
 
-class WindowSlots(Slots):
+class WindowSlots(LlamaKvSlots):
     """The slots of a `RingContext`. A slot's state is its window."""
 
     context: RingContext
@@ -140,7 +140,7 @@ class WindowSlots(Slots):
         self._window = window
         self._tracker = context.tracker
 
-    def forward(self, segments: Sequence[Segment], passes: Passes) -> None:
+    def forward(self, segments: Sequence[Segment], passes: LlamaPasses) -> None:
         advances = self._tracker.plan(segments)
         lengths = list(self._lengths)
         for segment in segments:

@@ -14,8 +14,8 @@ from torch import Tensor
 from dspark.models.engines.on_torch.batched_attention import BatchedAttention, blocks_of
 from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
-from dspark.models.engines.on_torch.split_keys import Runs
-from dspark.models.engines.on_torch.staging import Staging
+from dspark.models.engines.on_torch.split_keys import RequestTokenRuns
+from dspark.models.engines.on_torch.staging import DeviceStaging
 from dspark.models.segments import Segment
 
 
@@ -32,7 +32,7 @@ class Attention(Protocol):
 class SplitAttention:
     """An `Attention` on `SplitKeys`."""
 
-    def __init__(self, cache: KVCache, runs: Runs) -> None:
+    def __init__(self, cache: KVCache, runs: RequestTokenRuns) -> None:
         self._cache = cache
         self._runs = runs
 
@@ -61,7 +61,7 @@ def even_attention(cache: KVCache, slots: Tensor, positions: Tensor, span: int) 
     `slots` [requests] and `positions` [requests, tokens of each] are on the device, and `span` is above every position.
     Requests that only pad the batch share a slot that no other request has.
     """
-    runs = Runs.even(slots, positions, span)
+    runs = RequestTokenRuns.even(slots, positions, span)
     requests, width = positions.shape
     if not cache.split_keys.unused_because:
         return SplitAttention(cache, runs)
@@ -90,7 +90,7 @@ def lay_out(
     cache: KVCache,
     segments: Sequence[Segment],
     logit_rows: Sequence[int] | None,
-    staging: Staging,
+    staging: DeviceStaging,
     more: Sequence[np.ndarray] = (),
 ) -> LaidOut:
     """Group the segments into blocks, and send all inputs of the pass to the device in one upload."""
@@ -113,7 +113,9 @@ def lay_out(
         rows = slice(rows.stop, rows.stop + int(on_host[-1]))
         coordinates = slots[rows], positions[rows]
         if splits:
-            parts.append((rows, SplitAttention(cache, Runs(*coordinates, on_device, block.width, block.span))))
+            parts.append(
+                (rows, SplitAttention(cache, RequestTokenRuns(*coordinates, on_device, block.width, block.span)))
+            )
         elif len(block.segments) == 1:  # nothing to lay out, and a single row needs no mask
             parts.append((rows, RaggedAttention(cache, [segments[block.segments[0]]])))
         else:

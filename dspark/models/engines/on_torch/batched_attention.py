@@ -98,7 +98,7 @@ class BatchedAttention:
 
 
 @dataclass(frozen=True, slots=True)
-class Block:
+class AttentionBatch:
     """Segments that attend in one call, by their numbers; and the slots, rows and positions that the call covers."""
 
     segments: tuple[int, ...]
@@ -110,18 +110,20 @@ class Block:
     def cost(self) -> int:
         return CALL + len(self.among) * -(-self.width // TILE) * self.span
 
-    def joined(self, later: Block) -> Block:
+    def joined(self, later: AttentionBatch) -> AttentionBatch:
         among = range(self.among.start, later.among.stop)
-        return Block(self.segments + later.segments, among, max(self.width, later.width), max(self.span, later.span))
+        return AttentionBatch(
+            self.segments + later.segments, among, max(self.width, later.width), max(self.span, later.span)
+        )
 
 
-def blocks_of(segments: Sequence[Segment], *, padded: bool = True) -> list[Block]:
+def blocks_of(segments: Sequence[Segment], *, padded: bool = True) -> list[AttentionBatch]:
     """One block for all that decode and one for the chunks; more only where padding would cost more than a call."""
-    short: list[Block] = []
-    long: list[Block] = []
+    short: list[AttentionBatch] = []
+    long: list[AttentionBatch] = []
     for number, segment in sorted(enumerate(segments), key=lambda numbered: numbered[1].slot):
         width = len(segment.tokens)
-        single = Block((number,), range(segment.slot, segment.slot + 1), width, segment.start + width)
+        single = AttentionBatch((number,), range(segment.slot, segment.slot + 1), width, segment.start + width)
         blocks = short if width <= MAX_DECODE_TOKENS else long
         apart = not blocks or segment.slot in blocks[-1].among
         if apart or (padded and blocks[-1].joined(single).cost > blocks[-1].cost + single.cost):

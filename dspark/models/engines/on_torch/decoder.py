@@ -27,7 +27,7 @@ from dspark.models.config import DecoderConfig
 from dspark.models.description import STREAM_MEAN
 from dspark.models.engines.on_torch.attention import Attention, lay_out
 from dspark.models.engines.on_torch.decoder_layer import DecoderLayer, LayerInputs
-from dspark.models.engines.on_torch.hyper_layer import HyperLayer, Mixer, PassInputs
+from dspark.models.engines.on_torch.hyper_layer import HyperConnectionMixer, HyperLayer, PassInputs
 from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.layer_weights import LayerWeights, Norm
 from dspark.models.engines.on_torch.linear import Linear
@@ -35,8 +35,8 @@ from dspark.models.engines.on_torch.placing import joined_weights
 from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
 from dspark.models.engines.on_torch.recurrence import Recurrence
 from dspark.models.engines.on_torch.rotation import RopeTable
-from dspark.models.engines.on_torch.staging import Staging
-from dspark.models.engines.shares import Share
+from dspark.models.engines.on_torch.staging import DeviceStaging
+from dspark.models.engines.shares import RankShare
 from dspark.models.files.ngram_table import NgramTable
 from dspark.models.segments import EMBEDDING_TAP, FINAL_NORM, Segment
 
@@ -72,7 +72,7 @@ class TargetModel:
         device: str = "cpu",
         dtype: torch.dtype = torch.float32,
         max_positions: int | None = None,
-        share: Share | None = None,
+        share: RankShare | None = None,
         ngram_table: NgramTable | None = None,
     ) -> None:
         if config.ngrams and ngram_table is None:
@@ -85,14 +85,16 @@ class TargetModel:
         weights = joined_weights(
             config, weights.items() if isinstance(weights, Mapping) else weights, self.device, dtype
         )
-        self.staging = Staging(self.device, grows=True)
+        self.staging = DeviceStaging(self.device, grows=True)
         self._embedding_scale = torch.tensor(config.embedding_scale, dtype=dtype).item()  # rounded, as in training
         self._embedding_norm = Norm(None, config.rms_eps) if config.embedding_norm else None
         self.embed = weights["model.embed_tokens.weight"]
         model_weights = LayerWeights(weights, "model.", config.rms_eps)
         has_streams = config.hyper_connections is not None
         self._norm = (
-            Mixer(config, "head_mixer", model_weights, injects=False) if has_streams else model_weights.norm("norm")
+            HyperConnectionMixer(config, "head_mixer", model_weights, injects=False)
+            if has_streams
+            else model_weights.norm("norm")
         )
         self._layer_inputs = LayerInputs(config, model_weights) if config.layer_input_size else None
         length = min(config.max_context, max_positions or config.max_context)

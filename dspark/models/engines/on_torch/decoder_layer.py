@@ -10,11 +10,11 @@ from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_torch.activations import sigmoid
 from dspark.models.engines.on_torch.attention import Attention
 from dspark.models.engines.on_torch.delta_layer import DeltaLayer
-from dspark.models.engines.on_torch.feed_forward import Mixture, Mlp, activated, all_reduce
+from dspark.models.engines.on_torch.feed_forward import Mlp, MoeLayer, activated, all_reduce
 from dspark.models.engines.on_torch.layer_weights import LayerWeights, Norm
 from dspark.models.engines.on_torch.recurrence import Recurrence
 from dspark.models.engines.on_torch.rotation import rotate
-from dspark.models.engines.shares import Ranks
+from dspark.models.engines.shares import NetworkRanks
 
 
 class SelfAttention:
@@ -74,12 +74,14 @@ class _PerLayerInput:
 class DecoderLayer:
     """One layer of the decoder. With `ranks`, it is this rank's share, and adds up its outputs with the others."""
 
-    def __init__(self, config: DecoderConfig, index: int, weights: LayerWeights, ranks: Ranks | None = None) -> None:
+    def __init__(
+        self, config: DecoderConfig, index: int, weights: LayerWeights, ranks: NetworkRanks | None = None
+    ) -> None:
         self._ranks = ranks
         self._residual_scale = config.residual_scale
         net = config.delta_net if config.is_recurrent(index) else None
         self._mixer = DeltaLayer(net, index, weights) if net else SelfAttention(config, index, weights)
-        self._feed_forward = (Mlp if config.experts is None else Mixture)(config, weights, ranks)
+        self._feed_forward = (Mlp if config.experts is None else MoeLayer)(config, weights, ranks)
         self._output_norms = (
             weights.norm("attention_output_norm", config.output_norm_eps),
             weights.norm("mlp_output_norm", config.output_norm_eps),

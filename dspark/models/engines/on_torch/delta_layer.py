@@ -5,7 +5,7 @@ from torch import Tensor
 
 from dspark.models.config import DeltaNet
 from dspark.models.engines.on_torch.activations import sigmoid, silu, softplus
-from dspark.models.engines.on_torch.delta_rule import Rows
+from dspark.models.engines.on_torch.delta_rule import DeltaRuleRows
 from dspark.models.engines.on_torch.layer_weights import LayerWeights
 from dspark.models.engines.on_torch.recurrence import Recurrence
 
@@ -33,7 +33,7 @@ class DeltaLayer:
         gated = self._norm(found).flatten(1) * self._activation(projected[:, -gates:])
         return self._out(gated.to(x.dtype))
 
-    def _convolve(self, inputs: Tensor) -> Rows:
+    def _convolve(self, inputs: Tensor) -> DeltaRuleRows:
         net = self._net
         count = inputs.shape[1] - len(self._kernel) + 1
         channels, b, a = torch.split(inputs, [net.channels, net.value_heads, net.value_heads], -1)
@@ -50,4 +50,4 @@ class DeltaLayer:
         decay = softplus(a[:, -count:] + self._dt) * self._decay
         rate = sigmoid(b[:, -count:])
         parts = qk[:, :, 0] * net.key_dim**-0.5, qk[:, :, 1], v, decay[..., None], rate[..., None]
-        return Rows(*(part.transpose(1, 2) for part in parts))
+        return DeltaRuleRows(*(part.transpose(1, 2) for part in parts))

@@ -13,7 +13,7 @@ from torch.nn import functional as F
 CHUNK = 64
 
 
-class Rows(NamedTuple):
+class DeltaRuleRows(NamedTuple):
     """Each [texts, heads, rows, size]; the size of `decay`, which is a logarithm, and of `rate` is 1."""
 
     q: Tensor
@@ -22,11 +22,11 @@ class Rows(NamedTuple):
     decay: Tensor
     rate: Tensor
 
-    def cut(self, begin: int, end: int) -> Rows:
-        return Rows(*(part[:, :, begin:end] for part in self))
+    def cut(self, begin: int, end: int) -> DeltaRuleRows:
+        return DeltaRuleRows(*(part[:, :, begin:end] for part in self))
 
 
-def stepwise(state: Tensor, rows: Rows) -> Tensor:
+def stepwise(state: Tensor, rows: DeltaRuleRows) -> Tensor:
     """Return the outputs of one sequence, and update its state [1, heads, key_dim, value_dim] in place.
 
     A token makes the same calls in any batch, and gets the same bits. The bits of torch's products depend on how their
@@ -43,7 +43,7 @@ def stepwise(state: Tensor, rows: Rows) -> Tensor:
     return torch.cat(outputs, 1)[None]
 
 
-def chunked(state: Tensor, rows: Rows, taken: Tensor | None = None) -> tuple[Tensor, Tensor]:
+def chunked(state: Tensor, rows: DeltaRuleRows, taken: Tensor | None = None) -> tuple[Tensor, Tensor]:
     """Return the outputs and the new states. Only the states go from chunk to chunk, and the rest is done at once.
 
     `taken` [sequences, 1, tokens, 1] is 1 for the tokens that the new states absorb. It is 0 for the later ones, which

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dspark.models.engines.on_torch.staging import Staging
+from dspark.models.engines.on_torch.staging import DeviceStaging
 from dspark.models.segments import DeviceLogits, Logits, TopLogits
 
 
@@ -22,7 +22,9 @@ class TorchLogits(DeviceLogits):
     holds the taps until the next pass.
     """
 
-    def __init__(self, logits: Tensor, peaks: Logits, best: list[int], small: Staging, large: Staging) -> None:
+    def __init__(
+        self, logits: Tensor, peaks: Logits, best: list[int], small: DeviceStaging, large: DeviceStaging
+    ) -> None:
         self._logits = logits
         self._small = small
         self._large = large

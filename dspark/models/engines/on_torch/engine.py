@@ -7,15 +7,15 @@ import logging
 import math
 
 from dspark.models.config import ModelConfigError
-from dspark.models.description import Description
+from dspark.models.description import ModelDescription
 from dspark.models.engines import arithmetic
 from dspark.models.engines.decoders import DecoderEngine
-from dspark.models.engines.engine import AUTO, Options
+from dspark.models.engines.engine import AUTO, ModelEngineOptions
 from dspark.models.engines.on_torch.fp4_experts import stays_coded
 from dspark.models.engines.on_torch.support import check_unrotated
 from dspark.models.engines.packed.arm_timing import DOTPROD
 from dspark.models.engines.packed.weights import best_instructions
-from dspark.models.engines.shares import Share
+from dspark.models.engines.shares import RankShare
 from dspark.models.files.stored_tensor import stored_bytes
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Target
@@ -27,12 +27,12 @@ logger = logging.getLogger(__name__)
 
 
 class TorchEngine(DecoderEngine):
-    def __init__(self, source: TargetSource, options: Options) -> None:
+    def __init__(self, source: TargetSource, options: ModelEngineOptions) -> None:
         super().__init__(source, options)
         check_unrotated(source)
         self.dtype = "fp32" if options.packed else options.dtype
         self._number_bytes = 4 if self.dtype == "fp32" else 2
-        self.description = Description.of_decoder(source.config, self._number_bytes, compiled=False)
+        self.description = ModelDescription.of_decoder(source.config, self._number_bytes, compiled=False)
         has_native_products = (options.device, self.dtype) == ("cpu", "fp32") and step_library.library() is not None
         self.kernels = best_instructions() if has_native_products else "torch"
         if self.kernels == DOTPROD:  # a timing may have chosen it over i8mm, which must not change the prefixes' keys
@@ -44,7 +44,7 @@ class TorchEngine(DecoderEngine):
             self.layout += f", Gated DeltaNet {arithmetic.DELTA_NET_VERSION}"
 
     @staticmethod
-    def check_options(options: Options) -> None:
+    def check_options(options: ModelEngineOptions) -> None:
         """Refuse options that need packed weights. With `--engine auto`, torch is the fallback for a packed dtype."""
         DecoderEngine.check_options(options)
         if options.needs_packed or (options.packed and options.engine != AUTO):
@@ -58,7 +58,7 @@ class TorchEngine(DecoderEngine):
         coded = {name: stored_bytes(t.kind, t.shape) for name, t in self.source.stored() if stays_coded(name, t)}
         return sum(coded.get(name) or self._number_bytes * math.prod(shape) for name, shape in shapes.items())
 
-    def _load(self, positions: int | None, share: Share | None) -> Target:
+    def _load(self, positions: int | None, share: RankShare | None) -> Target:
         from dspark.models.engines.on_torch.target import TorchTarget
 
         if self.options.packed:

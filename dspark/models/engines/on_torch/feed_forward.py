@@ -5,14 +5,14 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from dspark.models.config import DecoderConfig, Experts
+from dspark.models.config import DecoderConfig, MoeConfig
 from dspark.models.engines.on_torch import activations
 from dspark.models.engines.on_torch.coded.experts import RoutedSum, on_gpu
-from dspark.models.engines.on_torch.coded.experts_on_torch import Gating, OneByOne, Stack
+from dspark.models.engines.on_torch.coded.experts_on_torch import Gating, OneByOne, StackedExpertMatrix
 from dspark.models.engines.on_torch.coded.formats import decode_fp4
 from dspark.models.engines.on_torch.layer_weights import LayerWeights
 from dspark.models.engines.on_torch.linear import Linear
-from dspark.models.engines.shares import Ranks
+from dspark.models.engines.shares import NetworkRanks
 
 _GELU = Gating(slope=activations.GELU_SLOPE, cubic=activations.GELU_CUBIC)
 
@@ -21,13 +21,13 @@ def activated(gate: Tensor, gelu: bool) -> Tensor:
     return activations.gelu(gate) if gelu else activations.silu(gate)
 
 
-def all_reduce(part: Tensor, ranks: Ranks | None) -> Tensor:
+def all_reduce(part: Tensor, ranks: NetworkRanks | None) -> Tensor:
     """Add up the ranks' parts of a product whose matrix they have divided by its inputs."""
     return part if ranks is None else ranks.all_reduce(part)
 
 
 class Mlp:
-    def __init__(self, config: DecoderConfig, weights: LayerWeights, ranks: Ranks | None = None) -> None:
+    def __init__(self, config: DecoderConfig, weights: LayerWeights, ranks: NetworkRanks | None = None) -> None:
         self._ranks = ranks
         self.norm = weights.norm("post_attention_layernorm")
         self._gelu = config.gelu
@@ -42,10 +42,10 @@ class Mlp:
         return self._down(activated(gate, self._gelu) * up)
 
 
-class Mixture:
-    """An MoE layer, as `config.Experts` describes it. The routing stays on a GPU, so a CUDA graph can capture it."""
+class MoeLayer:
+    """An MoE layer, as `config.MoeConfig` describes it. The routing stays on a GPU, so a CUDA graph can capture it."""
 
-    def __init__(self, config: DecoderConfig, weights: LayerWeights, ranks: Ranks | None = None) -> None:
+    def __init__(self, config: DecoderConfig, weights: LayerWeights, ranks: NetworkRanks | None = None) -> None:
         assert config.experts is not None
         self._ranks = ranks
         self._experts = experts = config.experts
@@ -89,7 +89,7 @@ class Mixture:
         return chosen, shares if self._scales is None else shares * self._scales[chosen]
 
 
-def _take_choice_of_rank_0(chosen: Tensor, expert_count: int, ranks: Ranks) -> Tensor:
+def _take_choice_of_rank_0(chosen: Tensor, expert_count: int, ranks: NetworkRanks) -> Tensor:
     """Return the experts that rank 0 has chosen, without waiting for a GPU.
 
     Each rank has a slice of every expert, so all must run the same ones. But the last bit of a router's score depends
@@ -99,7 +99,7 @@ def _take_choice_of_rank_0(chosen: Tensor, expert_count: int, ranks: Ranks) -> T
     return ranks.sum_tensor(numbers).long().clamp(0, expert_count - 1)
 
 
-def _routed_sum(experts: Experts, gelu: bool, weights: LayerWeights) -> RoutedSum:
+def _routed_sum(experts: MoeConfig, gelu: bool, weights: LayerWeights) -> RoutedSum:
     gating = Gating(experts.limit, slope=1.702, offset=1.0) if experts.limit else _GELU if gelu else Gating()
     stacks = [weights.stack(f"mlp.experts.{part}_proj", experts.count) for part in ("gate", "up", "down")]
     if weights.device.type != "cpu":
@@ -108,7 +108,7 @@ def _routed_sum(experts: Experts, gelu: bool, weights: LayerWeights) -> RoutedSu
     return OneByOne(lambda matrix, number, x: products[matrix][number](x), range(experts.count), gating)
 
 
-def _product(stack: Stack, number: int) -> Callable[[Tensor], Tensor]:
+def _product(stack: StackedExpertMatrix, number: int) -> Callable[[Tensor], Tensor]:
     """Return the product with one expert's matrix on a CPU, where `Linear` gives the same bits in any batch."""
     matrix, scales, bias = (None if part is None else part[number] for part in stack)
     assert matrix is not None

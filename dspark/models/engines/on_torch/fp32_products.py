@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from dspark.models.engines.on_torch.openmp import torch_threads
-from dspark.models.engines.packed.weights import Buffer, Panels
+from dspark.models.engines.packed.weights import AlignedBuffer, Panels
 from dspark.models.files.stored_tensor import from_floats
 from dspark.native import step_library
 
@@ -22,7 +22,7 @@ _FEW_PRODUCTS = 1 << 16
 
 class _ThreadState(threading.local):
     def __init__(self) -> None:
-        self.scratch = Buffer(np.uint8)
+        self.scratch = AlignedBuffer(np.uint8)
 
 
 _thread_state = _ThreadState()

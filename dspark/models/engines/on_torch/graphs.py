@@ -9,7 +9,7 @@ import torch
 Mode = Literal["eager", "capture", "replay"]
 
 
-class Graphs:
+class StepGraphs:
     """A step reads and writes only tensors that outlive it, and has a key for everything else that it depends on.
 
     The graphs share their scratch memory, so they run one after the other.

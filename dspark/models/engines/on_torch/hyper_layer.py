@@ -14,14 +14,14 @@ from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_torch.activations import sigmoid, silu
 from dspark.models.engines.on_torch.decoder_layer import SelfAttention
 from dspark.models.engines.on_torch.delta_layer import DeltaLayer
-from dspark.models.engines.on_torch.feed_forward import Mixture, Mlp, all_reduce
+from dspark.models.engines.on_torch.feed_forward import Mlp, MoeLayer, all_reduce
 from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.layer_weights import LayerWeights
 from dspark.models.engines.on_torch.ngram_layer import NgramLayer
 from dspark.models.engines.on_torch.recurrence import Recurrence
 from dspark.models.engines.on_torch.rotation import RopeTable
 from dspark.models.engines.on_torch.sparse_attention import BlockIndexer
-from dspark.models.engines.shares import Ranks
+from dspark.models.engines.shares import NetworkRanks
 from dspark.models.segments import Segment
 
 
@@ -36,7 +36,7 @@ class PassInputs:
     ngram_embeddings: Tensor | None = None
 
 
-class Mixer:
+class HyperConnectionMixer:
     """The mixer whose tensors are called `name`. Only the last one, before the LM head, never `injects`."""
 
     def __init__(self, config: DecoderConfig, name: str, weights: LayerWeights, *, injects: bool = True) -> None:
@@ -69,16 +69,21 @@ class HyperLayer:
     """One layer. With `ranks`, it has this rank's share of attention and MLP, and all of the rest."""
 
     def __init__(
-        self, config: DecoderConfig, index: int, weights: LayerWeights, rope: RopeTable, ranks: Ranks | None = None
+        self,
+        config: DecoderConfig,
+        index: int,
+        weights: LayerWeights,
+        rope: RopeTable,
+        ranks: NetworkRanks | None = None,
     ) -> None:
         self._ranks = ranks
         has_ngrams = config.ngrams is not None and config.ngrams.layer == index
         self._ngrams = NgramLayer(config, weights) if has_ngrams else None
-        self._attention_mixer = Mixer(config, "attention_mixer", weights)
+        self._attention_mixer = HyperConnectionMixer(config, "attention_mixer", weights)
         is_recurrent = config.is_recurrent(index)
         self._attention = _Recurrent(config, index, weights) if is_recurrent else _Sparse(config, index, weights, rope)
-        self._mlp_mixer = Mixer(config, "mlp_mixer", weights)
-        self._feed_forward = (Mlp if config.experts is None else Mixture)(config, weights, ranks)
+        self._mlp_mixer = HyperConnectionMixer(config, "mlp_mixer", weights)
+        self._feed_forward = (Mlp if config.experts is None else MoeLayer)(config, weights, ranks)
 
     def __call__(self, streams: Tensor, inputs: PassInputs) -> tuple[Tensor, Tensor]:
         """Return the streams after this layer, and its attention's input, which is the previous layer's tap."""

@@ -18,7 +18,7 @@ _INDEX_ALIGNMENT = 16
 """The unit of a slot's length with an indexer. It gives whole blocks of any size, and whole cache lines of keys."""
 
 
-class Kind(NamedTuple):
+class AttentionLayerKind(NamedTuple):
     """A kind of attention layer, whose members share their masks. `group` is the number of query heads per KV head."""
 
     window: int
@@ -74,7 +74,9 @@ class KVCache:
 
         Their next pass on a GPU first clears their stale entries.
         """
-        self.kinds = [Kind(layer.window, config.heads // (layer.kv_heads or config.kv_heads)) for layer in layers]
+        self.kinds = [
+            AttentionLayerKind(layer.window, config.heads // (layer.kv_heads or config.kv_heads)) for layer in layers
+        ]
         self.split_keys = SplitKeys(config.heads, [pair[0] for pair in kept.values()])
         self.recurrent = RecurrentCache(config, slots, device) if config.delta_net else None
         """The states of the recurrent layers. A slot loses them when it gets another sequence's KV entries."""

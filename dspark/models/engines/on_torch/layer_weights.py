@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from torch import Tensor
 from torch.nn import functional as F
 
-from dspark.models.engines.on_torch.coded.experts_on_torch import Stack
+from dspark.models.engines.on_torch.coded.experts_on_torch import StackedExpertMatrix
 from dspark.models.engines.on_torch.linear import Linear
 
 EMBEDDING = "model.embed_tokens.weight"
@@ -61,12 +61,12 @@ class LayerWeights:
     def linear(self, name: str) -> Linear:
         return Linear(self.take(name), self._optional(f"{name}.bias"))
 
-    def stack(self, name: str, count: int) -> Stack:
+    def stack(self, name: str, count: int) -> StackedExpertMatrix:
         """Return one matrix of each of `count` experts, with their scales and biases."""
         scales, bias = (self._optional(f"{name}.{part}") for part in ("scales", "bias"))
         others = (None if rows is None else rows.view(count, -1, *rows.shape[1:]) for rows in (scales, bias))
         matrices = self.take(name)
-        return Stack(matrices.reshape(count, -1, matrices.shape[1]), *others)
+        return StackedExpertMatrix(matrices.reshape(count, -1, matrices.shape[1]), *others)
 
     def _optional(self, name: str) -> Tensor | None:
         return self._placed.pop(self._prefix + name, None)

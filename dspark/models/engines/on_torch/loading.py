@@ -12,7 +12,7 @@ from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.fp4_experts import stays_coded
 from dspark.models.engines.on_torch.placing import prepare_device
 from dspark.models.engines.on_torch.support import check_unrotated
-from dspark.models.engines.shares import Share
+from dspark.models.engines.shares import RankShare
 from dspark.models.files import hadamard
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.files.target_source import TargetSource
@@ -33,7 +33,11 @@ def as_tensor(stored: StoredTensor) -> Tensor:
 
 
 def read_weights(
-    source: TargetSource, only: frozenset[str] | None = None, *, keep_codes: bool = False, share: Share | None = None
+    source: TargetSource,
+    only: frozenset[str] | None = None,
+    *,
+    keep_codes: bool = False,
+    share: RankShare | None = None,
 ) -> Iterator[tuple[str, Tensor]]:
     """`source.stored` as tensors, one at a time. Rows that a GGUF has in rotary pairs are put back into halves.
 
@@ -56,7 +60,7 @@ def read_weights(
 
 
 def load_tensors(
-    stored: Mapping[str, StoredTensor], device: str, dtype: torch.dtype, share: Share | None = None
+    stored: Mapping[str, StoredTensor], device: str, dtype: torch.dtype, share: RankShare | None = None
 ) -> dict[str, Tensor]:
     """A drafter's weights, one at a time. A head that is tied to the embedding is placed once, unless ranks cut it."""
     prepare_device(device)
@@ -80,7 +84,7 @@ def load_target(
     device: str,
     dtype: torch.dtype,
     max_positions: int | None = None,
-    share: Share | None = None,
+    share: RankShare | None = None,
 ) -> TargetModel:
     """Read every weight and build the network. Takes seconds: call it off the event loop."""
     config = share.sizes(source.config) if share else source.config

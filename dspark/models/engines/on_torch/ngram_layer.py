@@ -1,4 +1,4 @@
-"""Turns n-gram embeddings into an update of the residual streams, on torch. `config.Ngrams` has the formulas."""
+"""Turns n-gram embeddings into an update of the residual streams, on torch. `config.NgramConfig` has the formulas."""
 
 from collections.abc import Sequence
 

@@ -12,12 +12,12 @@ import torch
 from torch import Tensor
 
 from dspark.models.config import MAX_REPLAY_TOKENS
-from dspark.models.engines.on_torch.delta_rule import CHUNK, Rows, chunked, stepwise
+from dspark.models.engines.on_torch.delta_rule import CHUNK, DeltaRuleRows, chunked, stepwise
 from dspark.models.engines.on_torch.ragged_attention import STEPWISE_ROWS
-from dspark.models.engines.on_torch.recurrent_cache import RecurrentCache, Stretch
+from dspark.models.engines.on_torch.recurrent_cache import RecurrentCache, RecurrentSegmentWork
 from dspark.models.segments import Segment
 
-Convolve = Callable[[Tensor], Rows]
+Convolve = Callable[[Tensor], DeltaRuleRows]
 """A layer's convolution, whose input is [sequences, convolution - 1 + tokens, width]."""
 
 
@@ -27,7 +27,7 @@ class _Group:
     `tables` are the host's index arrays that say where each line's tokens come from and go to.
     """
 
-    def __init__(self, cache: RecurrentCache, stretches: Sequence[Stretch]) -> None:
+    def __init__(self, cache: RecurrentCache, stretches: Sequence[RecurrentSegmentWork]) -> None:
         self._cache = cache
         self._stretches = stretches
         self._before = cache.net.convolution - 1
@@ -35,7 +35,7 @@ class _Group:
         lines = [self._line(number, stretch) for number, stretch in enumerate(stretches)]
         self.tables = [np.concatenate(parts, axis=1) for parts in zip(*lines, strict=True)]
 
-    def _line(self, number: int, stretch: Stretch) -> list[np.ndarray]:
+    def _line(self, number: int, stretch: RecurrentSegmentWork) -> list[np.ndarray]:
         ring = self._cache.ring
         before = self._before
         rollback_floor = stretch.rollback_floor
@@ -72,7 +72,7 @@ class _Group:
         outputs[self._rows] = found.transpose(1, 2).flatten(0, 1)[self._outputs]
 
 
-def _in_pieces(states: Tensor, rows: Rows, stretch: Stretch) -> Tensor:
+def _in_pieces(states: Tensor, rows: DeltaRuleRows, stretch: RecurrentSegmentWork) -> Tensor:
     """Run one stretch on a CPU. Which tokens go in chunks depends only on the segment, not on the state's lag."""
     end = stretch.end
     state = states[stretch.slot : stretch.slot + 1]

@@ -19,7 +19,7 @@ from dspark.models.saved import Saved
 from dspark.models.segments import Segment
 
 
-class Stretch(NamedTuple):
+class RecurrentSegmentWork(NamedTuple):
     """The work of one segment: replay the positions [first, start), and continue to `end`.
 
     The slot keeps the state at `rollback_floor`. `row` is the index of the segment's first token in the pass.
@@ -53,7 +53,7 @@ class RecurrentCache:
         self.ngram_inputs = torch.zeros(slots, ngrams.ring_rows if ngrams else 0, config.residual_width, device=device)
         self._tracker = RollbackTracker(slots)
 
-    def begin(self, segments: Sequence[Segment]) -> list[Stretch]:
+    def begin(self, segments: Sequence[Segment]) -> list[RecurrentSegmentWork]:
         """Plan a pass. Raises ValueError, and changes nothing, if a segment starts where it may not.
 
         The slots count as empty until `finish`, because a failed pass leaves some layers ahead of the others.
@@ -62,13 +62,15 @@ class RecurrentCache:
         row = 0
         for segment, (first, rollback_floor) in zip(segments, self._tracker.plan(segments), strict=True):
             stretches.append(
-                Stretch(segment.slot, first, segment.start, rollback_floor, segment.start + len(segment.tokens), row)
+                RecurrentSegmentWork(
+                    segment.slot, first, segment.start, rollback_floor, segment.start + len(segment.tokens), row
+                )
             )
             row += len(segment.tokens)
             self.forget(segment.slot)
         return stretches
 
-    def finish(self, segments: Sequence[Segment], stretches: Sequence[Stretch]) -> None:
+    def finish(self, segments: Sequence[Segment], stretches: Sequence[RecurrentSegmentWork]) -> None:
         if self.ngram_context:
             self.ngram_context.commit(segments)
         for stretch in stretches:

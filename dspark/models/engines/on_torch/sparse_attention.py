@@ -1,4 +1,4 @@
-"""Block-sparse attention on torch, request by request on any device. `config.Indexer` has the formulas.
+"""Block-sparse attention on torch, request by request on any device. `config.IndexerConfig` has the formulas.
 
 A token that attends by itself reads only the blocks that it has selected. A prefill chunk, whose tokens all select
 differently, reads the whole slot under a mask. The host waits for a GPU in neither case.
@@ -10,7 +10,7 @@ from functools import reduce
 import torch
 from torch import Tensor
 
-from dspark.models.config import Indexer
+from dspark.models.config import IndexerConfig
 from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.layer_weights import LayerWeights
 from dspark.models.engines.on_torch.masked import attend_masked
@@ -22,7 +22,7 @@ from dspark.models.segments import Segment
 class BlockIndexer:
     """The indexer of one attention layer."""
 
-    def __init__(self, indexer: Indexer, layer: int, weights: LayerWeights, rope: RopeTable) -> None:
+    def __init__(self, indexer: IndexerConfig, layer: int, weights: LayerWeights, rope: RopeTable) -> None:
         self._indexer = indexer
         self._layer = layer
         self._rope = rope
@@ -60,7 +60,9 @@ class BlockIndexer:
 class SparseAttention:
     """The `Attention` of one layer in one pass. `index_queries` [rows, heads, head_dim] are in the segments' order."""
 
-    def __init__(self, indexer: Indexer, cache: KVCache, segments: Sequence[Segment], index_queries: Tensor) -> None:
+    def __init__(
+        self, indexer: IndexerConfig, cache: KVCache, segments: Sequence[Segment], index_queries: Tensor
+    ) -> None:
         self._indexer = indexer
         self._cache = cache
         self._segments = segments

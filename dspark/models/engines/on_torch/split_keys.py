@@ -19,7 +19,7 @@ _TRIAL_KEYS = 300
 """The number of keys in the trial, which is enough for two parts."""
 
 
-class Runs(NamedTuple):
+class RequestTokenRuns(NamedTuple):
     """The tokens of a call, request by request. Tensors are contiguous int64 on the device."""
 
     slots: Tensor
@@ -34,7 +34,7 @@ class Runs(NamedTuple):
     """A bound above every key that is attended to."""
 
     @classmethod
-    def even(cls, slots: Tensor, latest: Tensor, span: int) -> Runs:
+    def even(cls, slots: Tensor, latest: Tensor, span: int) -> RequestTokenRuns:
         """slots [requests]; latest [requests, rows of each]."""
         width = latest.shape[1]
         bounds = torch.arange(0, latest.numel() + 1, width, device=latest.device)
@@ -64,7 +64,7 @@ class SplitKeys:
         q: Tensor,
         keys: Tensor,
         values: Tensor,
-        runs: Runs,
+        runs: RequestTokenRuns,
         *,
         window: int = 0,
         sinks: Tensor | None = None,
@@ -76,7 +76,7 @@ class SplitKeys:
 
 
 def _attend(
-    q: Tensor, keys: Tensor, values: Tensor, sinks: Tensor, runs: Runs, window: int, scale: float | None
+    q: Tensor, keys: Tensor, values: Tensor, sinks: Tensor, runs: RequestTokenRuns, window: int, scale: float | None
 ) -> Tensor:
     from dspark.models.engines.on_torch import split_kernels
 
@@ -98,7 +98,9 @@ class _Trial:
         self._latest = torch.arange(_TRIAL_KEYS - len(self._q), _TRIAL_KEYS, device=like.device)
 
     def on_kernels(self) -> Tensor:
-        calls = (Runs.even(self._latest.new_zeros(1), self._latest[None, :n], _TRIAL_KEYS) for n in self._widths)
+        calls = (
+            RequestTokenRuns.even(self._latest.new_zeros(1), self._latest[None, :n], _TRIAL_KEYS) for n in self._widths
+        )
         held = self._keys, self._values, self._sinks
         return torch.cat([_attend(self._q[: runs.width], *held, runs, 0, None) for runs in calls])
 

@@ -17,7 +17,7 @@ ALIGNMENT = 256
 
 
 def aligned_bytes(*sizes: int) -> int:
-    """Bytes that arrays of so many bytes take together in a `Staging`."""
+    """Bytes that arrays of so many bytes take together in a `DeviceStaging`."""
     return sum(-(-size // ALIGNMENT) * ALIGNMENT for size in sizes)
 
 
@@ -30,7 +30,7 @@ def _spans(sizes: Iterable[int]) -> list[slice]:
     return spans
 
 
-class Staging:
+class DeviceStaging:
     """Buffers for `up` bytes of uploads and `down` bytes of downloads (see `aligned_bytes`). One thread uses it.
 
     Arrays of the same sizes always land at the same addresses, so a CUDA graph may read them. That ends with `grows`,

@@ -5,13 +5,13 @@ from typing import cast
 
 import torch
 
-from dspark.models.description import Description
+from dspark.models.description import ModelDescription
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.device_logits import TorchLogits
 from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.loading import DTYPES, load_target
-from dspark.models.engines.on_torch.staging import Staging
-from dspark.models.engines.shares import Share
+from dspark.models.engines.on_torch.staging import DeviceStaging
+from dspark.models.engines.shares import RankShare
 from dspark.models.files.target_source import TargetSource
 from dspark.models.saved import Saved
 from dspark.models.segments import ForwardResult, Logits, Segment
@@ -28,9 +28,9 @@ class TorchTarget:
         self.network = network
         self.config = network.config
         self._threads = threads
-        self.description = Description.of_decoder(network.config, network.dtype.itemsize, compiled=False)
+        self.description = ModelDescription.of_decoder(network.config, network.dtype.itemsize, compiled=False)
         self._keeps_logits = keep_logits and network.device.type != "cpu"
-        self._for_heads, self._for_rows = (Staging(network.device, grows=True) for _ in range(2))
+        self._for_heads, self._for_rows = (DeviceStaging(network.device, grows=True) for _ in range(2))
 
     @classmethod
     def load(
@@ -41,7 +41,7 @@ class TorchTarget:
         dtype: str,
         max_positions: int | None,
         threads: int | None,
-        share: Share | None = None,
+        share: RankShare | None = None,
         keep_logits: bool = False,
     ) -> TorchTarget:
         if threads is not None:

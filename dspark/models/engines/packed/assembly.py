@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from dspark.models.config import DecoderConfig, Indexer, Ngrams
-from dspark.models.engines.packed.rotations import Rotations
+from dspark.models.config import DecoderConfig, IndexerConfig, NgramConfig
+from dspark.models.engines.packed.rotations import PackedRopeTables
 from dspark.models.engines.packed.weights import Panels, in_pairs
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.shapes import LAYER_EMBEDDING
@@ -45,7 +45,7 @@ JOIN = "model.join.weight"
 
 
 @dataclass(frozen=True, slots=True)
-class Names:
+class CheckpointTensorNames:
     """The names of a checkpoint's tensors. With tied embeddings, `head` equals `embedding`.
 
     A network with several residual streams has no final norm, and ignores `norm`.
@@ -57,7 +57,7 @@ class Names:
     head: str
 
 
-class Assembly:
+class NetworkBuilder:
     """The builder of a network, which also owns the memory that the network points to.
 
     `narrow` names the matrices whose activations may have 8 bits, by their fields, or as "head", "mixer",
@@ -72,12 +72,12 @@ class Assembly:
         self._panels = panels
         self._narrow = narrow
         self._kept: list[object] = []
-        self.rotations = Rotations()
+        self.rotations = PackedRopeTables()
 
     def forget_file(self) -> None:
         self._stored = {}
 
-    def network(self, names: Names, positions: int, rings: bool = False) -> Network:
+    def network(self, names: CheckpointTensorNames, positions: int, rings: bool = False) -> Network:
         """Build the network. Its vocabulary size is the number of rows of the LM head."""
         c = self._config
         layers = (DecoderLayer * c.layers)()
@@ -144,7 +144,7 @@ class Assembly:
         self._kept.append(kept)
         return int(kept.ctypes.data)
 
-    def _fill_ends(self, network: Network, names: Names) -> None:
+    def _fill_ends(self, network: Network, names: CheckpointTensorNames) -> None:
         if connections := self._config.hyper_connections:
             network.stream_count = connections.streams
         if names.head not in self._stored:  # of several pipeline stages, only the last has these tensors
@@ -213,7 +213,7 @@ class Assembly:
         self._fill_vectors(mixer, f"{name}.", {"norm": "norm", "inject": "inject"})
         return mixer
 
-    def _fill_ngrams(self, network: Network, sizes: Ngrams, prefix: str) -> None:
+    def _fill_ngrams(self, network: Network, sizes: NgramConfig, prefix: str) -> None:
         ngrams = network.ngrams
         ngrams.key = self._matrix(f"{prefix}key_proj", "ngrams")
         ngrams.value = self._matrix(f"{prefix}value_proj", "ngrams")
@@ -224,7 +224,7 @@ class Assembly:
         ngrams.kernel_size = sizes.convolution
         ngrams.dilation = sizes.size
 
-    def _fill_indexers(self, network: Network, sizes: Indexer, layers_prefix: str) -> None:
+    def _fill_indexers(self, network: Network, sizes: IndexerConfig, layers_prefix: str) -> None:
         """Give each attention layer its indexer."""
         indices = [index for index in range(self._config.layers) if not self._config.is_recurrent(index)]
         network.sparse = SparseSizes(len(indices), sizes.heads, sizes.head_dim, sizes.block_tokens, sizes.budget_blocks)

@@ -5,7 +5,7 @@ import ctypes
 from dspark.models import saved
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.packed.rings import PackedRings
-from dspark.models.engines.packed.rows import Rows
+from dspark.models.engines.packed.rows import PackedKvRows
 from dspark.models.engines.packed.states import PackedStates
 from dspark.models.ngram_context import NgramContext
 from dspark.models.saved import Saved
@@ -15,8 +15,8 @@ from dspark.native.step_library import padded
 class PackedCache:
     """Keys and values of every position, and the `states` of recurrent layers or of those that keep a window.
 
-    `Rows` explains `number_bytes`, `columns` and `has_signed_keys`. `window` is that of the network's ring buffers, or
-    0. With `is_int16`, numbers of two bytes are integers instead of fp16, in the same memory.
+    `PackedKvRows` explains `number_bytes`, `columns` and `has_signed_keys`. `window` is that of the network's ring
+    buffers, or 0. With `is_int16`, numbers of two bytes are integers instead of fp16, in the same memory.
     """
 
     def __init__(
@@ -34,7 +34,7 @@ class PackedCache:
         self.slots = slots
         self.length = padded(length)
         layers = config.kv_layers(window > 0)
-        self._rows = Rows(
+        self._rows = PackedKvRows(
             layers, slots, self.length, number_bytes, columns, config.indexer, has_signed_keys=has_signed_keys
         )
         self.description = self._rows.description
@@ -47,7 +47,7 @@ class PackedCache:
         elif window:
             ring = min(padded(window + config.ring_spare_tokens), self.length)
             layers = config.kv_layers(True, in_rings=True)
-            rows = Rows(layers, slots, ring, number_bytes, columns, has_signed_keys=has_signed_keys)
+            rows = PackedKvRows(layers, slots, ring, number_bytes, columns, has_signed_keys=has_signed_keys)
             rows.description.is_int16 = is_int16
             self.states = PackedRings(rows, slots, self.length, window, config.ring_spare_tokens)
             self.description.rings = ctypes.addressof(rows.description)

@@ -13,9 +13,9 @@ import numpy as np
 
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, add_path_to_errors, read_json
-from dspark.models.description import Description
+from dspark.models.description import ModelDescription
 from dspark.models.engines.embedding import MAX_PASS_INPUTS, Embed, EmbeddingModel, InputTokenizer
-from dspark.models.engines.engine import PACKED, Options, refuse_hole, refuse_holes
+from dspark.models.engines.engine import PACKED, ModelEngineOptions, refuse_hole, refuse_holes
 from dspark.models.engines.packed import native_support, quantize
 from dspark.models.engines.packed.encoder import Floats, PackedEncoder, count_layer_bytes
 from dspark.models.engines.packed.engine import PackedEngine
@@ -50,7 +50,7 @@ type _ComputeStates = Callable[[Sequence[TokenSequence]], Sequence[Floats]]
 """A function that returns the last hidden states of each input. It may leave out those that are not pooled."""
 
 
-def plan(source: TargetSource, options: Options, context_limit: int) -> EmbeddingModel:
+def plan(source: TargetSource, options: ModelEngineOptions, context_limit: int) -> EmbeddingModel:
     """Size a checkpoint or a GGUF with a pooling. Raises ModelConfigError if this engine cannot compute it."""
     PackedEngine.check_machine()
     with add_path_to_errors(source.path):
@@ -66,7 +66,7 @@ def plan(source: TargetSource, options: Options, context_limit: int) -> Embeddin
         return _EncoderModel(source, options, context_limit, config, tensors, modules)
 
 
-def _plan_gguf(source: GgufSource, options: Options, context_limit: int) -> EmbeddingModel:
+def _plan_gguf(source: GgufSource, options: ModelEngineOptions, context_limit: int) -> EmbeddingModel:
     file = source.file.container
     modules = SentenceModules(pooling=gguf_purpose.read_pooling(file.optional))
     architecture = file.required("general.architecture")
@@ -95,7 +95,7 @@ class _PackedModel[Config: (EncoderConfig, DecoderConfig)](EmbeddingModel):
     def __init__(
         self,
         source: TargetSource,
-        options: Options,
+        options: ModelEngineOptions,
         context_limit: int,
         config: Config,
         tensors: Mapping[str, StoredTensor],
@@ -182,7 +182,7 @@ class _EncoderModel(_PackedModel[EncoderConfig]):
     def __init__(
         self,
         source: TargetSource,
-        options: Options,
+        options: ModelEngineOptions,
         context_limit: int,
         config: EncoderConfig,
         tensors: Mapping[str, StoredTensor],
@@ -224,7 +224,7 @@ class _DecoderModel(_PackedModel[DecoderConfig]):
     def __init__(
         self,
         source: TargetSource,
-        options: Options,
+        options: ModelEngineOptions,
         context_limit: int,
         config: DecoderConfig,
         tensors: Mapping[str, StoredTensor],
@@ -247,7 +247,7 @@ class _DecoderModel(_PackedModel[DecoderConfig]):
 
     @property
     def ram_bytes(self) -> int:
-        description = Description.of_decoder(self._config, _KV_BYTES, compiled=True, positions=self.max_context)
+        description = ModelDescription.of_decoder(self._config, _KV_BYTES, compiled=True, positions=self.max_context)
         # The slot of a pass's n-th longest input never holds more than an n-th of the pass.
         lengths = [self.max_context, *(self.pass_tokens // rank + BLOCK for rank in range(2, MAX_PASS_INPUTS + 1))]
         cache_bytes = sum(lengths) * description.position_bytes + MAX_PASS_INPUTS * description.slot_bytes

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.packed.weights import Buffer, best_instructions
+from dspark.models.engines.packed.weights import AlignedBuffer, best_instructions
 from dspark.models.files.encoder_files import EncoderConfig
 from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
@@ -51,8 +51,8 @@ class PackedEncoder:
         self._instruction_set = step_library.INSTRUCTIONS.index(instructions or best_instructions())
         self._threads = threads or step_library.threads()
         self._config = config
-        self._scratch = Buffer(np.uint8)
-        self._states = Buffer(np.float32)
+        self._scratch = AlignedBuffer(np.uint8)
+        self._states = AlignedBuffer(np.float32)
 
         words = tensors["token_embd.weight"]
         with read_once(words.data):

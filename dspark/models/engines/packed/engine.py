@@ -6,10 +6,10 @@ from dataclasses import replace
 from typing import Any, cast
 
 from dspark.models.config import DecoderConfig, ModelConfigError, add_path_to_errors
-from dspark.models.description import Description
+from dspark.models.description import ModelDescription
 from dspark.models.engines import arithmetic, layer_ranges
 from dspark.models.engines.decoders import DecoderEngine
-from dspark.models.engines.engine import AUTO, PACKED, Options
+from dspark.models.engines.engine import AUTO, PACKED, ModelEngineOptions
 from dspark.models.engines.layer_ranges import LayerCost, ModelCosts
 from dspark.models.engines.packed import native_support, quantize
 from dspark.models.engines.packed.saved_layers import SavedLayers
@@ -18,7 +18,7 @@ from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.engines.packed.thread_tuner import make_thread_tuner
 from dspark.models.engines.packed.weight_memory import WeightMemory
 from dspark.models.engines.packed.weights import best_instructions, packed_bytes, packed_kind
-from dspark.models.engines.shares import Share, in_blocks
+from dspark.models.engines.shares import RankShare, in_blocks
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
 from dspark.native import step_library
@@ -26,13 +26,13 @@ from dspark.native import step_library
 _KV_FORMATS_BY_BYTES = {1: "int8", 2: "f16", 4: "fp32"}
 
 
-def _prefers_int16_kv(config: DecoderConfig, options: Options) -> bool:
+def _prefers_int16_kv(config: DecoderConfig, options: ModelEngineOptions) -> bool:
     """Return whether the KV cache holds 16-bit integers instead of fp16. Block-sparse attention cannot read those."""
     is_default = options.dtype == PACKED and options.kv_cache_dtype == AUTO
     return is_default and not config.indexer
 
 
-def _fit_rings_to_images(config: DecoderConfig, options: Options) -> DecoderConfig:
+def _fit_rings_to_images(config: DecoderConfig, options: ModelEngineOptions) -> DecoderConfig:
     """Enlarge Gemma 4's ring buffers for the requested images. Gemma 3's have a fixed size, and ranks take none."""
     if config.image_attention != "window_layers" or options.ranks > 1:
         return config
@@ -49,7 +49,7 @@ class PackedEngine(DecoderEngine):
     supports_pipeline_parallel = True
     portable_kernels = arithmetic.PACKED_KERNELS_LABEL
 
-    def __init__(self, source: TargetSource, options: Options) -> None:
+    def __init__(self, source: TargetSource, options: ModelEngineOptions) -> None:
         super().__init__(source, options)
         reason = native_support.obstacle(source.config)
         if reason and options.pipeline_stages > 1:
@@ -67,7 +67,7 @@ class PackedEngine(DecoderEngine):
             raise ModelConfigError(reason or f"the native pass needs {step_library.BLOCK} columns for each rank")
         self._kv_bytes = (1 if options.kv_cache_dtype == "int8" else 2) if options.packed else 4
         self._config = _fit_rings_to_images(source.config, options)
-        self.description = Description.of_decoder(self._config, self._kv_bytes, compiled=True)
+        self.description = ModelDescription.of_decoder(self._config, self._kv_bytes, compiled=True)
         self.dtype = options.dtype
         self.kernels = best_instructions()
         # This text is in the keys of released prefix files, and stays. Changes are counted by `arithmetic.VERSION`.
@@ -93,7 +93,7 @@ class PackedEngine(DecoderEngine):
             )
 
     @staticmethod
-    def check_options(options: Options) -> None:
+    def check_options(options: ModelEngineOptions) -> None:
         if options.pipeline_stages > 1 and (options.device != "cpu" or options.dtype == "bf16"):
             other = "--dtype bf16" if options.device == "cpu" else f"--device {options.device}"
             raise ModelConfigError(
@@ -118,7 +118,7 @@ class PackedEngine(DecoderEngine):
         layers = []
         for index, products in enumerate(layer_ranges.count_products(config)):
             alone = layer_ranges.slice_config(config, range(index, index + 1))
-            cache = Description.of_decoder(alone, self._kv_bytes, compiled=True, positions=positions)
+            cache = ModelDescription.of_decoder(alone, self._kv_bytes, compiled=True, positions=positions)
             layers.append(LayerCost(products, weight_bytes[index], cache.position_bytes, cache.slot_bytes))
         return ModelCosts(layers, ends=LayerCost(config.vocab_size * config.hidden_size, weight_bytes[None]))
 
@@ -166,7 +166,7 @@ class PackedEngine(DecoderEngine):
             self._prepared_memory = WeightMemory(int(self.weight_bytes()))
             self._prepared_memory.begin_clearing()
 
-    def _load(self, positions: int | None, share: Share | None) -> PackedTarget:
+    def _load(self, positions: int | None, share: RankShare | None) -> PackedTarget:
         arguments = self._list_arguments(positions, has_ngrams=self._config.ngrams is not None)
         tensors = self._tensors()
         memory, self._prepared_memory = self._prepared_memory, None

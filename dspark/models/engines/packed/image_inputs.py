@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from dspark.models.config import DecoderConfig
-from dspark.models.engines.packed.rotations import Rotations
+from dspark.models.engines.packed.rotations import PackedRopeTables
 from dspark.models.image_positions import frequency_axes, rotary_positions
 from dspark.models.segments import ImageSpan, Segment
 from dspark.native import step_library
@@ -16,7 +16,7 @@ PADDING_TOKEN = 0
 
 
 @dataclass(frozen=True, slots=True)
-class ImageInputs:
+class ImageInputArrays:
     """The arrays behind `image_inputs` of step.h, which must stay alive during the pass. Each has a row per token."""
 
     tokens: list[int]
@@ -41,8 +41,8 @@ class ImageInputs:
 
 
 def gather_image_inputs(
-    config: DecoderConfig, segments: Sequence[Segment], rotations: Rotations, *, is_embedded: bool = False
-) -> ImageInputs:
+    config: DecoderConfig, segments: Sequence[Segment], rotations: PackedRopeTables, *, is_embedded: bool = False
+) -> ImageInputArrays:
     """Collect the inputs of a pass. Raises ValueError for an image span that cannot be computed as given.
 
     With `is_embedded`, the pass starts from a residual stream that has the images' embeddings already.
@@ -70,7 +70,7 @@ def gather_image_inputs(
         angles = _gather_angles(config, segments, rotations)
         if config.indexer:
             block_angles = _gather_angles(config, segments, rotations, config.indexer.block_tokens)
-    return ImageInputs(tokens, image_ends, embeddings, angles, block_angles)
+    return ImageInputArrays(tokens, image_ends, embeddings, angles, block_angles)
 
 
 def _scaled_embeddings(config: DecoderConfig, image: ImageSpan, start: int, end: int) -> np.ndarray:
@@ -87,7 +87,7 @@ def _check_whole_span(config: DecoderConfig, image: ImageSpan, start: int, end: 
 
 
 def _gather_angles(
-    config: DecoderConfig, segments: Sequence[Segment], rotations: Rotations, block_tokens: int = 1
+    config: DecoderConfig, segments: Sequence[Segment], rotations: PackedRopeTables, block_tokens: int = 1
 ) -> np.ndarray:
     """Return, for each token, the angles of the first position in its block of `block_tokens`."""
     positions = []

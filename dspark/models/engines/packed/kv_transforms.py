@@ -19,7 +19,7 @@ import hashlib
 import numpy as np
 
 from dspark.models.config import DecoderConfig
-from dspark.models.engines.packed.rotations import Rotations
+from dspark.models.engines.packed.rotations import PackedRopeTables
 from dspark.models.engines.packed.weights import Panels
 from dspark.native.portable_math import cos_and_sin
 from dspark.native.step_library import BLOCK, DecoderLayer, KvTransform, Matrix, Network
@@ -40,7 +40,7 @@ _CENTRING_RATIO = 2
 class KvTransforms:
     """The transforms of a network. This object sets the layers' `kv_transforms`, and owns their memory."""
 
-    def __init__(self, config: DecoderConfig, network: Network, panels: Panels, rotations: Rotations) -> None:
+    def __init__(self, config: DecoderConfig, network: Network, panels: Panels, rotations: PackedRopeTables) -> None:
         self.head_count = 0
         self._kept: list[object] = []
         for index, layer in enumerate(network.layers[: config.layers]):

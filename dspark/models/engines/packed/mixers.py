@@ -12,9 +12,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from dspark.models.engines.tensor_cut import Cut
+from dspark.models.engines.tensor_cut import TensorCut
 from dspark.models.files.mapped_pages import read_once
-from dspark.models.files.stored_tensor import Stack, StoredTensor, as_floats, from_floats
+from dspark.models.files.stored_tensor import StackedTensors, StoredTensor, as_floats, from_floats
 from dspark.native.step_library import BLOCK
 
 
@@ -35,11 +35,11 @@ def _stack_by_stream(down: StoredTensor, streams: int) -> StoredTensor:
     """Cut the inputs into those of each stream, and put these matrices one below the other."""
     rank, width = down.shape
     hidden = width // streams
-    parts = [Cut(columns=[range(first, first + hidden)]).of_stored(down) for first in range(0, width, hidden)]
+    parts = [TensorCut(columns=[range(first, first + hidden)]).of_stored(down) for first in range(0, width, hidden)]
     factors = parts[0].factors
     return replace(
         parts[0],
-        storage=Stack(streams, rank, lambda stream: parts[stream].data),
+        storage=StackedTensors(streams, rank, lambda stream: parts[stream].data),
         shape=(streams * rank, hidden),
         factors=None if factors is None else np.tile(factors, streams),
     )
@@ -50,13 +50,13 @@ def _interleave_streams(up: StoredTensor, streams: int) -> StoredTensor:
     order = np.arange(up.shape[0]).reshape(streams, -1, BLOCK).transpose(1, 0, 2).reshape(-1)
 
     def read_rows(_: int) -> np.ndarray:
-        """Read the matrix as one piece. A `Cut` would ask the disk for each of its hundreds of spans."""
+        """Read the matrix as one piece. A `TensorCut` would ask the disk for each of its hundreds of spans."""
         data = up.data
         with read_once(data):
             return data.take(order, axis=0)
 
     factors = None if up.factors is None else up.factors[order]
-    return replace(up, storage=Stack(1, len(order), read_rows), factors=factors)
+    return replace(up, storage=StackedTensors(1, len(order), read_rows), factors=factors)
 
 
 def _fold_norm(inject: StoredTensor, norm: StoredTensor, streams: int) -> StoredTensor:

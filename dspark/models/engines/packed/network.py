@@ -13,16 +13,16 @@ import numpy as np
 from dspark.models.config import DecoderConfig
 from dspark.models.description import layer_of_tap
 from dspark.models.engines.packed import mixers, pass_costs
-from dspark.models.engines.packed.assembly import Assembly, Names
+from dspark.models.engines.packed.assembly import CheckpointTensorNames, NetworkBuilder
 from dspark.models.engines.packed.cache import PackedCache
-from dspark.models.engines.packed.image_inputs import ImageInputs, gather_image_inputs
+from dspark.models.engines.packed.image_inputs import ImageInputArrays, gather_image_inputs
 from dspark.models.engines.packed.kv_transforms import KvTransforms
 from dspark.models.engines.packed.quantize import is_quantized
 from dspark.models.engines.packed.thread_tuner import MIN_LARGE_BATCH_TOKENS, BatchShape, ThreadTuner
-from dspark.models.engines.packed.tree_inputs import TreeInputs
+from dspark.models.engines.packed.tree_inputs import TreeInputArrays
 from dspark.models.engines.packed.weight_memory import WeightMemory
-from dspark.models.engines.packed.weights import Buffer, Panels
-from dspark.models.engines.shares import Share, compact_code_bytes
+from dspark.models.engines.packed.weights import AlignedBuffer, Panels
+from dspark.models.engines.shares import RankShare, compact_code_bytes
 from dspark.models.files.ngram_table import NgramTable
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.segments import ForwardResult, Segment
@@ -74,14 +74,14 @@ class PackedNetwork:
         self,
         config: DecoderConfig,
         stored: Mapping[str, StoredTensor],
-        names: Names,
+        names: CheckpointTensorNames,
         *,
         positions: int,
         rings: bool = False,
         narrow: frozenset[str] = frozenset(),
         instructions: str | None = None,
         threads: int | None = None,
-        share: Share | None = None,
+        share: RankShare | None = None,
         ngram_table: NgramTable | None = None,
         memory: WeightMemory | None = None,
     ) -> None:
@@ -95,16 +95,16 @@ class PackedNetwork:
         self.threads = threads or step_library.threads()
         self.thread_tuner: ThreadTuner | None = None
         self.panels = Panels(stored, instructions, memory)
-        self._assembly = Assembly(config, stored, self.panels, narrow)
-        self._numbers = Buffer(np.int32)
-        self._places = Buffer(np.int64)
-        self._scratch = Buffer(np.uint8)
-        self._taps = Buffer(np.uint16)
-        self._logits = Buffer(np.float32)
-        self._hidden = Buffer(np.float32)
-        self._streams = Buffer(np.float32)
+        self._assembly = NetworkBuilder(config, stored, self.panels, narrow)
+        self._numbers = AlignedBuffer(np.int32)
+        self._places = AlignedBuffer(np.int64)
+        self._scratch = AlignedBuffer(np.uint8)
+        self._taps = AlignedBuffer(np.uint16)
+        self._logits = AlignedBuffer(np.float32)
+        self._hidden = AlignedBuffer(np.float32)
+        self._streams = AlignedBuffer(np.float32)
         self._work = step_library.PassArgs()
-        self._images: ImageInputs | None = None
+        self._images: ImageInputArrays | None = None
         self._share = share
         if share is not None:
             self._bounds = np.array(share.bounds, np.int64)
@@ -164,7 +164,7 @@ class PackedNetwork:
         work = self._work
         self._place(cache, [(s.slot, s.start, len(s.tokens)) for s in segments])
         tokens = self._take_inputs(segments)
-        tree = TreeInputs(segments) if any(segment.tree for segment in segments) else None
+        tree = TreeInputArrays(segments) if any(segment.tree for segment in segments) else None
         work.tree = ctypes.pointer(tree.description) if tree else None
         rows = len(tokens)
         hidden_size = self.config.hidden_size

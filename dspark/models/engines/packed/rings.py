@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from dspark.models import saved
-from dspark.models.engines.packed.rows import Rows
+from dspark.models.engines.packed.rows import PackedKvRows
 from dspark.models.rollback import RollbackTracker
 from dspark.models.saved import Saved
 from dspark.models.segments import ImageSpan, Segment
@@ -15,7 +15,7 @@ class PackedRings:
     `rows` holds the window plus `spare_tokens` positions, or the whole slot if that is shorter.
     """
 
-    def __init__(self, rows: Rows, slots: int, length: int, window: int, spare_tokens: int) -> None:
+    def __init__(self, rows: PackedKvRows, slots: int, length: int, window: int, spare_tokens: int) -> None:
         self.rows = rows
         self.tracker = RollbackTracker(slots, spare_tokens, window)
         self._length = length

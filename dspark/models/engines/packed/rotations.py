@@ -11,7 +11,7 @@ _POSITIONS_PER_FILL = 256
 """The number of positions that are computed at a time, which takes a few milliseconds of a round."""
 
 
-class Rotations:
+class PackedRopeTables:
     """The RoPE tables of a network. This object owns the memory that the layers point to."""
 
     def __init__(self) -> None:

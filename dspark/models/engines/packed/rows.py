@@ -11,7 +11,7 @@ from itertools import groupby
 import numpy as np
 
 from dspark.models import saved
-from dspark.models.config import Indexer, LayerSizes, kv_bytes_per_token
+from dspark.models.config import IndexerConfig, LayerSizes, kv_bytes_per_token
 from dspark.models.engines.packed.saved_panels import SAVED_COLUMNS, ViewPairs, pair_runs, view_runs
 from dspark.models.saved import Bytes
 from dspark.native import step_library
@@ -22,7 +22,9 @@ _COMMITTED_AT_ONCE = 512
 _KEY_OFFSET = np.uint8(128)
 
 
-def _index_shapes(indexer: Indexer, layers: Sequence[LayerSizes], slots: int, length: int) -> list[tuple[int, ...]]:
+def _index_shapes(
+    indexer: IndexerConfig, layers: Sequence[LayerSizes], slots: int, length: int
+) -> list[tuple[int, ...]]:
     """Return the shapes of the raw keys and of the block keys, in which each position has an equal part of a block."""
     per_position = (slots, sum(1 for layer in layers if layer.kv_heads), length)
     return [(*per_position, indexer.head_dim), (*per_position, indexer.head_dim // indexer.block_tokens)]
@@ -33,7 +35,7 @@ def _count_padded(start: int, end: int, unit_positions: int) -> int:
     return end + -end % unit_positions - (start - start % unit_positions)
 
 
-class Rows:
+class PackedKvRows:
     """The KV entries of some layers, for all slots. Memory is taken as positions are written.
 
     `length` is a multiple of `BLOCK`, and `columns` is the width of a panel. `number_bytes` is 4 for fp32, 2 for fp16
@@ -50,7 +52,7 @@ class Rows:
         length: int,
         number_bytes: int,
         columns: int,
-        indexer: Indexer | None = None,
+        indexer: IndexerConfig | None = None,
         *,
         has_signed_keys: bool = False,
     ) -> None:

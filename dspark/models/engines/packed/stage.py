@@ -14,13 +14,13 @@ from typing import Any
 import numpy as np
 
 from dspark.models.config import DecoderConfig
-from dspark.models.description import Description
+from dspark.models.description import ModelDescription
 from dspark.models.engines import layer_ranges
 from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.engines.packed.network import PassResult
 from dspark.models.engines.packed.rings import PackedRings
 from dspark.models.engines.packed.target import PackedTarget
-from dspark.models.engines.packed.weights import Buffer
+from dspark.models.engines.packed.weights import AlignedBuffer
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.segments import Segment
 
@@ -41,14 +41,14 @@ class PackedStage(PackedTarget):
         self.layers = layers
         self.is_last = layers.stop == config.layers
         self.whole = replace(self.description, computes_trees=False)
-        own = Description.of_decoder(self.config, self.kv_bytes, compiled=True, positions=self._network.positions)
+        own = ModelDescription.of_decoder(self.config, self.kv_bytes, compiled=True, positions=self._network.positions)
         self.description = replace(
             self.whole,
             position_bytes=own.position_bytes,
             slot_bytes=own.slot_bytes,
             saved_state_bytes=own.saved_state_bytes,
         )
-        self._output = Buffer(np.float32)
+        self._output = AlignedBuffer(np.float32)
 
     @property
     def input_width(self) -> int:

@@ -13,9 +13,9 @@ import gguf
 import numpy as np
 
 from dspark.models.config import DecoderConfig, ModelConfigError
-from dspark.models.description import Description
+from dspark.models.description import ModelDescription
 from dspark.models.engines import layer_ranges
-from dspark.models.engines.packed.assembly import Names
+from dspark.models.engines.packed.assembly import CheckpointTensorNames
 from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.engines.packed.native_support import obstacle
 from dspark.models.engines.packed.network import PackedNetwork, PassResult
@@ -23,7 +23,7 @@ from dspark.models.engines.packed.rings import PackedRings
 from dspark.models.engines.packed.thread_tuner import ThreadTuner
 from dspark.models.engines.packed.weight_memory import WeightMemory
 from dspark.models.engines.packed.weights import packed_kind
-from dspark.models.engines.shares import Share
+from dspark.models.engines.shares import RankShare
 from dspark.models.files.ngram_table import NgramTable
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.saved import Saved
@@ -69,7 +69,7 @@ class PackedTarget:
         threads: int | None = None,
         kv_bytes: int = 2,
         int16_kv: bool = False,
-        share: Share | None = None,
+        share: RankShare | None = None,
         ngram_table: NgramTable | None = None,
         layers: range | None = None,
         memory: WeightMemory | None = None,
@@ -84,7 +84,7 @@ class PackedTarget:
         self.kv_bytes = kv_bytes
         self.int16_kv = int16_kv
         positions = min(config.max_context, max_positions or config.max_context)
-        self.description = Description.of_decoder(config, kv_bytes, compiled=True, positions=positions)
+        self.description = ModelDescription.of_decoder(config, kv_bytes, compiled=True, positions=positions)
         if share is not None:  # the ranks' plans carry neither embeddings nor trees
             self.description = replace(self.description, takes_images=False, computes_trees=False)
         embedding = "model.embed_tokens.weight"
@@ -99,7 +99,7 @@ class PackedTarget:
         self._network = PackedNetwork(
             config,
             stored,
-            Names("model.layers.", embedding, "model.norm.weight", head),
+            CheckpointTensorNames("model.layers.", embedding, "model.norm.weight", head),
             positions=positions,
             rings=self.description.window > 0,
             narrow=narrow_products,

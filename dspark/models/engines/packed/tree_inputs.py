@@ -8,7 +8,7 @@ from dspark.models.segments import Segment
 from dspark.native import step_library
 
 
-class TreeInputs:
+class TreeInputArrays:
     """The arrays behind `tree_inputs` of step.h, which must stay alive during the pass.
 
     Raises ValueError for a tree that does not fit its segment, since native code reads where it is told.

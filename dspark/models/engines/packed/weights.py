@@ -20,7 +20,7 @@ from dspark.models.engines.packed.arm_timing import DOTPROD, I8MM, choose_arm_in
 from dspark.models.engines.packed.quantize import rows_in
 from dspark.models.engines.packed.weight_memory import WeightMemory
 from dspark.models.files.mapped_pages import read_once
-from dspark.models.files.stored_tensor import NewerFormat, Stack, StoredTensor, block_sizes, format_name
+from dspark.models.files.stored_tensor import NewerFormat, StackedTensors, StoredTensor, block_sizes, format_name
 from dspark.native import step_library
 from dspark.native.step_library import padded
 from dspark.process import huge_pages
@@ -49,7 +49,7 @@ def in_pairs(values: np.ndarray, head_dim: int, rotated: int = 0) -> np.ndarray:
     return values[order.reshape(-1)]
 
 
-class Buffer:
+class AlignedBuffer:
     """Memory that native code reads or writes from call to call; it begins at a cache line, and grows when asked."""
 
     def __init__(self, dtype: type) -> None:
@@ -156,7 +156,7 @@ class Panels:
         kind = packed_kind(tensor)
         head = rows // heads if heads and not tensor.paired else 1
         unit = math.lcm(head, step_library.BLOCK)  # whole heads and whole panels
-        if isinstance(tensor.storage, Stack) and tensor.storage.rows % unit == 0:
+        if isinstance(tensor.storage, StackedTensors) and tensor.storage.rows % unit == 0:
             unit = tensor.storage.rows  # an expert that two pieces share would be converted twice
         step = unit * max(1, _PIECE // max(packed_bytes(one, (unit, inputs)) for one in (kind, tensor.kind)))
         matrix.out_features = 0
@@ -190,7 +190,7 @@ class Panels:
         """x [rows, inputs] @ weight^T in fp32, as a pass computes it: for checks."""
         x = np.ascontiguousarray(x, np.float32)
         out = np.empty((len(x), padded(weight.out_features)), np.float32)
-        scratch = Buffer(np.uint8)
+        scratch = AlignedBuffer(np.uint8)
         work = step_library.MatmulArgs(weight, x.ctypes.data, None, out.ctypes.data, rows=len(x))
         while needed := self.native.dspark_step_matmul(self.code, work, threads):
             scratch.lend(work, needed)

@@ -13,13 +13,13 @@ from ...limits import AUTH_NONCE_BYTES
 from ...negotiation import HelloParameters, hello_message
 from ..judging import SlotBook, same, shown
 from ..verdicts import Unmet, Unsupported
-from .traffic import Traffic
+from .traffic import VerifierSideTraffic
 
 
-class Handshake:
+class HarnessHandshake:
     """HELLO and its answers. Each HELLO empties ``slots``."""
 
-    def __init__(self, wire: Traffic, slots: dict[int, SlotBook]) -> None:
+    def __init__(self, wire: VerifierSideTraffic, slots: dict[int, SlotBook]) -> None:
         self._wire = wire
         self.facts = wire.facts
         self.slots = slots

@@ -25,7 +25,7 @@ from ...registry import (
 )
 from ..forge import token_bytes_of
 from ..judging import SlotBook
-from .handshake import Handshake
+from .handshake import HarnessHandshake
 
 SESSION = 1000
 
@@ -33,7 +33,7 @@ SESSION = 1000
 class MessageMaker:
     """Legal messages for the slots as they stand, for a case to send or to spoil. Sends nothing."""
 
-    def __init__(self, handshake: Handshake, slots: dict[int, SlotBook]) -> None:
+    def __init__(self, handshake: HarnessHandshake, slots: dict[int, SlotBook]) -> None:
         self._handshake = handshake
         self.facts = handshake.facts
         self.slots = slots

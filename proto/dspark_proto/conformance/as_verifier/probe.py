@@ -18,14 +18,14 @@ from ...registry import (
 from ..clock import NS_PER_MS
 from ..judging import same, shown
 from ..verdicts import Unmet
-from .handshake import Handshake
-from .traffic import Traffic
+from .handshake import HarnessHandshake
+from .traffic import VerifierSideTraffic
 
 
-class Probe:
+class TesteeProbe:
     """Looks into the testee with PING and STATS."""
 
-    def __init__(self, wire: Traffic, handshake: Handshake) -> None:
+    def __init__(self, wire: VerifierSideTraffic, handshake: HarnessHandshake) -> None:
         self._wire = wire
         self._handshake = handshake
         self.link = wire.link

@@ -18,16 +18,16 @@ from ...messages import (
 from ...prefix import NO_KEY, Key
 from ..clock import NS_PER_MS
 from ..judging import shown
-from ..links import Link
+from ..links import TesteeLink
 from ..verdicts import Skipped, TimedOut, Unmet
 
 EPOCH = 0x1122334455667788
 
 
-class Traffic:
+class VerifierSideTraffic:
     """Frames to and from the testee. ``epoch`` is the harness's own, ``credit_limit`` the testee's latest."""
 
-    def __init__(self, link: Link, facts: Facts) -> None:
+    def __init__(self, link: TesteeLink, facts: Facts) -> None:
         self.link = link
         self.facts = facts
         self.epoch = EPOCH

@@ -27,13 +27,13 @@ from ...registry import (
     ErrorCode,
     Scope,
 )
-from ..judging import Reply, SlotBook, judged, same, shown
-from ..links import Link, joined
+from ..judging import JudgedReply, SlotBook, judged, same, shown
+from ..links import TesteeLink, joined
 from ..verdicts import Remarks, Unmet, Unsupported, WrongCode
-from .handshake import Handshake
+from .handshake import HarnessHandshake
 from .message_maker import MessageMaker
-from .probe import Probe
-from .traffic import Traffic
+from .probe import TesteeProbe
+from .traffic import VerifierSideTraffic
 
 PROMPT = 4
 
@@ -41,16 +41,16 @@ PROMPT = 4
 class DrafterUnderTest(Remarks):
     """Whole legal steps and verdicts; a case that deviates uses ``wire``, ``handshake``, ``make`` and ``probe``."""
 
-    def __init__(self, link: Link, facts: Facts, another: Callable[[], Link | None] = lambda: None) -> None:
+    def __init__(self, link: TesteeLink, facts: Facts, another: Callable[[], TesteeLink | None] = lambda: None) -> None:
         self.link = link
         self.facts = facts
-        self.opened: list[Link] = []
+        self.opened: list[TesteeLink] = []
         self._another = another
         self.slots: dict[int, SlotBook] = {}
-        self.wire = Traffic(link, facts)
-        self.handshake = Handshake(self.wire, self.slots)
+        self.wire = VerifierSideTraffic(link, facts)
+        self.handshake = HarnessHandshake(self.wire, self.slots)
         self.make = MessageMaker(self.handshake, self.slots)
-        self.probe = Probe(self.wire, self.handshake)
+        self.probe = TesteeProbe(self.wire, self.handshake)
 
     @property
     def terms(self) -> Accept:
@@ -94,7 +94,7 @@ class DrafterUnderTest(Remarks):
             book.reply = None
         return frame
 
-    def round(self, slot: int = 0, **changes: Any) -> Reply:
+    def round(self, slot: int = 0, **changes: Any) -> JudgedReply:
         """A whole legal round."""
         item = self.make.item(slot, **changes)
         self.step(item)
@@ -172,16 +172,16 @@ class DrafterUnderTest(Remarks):
         self.refused = True
         return answer
 
-    def reply(self, item: StepItem) -> Reply:
+    def reply(self, item: StepItem) -> JudgedReply:
         """The reply to ``item``, every rule of ROW and COMPLETION checked."""
         (found,) = self.replies(item)
         return found
 
-    def replies(self, *items: StepItem) -> list[Reply]:
+    def replies(self, *items: StepItem) -> list[JudgedReply]:
         """The replies to all ``items``, in the order of the items; other frames are a fault."""
         wanted = {Key(item.slot, item.generation, item.round): item for item in items}
         rows: dict[Key, list[tuple[Frame, bytes]]] = {key: [] for key in wanted}
-        done: dict[Key, Reply] = {}
+        done: dict[Key, JudgedReply] = {}
         while len(done) < len(wanted):
             frame, raw = self.wire.next("the reply to a STEP")
             key = frame.prefix.key

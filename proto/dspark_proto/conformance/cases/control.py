@@ -14,9 +14,9 @@ from ...registry import ErrorCode
 from ..as_codec import CodecUnderTest
 from ..examples import examples, frame_of
 from ..forge import control_of, position_of, with_control, with_values
-from ..record import Family, Role
+from ..record import CaseFamily, Role
 
-CAN = Family("CAN", Role.CODEC)
+CAN = CaseFamily("CAN", Role.CODEC)
 E = ErrorCode
 _LONG = "accepting a longer encoding of the same value"
 _TYPE = "a type outside the profile"

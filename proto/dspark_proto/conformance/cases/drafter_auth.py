@@ -16,10 +16,10 @@ from ...prefix import Key
 from ...registry import ErrorCode
 from ..as_verifier import DrafterUnderTest
 from ..forge import flipped
-from ..record import Family, Role
+from ..record import CaseFamily, Role
 from ..verdicts import Unmet, WrongCode
 
-AUT = Family("AUT", Role.DRAFTER, tags=("secret",))
+AUT = CaseFamily("AUT", Role.DRAFTER, tags=("secret",))
 E = ErrorCode
 
 

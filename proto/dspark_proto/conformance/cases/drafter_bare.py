@@ -9,10 +9,10 @@ from ...prefix import Key
 from ...registry import Capability, ErrorCode
 from ..as_verifier import DrafterUnderTest
 from ..judging import same
-from ..record import Family, Role
+from ..record import CaseFamily, Role
 from . import drafter_tokens as tok
 
-BAR = Family("BAR", Role.DRAFTER)
+BAR = CaseFamily("BAR", Role.DRAFTER)
 E = ErrorCode
 BARE = Capability.BARE_TOKENS.mask
 

@@ -10,12 +10,12 @@ from ...messages import Row
 from ...negotiation import hello_message
 from ...registry import Capability, ErrorCode, Lane, Representation, SupportPolicy
 from ..as_verifier import DrafterUnderTest
-from ..record import Family, Role
+from ..record import CaseFamily, Role
 from ..verdicts import Unmet
 
-ROW = Family("ROW", Role.DRAFTER)
-OPN = Family("OPN", Role.DRAFTER)
-HEL = Family("HEL", Role.DRAFTER)
+ROW = CaseFamily("ROW", Role.DRAFTER)
+OPN = CaseFamily("OPN", Role.DRAFTER)
+HEL = CaseFamily("HEL", Role.DRAFTER)
 E = ErrorCode
 DENSE = Capability.DENSE_ROWS.mask
 

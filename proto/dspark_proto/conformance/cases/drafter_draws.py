@@ -9,19 +9,19 @@ from ...philox import DrawKey, drawn
 from ...registry import Lane, SupportPolicy
 from ...rows import ReplyLayout
 from ..as_verifier import DrafterUnderTest
-from ..judging import Reply, SlotBook
-from ..record import Family, Role
+from ..judging import JudgedReply, SlotBook
+from ..record import CaseFamily, Role
 from ..verdicts import Unmet
 from .drafter_dense import connect_dense
 
-RNG = Family("RNG", Role.DRAFTER)
+RNG = CaseFamily("RNG", Role.DRAFTER)
 _ROUNDS = 16
 """A wrong number often draws the right token: the likeliest. So many rounds leave no room for luck."""
 _PAUSE_MS = 100
 """Time for a drafter to work ahead."""
 
 
-def repeat_draws(t: DrafterUnderTest, book: SlotBook, reply: Reply) -> int:
+def repeat_draws(t: DrafterUnderTest, book: SlotBook, reply: JudgedReply) -> int:
     """Draw every token of a reply again. Returns how many rows had a choice. Raises `Unmet` for a wrong token."""
     item = reply.item
     choices = 0

@@ -16,12 +16,12 @@ from ...registry import Cause, ErrorCode, Lane, MessageType, Scope, SupportPolic
 from ..as_verifier import DrafterUnderTest
 from ..forge import NEWER_TYPE, control_of, flipped, raw_frame, with_control
 from ..judging import same, shown
-from ..record import Family, Role
+from ..record import CaseFamily, Role
 from ..repairs import with_key
 from ..verdicts import Unmet
 
 CTX, GEN, HEL, LIV, OPN, STP, VER = (
-    Family(name, Role.DRAFTER) for name in ("CTX", "GEN", "HEL", "LIV", "OPN", "STP", "VER")
+    CaseFamily(name, Role.DRAFTER) for name in ("CTX", "GEN", "HEL", "LIV", "OPN", "STP", "VER")
 )
 E = ErrorCode
 

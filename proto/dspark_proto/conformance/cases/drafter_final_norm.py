@@ -14,11 +14,11 @@ from ...registry import ErrorCode, WireVersion
 from ..as_verifier import DrafterUnderTest
 from ..forge import flipped, token_bytes_of
 from ..judging import same
-from ..record import WITH_FINAL_NORM, Family, Level, Role
+from ..record import WITH_FINAL_NORM, CaseFamily, Level, Role
 from ..verdicts import Unmet
 from . import drafter_tokens as tok
 
-FIN = Family("FIN", Role.DRAFTER, (WITH_FINAL_NORM,))
+FIN = CaseFamily("FIN", Role.DRAFTER, (WITH_FINAL_NORM,))
 E = ErrorCode
 V2_0 = int(WireVersion.V2_0)
 V2_1 = int(WireVersion.V2_1)

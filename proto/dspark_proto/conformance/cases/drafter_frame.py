@@ -15,11 +15,11 @@ from ...prefix import Key
 from ...registry import BodyKind, Checksum, Dtype, ErrorCode, MessageType, Scope
 from ..as_verifier import DrafterUnderTest
 from ..forge import PREFIX_BYTES, field_of, flipped, patched, position_of, raw_frame, with_control, with_values
-from ..record import Family, Level, Role
+from ..record import CaseFamily, Level, Role
 
-PFX = Family("PFX", Role.DRAFTER)
-CAN = Family("CAN", Role.DRAFTER)
-SEC = Family("SEC", Role.DRAFTER)
+PFX = CaseFamily("PFX", Role.DRAFTER)
+CAN = CaseFamily("CAN", Role.DRAFTER)
+SEC = CaseFamily("SEC", Role.DRAFTER)
 E = ErrorCode
 _IGNORED = "a fault that nobody counts, or that ends more than the frame"
 

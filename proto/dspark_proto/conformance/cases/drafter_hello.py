@@ -17,11 +17,11 @@ from ...prefix import Key
 from ...registry import Checksum, DraftLayout, Dtype, ErrorCode, Lane, MessageType, Representation, Scope
 from ..as_verifier import DrafterUnderTest
 from ..forge import NEWER_TYPE, changed, patched, position_of, raw_frame, with_values
-from ..record import Family, Level, Role
+from ..record import CaseFamily, Level, Role
 from ..verdicts import Unmet
 
-HEL = Family("HEL", Role.DRAFTER)
-VER = Family("VER", Role.DRAFTER)
+HEL = CaseFamily("HEL", Role.DRAFTER)
+VER = CaseFamily("VER", Role.DRAFTER)
 E = ErrorCode
 
 

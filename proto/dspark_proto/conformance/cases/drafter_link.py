@@ -11,12 +11,12 @@ from ...registry import ErrorCode, Scope
 from ..as_verifier import DrafterUnderTest
 from ..forge import patched, raw_frame
 from ..judging import SlotBook
-from ..record import Family, Level, Role
+from ..record import CaseFamily, Level, Role
 from ..verdicts import Unmet
 
-LIV = Family("LIV", Role.DRAFTER)
-TMO = Family("TMO", Role.DRAFTER)
-TRN = Family("TRN", Role.DRAFTER)
+LIV = CaseFamily("LIV", Role.DRAFTER)
+TMO = CaseFamily("TMO", Role.DRAFTER)
+TRN = CaseFamily("TRN", Role.DRAFTER)
 E = ErrorCode
 FAST_MS = 5
 

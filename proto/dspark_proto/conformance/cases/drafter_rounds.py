@@ -15,13 +15,13 @@ from ...prefix import Key
 from ...registry import ErrorCode, Lane, MessageType, SupportPolicy
 from ..as_verifier import DrafterUnderTest
 from ..forge import raw_frame, with_values
-from ..record import Family, Role
+from ..record import CaseFamily, Role
 from ..verdicts import Unmet
 
-STP = Family("STP", Role.DRAFTER)
-ROW = Family("ROW", Role.DRAFTER)
-CMT = Family("CMT", Role.DRAFTER)
-RNG = Family("RNG", Role.DRAFTER)
+STP = CaseFamily("STP", Role.DRAFTER)
+ROW = CaseFamily("ROW", Role.DRAFTER)
+CMT = CaseFamily("CMT", Role.DRAFTER)
+RNG = CaseFamily("RNG", Role.DRAFTER)
 E = ErrorCode
 
 

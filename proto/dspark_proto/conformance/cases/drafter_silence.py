@@ -12,10 +12,10 @@ from ...prefix import NO_KEY, Key
 from ...registry import ErrorCode, MessageType, Scope
 from ..as_verifier import DrafterUnderTest
 from ..forge import flipped, patched, raw_frame
-from ..record import Family, Level, Role
+from ..record import CaseFamily, Level, Role
 from ..verdicts import Unmet
 
-TMO = Family("TMO", Role.DRAFTER)
+TMO = CaseFamily("TMO", Role.DRAFTER)
 E = ErrorCode
 SHORT_MS, LONG_MS = 5, 50
 """Heartbeat intervals: of cases that wait far less or more than 60 of them, and of those that wait about as long."""

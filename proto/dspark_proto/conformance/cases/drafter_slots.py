@@ -13,12 +13,12 @@ from ...prefix import Key
 from ...registry import Cause, ErrorCode, Lane, MessageType, Scope, SupportPolicy
 from ..as_verifier import DrafterUnderTest
 from ..forge import position_of, raw_frame, with_values
-from ..record import Family, Role
+from ..record import CaseFamily, Role
 from ..verdicts import Unmet
 
-OPN = Family("OPN", Role.DRAFTER)
-CTX = Family("CTX", Role.DRAFTER)
-GEN = Family("GEN", Role.DRAFTER)
+OPN = CaseFamily("OPN", Role.DRAFTER)
+CTX = CaseFamily("CTX", Role.DRAFTER)
+GEN = CaseFamily("GEN", Role.DRAFTER)
 E = ErrorCode
 
 

@@ -19,11 +19,11 @@ from ...registry import BodyKind, Dtype, ErrorCode, Lane, WireVersion
 from ..as_verifier import DrafterUnderTest
 from ..forge import token_bytes_of
 from ..judging import same
-from ..record import NO_TAPS, Family, Level, Role
+from ..record import NO_TAPS, CaseFamily, Level, Role
 from ..verdicts import Unmet
 
-TOK = Family("TOK", Role.DRAFTER, (NO_TAPS,))
-VER = Family("VER", Role.DRAFTER)
+TOK = CaseFamily("TOK", Role.DRAFTER, (NO_TAPS,))
+VER = CaseFamily("VER", Role.DRAFTER)
 E = ErrorCode
 V2_0 = int(WireVersion.V2_0)
 V2_1 = int(WireVersion.V2_1)

@@ -16,10 +16,10 @@ from ...registry import ErrorCode, Lane, SupportPolicy, WireVersion
 from ..as_verifier import DrafterUnderTest
 from ..forge import patched
 from ..judging import same
-from ..record import Family, Role
+from ..record import CaseFamily, Role
 from ..verdicts import Unmet
 
-VER = Family("VER", Role.DRAFTER)
+VER = CaseFamily("VER", Role.DRAFTER)
 E = ErrorCode
 V1 = WireVersion.V1_0
 V2 = WireVersion.V2_0

@@ -13,9 +13,9 @@ from ...registry import ErrorCode, MessageType
 from ..as_codec import CodecUnderTest
 from ..examples import KEY, examples, frame_of
 from ..forge import PREFIX_BYTES, changed, field_of, flipped, patched, position_of, raw_frame, with_control, with_values
-from ..record import Family, Role
+from ..record import CaseFamily, Role
 
-PFX = Family("PFX", Role.CODEC)
+PFX = CaseFamily("PFX", Role.CODEC)
 E = ErrorCode
 
 

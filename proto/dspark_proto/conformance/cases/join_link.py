@@ -3,10 +3,10 @@
 from collections.abc import Callable
 
 from ..as_joiner import ASKED, OFFERED, JoinerUnderTest, data, expect, message, read, same
-from ..record import Family, Role, Script
+from ..record import CaseFamily, Role, Script
 
-HOST = Family("LNK", Role.HOST)
-GUEST = Family("LNK", Role.GUEST)
+HOST = CaseFamily("LNK", Role.HOST)
+GUEST = CaseFamily("LNK", Role.GUEST)
 WINDOW = 1 << 22
 DATA_MAX = 1 << 17
 STREAMS = 64

@@ -4,13 +4,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 
-from ...join.pairing import Code, Guest
+from ...join.pairing import GuestPairingAttempt, PairingCode
 from ..as_joiner import CODE, ENDED, HARNESS, TESTEE, JoinerUnderTest, expect, message, outcome, proofs, same, spake
-from ..record import Family, Role
+from ..record import CaseFamily, Role
 
-HOST = Family("PAI", Role.HOST)
-GUEST = Family("PAI", Role.GUEST)
-WRONG = Code(CODE.number, ("copper", "cello"))
+HOST = CaseFamily("PAI", Role.HOST)
+GUEST = CaseFamily("PAI", Role.GUEST)
+WRONG = PairingCode(CODE.number, ("copper", "cello"))
 NOT_OF_ORDER_L = [y.to_bytes(32, "little") for y in (1, 2**255 + 1, 2**255 - 18, 0, 2, 3)]
 """The neutral element in three encodings, a point of order 4, no point, and a point outside the subgroup."""
 
@@ -34,7 +34,7 @@ class _Offered:
         return self.say(message("PROOF", share=self.share, proof=self.proof), now_s)
 
 
-def _offered(t: JoinerUnderTest, code: Code = CODE, meant: bytes = knock(), sent: bytes = b"") -> _Offered:
+def _offered(t: JoinerUnderTest, code: PairingCode = CODE, meant: bytes = knock(), sent: bytes = b"") -> _Offered:
     """Run the exchange up to the OFFER. `meant` is the guest's KNOCK, and `sent`, if given, arrives in its place."""
     offer = (say := t.attempt())(sent or meant)
     theirs = expect(offer, "OFFER", key=TESTEE.key, name=TESTEE.name)["share"]
@@ -135,7 +135,7 @@ def unknown_field(t: JoinerUnderTest) -> None:
     _pairs(t, knock(new=1))
 
 
-def _proved(t: JoinerUnderTest, **changes: object) -> tuple[Guest, bytes, bytes, bytes]:
+def _proved(t: JoinerUnderTest, **changes: object) -> tuple[GuestPairingAttempt, bytes, bytes, bytes]:
     """A guest after an OFFER with these changes, its proof, and the two proofs that the harness expects."""
     guest = t.joiner.guest(CODE, TESTEE)
     expect(guest.knock, "KNOCK", version=1, number=CODE.number, key=TESTEE.key, name=TESTEE.name)

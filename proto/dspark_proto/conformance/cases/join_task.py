@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from functools import partial
 
 from ..as_joiner import JoinerUnderTest, message, same
-from ..record import Family, Role
+from ..record import CaseFamily, Role
 
-TSK = Family("TSK", Role.GUEST)
+TSK = CaseFamily("TSK", Role.GUEST)
 Files = Sequence[dict[str, object]]
 BLOCK = 4096
 PIECE = 1 << 24

@@ -15,12 +15,12 @@ from ...limits import AUTH_NONCE_BYTES, AUTH_PROOF_BYTES
 from ...registry import ErrorCode
 from ..as_drafter import VerifierUnderTest
 from ..forge import flipped
-from ..record import Family, Role
+from ..record import CaseFamily, Role
 from ..verdicts import Unmet, Unsupported
 from .verifier_hello import bad_accept, no_session
 
-AUT = Family("AUT", Role.VERIFIER, tags=("secret",))
-PLAIN = Family("AUT", Role.VERIFIER)
+AUT = CaseFamily("AUT", Role.VERIFIER, tags=("secret",))
+PLAIN = CaseFamily("AUT", Role.VERIFIER)
 E = ErrorCode
 
 

@@ -10,17 +10,17 @@ from ...buffers import Buffer
 from ...frame import encode_frame
 from ...messages import Drain, ErrorMessage, Reset
 from ...registry import ErrorCode, Scope
-from ..as_drafter import HonestReply, Outcome, VerifierUnderTest
+from ..as_drafter import HonestReply, VerifierRoundOutcome, VerifierUnderTest
 from ..blocks import redrawn
 from ..drafted_rows import TOTAL, DraftedRow
-from ..record import Family, Role
+from ..record import CaseFamily, Role
 from ..verdicts import Unmet
 
-CMT = Family("CMT", Role.VERIFIER)
+CMT = CaseFamily("CMT", Role.VERIFIER)
 E = ErrorCode
 
 
-def _expect(found: Outcome, *allowed: Outcome) -> None:
+def _expect(found: VerifierRoundOutcome, *allowed: VerifierRoundOutcome) -> None:
     if found not in allowed:
         raise Unmet("the round " + " or ".join(one.value for one in allowed), found.value)
 
@@ -91,8 +91,13 @@ def one_of_two(t: VerifierUnderTest) -> None:
     wrong = t.honest(first)
     right = t.honest(second)
     t.wire.send(wrong.frames[0], right.frames[0], _bad(wrong)[1], right.frames[1])
-    _expect(t.outcome(first), Outcome.PASSED_OVER, Outcome.NEW_GENERATION, Outcome.CLOSED)
-    _expect(t.outcome(second), Outcome.COMMITTED, Outcome.CLOSED)
+    _expect(
+        t.outcome(first),
+        VerifierRoundOutcome.PASSED_OVER,
+        VerifierRoundOutcome.NEW_GENERATION,
+        VerifierRoundOutcome.CLOSED,
+    )
+    _expect(t.outcome(second), VerifierRoundOutcome.COMMITTED, VerifierRoundOutcome.CLOSED)
     t.serves()
 
 
@@ -102,7 +107,7 @@ def _token_rounds(row: Callable[[int], DraftedRow], t: VerifierUnderTest) -> Non
     for _ in range(8):
         item = t.await_step()
         t.wire.send(*t.honest(item, [row(t.peer.book.parameters.compatibility.vocab_size)] * item.depth).frames)
-        _expect(t.outcome(item), Outcome.COMMITTED, Outcome.CLOSED)
+        _expect(t.outcome(item), VerifierRoundOutcome.COMMITTED, VerifierRoundOutcome.CLOSED)
 
 
 CMT.add(
@@ -128,7 +133,7 @@ def while_draining(t: VerifierUnderTest) -> None:
     item = t.await_step()
     reply = t.honest(item)
     t.wire.send(encode_frame(Drain(t.peer.epoch, 2000)), *reply.frames)
-    _expect(t.outcome(item), Outcome.COMMITTED, Outcome.CLOSED)
+    _expect(t.outcome(item), VerifierRoundOutcome.COMMITTED, VerifierRoundOutcome.CLOSED)
 
 
 @CMT.case(111, "a second reply with other tokens", "REQ-GEN-2", bug="a reply that replaces the one that was used")
@@ -140,7 +145,7 @@ def second_reply(t: VerifierUnderTest) -> None:
         item = t.await_step()
         first = t.honest(item)
         t.wire.send(*first.frames, *redrawn(first, 500, t.peer.book.parameters.compatibility.vocab_size))
-        _expect(t.outcome(item), Outcome.COMMITTED, Outcome.CLOSED)
+        _expect(t.outcome(item), VerifierRoundOutcome.COMMITTED, VerifierRoundOutcome.CLOSED)
 
 
 def _failed_behind(reply: HonestReply) -> Sequence[Buffer]:

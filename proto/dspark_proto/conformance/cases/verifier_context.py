@@ -9,10 +9,10 @@ from ...messages import Context, ErrorMessage, Pong, Step
 from ...prefix import Key
 from ...registry import ErrorCode, Scope
 from ..as_drafter import QUIET_MS, VerifierUnderTest
-from ..record import Family, Role
+from ..record import CaseFamily, Role
 from ..verdicts import Unmet, Unsupported
 
-CTX = Family("CTX", Role.VERIFIER)
+CTX = CaseFamily("CTX", Role.VERIFIER)
 E = ErrorCode
 _RECONNECTS = 6
 

@@ -15,15 +15,15 @@ from ...messages import StepItem
 from ...registry import BodyKind, Capability, Dtype, Representation, SupportPolicy
 from ...rows import ReplyLayout
 from ..as_drafter import HonestReply, VerifierUnderTest
-from ..blocks import Block, opened, rewritten
+from ..blocks import EditableReply, opened, rewritten
 from ..drafted_rows import TOTAL
-from ..record import Family, Role
+from ..record import CaseFamily, Role
 from ..verdicts import TimedOut, Unsupported
 from .verifier_reply import split
 
-ROW = Family("ROW", Role.VERIFIER)
+ROW = CaseFamily("ROW", Role.VERIFIER)
 _NOT_USED = "sessions of dense rows"
-_Edit = Callable[[Block, int, int], None]
+_Edit = Callable[[EditableReply, int, int], None]
 """Changes a row of a block; the last number is the row's drafted token."""
 
 
@@ -151,12 +151,12 @@ def _shift(amount: float) -> _Edit:
     return lambda block, row, token: block.set_count(row, token, block.count(row, token) + amount)
 
 
-def _halved(block: Block, row: int, token: int) -> None:
+def _halved(block: EditableReply, row: int, token: int) -> None:
     block.set_count(row, token, block.count(row, token) - 0.5)
     block.set_count(row, 999, 0.5)
 
 
-def _emptied(block: Block, row: int, token: int) -> None:
+def _emptied(block: EditableReply, row: int, token: int) -> None:
     """The drafted token has no mass, another one has all."""
     block.set_word(row, token, 0)
     block.set_count(row, token - 1, TOTAL)
@@ -225,7 +225,9 @@ def _as_dense(reply: HonestReply) -> Sequence[Buffer]:
     """Dense rows with the tokens of a sparse reply."""
     vocab_size = 1000
     depth = reply.row.depth
-    block = Block(bytearray(ReplyLayout(depth, 0, vocab_size).total_bytes), ReplyLayout(depth, 0, vocab_size), 0)
+    block = EditableReply(
+        bytearray(ReplyLayout(depth, 0, vocab_size).total_bytes), ReplyLayout(depth, 0, vocab_size), 0
+    )
     for row in range(depth):
         token = int.from_bytes(reply.bodies[0][row * 16 : row * 16 + 4], "little")
         block.token(row, token)

@@ -6,11 +6,11 @@ The books refuse a STEP or CONTEXT that lacks its tokens or has wrong ones, so m
 from functools import partial
 
 from ...registry import WireVersion
-from ..record import WITH_FINAL_NORM, Family, Role
+from ..record import WITH_FINAL_NORM, CaseFamily, Role
 from . import verifier_tokens as tok
 from .verifier_hello import bad_accept
 
-FIN = Family("FIN", Role.VERIFIER, (WITH_FINAL_NORM,))
+FIN = CaseFamily("FIN", Role.VERIFIER, (WITH_FINAL_NORM,))
 _older = partial(bad_accept, lambda accept, hello: {"wire_version": int(WireVersion.V2_1)})
 
 for _number, _title, _anchor, _bug, _script in (

@@ -17,11 +17,11 @@ from ...prefix import Key
 from ...registry import ErrorCode, MessageType
 from ..as_drafter import VerifierUnderTest
 from ..forge import position_of, raw_frame, with_values
-from ..record import Family, Level, Role
+from ..record import CaseFamily, Level, Role
 from ..verdicts import Unmet
 
-HEL = Family("HEL", Role.VERIFIER)
-VER = Family("VER", Role.VERIFIER)
+HEL = CaseFamily("HEL", Role.VERIFIER)
+VER = CaseFamily("VER", Role.VERIFIER)
 E = ErrorCode
 PATIENCE_MS = 15_000
 

@@ -13,21 +13,21 @@ from ...frame import encode_frame
 from ...messages import Drain, ErrorMessage, Open, Ping, Pong, Reset, Stats
 from ...prefix import Key
 from ...registry import ErrorCode, MessageType, Scope
-from ..as_drafter import HonestReply, Outcome, VerifierUnderTest
+from ..as_drafter import HonestReply, VerifierRoundOutcome, VerifierUnderTest
 from ..forge import NEWER_TYPE, flipped, patched, raw_frame
-from ..record import Family, Level, Role
+from ..record import CaseFamily, Level, Role
 from ..verdicts import TimedOut, Unmet, Unsupported
 
-STP = Family("STP", Role.VERIFIER)
-CTX = Family("CTX", Role.VERIFIER)
-CMT = Family("CMT", Role.VERIFIER)
-GEN = Family("GEN", Role.VERIFIER)
-TMO = Family("TMO", Role.VERIFIER)
-BUF = Family("BUF", Role.VERIFIER)
-LIV = Family("LIV", Role.VERIFIER)
-PFX = Family("PFX", Role.VERIFIER)
-VER = Family("VER", Role.VERIFIER)
-TRN = Family("TRN", Role.VERIFIER)
+STP = CaseFamily("STP", Role.VERIFIER)
+CTX = CaseFamily("CTX", Role.VERIFIER)
+CMT = CaseFamily("CMT", Role.VERIFIER)
+GEN = CaseFamily("GEN", Role.VERIFIER)
+TMO = CaseFamily("TMO", Role.VERIFIER)
+BUF = CaseFamily("BUF", Role.VERIFIER)
+LIV = CaseFamily("LIV", Role.VERIFIER)
+PFX = CaseFamily("PFX", Role.VERIFIER)
+VER = CaseFamily("VER", Role.VERIFIER)
+TRN = CaseFamily("TRN", Role.VERIFIER)
 E = ErrorCode
 
 
@@ -239,26 +239,32 @@ def older_process(t: VerifierUnderTest) -> None:
     t.accepts(lambda reply: [*kept[0].frames, *reply.frames])
 
 
-def _error(scope: Scope, outcome: Outcome, t: VerifierUnderTest) -> None:
+def _error(scope: Scope, outcome: VerifierRoundOutcome, t: VerifierUnderTest) -> None:
     """ERROR under the key of the unresolved round ends what its scope says."""
     t.peer.connect()
     t.serves()
     item = t.await_step()
     reply = t.honest(item)
     message = ErrorMessage(E.CONTEXT_GAP, scope, item.session, "test")
-    t.wire.send(encode_frame(message, reply.key), *([] if outcome is not Outcome.COMMITTED else reply.frames))
+    t.wire.send(
+        encode_frame(message, reply.key), *([] if outcome is not VerifierRoundOutcome.COMMITTED else reply.frames)
+    )
     found = t.outcome(item)
-    allowed = {outcome} if outcome is Outcome.COMMITTED else {outcome, Outcome.NEW_GENERATION, Outcome.CLOSED}
+    allowed = (
+        {outcome}
+        if outcome is VerifierRoundOutcome.COMMITTED
+        else {outcome, VerifierRoundOutcome.NEW_GENERATION, VerifierRoundOutcome.CLOSED}
+    )
     if found not in allowed:
         raise Unmet(outcome.value, found.value)
     t.serves()
 
 
 for _number, _scope, _outcome in (
-    (110, Scope.FRAME, Outcome.COMMITTED),
-    (111, Scope.ROUND, Outcome.PASSED_OVER),
-    (112, Scope.SLOT, Outcome.NEW_GENERATION),
-    (113, Scope.SESSION, Outcome.NEW_GENERATION),
+    (110, Scope.FRAME, VerifierRoundOutcome.COMMITTED),
+    (111, Scope.ROUND, VerifierRoundOutcome.PASSED_OVER),
+    (112, Scope.SLOT, VerifierRoundOutcome.NEW_GENERATION),
+    (113, Scope.SESSION, VerifierRoundOutcome.NEW_GENERATION),
 ):
     GEN.add(
         _number,
@@ -299,7 +305,7 @@ def idle_error(t: VerifierUnderTest) -> None:
     t.wire.send(encode_frame(message, Key(item.slot, item.generation, 0)), *reply.frames)
     outcome = t.lost(item)
     resets = len([frame for frame in t.peer.log if isinstance(frame.message, Reset)])
-    if outcome is not Outcome.CLOSED and resets == before:
+    if outcome is not VerifierRoundOutcome.CLOSED and resets == before:
         raise Unmet("RESET or CLOSE", outcome.value)
     t.serves()
 
@@ -311,7 +317,7 @@ def no_reply(t: VerifierUnderTest) -> None:
     item = t.await_step()
     t.honest(item)
     outcome = t.lost(item)
-    if outcome not in (Outcome.NEW_GENERATION, Outcome.CLOSED):
+    if outcome not in (VerifierRoundOutcome.NEW_GENERATION, VerifierRoundOutcome.CLOSED):
         raise Unmet("RESET or CLOSE after the step deadline", outcome.value)
     t.serves()
 
@@ -323,7 +329,7 @@ def half_reply(t: VerifierUnderTest) -> None:
     item = t.await_step()
     t.wire.send(t.honest(item).frames[0])
     outcome = t.lost(item)
-    if outcome not in (Outcome.NEW_GENERATION, Outcome.CLOSED):
+    if outcome not in (VerifierRoundOutcome.NEW_GENERATION, VerifierRoundOutcome.CLOSED):
         raise Unmet("RESET or CLOSE after the step deadline", outcome.value)
     t.serves()
 
@@ -592,7 +598,7 @@ def frame_by_frame(t: VerifierUnderTest) -> None:
         for frame in t.honest(item).frames:
             t.wire.send(frame)
             t.peer.watch(t.peer.step_ms // 10)
-        if t.outcome(item) not in (Outcome.COMMITTED, Outcome.CLOSED):
+        if t.outcome(item) not in (VerifierRoundOutcome.COMMITTED, VerifierRoundOutcome.CLOSED):
             raise Unmet("the round committed", t.outcome(item).value)
 
 
@@ -623,5 +629,5 @@ def out_of_order(t: VerifierUnderTest) -> None:
     two = t.honest(second)
     t.wire.send(one.frames[0], two.frames[0], two.frames[1], one.frames[1])
     for item in (first, second):
-        if t.outcome(item) is not Outcome.COMMITTED:
+        if t.outcome(item) is not VerifierRoundOutcome.COMMITTED:
             raise Unmet("both rounds committed", t.outcome(item).value)

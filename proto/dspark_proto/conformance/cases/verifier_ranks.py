@@ -10,11 +10,11 @@ from collections import Counter
 from ...limits import NO_COMMIT
 from ...messages import Commit, Reset, Step, StepItem
 from ...prefix import Key
-from ..as_drafter import Outcome, VerifierUnderTest
-from ..record import Family, Role
+from ..as_drafter import VerifierRoundOutcome, VerifierUnderTest
+from ..record import CaseFamily, Role
 from ..verdicts import Unmet
 
-TPR = Family("TPR", Role.VERIFIER)
+TPR = CaseFamily("TPR", Role.VERIFIER)
 _ROUNDS = 24
 
 
@@ -71,7 +71,7 @@ def one_reset(t: VerifierUnderTest) -> None:
     mark = len(t.peer.log)
     item = t.await_step()
     t.honest(item)
-    if t.lost(item) is not Outcome.NEW_GENERATION:
+    if t.lost(item) is not VerifierRoundOutcome.NEW_GENERATION:
         t.serves()
         return
     t.answer(t.await_step(item.slot))

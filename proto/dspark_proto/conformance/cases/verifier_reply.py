@@ -15,16 +15,16 @@ from ...messages import Row
 from ...prefix import Key
 from ...registry import Checksum, ErrorCode
 from ..as_drafter import HonestReply, VerifierUnderTest
-from ..blocks import Block, layout_of, opened, rewritten
+from ..blocks import EditableReply, layout_of, opened, rewritten
 from ..drafted_rows import TOTAL
 from ..forge import changed, field_of, flipped, patched, position_of, with_values
-from ..record import Family, Role
+from ..record import CaseFamily, Role
 
-ROW = Family("ROW", Role.VERIFIER)
-CMP = Family("CMP", Role.VERIFIER)
+ROW = CaseFamily("ROW", Role.VERIFIER)
+CMP = CaseFamily("CMP", Role.VERIFIER)
 E = ErrorCode
 
-_Edit = Callable[[Block, int], None]
+_Edit = Callable[[EditableReply, int], None]
 
 
 def spoiled(edit: _Edit, last: bool, seal: bool, t: VerifierUnderTest) -> Callable[[HonestReply], Sequence[Buffer]]:
@@ -46,42 +46,42 @@ def _refused(edit: _Edit, last: bool, seal: bool, t: VerifierUnderTest, *, may_l
     t.refuses(spoiled(edit, last, seal, t), may_leave=may_leave)
 
 
-def _swap_ids(block: Block, row: int) -> None:
+def _swap_ids(block: EditableReply, row: int) -> None:
     one = block.id(row, 0)
     two = block.id(row, 1)
     block.set_id(row, 0, two)
     block.set_id(row, 1, one)
 
 
-def _big_endian(block: Block, row: int) -> None:
+def _big_endian(block: EditableReply, row: int) -> None:
     for column in range(2):
         block.set_word(row, column, int.from_bytes(block.word(row, column).to_bytes(4, "little"), "big"))
 
 
-def _third(block: Block, row: int, identifier: int, word: int) -> None:
+def _third(block: EditableReply, row: int, identifier: int, word: int) -> None:
     """An entry beyond the two: counted as padding, or claimed by ``entries``."""
     block.set_id(row, 2, identifier)
     block.set_word(row, 2, word)
 
 
-def _zero_entry(block: Block, row: int) -> None:
+def _zero_entry(block: EditableReply, row: int) -> None:
     """A third entry without mass."""
     _third(block, row, block.id(row, 1) + 1, 0)
     block.entries(row, 3)
 
 
-def _zero_at_token(block: Block, row: int) -> None:
+def _zero_at_token(block: EditableReply, row: int) -> None:
     """The drafted token has no mass; the other entry has it all."""
     block.set_count(row, 0, TOTAL)
     block.set_word(row, 1, 0)
 
 
-def _everything_zero(block: Block, row: int) -> None:
+def _everything_zero(block: EditableReply, row: int) -> None:
     block.set_word(row, 0, 0)
     block.set_word(row, 1, 0)
 
 
-def _half_counts(block: Block, row: int) -> None:
+def _half_counts(block: EditableReply, row: int) -> None:
     block.set_count(row, 0, block.count(row, 0) - 0.5)
     block.set_count(row, 1, block.count(row, 1) + 0.5)
 
@@ -130,7 +130,7 @@ for _number, _title, _edit in _DYADIC:
         )
 
 
-def _exchange(block: Block, row: int) -> None:
+def _exchange(block: EditableReply, row: int) -> None:
     """Both values, exchanged."""
     first = block.count(row, 0)
     block.set_count(row, 0, block.count(row, 1))

@@ -12,16 +12,16 @@ from ...frame import encode_frame
 from ...messages import ErrorMessage
 from ...prefix import NO_KEY, Key
 from ...registry import ErrorCode, Scope
-from ..as_drafter import HonestReply, Outcome, VerifierUnderTest
-from ..record import Family, Level, Role
+from ..as_drafter import HonestReply, VerifierRoundOutcome, VerifierUnderTest
+from ..record import CaseFamily, Level, Role
 from ..verdicts import Unmet, Unsupported
 
-STP = Family("STP", Role.VERIFIER)
+STP = CaseFamily("STP", Role.VERIFIER)
 E = ErrorCode
-_ENDED = (Outcome.NEW_GENERATION, Outcome.CLOSED)
+_ENDED = (VerifierRoundOutcome.NEW_GENERATION, VerifierRoundOutcome.CLOSED)
 
 
-def _expect(found: Outcome, *allowed: Outcome) -> None:
+def _expect(found: VerifierRoundOutcome, *allowed: VerifierRoundOutcome) -> None:
     if found not in allowed:
         raise Unmet("the round " + " or ".join(one.value for one in allowed), found.value)
 
@@ -117,7 +117,7 @@ def one_item(t: VerifierUnderTest) -> None:
     right = t.honest(second)
     t.wire.send(*_error(wrong, E.DIGEST_MISMATCH, Scope.SLOT, wrong.key), *right.frames)
     _expect(t.outcome(first), *_ENDED)
-    _expect(t.outcome(second), Outcome.COMMITTED, Outcome.CLOSED)
+    _expect(t.outcome(second), VerifierRoundOutcome.COMMITTED, VerifierRoundOutcome.CLOSED)
     t.serves()
 
 
@@ -129,11 +129,11 @@ def one_unanswered(t: VerifierUnderTest) -> None:
     t.honest(first)  # the reply is built, but never sent
     t.peer.watch(t.peer.step_ms * 6 // 10)  # so that the third round is still in time when the first expires
     t.answer(second)
-    _expect(t.outcome(second), Outcome.COMMITTED)
+    _expect(t.outcome(second), VerifierRoundOutcome.COMMITTED)
     third = t.await_step(second.slot)
     _expect(t.lost(first), *_ENDED)
     t.answer(third)
-    _expect(t.outcome(third), Outcome.COMMITTED, Outcome.CLOSED)
+    _expect(t.outcome(third), VerifierRoundOutcome.COMMITTED, VerifierRoundOutcome.CLOSED)
     t.serves()
 
 
@@ -151,7 +151,7 @@ def late_in_time(t: VerifierUnderTest) -> None:
     reply = t.honest(item)
     t.peer.watch(t.peer.step_ms * 7 // 10)
     t.wire.send(*reply.frames)
-    _expect(t.outcome(item), Outcome.COMMITTED, Outcome.CLOSED)
+    _expect(t.outcome(item), VerifierRoundOutcome.COMMITTED, VerifierRoundOutcome.CLOSED)
 
 
 @STP.case(
@@ -173,5 +173,5 @@ def ends_at_once(t: VerifierUnderTest) -> None:
     t.serves()
     reply = t.honest(t.await_step())
     t.wire.send(*_error(reply, E.CONTEXT_GAP, Scope.ROUND, reply.key))
-    _expect(t.outcome(reply.item, t.peer.step_ms * 7 // 10), Outcome.PASSED_OVER, *_ENDED)
+    _expect(t.outcome(reply.item, t.peer.step_ms * 7 // 10), VerifierRoundOutcome.PASSED_OVER, *_ENDED)
     t.serves()

@@ -13,11 +13,11 @@ from ...negotiation import compatibility_of, spoken_versions
 from ...registry import ErrorCode, WireVersion
 from ..as_drafter import HonestReply, VerifierUnderTest
 from ..forge import flipped
-from ..record import NO_TAPS, Family, Role
+from ..record import NO_TAPS, CaseFamily, Role
 from ..verdicts import TimedOut, Unmet
 from .verifier_hello import bad_accept
 
-TOK = Family("TOK", Role.VERIFIER, (NO_TAPS,))
+TOK = CaseFamily("TOK", Role.VERIFIER, (NO_TAPS,))
 
 
 def _asks_for_no_older(t: VerifierUnderTest) -> None:

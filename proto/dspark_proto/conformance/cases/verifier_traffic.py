@@ -11,12 +11,12 @@ from ...hello import Accept, Challenge, Reject
 from ...limits import AUTH_NONCE_BYTES
 from ...messages import ErrorMessage, Ping, Pong
 from ...registry import ErrorCode, Scope
-from ..as_drafter import HonestReply, Outcome, VerifierUnderTest
-from ..record import Family, Role
+from ..as_drafter import HonestReply, VerifierRoundOutcome, VerifierUnderTest
+from ..record import CaseFamily, Role
 from ..verdicts import Unmet
 
-TRN = Family("TRN", Role.VERIFIER)
-TMO = Family("TMO", Role.VERIFIER)
+TRN = CaseFamily("TRN", Role.VERIFIER)
+TMO = CaseFamily("TMO", Role.VERIFIER)
 E = ErrorCode
 _BURST = 150
 """More frames than a part of a ZeroMQ message, or a small queue, can take; fewer than any high-water mark here."""
@@ -156,5 +156,5 @@ def late_pong(t: VerifierUnderTest) -> None:
             "the same connection after more than two heartbeats", "another HELLO", actual_frame=t.peer.hello_frame
         )
     t.answer(item)
-    if t.outcome(item) not in (Outcome.COMMITTED, Outcome.CLOSED):
+    if t.outcome(item) not in (VerifierRoundOutcome.COMMITTED, VerifierRoundOutcome.CLOSED):
         raise Unmet("the round committed", t.outcome(item).value)

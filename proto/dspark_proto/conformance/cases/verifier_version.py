@@ -19,14 +19,14 @@ from ...prefix import NO_KEY
 from ...registry import ErrorCode, Lane, Representation, SupportPolicy, WireVersion
 from ...rows import ReplyLayout
 from ..as_drafter import HonestReply, VerifierUnderTest
-from ..blocks import Block, opened, rewritten
+from ..blocks import EditableReply, opened, rewritten
 from ..drafted_rows import one_hot, pack
 from ..forge import raw_frame
-from ..record import Family, Role
+from ..record import CaseFamily, Role
 from ..verdicts import TimedOut, Unmet, Unsupported
 from .verifier_hello import no_session
 
-VER = Family("VER", Role.VERIFIER)
+VER = CaseFamily("VER", Role.VERIFIER)
 E = ErrorCode
 V1 = int(WireVersion.V1_0)
 V2 = int(WireVersion.V2_0)
@@ -92,7 +92,7 @@ def _as_sparse(reply: HonestReply) -> Sequence[Buffer]:
     records = reply.bodies[0]
     tokens = [int.from_bytes(records[at : at + 4], "little") for at in range(0, len(records), 16)]
     packed = pack([one_hot(token) for token in tokens], 1, 0)
-    block = Block(bytearray(records + packed.ids + packed.q), layout, 0)
+    block = EditableReply(bytearray(records + packed.ids + packed.q), layout, 0)
     block.seal()
     return _retold(reply, block, Representation.SPARSE)
 
@@ -100,14 +100,14 @@ def _as_sparse(reply: HonestReply) -> Sequence[Buffer]:
 def as_tokens(reply: HonestReply) -> Sequence[Buffer]:
     """The records of a reply alone, all checksums right."""
     layout = ReplyLayout(reply.row.depth, 1, tokens_only=True)
-    block = Block(bytearray(reply.bodies[0]), layout, 0)
+    block = EditableReply(bytearray(reply.bodies[0]), layout, 0)
     for row in range(layout.depth):
         block.entries(row, 1)
     block.seal()
     return _retold(reply, block, Representation.TOKENS)
 
 
-def _retold(reply: HonestReply, block: Block, representation: Representation) -> Sequence[Buffer]:
+def _retold(reply: HonestReply, block: EditableReply, representation: Representation) -> Sequence[Buffer]:
     """A reply of another representation."""
     kind = reply.row.bodies[0].checksum_kind
     layout = block.layout

@@ -17,7 +17,7 @@ from ...messages import Completion, Context, ErrorMessage, Open, Pong, Row
 from ...prefix import Key
 from ...registry import ErrorCode, MessageType, Representation, Scope, SupportPolicy
 from .. import repairs
-from ..blocks import Block
+from ..blocks import EditableReply
 from ..facts import drafter_parameters, reference_facts
 from ..filters import (
     Filter,
@@ -102,7 +102,7 @@ def _replace_dense_with_sparse(peer: FilteredPeer, opened: Open) -> dict[str, An
     return {"support": SupportPolicy.K32} if opened.support is SupportPolicy.DENSE and not agreed else {}
 
 
-def _add_one_count(block: Block) -> None:
+def _add_one_count(block: EditableReply) -> None:
     """Make the probabilities of a dense row sum to more than 1."""
     if block.layout.support == 0:
         block.set_count(0, 0, block.count(0, 0) + 1)

@@ -23,7 +23,7 @@ from ...negotiation import compatibility_for
 from ...registry import Lane, Representation, SupportPolicy, WireVersion
 from ...rows import ReplyLayout
 from .. import repairs
-from ..blocks import Block
+from ..blocks import EditableReply
 from ..drafted_rows import one_hot, pack
 from ..facts import drafter_parameters, reference_facts
 from ..filters import VOCAB_SIZE, Filter, FilteredPeer, edit_fields, on_message, reencode, try_decode
@@ -100,7 +100,7 @@ def _note_version(peer: FilteredPeer, frame: Frame) -> None:
     _LAST["version"] = max(frame.message.wire_versions)
 
 
-def _encode_row(peer: FilteredPeer, frame: Frame, block: Block) -> list[bytes]:
+def _encode_row(peer: FilteredPeer, frame: Frame, block: EditableReply) -> list[bytes]:
     """Encode the ROW with `block` as its contents, and remember those for COMPLETION's checksum."""
     row = frame.message
     layout = block.layout
@@ -115,7 +115,7 @@ def _encode_row(peer: FilteredPeer, frame: Frame, block: Block) -> list[bytes]:
     return [bytes(encode_frame(new_row, frame.prefix.key, parts))]
 
 
-def _edit_v1_replies(change: Callable[[FilteredPeer, Frame], Block | None]) -> Filter:
+def _edit_v1_replies(change: Callable[[FilteredPeer, Frame], EditableReply | None]) -> Filter:
     """Return a filter that replaces the contents of version 1 ROWs, and makes each COMPLETION match."""
 
     def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
@@ -135,21 +135,21 @@ def _edit_v1_replies(change: Callable[[FilteredPeer, Frame], Block | None]) -> F
     return apply
 
 
-def _as_sparse(peer: FilteredPeer, frame: Frame) -> Block:
+def _as_sparse(peer: FilteredPeer, frame: Frame) -> EditableReply:
     """Return the reply in the format of version 2, with a one-hot distribution for each token."""
     row = frame.message
     records = bytes(frame.bodies[0])
     assert isinstance(row, Row)
     tokens = [int.from_bytes(records[at : at + 4], "little") for at in range(0, len(records), 16)]
     packed = pack([one_hot(token) for token in tokens], 1, VOCAB_SIZE)
-    return Block(bytearray(records + packed.ids + packed.q), ReplyLayout(row.depth, 1), VOCAB_SIZE)
+    return EditableReply(bytearray(records + packed.ids + packed.q), ReplyLayout(row.depth, 1), VOCAB_SIZE)
 
 
-def _use_last_version(peer: FilteredPeer, frame: Frame) -> Block | None:
+def _use_last_version(peer: FilteredPeer, frame: Frame) -> EditableReply | None:
     return _as_sparse(peer, frame) if _LAST["version"] == V2 else None
 
 
-def _redraft_on_retry(peer: FilteredPeer, frame: Frame) -> Block | None:
+def _redraft_on_retry(peer: FilteredPeer, frame: Frame) -> EditableReply | None:
     """Change the first token of a reply that has been sent before."""
     row = frame.message
     seen = peer.memory.setdefault("seen", set())
@@ -157,7 +157,7 @@ def _redraft_on_retry(peer: FilteredPeer, frame: Frame) -> Block | None:
     is_retry = frame.prefix.key in seen
     seen.add(frame.prefix.key)
     layout = ReplyLayout(row.depth, 1, tokens_only=True)
-    block = Block(bytearray(frame.bodies[0]), layout, VOCAB_SIZE)
+    block = EditableReply(bytearray(frame.bodies[0]), layout, VOCAB_SIZE)
     block.token(0, 500 if is_retry else int.from_bytes(block.data[:4], "little"))
     return block if is_retry else None
 

@@ -17,15 +17,15 @@ from typing import Any, NoReturn
 
 from ...join import messages
 from ...join.fields import JoinError
-from ...join.pairing import Guest, Host, Invitation, Party
-from ...join.session import NUMBER_BYTES, RefusedTask, Session
+from ...join.pairing import GuestPairingAttempt, HostPairingAttempt, Invitation, Party
+from ...join.session import NUMBER_BYTES, JoinSession, RefusedTask
 from ..as_joiner import HARNESS, Joiner, message
 from ..record import Role
 from .mutant import Mutant
 
 Wrapper = Callable[..., Any]
 """A replacement for a method. It takes the original bound method, the instance, and the method's arguments."""
-_FIELDS = {Invitation: "invitation", Host: "host", Guest: "guest", Session: "session"}
+_FIELDS = {Invitation: "invitation", HostPairingAttempt: "host", GuestPairingAttempt: "guest", JoinSession: "session"}
 
 
 def _wrap_method(kind: Any, method: str, wrapper: Wrapper) -> Joiner:
@@ -65,21 +65,21 @@ def _open_as_if(**fields: object) -> Joiner:
 
 
 def _edit_knock(change: Callable[[messages.Knock], bytes]) -> Joiner:
-    def answer(original: Wrapper, instance: Host, frame: bytes) -> object:
+    def answer(original: Wrapper, instance: HostPairingAttempt, frame: bytes) -> object:
         return original(change(knock) if isinstance(knock := messages.decode(frame), messages.Knock) else frame)
 
-    return _wrap_method(Host, "_offer", answer)
+    return _wrap_method(HostPairingAttempt, "_offer", answer)
 
 
 def _trust_any_guest(
-    original: Wrapper, instance: Host, proof: messages.Proof, spake: object, offer: bytes, guest: Party
+    original: Wrapper, instance: HostPairingAttempt, proof: messages.Proof, spake: object, offer: bytes, guest: Party
 ) -> object:
     answer = original(proof, spake, offer, guest)
     instance._invitation.guest = guest
     return answer
 
 
-def _charge_refused_knock(original: Wrapper, instance: Host, frame: bytes) -> object:
+def _charge_refused_knock(original: Wrapper, instance: HostPairingAttempt, frame: bytes) -> object:
     instance._invitation.tries -= 1
     answer = original(frame)
     if isinstance(messages.decode(answer), messages.Offer):
@@ -90,13 +90,13 @@ def _charge_refused_knock(original: Wrapper, instance: Host, frame: bytes) -> ob
 def _freeze_counter(field: str) -> Joiner:
     """Return a host that never changes this counter of its invitation."""
 
-    def answer(original: Wrapper, instance: Host, *arguments: object) -> object:
+    def answer(original: Wrapper, instance: HostPairingAttempt, *arguments: object) -> object:
         before = getattr(instance._invitation, field)
         result = original(*arguments)
         setattr(instance._invitation, field, before)
         return result
 
-    return _wrap_method(Host, "answer", answer)
+    return _wrap_method(HostPairingAttempt, "answer", answer)
 
 
 def _fix_randomness(kind: type) -> Joiner:
@@ -105,7 +105,7 @@ def _fix_randomness(kind: type) -> Joiner:
     )
 
 
-def _replace_host_key(original: Wrapper, instance: Guest, frame: bytes) -> object:
+def _replace_host_key(original: Wrapper, instance: GuestPairingAttempt, frame: bytes) -> object:
     if isinstance(offer := messages.decode(frame), messages.Offer):
         frame = messages.encode(offer.model_copy(update={"key": HARNESS.key}))
     return original(frame)
@@ -120,44 +120,47 @@ def _flip_last_bit(kind: type, method: str) -> Joiner:
 
 
 def _never_send(kind: type) -> Joiner:
-    return _wrap_method(Session, "tell", lambda original, instance, sent: isinstance(sent, kind) or original(sent))
+    return _wrap_method(JoinSession, "tell", lambda original, instance, sent: isinstance(sent, kind) or original(sent))
 
 
 def _skip_receive_check(error_text: str) -> Joiner:
-    return _wrap_method(Session, "receive", _suppress_error(error_text))
+    return _wrap_method(JoinSession, "receive", _suppress_error(error_text))
 
 
 def _skip_task_check(fault: str) -> Joiner:
     """Return a guest that does not refuse the tasks whose fault is described with these words."""
 
-    def decode(original: Wrapper, instance: Session, frame: bytes) -> object:
+    def decode(original: Wrapper, instance: JoinSession, frame: bytes) -> object:
         decoded = original(frame)
         return None if isinstance(decoded, RefusedTask) and fault in decoded.status.reason else decoded
 
-    return _wrap_method(Session, "_decode", decode)
+    return _wrap_method(JoinSession, "_decode", decode)
 
 
-def _refuse_unknown_type(original: Wrapper, instance: Session, frame: bytes, now_s: float) -> object:
+def _refuse_unknown_type(original: Wrapper, instance: JoinSession, frame: bytes, now_s: float) -> object:
     with suppress(IndexError):
         if frame[NUMBER_BYTES] > max(messages.TYPES):
             raise JoinError("an unknown type")
     return original(frame, now_s)
 
 
-def _open_any_service(original: Wrapper, instance: Session, service: str) -> object:
+def _open_any_service(original: Wrapper, instance: JoinSession, service: str) -> object:
     instance.peer = messages.Hello(version=messages.VERSION, services=(service,))
     return original(service)
 
 
 _HOSTS = {
-    "other-confirm": ("its CONFIRM is not the standard's", _flip_last_bit(Host, "_check_proof")),
+    "other-confirm": ("its CONFIRM is not the standard's", _flip_last_bit(HostPairingAttempt, "_check_proof")),
     "unbound-key": (
         "the guest's key is not in the exchange",
         _edit_knock(lambda knock: messages.encode(knock.model_copy(update={"key": HARNESS.key}))),
     ),
     "known-fields": ("only the fields that it knows are in the exchange", _edit_knock(messages.encode)),
-    "same-scalar": ("every attempt has the same scalar", _fix_randomness(Host)),
-    "believes": ("it pairs with a guest whose proof is wrong", _wrap_method(Host, "_check_proof", _trust_any_guest)),
+    "same-scalar": ("every attempt has the same scalar", _fix_randomness(HostPairingAttempt)),
+    "believes": (
+        "it pairs with a guest whose proof is wrong",
+        _wrap_method(HostPairingAttempt, "_check_proof", _trust_any_guest),
+    ),
     "free-guesses": ("it does not count wrong codes", _freeze_counter("tries")),
     "late-guesses": ("it goes on when the tries are used up", _open_as_if(tries=1)),
     "second-guest": ("a used code stays valid", _open_as_if(guest=None)),
@@ -166,20 +169,26 @@ _HOSTS = {
         _wrap_method(Invitation, "is_open", lambda original, instance, now_s: original(0)),
     ),
     "free-knocks": ("it does not limit its OFFERs", _freeze_counter("knocks")),
-    "dear-knocks": ("a KNOCK that gets no OFFER costs a try", _wrap_method(Host, "_offer", _charge_refused_knock)),
+    "dear-knocks": (
+        "a KNOCK that gets no OFFER costs a try",
+        _wrap_method(HostPairingAttempt, "_offer", _charge_refused_knock),
+    ),
 }
 _GUESTS = {
-    "other-proof": ("its PROOF is not the standard's", _flip_last_bit(Guest, "prove")),
-    "unbound-key": ("the host's key is not in the exchange", _wrap_method(Guest, "prove", _replace_host_key)),
+    "other-proof": ("its PROOF is not the standard's", _flip_last_bit(GuestPairingAttempt, "prove")),
+    "unbound-key": (
+        "the host's key is not in the exchange",
+        _wrap_method(GuestPairingAttempt, "prove", _replace_host_key),
+    ),
     "believes": (
         "it accepts any CONFIRM",
-        _wrap_method(Guest, "confirmed", _suppress_error("without", lambda instance: instance._claimed)),
+        _wrap_method(GuestPairingAttempt, "confirmed", _suppress_error("without", lambda instance: instance._claimed)),
     ),
     "crashes": (
         "a bad point is an exception",
-        _wrap_method(Guest, "prove", _suppress_error("share", lambda _: _raise(ValueError()))),
+        _wrap_method(GuestPairingAttempt, "prove", _suppress_error("share", lambda _: _raise(ValueError()))),
     ),
-    "same-scalar": ("every attempt has the same scalar", _fix_randomness(Guest)),
+    "same-scalar": ("every attempt has the same scalar", _fix_randomness(GuestPairingAttempt)),
 }
 _LINKS = {
     "ungreeted": ("it needs no HELLO", _skip_receive_check("no HELLO")),
@@ -189,17 +198,17 @@ _LINKS = {
     "gaps": ("it does not count frames", _skip_receive_check("gap")),
     "any-size": ("it accepts frames of any size", _skip_receive_check("a frame of 1")),
     "any-field": ("it skips malformed messages", _skip_receive_check("a bad")),
-    "strict": ("an unknown type ends the link", _wrap_method(Session, "receive", _refuse_unknown_type)),
+    "strict": ("an unknown type ends the link", _wrap_method(JoinSession, "receive", _refuse_unknown_type)),
     "no-pong": ("it answers no PING", _never_send(messages.Pong)),
     "no-ping": ("it sends no PING", _never_send(messages.Ping)),
-    "patient": ("it never times out a silent peer", _wrap_method(Session, "tick", _suppress_error("no answer"))),
-    "opens-anything": ("it opens services that are not on offer", _wrap_method(Session, "open", _open_any_service)),
+    "patient": ("it never times out a silent peer", _wrap_method(JoinSession, "tick", _suppress_error("no answer"))),
+    "opens-anything": ("it opens services that are not on offer", _wrap_method(JoinSession, "open", _open_any_service)),
     "any-stream": ("it accepts any id", _skip_receive_check("out of turn")),
     "many-streams": ("it accepts any OPEN in turn", _skip_receive_check("not on offer")),
     "crossed": (
         "a message after its CLOSE ends the link",
         _wrap_method(
-            Session, "_of_stream", lambda original, instance, received: original(received) or _raise(JoinError())
+            JoinSession, "_of_stream", lambda original, instance, received: original(received) or _raise(JoinError())
         ),
     ),
     "unopened": ("it skips unknown streams", _skip_receive_check("never opened")),

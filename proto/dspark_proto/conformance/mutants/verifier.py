@@ -26,7 +26,7 @@ from ...registry import ErrorCode, MessageType, Scope, SupportPolicy
 from ...rows import ReplyLayout
 from ...states import SlotState
 from .. import repairs
-from ..blocks import Block, layout_of
+from ..blocks import EditableReply, layout_of
 from ..clock import NS_PER_MS
 from ..facts import reference_facts, verifier_parameters
 from ..filters import (
@@ -267,7 +267,7 @@ def _repair_rows(clamp: bool) -> Filter:
         if len(data) != layout.total_bytes:
             return [raw]
         before = bytes(data)
-        block = Block(data, layout, 1000)
+        block = EditableReply(data, layout, 1000)
         if clamp:
             _clamp_records(block)
         block.seal()

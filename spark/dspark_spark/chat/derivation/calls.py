@@ -4,10 +4,25 @@ import re
 from dataclasses import replace
 
 from dspark.models.text.control_text import HTML_TAG
-from dspark_spark.chat.derivation.description import ID, NAME, NUMBER, PLACEHOLDER, CallSyntax, DerivationError, Layout
+from dspark_spark.chat.derivation.description import (
+    ID,
+    NAME,
+    NUMBER,
+    PLACEHOLDER,
+    AnswerMarkers,
+    CallSyntax,
+    DerivationError,
+)
 from dspark_spark.chat.derivation.layout import without_reasoning
 from dspark_spark.chat.derivation.notation import find_notation
-from dspark_spark.chat.derivation.samples import CALL_IDS, CONTENT, FUNCTIONS, TWO_TEXTS, Sampler, sample_answer
+from dspark_spark.chat.derivation.samples import (
+    CALL_IDS,
+    CONTENT,
+    FUNCTIONS,
+    TWO_TEXTS,
+    TemplateSampleRenderer,
+    sample_answer,
+)
 from dspark_spark.chat.tools.formats import ContentFrame
 
 _MAX_MARKUP_CHARS = 200
@@ -21,7 +36,7 @@ _CALLS = [(name, TWO_TEXTS) for name in FUNCTIONS]
 _EXAMPLE = {FUNCTIONS[0]: "function_name", "arg_a": "a_parameter", "arg_b": "another", "Text7qa": "its value"}
 
 
-def find_calls(sampler: Sampler, layout: Layout) -> tuple[CallSyntax, Layout]:
+def find_calls(sampler: TemplateSampleRenderer, layout: AnswerMarkers) -> tuple[CallSyntax, AnswerMarkers]:
     """Return the syntax of calls, and `layout` with the way from its content to calls. Raises DerivationError."""
     notation, arguments = find_notation(sampler)
     frame = layout.frame
@@ -71,7 +86,7 @@ def _with_placeholders(markup: str) -> str:
     return re.sub(r"(?<![\w<|])[0-2](?![\w|])", NUMBER, markup)
 
 
-def _find_marker(sampler: Sampler, head: str, frame: ContentFrame | None) -> str:
+def _find_marker(sampler: TemplateSampleRenderer, head: str, frame: ContentFrame | None) -> str:
     """Return the beginning of `head` that shows that calls follow: up to its first tag that the frame does not have."""
     fixed = PLACEHOLDER.split(head)[0]
     marker = ""
@@ -88,7 +103,7 @@ def _find_marker(sampler: Sampler, head: str, frame: ContentFrame | None) -> str
     return marker
 
 
-def _may_occur_in_prose(sampler: Sampler, marker: str, frame: ContentFrame | None) -> bool:
+def _may_occur_in_prose(sampler: TemplateSampleRenderer, marker: str, frame: ContentFrame | None) -> bool:
     """Return whether an ordinary answer may contain the text that leads to calls, as it may a code fence or `Action:`.
 
     The grammar forces a call after that text. So it must have a special token, a tag that is not HTML's, or a word that
@@ -107,7 +122,7 @@ def _may_occur_in_prose(sampler: Sampler, marker: str, frame: ContentFrame | Non
     return not any(map(is_markup, sampler.atoms(trigger)))
 
 
-def _find_before_calls(sampler: Sampler, layout: Layout, frame: ContentFrame, head: str) -> str:
+def _find_before_calls(sampler: TemplateSampleRenderer, layout: AnswerMarkers, frame: ContentFrame, head: str) -> str:
     """Return the text between the content and the `head` of the first call."""
     to_name, name, _ = sampler.turn(content=CONTENT, calls=_CALLS[:1]).partition(CONTENT)[2].partition(FUNCTIONS[0])
     if name:
@@ -119,7 +134,7 @@ def _find_before_calls(sampler: Sampler, layout: Layout, frame: ContentFrame, he
     return reasoning_close if frame.close and reasoning_close.startswith(frame.close) else frame.close
 
 
-def _needs_short_ids(sampler: Sampler) -> bool:
+def _needs_short_ids(sampler: TemplateSampleRenderer) -> bool:
     answer = sample_answer(calls=_CALLS[:1])
     answer["tool_calls"][0]["id"] = "call_of_another_length"
     return not sampler.render(answer)

@@ -13,7 +13,7 @@ from dspark.process import derived_cache
 from dspark_spark.chat.derivation.description import DerivationError, DerivedFormat
 from dspark_spark.chat.tools.schema_rendering import probe_hidden_features
 from dspark_spark.chat.tools.selection import ToolDefinition
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 logger = logging.getLogger(__name__)
 
@@ -23,7 +23,7 @@ _REVISION = 7
 """Raise this with every change between two releases to the derivation, its description or the order fixes."""
 
 
-def derive_format(tokenizer: ChatTokenizer, variables: Mapping[str, Any]) -> DerivedFormat:
+def derive_format(tokenizer: ServingTokenizer, variables: Mapping[str, Any]) -> DerivedFormat:
     """Return what can be derived from the chat template with these variables, and verified.
 
     That is nothing if the derivation fails or takes too long. Such a result is cached too, so only one start waits.
@@ -41,21 +41,21 @@ def derive_format(tokenizer: ChatTokenizer, variables: Mapping[str, Any]) -> Der
     return derived
 
 
-def cache_key(tokenizer: ChatTokenizer, variables: Mapping[str, Any]) -> bytes:
+def cache_key(tokenizer: ServingTokenizer, variables: Mapping[str, Any]) -> bytes:
     """Return all that the result depends on. The last item shows a space that SentencePiece puts before a text."""
     special_tokens = sorted(tokenizer.special_texts.items())
     vocabulary = [special_tokens, tokenizer.eos_ids, dict(tokenizer.named_tokens), tokenizer.encode("a", False)]
     return json.dumps([_REVISION, tokenizer.template_source, dict(variables), *vocabulary], default=str).encode()
 
 
-def _derive(tokenizer: ChatTokenizer, variables: Mapping[str, Any]) -> DerivedFormat:
+def _derive(tokenizer: ServingTokenizer, variables: Mapping[str, Any]) -> DerivedFormat:
     # A start that finds its format in the cache need not import these, nor llguidance.
     from dspark_spark.chat.derivation.calls import find_calls
     from dspark_spark.chat.derivation.layout import find_layout, find_off_variables
-    from dspark_spark.chat.derivation.samples import FUNCTIONS, Sampler
+    from dspark_spark.chat.derivation.samples import FUNCTIONS, TemplateSampleRenderer
     from dspark_spark.chat.derivation.verification import are_calls_right, is_layout_right
 
-    sampler = Sampler(tokenizer, variables, MAX_CPU_SECONDS)
+    sampler = TemplateSampleRenderer(tokenizer, variables, MAX_CPU_SECONDS)
     sampler.find_dialect()
     layout = find_layout(sampler)
     if not is_layout_right(sampler, layout):

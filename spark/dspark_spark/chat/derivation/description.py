@@ -71,7 +71,7 @@ def _with_text_arguments(call: PlainMessage) -> PlainMessage:
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class AnswerMarkers:
     """The markers of an answer's reasoning and content. Each is None if there are none."""
 
     reasoning: ReasoningMarkers | None = None
@@ -138,7 +138,7 @@ class CallSyntax:
 class DerivedFormat:
     """All that was derived from one template. `calls` is None if no format of calls has passed the verification."""
 
-    layout: Layout = field(default_factory=Layout)
+    layout: AnswerMarkers = field(default_factory=AnswerMarkers)
     calls: CallSyntax | None = None
     dialect: Dialect = field(default_factory=Dialect)
     lists_tools: bool = False

@@ -3,8 +3,16 @@
 import re
 from dataclasses import replace
 
-from dspark_spark.chat.derivation.description import Layout
-from dspark_spark.chat.derivation.samples import CONTENT, FUNCTIONS, OFF, THOUGHT, TWO_TEXTS, Sampler, sample_answer
+from dspark_spark.chat.derivation.description import AnswerMarkers
+from dspark_spark.chat.derivation.samples import (
+    CONTENT,
+    FUNCTIONS,
+    OFF,
+    THOUGHT,
+    TWO_TEXTS,
+    TemplateSampleRenderer,
+    sample_answer,
+)
 from dspark_spark.chat.reasoning import INNER, MISTRAL, THINK, ReasoningMarkers
 from dspark_spark.chat.reasoning_switches import OTHER_SWITCHES
 from dspark_spark.chat.tools.formats import ContentFrame
@@ -12,14 +20,14 @@ from dspark_spark.chat.tools.formats import ContentFrame
 _CALLS = [(FUNCTIONS[0], TWO_TEXTS)]
 
 
-def find_layout(sampler: Sampler) -> Layout:
+def find_layout(sampler: TemplateSampleRenderer) -> AnswerMarkers:
     """Return the template's layout. The frame's `before_calls` is left to `calls`."""
     reasoning = _find_reasoning(sampler)
     before, content, close = without_reasoning(sampler.turn(content=CONTENT), reasoning).partition(CONTENT)
     opening = before.lstrip("\n") if before.strip() else ""
     close = close if close.strip() else ""
     frame = ContentFrame(opening, close) if content and (opening or close) else None
-    return Layout(reasoning, frame, keeps_reasoning=bool(_find_close(sampler)))
+    return AnswerMarkers(reasoning, frame, keeps_reasoning=bool(_find_close(sampler)))
 
 
 def without_reasoning(turn: str, markers: ReasoningMarkers | None) -> str:
@@ -29,7 +37,7 @@ def without_reasoning(turn: str, markers: ReasoningMarkers | None) -> str:
     return re.sub(rf"\A\s*(?:{re.escape(markers.open)})?\s*{re.escape(markers.close)}\n{{0,2}}", "", turn)
 
 
-def find_off_variables(sampler: Sampler) -> dict[str, str | int | bool]:
+def find_off_variables(sampler: TemplateSampleRenderer) -> dict[str, str | int | bool]:
     """Return the variables that turn reasoning off, if the usual switches change nothing."""
     usual = sampler.render(None)
     if sampler.render(None, **OFF) != usual:
@@ -38,7 +46,7 @@ def find_off_variables(sampler: Sampler) -> dict[str, str | int | bool]:
     return next((switch for switch in switches if sampler.render(None, **switch) not in ((), usual)), {})
 
 
-def _find_reasoning(sampler: Sampler) -> ReasoningMarkers | None:
+def _find_reasoning(sampler: TemplateSampleRenderer) -> ReasoningMarkers | None:
     """Return the markers around a thought. A template that never writes one may still name the usual markers."""
     source = sampler.tokenizer.template_source
     usual = next((markers for markers in (THINK, MISTRAL, INNER) if markers.close in source), None)
@@ -53,7 +61,7 @@ def _find_reasoning(sampler: Sampler) -> ReasoningMarkers | None:
     return replace(markers, may_skip=not is_prompted and sampler.turn(content=CONTENT).lstrip().startswith(close))
 
 
-def _find_close(sampler: Sampler) -> str:
+def _find_close(sampler: TemplateSampleRenderer) -> str:
     """Return the text after a thought, without the markup that belongs to the content or the call after it."""
     to_content, has_content, _ = sampler.turn(THOUGHT, CONTENT).partition(THOUGHT)[2].partition(CONTENT)
     to_call = sampler.turn(THOUGHT, calls=_CALLS).partition(THOUGHT)[2].partition(FUNCTIONS[0])[0].strip()
@@ -66,7 +74,7 @@ def _find_close(sampler: Sampler) -> str:
     return next(filter(sampler.is_tag, sampler.atoms(to_call)[:1]), "")
 
 
-def _find_opening(sampler: Sampler, close: str) -> str:
+def _find_opening(sampler: TemplateSampleRenderer, close: str) -> str:
     """Return the shortest text before a thought that some prompt or answer without reasoning lacks."""
     thoughtful = (sample_answer(THOUGHT, CONTENT), sample_answer(THOUGHT, calls=_CALLS))
     written = next(text for text in map(sampler.after_question, thoughtful) if THOUGHT in text)

@@ -8,7 +8,7 @@ from typing import Any
 
 from dspark.sampling.schemas.tags import CDATA_START, Tags
 from dspark_spark.chat.derivation.description import DerivationError
-from dspark_spark.chat.derivation.samples import FUNCTIONS, TWO_TEXTS, VALUES, Sampler
+from dspark_spark.chat.derivation.samples import FUNCTIONS, TWO_TEXTS, VALUES, TemplateSampleRenderer
 from dspark_spark.engine.api import Notation
 
 _KINDS = {str: "string", int: "number", float: "number", bool: "boolean", list: "array", dict: "object"}
@@ -19,7 +19,7 @@ _ELEMENTS = re.compile(
 )
 
 
-def find_notation(sampler: Sampler) -> tuple[Notation, str]:
+def find_notation(sampler: TemplateSampleRenderer) -> tuple[Notation, str]:
     """Return the notation, and the text of the arguments `TWO_TEXTS` in it. Raises DerivationError."""
     text = sampler.turn(calls=[(FUNCTIONS[0], TWO_TEXTS)])
     for brace in re.finditer(r"\{", text):
@@ -38,7 +38,7 @@ def find_notation(sampler: Sampler) -> tuple[Notation, str]:
     return _find_tags(sampler, text)
 
 
-def _find_tags(sampler: Sampler, text: str) -> tuple[Tags, str]:
+def _find_tags(sampler: TemplateSampleRenderer, text: str) -> tuple[Tags, str]:
     """Find the tags in a call, which is `NAME to_key KEY to_value VALUE to_next KEY to_value VALUE rest`."""
     found = re.match(f".*{FUNCTIONS[0]}(.*?)arg_a(.+?)Text7qa(.+?)arg_b.+?Text7qb(.*)", text, re.DOTALL)
     if found is None:
@@ -70,14 +70,16 @@ def _find_tags(sampler: Sampler, text: str) -> tuple[Tags, str]:
     return Tags(key_start, key_end, value_end, end, value_start, (), has_python_values, has_cdata), arguments
 
 
-def _shared_beginning(sampler: Sampler, after_name: str, value_end: str, key_start: str, to_next: str) -> str:
+def _shared_beginning(
+    sampler: TemplateSampleRenderer, after_name: str, value_end: str, key_start: str, to_next: str
+) -> str:
     """Return the beginning that a key's tag shares with the tag that ends the call, such as its indentation."""
     last = "".join(sampler.atoms(after_name)[-1:])
     is_prefix = sampler.is_tag(last) and value_end.startswith(last) and to_next.endswith(last + key_start)
     return last if is_prefix else ""
 
 
-def _find_end(sampler: Sampler, after_arguments: str) -> str:
+def _find_end(sampler: TemplateSampleRenderer, after_arguments: str) -> str:
     """Return the tags that end each call's arguments, without those that end all calls."""
     two_calls = sampler.turn(calls=[(name, {}) for name in FUNCTIONS]).partition(FUNCTIONS[1])[0]
     line = after_arguments.lstrip("\n").partition("\n")[0]
@@ -86,7 +88,7 @@ def _find_end(sampler: Sampler, after_arguments: str) -> str:
     return next((prefix for prefix in prefixes if prefix in two_calls.rpartition(FUNCTIONS[0])[2]), line)
 
 
-def _find_value_starts(sampler: Sampler, value_end: str) -> tuple[dict[str, set[str]], bool]:
+def _find_value_starts(sampler: TemplateSampleRenderer, value_end: str) -> tuple[dict[str, set[str]], bool]:
     """Return each text between a key and its value with the JSON types that follow it, and whether any is Python."""
     text = sampler.turn(calls=[(FUNCTIONS[0], VALUES)])
     starts: dict[str, set[str]] = {}
@@ -107,7 +109,7 @@ def _spellings(value: Any) -> list[str]:
     return [str(value), json.dumps(value), json.dumps(value, separators=(",", ":"))]
 
 
-def _split_between_tags(sampler: Sampler, to_value: str) -> tuple[str, str]:
+def _split_between_tags(sampler: TemplateSampleRenderer, to_value: str) -> tuple[str, str]:
     """Split the text between a key and its value. Line breaks may come between its tags, if it has two."""
     first, *others = sampler.atoms(to_value)
     second = "".join(others).lstrip("\n")

@@ -14,7 +14,7 @@ from dspark.models.text.control_text import any_of
 from dspark_spark.chat.derivation.description import REASONING_KEYS, Dialect
 from dspark_spark.chat.markers import TAG
 from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, plain_call
-from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
+from dspark_spark.requests.tokenizer import ServingTokenizer, spelled
 
 QUESTION = "Question7q."
 THOUGHT = "Thought7q."
@@ -60,14 +60,14 @@ def as_tools(names: Sequence[str], parameters: dict[str, Any]) -> list[dict[str,
     return [{"type": "function", "function": function} for function in functions]
 
 
-class Sampler:
+class TemplateSampleRenderer:
     """Renders samples with one template. Raises TimeoutError once this thread has used `max_cpu_seconds` on them.
 
     Processor time is the measure, so that a busy machine derives the same format as an idle one. `defaults` are the
     server's template variables.
     """
 
-    def __init__(self, tokenizer: ChatTokenizer, defaults: Mapping[str, Any], max_cpu_seconds: float) -> None:
+    def __init__(self, tokenizer: ServingTokenizer, defaults: Mapping[str, Any], max_cpu_seconds: float) -> None:
         self.tokenizer = tokenizer
         self.dialect = Dialect()
         self.tools = as_tools(FUNCTIONS, schema_of(VALUES))

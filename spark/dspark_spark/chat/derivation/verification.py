@@ -7,9 +7,9 @@ from typing import Any
 
 from dspark.sampling import grammar_check
 from dspark_spark.chat.content_frames import FramedReasoningParser
-from dspark_spark.chat.derivation.description import Layout
+from dspark_spark.chat.derivation.description import AnswerMarkers
 from dspark_spark.chat.derivation.layout import without_reasoning
-from dspark_spark.chat.derivation.samples import Call, Sampler, as_tools, schema_of
+from dspark_spark.chat.derivation.samples import Call, TemplateSampleRenderer, as_tools, schema_of
 from dspark_spark.chat.output_parser import OutputParser, OutputSpec
 from dspark_spark.chat.reasoning import MarkerReasoningParser, RequestReasoning
 from dspark_spark.chat.tools.call_rules import call_rules, start_rules
@@ -28,12 +28,12 @@ _ARGUMENTS: dict[str, Any] = {
 }
 
 
-def is_layout_right(sampler: Sampler, layout: Layout) -> bool:
+def is_layout_right(sampler: TemplateSampleRenderer, layout: AnswerMarkers) -> bool:
     """Return whether answers without calls come back whole."""
     return all(_parses(sampler, layout, None, {}, thought, _CONTENT, ()) for thought in (_THOUGHT, ""))
 
 
-def are_calls_right(sampler: Sampler, layout: Layout, call_format: ToolCallFormat) -> bool:
+def are_calls_right(sampler: TemplateSampleRenderer, layout: AnswerMarkers, call_format: ToolCallFormat) -> bool:
     """Return whether answers with calls come back whole, and pass the grammar."""
     # The marker must stay text within an argument, unless it ends a value by definition.
     value_end = call_format.tags.value_end if call_format.tags else "\0"
@@ -66,8 +66,8 @@ def are_calls_right(sampler: Sampler, layout: Layout, call_format: ToolCallForma
 
 
 def _parses(
-    sampler: Sampler,
-    layout: Layout,
+    sampler: TemplateSampleRenderer,
+    layout: AnswerMarkers,
     call_format: ToolCallFormat | None,
     kinds: dict[str, xml_values.ParameterKinds],
     thought: str,
@@ -106,7 +106,12 @@ def _parses(
 
 
 def _answer_tokens(
-    sampler: Sampler, layout: Layout, special_ids: dict[str, int], thought: str, content: str, calls: Sequence[Call]
+    sampler: TemplateSampleRenderer,
+    layout: AnswerMarkers,
+    special_ids: dict[str, int],
+    thought: str,
+    content: str,
+    calls: Sequence[Call],
 ) -> list[int]:
     """Return what follows an answer's reasoning, in the vocabulary of `grammar_check`."""
     turn = sampler.turn(thought, content, calls)

@@ -10,9 +10,9 @@ from dspark_spark.chat.tools.formats import DERIVED
 from dspark_spark.chat.tools.selection import ToolDefinition, ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import (
-    Grammar,
     GrammarEngine,
     GrammarSpec,
+    GrammarState,
     Schema,
     SchemaGaps,
     SubstitutedToken,
@@ -23,7 +23,7 @@ from dspark_spark.engine.api import (
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import bad_request
 from dspark_spark.requests.structured import ANY_OBJECT, Constraint
-from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
+from dspark_spark.requests.tokenizer import ServingTokenizer, spelled
 
 _PROPERTY_KEYWORDS = {"$ref", "allOf", "anyOf", "oneOf", "required", "patternProperties", "minProperties"}
 _OPENINGS = (b'{"', b"{", b"[", b'"')
@@ -31,11 +31,11 @@ _OPENINGS = (b'{"', b"{", b"[", b'"')
 
 async def call_grammar(
     engine: GrammarEngine,
-    tokenizer: ChatTokenizer,
+    tokenizer: ServingTokenizer,
     adapter: TemplateAdapter,
     selection: ToolSelection,
     answer: Constraint | None,
-) -> tuple[Grammar, SchemaGaps]:
+) -> tuple[GrammarState, SchemaGaps]:
     """Compile the grammar of an answer with tools, and return it with what it does not enforce of their schemas.
 
     `answer` constrains an answer without calls. Raises ApiError 400.
@@ -86,7 +86,7 @@ async def parameter_kinds(adapter: TemplateAdapter, selection: ToolSelection) ->
     )
 
 
-def _opening(tokenizer: ChatTokenizer, answer: Grammar, either: Grammar) -> int | None:
+def _opening(tokenizer: ServingTokenizer, answer: GrammarState, either: GrammarState) -> int | None:
     """The token that a JSON answer begins with. None for a number and the like, whose first token is its value."""
     by_text = {tokenizer.decode_bytes((i,)): i for i in np.flatnonzero(answer.allowed() & either.allowed()).tolist()}
     only = list(by_text.values()) if len(by_text) == 1 else []
@@ -129,7 +129,7 @@ class CallOrAnswer:
     model that wants to answer in prose only `{` or a call, and it would take the call.
     """
 
-    def __init__(self, start: Grammar, opening: int) -> None:
+    def __init__(self, start: GrammarState, opening: int) -> None:
         self._start = start
         self._opening = opening
         self._any = np.ones_like(start.allowed())
@@ -144,7 +144,7 @@ class CallOrAnswer:
     def allowed(self) -> NDArray[np.bool_]:
         return self._any
 
-    def after(self, token: int) -> Grammar:
+    def after(self, token: int) -> GrammarState:
         start = self._start
         return (
             start.after(token)
@@ -163,12 +163,12 @@ class FreeText:
     If a marker counts only at the start of a line, there is a second such mask, that of the state `mid_line`.
     """
 
-    tokenizer: ChatTokenizer
+    tokenizer: ServingTokenizer
     markers: tuple[bytes, ...]
-    start: Grammar
-    current: Grammar
+    start: GrammarState
+    current: GrammarState
     pending: bytes = b""
-    mid_line: Grammar | None = None
+    mid_line: GrammarState | None = None
     is_mid_line: bool = False
 
     @property
@@ -181,7 +181,7 @@ class FreeText:
     def allowed(self) -> NDArray[np.bool_]:
         return self.current.allowed()
 
-    def after(self, token: int) -> Grammar:
+    def after(self, token: int) -> GrammarState:
         piece = self.tokenizer.decode_bytes((token,))
         text = self.pending + piece
         is_text = piece and token not in self.tokenizer.eos_ids and self.allowed()[token]
@@ -217,7 +217,7 @@ class BeforeFreeText:
     def allowed(self) -> NDArray[np.bool_]:
         return self.text.allowed()
 
-    def after(self, token: int) -> Grammar:
+    def after(self, token: int) -> GrammarState:
         state = self.text.current.after(token)
         piece = spelled(self.text.tokenizer, (token,))
         if not self.missing.startswith(piece):

@@ -15,7 +15,7 @@ from dspark_spark.engine.api import xml_values
 
 
 @dataclass(slots=True)
-class Call:
+class PartialToolCall:
     """A call, with the arguments so far."""
 
     index: int
@@ -28,7 +28,7 @@ class Call:
 class ToolCallDelta:
     """What one push added to a call."""
 
-    call: Call
+    call: PartialToolCall
     arguments: str
     is_first: bool
 
@@ -42,7 +42,7 @@ class ToolParser:
     def __init__(
         self, call_format: ToolCallFormat | None, kinds: Mapping[str, xml_values.ParameterKinds] | None = None
     ) -> None:
-        self.calls: list[Call] = []
+        self.calls: list[PartialToolCall] = []
         self._call_format = call_format
         self._kinds = kinds or {}
         self._pending = ""
@@ -104,7 +104,7 @@ class ToolParser:
                 if head is None:
                     break
                 self._take(head.end(), is_markup=True)
-                self.calls.append(Call(len(self.calls), head[1]))
+                self.calls.append(PartialToolCall(len(self.calls), head[1]))
                 self._reader = self._reader_of(call_format, head[1])
             call = self.calls[-1]
             arguments = self._arguments()

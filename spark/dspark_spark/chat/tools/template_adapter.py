@@ -19,7 +19,7 @@ from dspark.process import derived_cache
 from dspark_spark.chat import message_order
 from dspark_spark.chat.content_frames import with_further_parts
 from dspark_spark.chat.derivation.derive import cache_key, derive_format
-from dspark_spark.chat.derivation.description import DerivedFormat, Dialect, Layout
+from dspark_spark.chat.derivation.description import AnswerMarkers, DerivedFormat, Dialect
 from dspark_spark.chat.image_templates import ImageSupport, probe_image_support
 from dspark_spark.chat.markers import TAG
 from dspark_spark.chat.message_order import RETURNED, SAMPLE_FUNCTION, OrderFix, find_order_fixes, move_system_into_user
@@ -39,7 +39,7 @@ from dspark_spark.chat.tools.formats import (
 )
 from dspark_spark.chat.tools.schema_rendering import probe_hidden_features, rewrite_schema, simplify_tool
 from dspark_spark.chat.tools.selection import ToolDefinition
-from dspark_spark.requests.tokenizer import APPENDED, ChatTokenizer, spelled
+from dspark_spark.requests.tokenizer import APPENDED, ServingTokenizer, spelled
 
 _LISTING = """You can call these functions:
 <tools>
@@ -86,7 +86,7 @@ class TemplateAdapter:
     """The rewrites for a request with tools, for which many templates take another path."""
     image_support: ImageSupport | None = None
     """How the template writes image parts, if it takes them."""
-    layout: Layout | None = None
+    layout: AnswerMarkers | None = None
     """The markers of reasoning and content, if they were derived from the template."""
     dialect: Dialect = field(default_factory=Dialect)
     """The shape in which the template wants earlier answers."""
@@ -181,7 +181,7 @@ class TemplateAdapter:
         return {"role": message["role"], "content": message["content"], APPENDED: (opening, calls, end)}
 
 
-def probe_template(tokenizer: ChatTokenizer, defaults: Mapping[str, Any] | None = None) -> TemplateAdapter:
+def probe_template(tokenizer: ServingTokenizer, defaults: Mapping[str, Any] | None = None) -> TemplateAdapter:
     """Detect the template's tool call format, and then the message orders and image parts that it accepts.
 
     `defaults` are the server's template variables.
@@ -198,7 +198,7 @@ def probe_template(tokenizer: ChatTokenizer, defaults: Mapping[str, Any] | None 
     return replace(adapter, order_fixes=plain, order_fixes_with_tools=with_tools, image_support=image_support)
 
 
-def _is_marker_for_lines(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> bool:
+def _is_marker_for_lines(tokenizer: ServingTokenizer, adapter: TemplateAdapter) -> bool:
     """Return whether the calls' marker is ordinary text, which the model has only seen at the start of a line."""
     call_format = adapter.call_format
     marker = call_format.markers[0]
@@ -214,7 +214,7 @@ def _is_marker_for_lines(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> 
     return re.search(rf"{words}\s*\n[ \t]*{re.escape(marker)}", history) is not None
 
 
-def _order_fixes(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> list[tuple[OrderFix, ...]]:
+def _order_fixes(tokenizer: ServingTokenizer, adapter: TemplateAdapter) -> list[tuple[OrderFix, ...]]:
     """Return the order fixes without and with tools. Those of a derived format are cached, as that format is."""
     if adapter.layout is None or adapter.has_unknown_format:
         return _probe_order_fixes(tokenizer, adapter)
@@ -227,7 +227,7 @@ def _order_fixes(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> list[tup
     return found
 
 
-def _probe_order_fixes(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> list[tuple[OrderFix, ...]]:
+def _probe_order_fixes(tokenizer: ServingTokenizer, adapter: TemplateAdapter) -> list[tuple[OrderFix, ...]]:
     def prompt_of(
         functions: Sequence[ToolDefinition], sample: list[PlainMessage], order_fixes: tuple[OrderFix, ...]
     ) -> str:
@@ -240,7 +240,7 @@ def _probe_order_fixes(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> li
 
 
 def simplify_tools(
-    tokenizer: ChatTokenizer, adapter: TemplateAdapter, tools: Sequence[ToolDefinition]
+    tokenizer: ServingTokenizer, adapter: TemplateAdapter, tools: Sequence[ToolDefinition]
 ) -> list[ToolDefinition]:
     """Return the tools, with a simpler form of each one on which the template fails."""
 
@@ -251,7 +251,7 @@ def simplify_tools(
     return [simplify_tool(tool, is_rendered) for tool in tools]
 
 
-def rendered(tokenizer: ChatTokenizer, /, *messages: PlainMessage, **variables: Any) -> str:
+def rendered(tokenizer: ServingTokenizer, /, *messages: PlainMessage, **variables: Any) -> str:
     """Render a prompt as text, or return an empty string if the template refuses the messages."""
     try:
         ids = tokenizer.encode_chat(messages, add_generation_prompt=True, add_special=False, **variables)
@@ -260,7 +260,7 @@ def rendered(tokenizer: ChatTokenizer, /, *messages: PlainMessage, **variables: 
     return spelled(tokenizer, ids).decode("utf-8", "replace")
 
 
-def _detect_tool_format(tokenizer: ChatTokenizer, variables: Mapping[str, Any]) -> TemplateAdapter:
+def _detect_tool_format(tokenizer: ServingTokenizer, variables: Mapping[str, Any]) -> TemplateAdapter:
     """Detect the template's format. If that fails, fall back to Hermes's, explained in the system message."""
     prompt = partial(rendered, tokenizer, **variables)
     name = SAMPLE_FUNCTION
@@ -315,11 +315,11 @@ def _with_values_as_in(history: str, call_format: ToolCallFormat) -> ToolCallFor
     return replace(call_format, notation=replace(call_format.tags, has_python_values=True))
 
 
-def _is_token(tokenizer: ChatTokenizer, text: str) -> bool:
+def _is_token(tokenizer: ServingTokenizer, text: str) -> bool:
     return any(spelled(tokenizer, (token,)) == text.encode() for token in tokenizer.encode(text, False))
 
 
-def with_derived_format(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> TemplateAdapter:
+def with_derived_format(tokenizer: ServingTokenizer, adapter: TemplateAdapter) -> TemplateAdapter:
     """Fill in what can be derived from the template: its layout, and its calls if their format is unknown so far."""
     derived = derive_format(tokenizer, adapter.probe_variables)
     layout = derived.layout
@@ -360,7 +360,7 @@ def _with_token_ids(text: str, special: Mapping[str, int]) -> list[str | int]:
 
 
 def _format_tokens(
-    tokenizer: ChatTokenizer, call_format: ToolCallFormat, special_ids: Mapping[str, int]
+    tokenizer: ServingTokenizer, call_format: ToolCallFormat, special_ids: Mapping[str, int]
 ) -> dict[str, int]:
     """Return the ids of the tokens that the grammar must write by id, by their text."""
     texts = "\0".join(call_format.literals)

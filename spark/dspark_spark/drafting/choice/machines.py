@@ -13,7 +13,7 @@ from dspark.process import logs
 from dspark_proto.transports import Security
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.leases import WorkerStatus
-from dspark_spark.drafting.pool_members import Member
+from dspark_spark.drafting.pool_members import PoolMember
 
 logger = logging.getLogger(__name__)
 
@@ -63,9 +63,9 @@ class MemberSync:
         self,
         pool: DraftPool,
         local_drafter: LocalDrafter | None,
-        named: Sequence[Member],
+        named: Sequence[PoolMember],
         joined: Callable[[], Sequence[DraftingMachine]],
-        member_at: Callable[[str], Member],
+        member_at: Callable[[str], PoolMember],
     ) -> None:
         """Add the `named` members to the pool. Raises TransportError if one of them cannot be used."""
         assert pool.choice is not None
@@ -75,7 +75,7 @@ class MemberSync:
         self._named = named
         self._joined = joined
         self._member_at = member_at
-        self._listed: dict[str, Member] = {}
+        self._listed: dict[str, PoolMember] = {}
         self._is_local_stopped = False
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="drafting-machines", daemon=True)
@@ -118,7 +118,7 @@ class MemberSync:
             if machine.on_verdict and (record := self._choice.rules.records.get(machine.row.address)):
                 machine.on_verdict(record.rejection_reason)
 
-    def _member_for(self, machine: DraftingMachine, endpoint: str) -> Member:
+    def _member_for(self, machine: DraftingMachine, endpoint: str) -> PoolMember:
         row = machine.row
         member = self._listed.get(row.address)
         if member is not None:

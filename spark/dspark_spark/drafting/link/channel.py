@@ -13,8 +13,8 @@ from dspark_proto import (
 )
 from dspark_proto.transports.base import NOBODY_LISTENS, ClientTransport, HasBacklog, Knocks
 from dspark_spark.drafting.leases import WorkerTotals
-from dspark_spark.drafting.link.guard import Reopening
-from dspark_spark.drafting.link.journal import Journal
+from dspark_spark.drafting.link.guard import ReopeningTransport
+from dspark_spark.drafting.link.journal import LinkLog
 from dspark_spark.drafting.link.records import LinkCounts, LinkHealth
 
 LOCAL_DRAFTER_ENDED = "nobody listens there: the local drafter has ended or is still loading, as the log says"
@@ -25,7 +25,7 @@ BULK_BYTES = 2 << 20
 _BULK_WAIT_MS = 5
 
 
-class Channel:
+class LinkChannel:
     """`up` while the worker's ACCEPT holds. `down(cause)` ends the whole link; `connect` opens another transport."""
 
     def __init__(
@@ -48,7 +48,7 @@ class Channel:
         self.counts = counts
         totals = counts.by_worker.setdefault((address, drafter_label), WorkerTotals(address, drafter=drafter_label))
         self.health = LinkHealth(totals)
-        self.journal = Journal(address, now_ns)
+        self.journal = LinkLog(address, now_ns)
         self._connect = connect
         self._flows = True
         self._use(client)
@@ -96,19 +96,19 @@ class Channel:
 
     def is_reopening(self) -> bool:
         """Return whether a new transport is on its way. A HELLO would fail, and the log would blame the network."""
-        return isinstance(self.client, Reopening) and self.client.trouble is None
+        return isinstance(self.client, ReopeningTransport) and self.client.trouble is None
 
     def give_up_client(self, pause_s: float) -> None:
         """Close a transport that is not to be trusted any more, and have another one opened after a pause."""
-        if isinstance(self.client, Reopening):
+        if isinstance(self.client, ReopeningTransport):
             return
         with suppress(Exception):  # it may be what has failed
             self.client.close()
-        self._use(Reopening(self._connect, pause_s))
+        self._use(ReopeningTransport(self._connect, pause_s))
 
     def take_client(self) -> None:
         """Use the transport that has been opened meanwhile, if one has."""
-        opened = self.client.taken() if isinstance(self.client, Reopening) else None
+        opened = self.client.taken() if isinstance(self.client, ReopeningTransport) else None
         if opened is not None:
             self._use(opened)
 

@@ -12,17 +12,17 @@ from dspark_proto import (
 )
 from dspark_proto.limits import CONTEXT_CHUNK_ROWS_MAX, NANOSECONDS_PER_MS, SILENT_HEARTBEATS
 from dspark_spark.drafting.leases import DraftLease
-from dspark_spark.drafting.link.channel import BULK_BYTES, Channel
+from dspark_spark.drafting.link.channel import BULK_BYTES, LinkChannel
 from dspark_spark.drafting.link.kept_texts import KeptTexts
 
 PIECE_ROWS = 256
 """The number of tokens offered at a time. Taps in scattered blocks are copied even if the credit then runs out."""
 
 
-class ContextCredit:
+class CreditWatch:
     """Watches the credit; the connection counts it."""
 
-    def __init__(self, channel: Channel) -> None:
+    def __init__(self, channel: LinkChannel) -> None:
         self._channel = channel
         row_bytes = channel.connection.parameters.compatibility.tap_row_bytes
         self._piece_rows = max(1, min(PIECE_ROWS, BULK_BYTES // max(1, row_bytes)))

@@ -18,25 +18,25 @@ from dspark_proto import (
     VerifierState,
 )
 from dspark_proto.limits import NANOSECONDS_PER_MS
-from dspark_spark.drafting.link.channel import Channel
-from dspark_spark.drafting.link.credit import ContextCredit
-from dspark_spark.drafting.link.handshake import Handshake
-from dspark_spark.drafting.link.liveness import Liveness
-from dspark_spark.drafting.link.rounds import Rounds
-from dspark_spark.drafting.link.slot_table import SlotTable
+from dspark_spark.drafting.link.channel import LinkChannel
+from dspark_spark.drafting.link.credit import CreditWatch
+from dspark_spark.drafting.link.handshake import LinkHandshake
+from dspark_spark.drafting.link.liveness import LinkLiveness
+from dspark_spark.drafting.link.rounds import LinkRounds
+from dspark_spark.drafting.link.slot_table import LinkSlotTable
 
 
-class Dispatcher:
+class LinkEventDispatcher:
     """Routes a connection's events. It also brings the link up and down, since that concerns every part."""
 
     def __init__(
         self,
-        channel: Channel,
-        handshake: Handshake,
-        credit: ContextCredit,
-        slots: SlotTable,
-        rounds: Rounds,
-        liveness: Liveness,
+        channel: LinkChannel,
+        handshake: LinkHandshake,
+        credit: CreditWatch,
+        slots: LinkSlotTable,
+        rounds: LinkRounds,
+        liveness: LinkLiveness,
     ) -> None:
         self._channel = channel
         self._handshake = handshake

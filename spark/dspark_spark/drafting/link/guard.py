@@ -1,8 +1,8 @@
 """Confines an unexpected exception to the link in which it occurs, so that the engine and the other links go on.
 
 `contained` guards the methods of a `DraftLink`. An exception takes that link down. It closes its transport and opens
-another one (`Reopening`) with backoff. A lost UCX proxy is replaced in this way too. Other known failures are handled
-where they occur.
+another one (`ReopeningTransport`) with backoff. A lost UCX proxy is replaced in this way too. Other known failures are
+handled where they occur.
 """
 
 import queue
@@ -18,7 +18,7 @@ from dspark_proto.transports.base import ClientTransport
 PAUSE_MAX_S = 60.0
 
 
-class Guarded(Protocol):
+class GuardedLink(Protocol):
     """A link whose calls are contained."""
 
     def fail(self, error: Exception) -> None:
@@ -28,7 +28,7 @@ class Guarded(Protocol):
 type Call[Link, **Given, Result] = Callable[Concatenate[Link, Given], Result]
 
 
-def contained[Link: Guarded, **Given, Result](
+def contained[Link: GuardedLink, **Given, Result](
     otherwise: Result,
 ) -> Callable[[Call[Link, Given, Result]], Call[Link, Given, Result]]:
     """A call of a link that never raises: once the link has failed, its result is `otherwise`."""
@@ -47,7 +47,7 @@ def contained[Link: Guarded, **Given, Result](
     return guard
 
 
-class Reopening:
+class ReopeningTransport:
     """Stands for a transport while another one is opened, in a thread, for a name may take seconds to resolve.
 
     Implements `ClientTransport`: nobody is there. `taken` gives the new one, once there is one.

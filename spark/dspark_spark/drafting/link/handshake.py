@@ -13,7 +13,7 @@ from dspark_proto import (
     Rejected,
 )
 from dspark_spark.drafting.leases import NS, WorkerState
-from dspark_spark.drafting.link.channel import Channel
+from dspark_spark.drafting.link.channel import LinkChannel
 
 RETRY_S = 0.5
 RETRY_MAX_S = 2.0
@@ -27,10 +27,10 @@ def pause_ns(failures: int, longest_s: float) -> int:
     return int(NS * min(longest_s, RETRY_S * 2 ** min(8, failures)))
 
 
-class Handshake:
+class LinkHandshake:
     """Brings the channel up and down. `quarantine` holds the epochs of worker processes that sent invalid content."""
 
-    def __init__(self, channel: Channel, quarantine: set[int], names: ModelNames | None = None) -> None:
+    def __init__(self, channel: LinkChannel, quarantine: set[int], names: ModelNames | None = None) -> None:
         self._names = names or ModelNames()
         self._channel = channel
         self.quarantine = quarantine

@@ -26,7 +26,7 @@ LOSSES = {
 }
 
 
-class Journal:
+class LinkLog:
     """The log of one link.
 
     `is_attended` says that the code that started or paired the worker reports its departure, and knows the cause.

@@ -8,8 +8,8 @@ from collections import deque
 from typing import NamedTuple
 
 from dspark_proto.limits import NANOSECONDS_PER_MS
-from dspark_spark.drafting.link.channel import Channel
-from dspark_spark.drafting.link.slot_table import SlotTable
+from dspark_spark.drafting.link.channel import LinkChannel
+from dspark_spark.drafting.link.slot_table import LinkSlotTable
 
 PROBE_MS = 50
 PINGS_KEPT = 64
@@ -17,17 +17,17 @@ FULL_PERMILLE = 1000
 
 
 class _Ping(NamedTuple):
-    """A PING, with this link's share of the worker and its `SlotTable.net_opens` when the PING left."""
+    """A PING, with this link's share of the worker and its `LinkSlotTable.net_opens` when the PING left."""
 
     nonce: int
     own_share: float
     net_opens: int
 
 
-class Liveness:
+class LinkLiveness:
     """Keeps the channel's `health` up to date."""
 
-    def __init__(self, channel: Channel, slots: SlotTable) -> None:
+    def __init__(self, channel: LinkChannel, slots: LinkSlotTable) -> None:
         self._channel = channel
         self._slots = slots
         self._pings = deque([_Ping(0, 0.0, 0)], PINGS_KEPT)

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from dspark_proto.limits import NANOSECONDS_PER_MS
 from dspark_spark.drafting.leases import NS
-from dspark_spark.drafting.link.channel import Channel
+from dspark_spark.drafting.link.channel import LinkChannel
 from dspark_spark.drafting.link.guard import contained
 
 EVERY_S = 3
@@ -23,7 +23,9 @@ KEPT = 3
 class RoundTripProbe:
     """The round-trip probe of one link. `receive` polls it with a timeout in milliseconds, and `fail` restarts it."""
 
-    def __init__(self, channel: Channel, receive: Callable[[int], object], fail: Callable[[Exception], None]) -> None:
+    def __init__(
+        self, channel: LinkChannel, receive: Callable[[int], object], fail: Callable[[Exception], None]
+    ) -> None:
         self._channel = channel
         self._receive = receive
         self._fail = fail

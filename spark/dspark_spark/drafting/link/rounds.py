@@ -17,15 +17,15 @@ from dspark_proto.limits import NANOSECONDS_PER_MS, NO_COMMIT
 from dspark_proto.memory import aligned_memory
 from dspark_proto.verifier import step_room
 from dspark_spark.drafting.leases import NS, DraftRequest, DraftRound
-from dspark_spark.drafting.link.channel import Channel
-from dspark_spark.drafting.link.liveness import Liveness
-from dspark_spark.drafting.link.slot_table import SlotTable
+from dspark_spark.drafting.link.channel import LinkChannel
+from dspark_spark.drafting.link.liveness import LinkLiveness
+from dspark_spark.drafting.link.slot_table import LinkSlotTable
 
 
-class Rounds:
+class LinkRounds:
     """Several rounds may be under way, for different slots."""
 
-    def __init__(self, channel: Channel, slots: SlotTable, liveness: Liveness, deadline_ms: int) -> None:
+    def __init__(self, channel: LinkChannel, slots: LinkSlotTable, liveness: LinkLiveness, deadline_ms: int) -> None:
         self._channel = channel
         self._slots = slots
         self._liveness = liveness

@@ -17,17 +17,17 @@ from dspark_proto import (
     SupportPolicy,
 )
 from dspark_spark.drafting.leases import DraftLease
-from dspark_spark.drafting.link.channel import Channel
-from dspark_spark.drafting.link.credit import ContextCredit
-from dspark_spark.drafting.link.handshake import Handshake
+from dspark_spark.drafting.link.channel import LinkChannel
+from dspark_spark.drafting.link.credit import CreditWatch
+from dspark_spark.drafting.link.handshake import LinkHandshake
 
 MICRO = 1_000_000
 
 
-class SlotTable:
+class LinkSlotTable:
     """`leases` by the engine's slot; `by_wire` has those that are open, by the slot of the wire."""
 
-    def __init__(self, channel: Channel, handshake: Handshake, credit: ContextCredit) -> None:
+    def __init__(self, channel: LinkChannel, handshake: LinkHandshake, credit: CreditWatch) -> None:
         self._channel = channel
         self._handshake = handshake
         self._credit = credit

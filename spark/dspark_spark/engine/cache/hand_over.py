@@ -22,14 +22,14 @@ from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
 from dspark.errors import GroupBrokenError
-from dspark.models.description import Description
+from dspark.models.description import ModelDescription
 from dspark.models.saved import RemoteSaved, Saved
 from dspark.models.segments import RecurrentTarget, SavingTarget, Taps, Target
 from dspark.process import logs
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.index import CachedState, CachedText, round_down
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
-from dspark_spark.engine.cache.transfers import HostBuffer, Location, Transfer
+from dspark_spark.engine.cache.transfers import HostBuffer, KvTransfer, Location
 from dspark_spark.engine.sequence import NO_SLOT
 
 logger = logging.getLogger(__name__)
@@ -92,7 +92,7 @@ class _Selection:
     states: list[CachedState]
 
 
-def can_hand_over(target: Description) -> bool:
+def can_hand_over(target: ModelDescription) -> bool:
     """Return whether another target of the same model may have this one's layout."""
     return bool(target.layout) and target.saves_prefixes and not target.has_group_layout
 
@@ -141,7 +141,7 @@ def take_out(
     return carried
 
 
-def put_in(carried: CarriedPrefixes, target: Description, cache: PrefixCache) -> list[CachedText]:
+def put_in(carried: CarriedPrefixes, target: ModelDescription, cache: PrefixCache) -> list[CachedText]:
     """Give an empty cache as many of the texts as it can hold, and return those. This calls no other process."""
     if carried.layout != target.layout:
         if carried.texts:
@@ -166,7 +166,9 @@ def _count_bytes(saved: Saved) -> int:
 class _Selector:
     """Chooses what fits into the host's memory, and is quicker to copy than to compute."""
 
-    def __init__(self, target: Description, cache: PrefixCache, limits: HandOverLimits, prefill_token_s: float) -> None:
+    def __init__(
+        self, target: ModelDescription, cache: PrefixCache, limits: HandOverLimits, prefill_token_s: float
+    ) -> None:
         self._target = target
         self._cache = cache
         self._limits = limits
@@ -322,7 +324,7 @@ class _Copier:
 class _Placer:
     """Finds each text a slot or room in the RAM tier of the new cache, without evicting an earlier one."""
 
-    def __init__(self, target: Description, cache: PrefixCache, host_bytes: float) -> None:
+    def __init__(self, target: ModelDescription, cache: PrefixCache, host_bytes: float) -> None:
         self._target = target
         self._cache = cache
         self._empty_slots = list(cache.free)
@@ -330,7 +332,7 @@ class _Placer:
         self._free_ram_bytes = min(cache.ram_tier.capacity_bytes, self._count_spare_host_bytes(host_bytes))
         self._offloaded_states: dict[int, CachedState] = {}
         """The states in the RAM tier by the `id` of their bytes, since several texts may hold one."""
-        self._urgent_transfers: list[Transfer] = []
+        self._urgent_transfers: list[KvTransfer] = []
 
     def place(self, carried: CarriedText) -> CachedText | None:
         """Index a text where it was before, or else in the other place. Return it, unless neither can hold it."""

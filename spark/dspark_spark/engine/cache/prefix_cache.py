@@ -7,8 +7,8 @@ of that slot goes to the RAM tier, and the hit is copied in.
 
 The index changes at once, and the KV entries follow through `transfers`. The request is blocked until they have.
 
-`PrefixIndex.eviction_cost` says what is evicted first, and `SlotTable.remove_earlier_turns` which turns of a chat stay.
-A text's age is the number of requests that have started since it ended.
+`PrefixIndex.eviction_cost` says what is evicted first, and `CachedSlotTable.remove_earlier_turns` which turns of a chat
+stay. A text's age is the number of requests that have started since it ended.
 
 For a drafter with a window, only the windows' taps are cached, and a hit ends where a needed tap is missing. If only
 those of the first 32 tokens are gone, the drafter does without them.
@@ -29,13 +29,13 @@ from dspark_spark.engine.cache.index import CachedState, CachedText, PrefixIndex
 from dspark_spark.engine.cache.pool import KVPool
 from dspark_spark.engine.cache.ram_tier import RamTier
 from dspark_spark.engine.cache.scored_prompts import ScoredPrompts
-from dspark_spark.engine.cache.slot_table import Matches, SlotTable
+from dspark_spark.engine.cache.slot_table import CachedSlotTable, Matches
 from dspark_spark.engine.cache.transfers import HostBuffer, TransferQueue
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.monitoring.metrics import PrefixCounts
 
 
-class Hit(NamedTuple):
+class PrefixHit(NamedTuple):
     """The cached prefix from which a request can start. A miss has an empty source."""
 
     source: CachedText
@@ -79,7 +79,7 @@ class PrefixCache:
             hit_alignment=self.hit_alignment,
             min_unique_tokens=config.min_gain_tokens,
         )
-        self.slots = SlotTable(
+        self.slots = CachedSlotTable(
             config,
             self.index,
             self.ram_tier,
@@ -259,11 +259,11 @@ class PrefixCache:
             return CachedText()
         return CachedText(sequence.tokens, sequence.prompt_length, sequence.request.cache_salt, sequence.images)
 
-    def _find_longest_hit(self, sequence: Sequence, text: CachedText, matches: Matches) -> Hit:
+    def _find_longest_hit(self, sequence: Sequence, text: CachedText, matches: Matches) -> PrefixHit:
         """Return the longest hit, without changing anything. A free slot wins a tie."""
         longest = self._find_longest_kv_hit(sequence, matches)
         if not longest.length:
-            return Hit(CachedText())
+            return PrefixHit(CachedText())
         if self.slots.hits_to_the_token(sequence):
             lengths = {
                 other: min(text.match_tail(other, common), other.kv_tokens, sequence.max_hit_tokens)
@@ -271,11 +271,11 @@ class PrefixCache:
                 if common >= longest.length
             }
             source = max(lengths, key=lambda other: lengths[other])
-            return Hit(source, lengths[source])
+            return PrefixHit(source, lengths[source])
         sources = (other for other, common in matches.items() if min(common, other.cached_tokens) >= longest.length)
         return longest._replace(source=next(sources))
 
-    def _find_longest_kv_hit(self, sequence: Sequence, matches: Matches) -> Hit:
+    def _find_longest_kv_hit(self, sequence: Sequence, matches: Matches) -> PrefixHit:
         """Return the longest hit that has its KV entries, whether or not it has a state.
 
         It is shortened to the tokens whose taps are cached. The others would be missing from the drafter's context.
@@ -286,13 +286,13 @@ class PrefixCache:
             whole_blocks = source.tokens[: round_up(length, BLOCK)]
             tokens_with_taps = self._taps.count_cached_tokens(whole_blocks, source.tap_salt, len(sequence.tokens))
             length = self.align_hit(sequence, min(length, tokens_with_taps))
-        return Hit(source, length, taps=self.index.copy_last_taps(source, length))
+        return PrefixHit(source, length, taps=self.index.copy_last_taps(source, length))
 
-    def _claim_hit(self, text: CachedText, matches: Matches, hit: Hit) -> Hit:
+    def _claim_hit(self, text: CachedText, matches: Matches, hit: PrefixHit) -> PrefixHit:
         """Secure what the hit needs besides KV entries, before anything is evicted. Return it, or else a miss."""
         return hit
 
-    def _set_up_states(self, sequence: Sequence, text: CachedText, hit: Hit) -> None:
+    def _set_up_states(self, sequence: Sequence, text: CachedText, hit: PrefixHit) -> None:
         """Restore the hit's state and plan the checkpoints, if the target has states. The request has its slot."""
 
     def _arrange_future_hit(self, leader: Sequence, leader_text: CachedText, hit: int) -> bool:
@@ -318,7 +318,7 @@ class PrefixCache:
         """Count the KV entries of the source that the new text makes redundant."""
         return text.cached_tokens
 
-    def _fits_beside(self, sequence: Sequence, hit: Hit) -> bool:
+    def _fits_beside(self, sequence: Sequence, hit: PrefixHit) -> bool:
         """Return whether the KV pool can hold the new request, its source and the running requests all at once."""
         lengths = {slot: len(other.tokens) for slot, (other, _) in self.running.items()}
         lengths[self.slots.by_text()[hit.source]] = hit.source.kv_tokens

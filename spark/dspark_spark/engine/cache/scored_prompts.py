@@ -2,7 +2,7 @@
 
 from dspark_spark.engine.cache.index import CachedText, round_down
 from dspark_spark.engine.cache.ram_tier import RamTier
-from dspark_spark.engine.cache.slot_table import SlotTable
+from dspark_spark.engine.cache.slot_table import CachedSlotTable
 from dspark_spark.engine.sequence import Sequence
 
 
@@ -12,7 +12,7 @@ class ScoredPrompts:
     Hits are multiples of `hit_alignment`. `cuts_anywhere` is that of the target's `Description`.
     """
 
-    def __init__(self, slots: SlotTable, ram_tier: RamTier, *, hit_alignment: int, cuts_anywhere: bool) -> None:
+    def __init__(self, slots: CachedSlotTable, ram_tier: RamTier, *, hit_alignment: int, cuts_anywhere: bool) -> None:
         self._slots = slots
         self._ram_tier = ram_tier
         self._hit_alignment = hit_alignment

@@ -23,7 +23,7 @@ type Matches = dict[CachedText, int]
 """The number of leading tokens that each cached text has in common with a request (see `CachedText.match`)."""
 
 
-class SlotTable:
+class CachedSlotTable:
     """The texts of the free and the running slots. It matches them with those of `ram_tier`, and evicts to that tier.
 
     Hits are multiples of `hit_alignment`. `cuts_anywhere` and `saves_states` are those of the target's `Description`.

@@ -18,7 +18,7 @@ from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.checkpoints import REASONING_END, CheckpointPolicy
 from dspark_spark.engine.cache.config import CacheConfig
 from dspark_spark.engine.cache.index import CachedState, CachedText
-from dspark_spark.engine.cache.prefix_cache import Hit, PrefixCache
+from dspark_spark.engine.cache.prefix_cache import PrefixCache, PrefixHit
 from dspark_spark.engine.cache.slot_table import Matches
 from dspark_spark.engine.cache.transfers import HostBuffer
 from dspark_spark.engine.draft_contexts import DraftContexts
@@ -64,7 +64,7 @@ class StateCache(PrefixCache):
         if keep and has_kv_entries and end > text.last_state_position and not sequence.lost_state:
             self.index.attach_state(text, CachedState(end, slot, taps=sequence.last_taps), expects_hit=True)
 
-    def _find_longest_hit(self, sequence: Sequence, text: CachedText, matches: Matches) -> Hit:
+    def _find_longest_hit(self, sequence: Sequence, text: CachedText, matches: Matches) -> PrefixHit:
         """Return the longest hit that ends at a state."""
         max_hit = sequence.max_hit_tokens
         candidates = [
@@ -83,22 +83,24 @@ class StateCache(PrefixCache):
             )
             candidates = [(other, state) for other, state in candidates if state.has_taps(tokens_with_taps)]
         candidates.sort(key=lambda pair: (pair[1].position, matches[pair[0]]), reverse=True)
-        hits = (Hit(source, state.position, state, state.taps) for source, state in candidates)
-        return next((hit for hit in hits if self._can_copy_state(hit) or self._may_take_over(hit)), Hit(CachedText()))
+        hits = (PrefixHit(source, state.position, state, state.taps) for source, state in candidates)
+        return next(
+            (hit for hit in hits if self._can_copy_state(hit) or self._may_take_over(hit)), PrefixHit(CachedText())
+        )
 
-    def _can_copy_state(self, hit: Hit) -> bool:
+    def _can_copy_state(self, hit: PrefixHit) -> bool:
         """Return whether the hit's state can get into another slot. Its way there leads through the RAM tier."""
         return hit.state is None or hit.state.buffer is not None or self.ram_tier.can_reserve_state(hit.length)
 
-    def _may_take_over(self, hit: Hit) -> bool:
+    def _may_take_over(self, hit: PrefixHit) -> bool:
         """Return whether the source's slot is free, and the hit is worth evicting the rest of that text."""
         is_free = hit.source in self.free.values()
         return is_free and (len(self.free) == 1 or hit.source.cached_tokens <= 3 * hit.length)
 
-    def _fits_beside(self, sequence: Sequence, hit: Hit) -> bool:
+    def _fits_beside(self, sequence: Sequence, hit: PrefixHit) -> bool:
         return super()._fits_beside(sequence, hit) and self._can_copy_state(hit)
 
-    def _claim_hit(self, text: CachedText, matches: Matches, hit: Hit) -> Hit:
+    def _claim_hit(self, text: CachedText, matches: Matches, hit: PrefixHit) -> PrefixHit:
         # The text inherits all states now, because the source may be evicted before they are pruned.
         for state in list(hit.source.states.values()):
             if state.position <= hit.length:
@@ -109,7 +111,7 @@ class StateCache(PrefixCache):
         text.predicted_branches = self._policy.predict_branches(text, matches, hit.length)
         return hit
 
-    def _set_up_states(self, sequence: Sequence, text: CachedText, hit: Hit) -> None:
+    def _set_up_states(self, sequence: Sequence, text: CachedText, hit: PrefixHit) -> None:
         if self._claimed_buffer is not None:
             self.transfers.add_state(self._claimed_buffer, sequence.slot, hit.length)
             self.ram_tier.unpin_state(self._claimed_buffer)

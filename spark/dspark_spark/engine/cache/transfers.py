@@ -1,6 +1,6 @@
 """KV transfers: copying KV entries and recurrent states between slots, and between a slot and RAM.
 
-The prefix cache updates its index as if a transfer took no time, and queues a `Transfer` here. The queue copies one
+The prefix cache updates its index as if a transfer took no time, and queues a `KvTransfer` here. The queue copies one
 *piece* of a few hundred tokens at a time, between forward passes, so that no stream stalls for a whole text.
 
 If the target `shares_cells`, most of a copy between slots is only a *link*, which takes neither time nor memory.
@@ -54,7 +54,7 @@ Location = int | HostBuffer
 
 
 @dataclass(eq=False, slots=True)
-class Transfer:
+class KvTransfer:
     """A pending copy of KV entries, or of one recurrent state."""
 
     source: Location
@@ -63,7 +63,7 @@ class Transfer:
     """The stack of positions that are left to copy, with the next piece last. A piece's length is its cost."""
     state_position: int | None = None
     """The position of the state that is copied, or None for KV entries."""
-    after: Collection[Transfer] = ()
+    after: Collection[KvTransfer] = ()
     """The transfers to wait for, besides those that share a location with this one."""
     last_served: int = -1
     """The serial number of the last piece that was copied, for round-robin scheduling."""
@@ -73,7 +73,7 @@ class Transfer:
     def touches(self, location: Location) -> bool:
         return location in (self.source, self.destination)
 
-    def depends_on(self, earlier: Transfer) -> bool:
+    def depends_on(self, earlier: KvTransfer) -> bool:
         return earlier.touches(self.destination) or self.source == earlier.destination or earlier in self.after
 
 
@@ -81,7 +81,7 @@ class TransferQueue:
     """The pending transfers, and the slots whose requests are blocked on them or on memory in the KV pool."""
 
     def __init__(self, model: Target, kv_cache: Any, pool: KVPool, piece_tokens: int) -> None:
-        self.pending: list[Transfer] = []
+        self.pending: list[KvTransfer] = []
         self.piece_tokens = piece_tokens
         """The number of tokens that one `advance` copies."""
         self.restored_tokens = 0
@@ -90,7 +90,7 @@ class TransferQueue:
         self._model = model
         self._kv_cache = kv_cache
         self._pool = pool
-        self._blocked: dict[int, list[Transfer]] = {}
+        self._blocked: dict[int, list[KvTransfer]] = {}
         """The transfers that each blocked slot waits for. The slots are in their order of arrival."""
         self._invalid_slots: set[int] = set()
         self._piece_numbers = itertools.count()
@@ -113,26 +113,26 @@ class TransferQueue:
     def add_detach(self, slot: int, length: int) -> None:
         """Queue the end of all sharing after the slot's first `length` entries, which a new request will overwrite."""
         if self._model.description.shares_cells:
-            self.pending.append(Transfer(slot, slot, [range(length)], is_link=True))
+            self.pending.append(KvTransfer(slot, slot, [range(length)], is_link=True))
 
-    def add_kv(self, source: Location, destination: Location, length: int, after: Collection[Transfer] = ()) -> None:
+    def add_kv(self, source: Location, destination: Location, length: int, after: Collection[KvTransfer] = ()) -> None:
         """Queue a transfer of the first `length` KV entries."""
         linked = self.count_shareable(length) if isinstance(source, int) and isinstance(destination, int) else 0
         if linked:
-            self.pending.append(Transfer(source, destination, [range(linked)], is_link=True))
+            self.pending.append(KvTransfer(source, destination, [range(linked)], is_link=True))
         starts = range(linked, length, self.piece_tokens)
         pieces = [range(start, min(start + self.piece_tokens, length)) for start in starts]
         # A slot is filled from its start. A text is offloaded from its end, so that each piece frees memory.
         if not isinstance(destination, HostBuffer):
             pieces.reverse()
-        self.pending.append(Transfer(source, destination, pieces, after=after))
+        self.pending.append(KvTransfer(source, destination, pieces, after=after))
 
     def add_state(self, source: Location, destination: Location, position: int) -> None:
         """Queue a transfer of the state at `position`. It costs as much as KV entries of its size, up to a piece."""
         target = self._model.description
         equivalent_tokens = 1 + target.state_bytes(position) // max(1, target.position_bytes)
         cost = min(self.piece_tokens, equivalent_tokens)
-        self.pending.append(Transfer(source, destination, [range(cost)], position))
+        self.pending.append(KvTransfer(source, destination, [range(cost)], position))
 
     def evict_buffer(self, buffer: HostBuffer) -> None:
         """Evict this host buffer. Transfers that read it still finish. If there are none, it is filled no further."""
@@ -147,7 +147,7 @@ class TransferQueue:
         """
         self._invalid_slots.add(slot)
 
-    def block(self, slot: int, transfers: list[Transfer] | None = None) -> None:
+    def block(self, slot: int, transfers: list[KvTransfer] | None = None) -> None:
         """Block the slot's request until it has its memory in the KV pool and the `transfers` are complete.
 
         By default these are all pending transfers that read or write the slot.
@@ -211,7 +211,7 @@ class TransferQueue:
                 spent_tokens += len(transfer.pieces[-1])
                 lost |= self._try_copy_piece(transfer)
 
-    def _try_copy_piece(self, transfer: Transfer) -> set[Location]:
+    def _try_copy_piece(self, transfer: KvTransfer) -> set[Location]:
         """Copy the next piece. Return the locations that are lost if that fails."""
         try:
             return set() if if_memory_allows(self._copy_piece, transfer) else self._fail(transfer)
@@ -229,7 +229,7 @@ class TransferQueue:
                 lost |= self._fail(link)
         return lost
 
-    def _make_link(self, link: Transfer) -> None:
+    def _make_link(self, link: KvTransfer) -> None:
         source = cast(int, link.source)
         slot = cast(int, link.destination)
         length = len(link.pieces[0])
@@ -272,7 +272,7 @@ class TransferQueue:
                 pinned = max(pinned, transfer.state_position)
         return pinned
 
-    def _find_pinning_transfers(self, needed_tokens: list[int]) -> list[Transfer]:
+    def _find_pinning_transfers(self, needed_tokens: list[int]) -> list[KvTransfer]:
         """Return the transfers that keep their source slot from freeing memory which the pool is short of."""
         if not self._pool.shortfall(needed_tokens):
             return []
@@ -297,7 +297,7 @@ class TransferQueue:
             if has_memory and not any(transfer in self.pending for transfer in awaited):
                 del self._blocked[slot]
 
-    def _pick_next(self, pinning: list[Transfer]) -> Transfer | None:
+    def _pick_next(self, pinning: list[KvTransfer]) -> KvTransfer | None:
         """Pick a runnable transfer by round robin, so that a short one does not wait for the end of a long one.
 
         While the pool is over its capacity, the `pinning` transfers go first.
@@ -311,12 +311,12 @@ class TransferQueue:
             runnable = [transfer for transfer in runnable if transfer in pinning] or runnable
         return min(runnable, key=lambda transfer: transfer.last_served, default=None)
 
-    def _next_piece_fits(self, transfer: Transfer) -> bool:
+    def _next_piece_fits(self, transfer: KvTransfer) -> bool:
         if isinstance(transfer.destination, HostBuffer):
             return True
         return self._pool.can_grow(transfer.destination, transfer.state_position or transfer.pieces[-1].stop)
 
-    def _copy_piece(self, transfer: Transfer) -> None:
+    def _copy_piece(self, transfer: KvTransfer) -> None:
         source = transfer.source
         destination = transfer.destination
         piece = transfer.pieces[-1]
@@ -343,11 +343,11 @@ class TransferQueue:
         if not transfer.pieces:
             self.pending.remove(transfer)
 
-    def _fail(self, transfer: Transfer) -> set[Location]:
+    def _fail(self, transfer: KvTransfer) -> set[Location]:
         """Cancel the transfer and the later ones that depend on it. Return the locations that are lost."""
         return self._cancel_dependents(transfer.destination, self.pending[self.pending.index(transfer) :])
 
-    def _cancel_dependents(self, location: Location, transfers: list[Transfer]) -> set[Location]:
+    def _cancel_dependents(self, location: Location, transfers: list[KvTransfer]) -> set[Location]:
         """Cancel the `transfers` that rely on a lost location, directly or not. Return it and their destinations."""
         lost = {location}
         for transfer in list(transfers):

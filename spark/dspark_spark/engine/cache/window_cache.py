@@ -15,7 +15,7 @@ from dspark.models.segments import WindowTarget
 from dspark.process.device_health import if_memory_allows
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.index import CachedState, CachedText
-from dspark_spark.engine.cache.prefix_cache import Hit
+from dspark_spark.engine.cache.prefix_cache import PrefixHit
 from dspark_spark.engine.cache.slot_table import Matches
 from dspark_spark.engine.cache.state_cache import StateCache
 from dspark_spark.engine.cache.transfers import HostBuffer
@@ -25,13 +25,13 @@ from dspark_spark.engine.sequence import Sequence
 class WindowCache(StateCache):
     """A `StateCache` whose states are sliding windows."""
 
-    def _claim_hit(self, text: CachedText, matches: Matches, hit: Hit) -> Hit:
+    def _claim_hit(self, text: CachedText, matches: Matches, hit: PrefixHit) -> PrefixHit:
         """Copy the hit's window at once if a running request's next pass may overwrite it."""
         state = hit.state
         if state is not None and state.buffer is None and state.slot in self.running:
             state.buffer = self._copy_window(hit.source, state.slot, hit.length)
             if state.buffer is None:
-                hit = Hit(CachedText())
+                hit = PrefixHit(CachedText())
         return super()._claim_hit(text, matches, hit)
 
     def _copy_window(self, source: CachedText, slot: int, position: int) -> HostBuffer | None:

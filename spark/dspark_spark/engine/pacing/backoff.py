@@ -22,7 +22,7 @@ DIP_STEPS = 3
 its last at once, and for the one round between them a worker would have to prefill the texts of all other requests."""
 
 
-class State(Enum):
+class BackoffState(Enum):
     """The kind of an engine step. Speculation with workers is paused in all states but DRAFTING."""
 
     DRAFTING = auto()
@@ -38,14 +38,14 @@ class State(Enum):
     """The step acts as in WATCHING. Drafts would pay, but only because the load has just fallen."""
 
 
-_UNTIMED = (State.PLAIN, State.BARE)
+_UNTIMED = (BackoffState.PLAIN, BackoffState.BARE)
 
 
-class Backoff:
+class SpeculationBackoff:
     """The state of the current step. `is_verification_expensive` takes a number of requests."""
 
     def __init__(self, is_verification_expensive: Callable[[int], bool]) -> None:
-        self.state = State.DRAFTING
+        self.state = BackoffState.DRAFTING
         self.load = 0
         """The number of requests that the state was chosen for. During a dip it is the number before the dip."""
         self._is_verification_expensive = is_verification_expensive
@@ -54,7 +54,7 @@ class Backoff:
 
     @property
     def is_paused(self) -> bool:
-        return self.state is not State.DRAFTING
+        return self.state is not BackoffState.DRAFTING
 
     @property
     def is_timed(self) -> bool:
@@ -66,35 +66,35 @@ class Backoff:
             self.state, self._steps_left = self._choose_resuming_state(requests)
         else:
             self.state, self._steps_left = self._choose_paused_state(requests)
-        if self.state is not State.DIP:
+        if self.state is not BackoffState.DIP:
             self.load = requests
 
     def reset(self, requests: int) -> None:
         """Begin a step in which no request could take a worker's drafts, so that there is nothing to pause."""
-        self.state = State.DRAFTING
+        self.state = BackoffState.DRAFTING
         self.load = requests
 
     def record_lookup_draft(self) -> None:
         """Time this step, since it verifies a lookup draft, and the next, which is likely to have one too."""
-        if self.state in (State.WATCHING, State.PLAIN):
-            self.state = State.WATCHING
+        if self.state in (BackoffState.WATCHING, BackoffState.PLAIN):
+            self.state = BackoffState.WATCHING
             self._steps_left = 1
 
-    def _choose_resuming_state(self, requests: int) -> tuple[State, int]:
+    def _choose_resuming_state(self, requests: int) -> tuple[BackoffState, int]:
         if not self.is_paused or requests >= self.load:
-            return State.DRAFTING, 0
-        if self.state is not State.DIP:
-            return State.DIP, DIP_STEPS - 1
+            return BackoffState.DRAFTING, 0
+        if self.state is not BackoffState.DIP:
+            return BackoffState.DIP, DIP_STEPS - 1
         if self._steps_left:
-            return State.DIP, self._steps_left - 1
-        return State.DRAFTING, 0
+            return BackoffState.DIP, self._steps_left - 1
+        return BackoffState.DRAFTING, 0
 
-    def _choose_paused_state(self, requests: int) -> tuple[State, int]:
-        if self._steps_left and self.state not in (State.DRAFTING, State.DIP):
+    def _choose_paused_state(self, requests: int) -> tuple[BackoffState, int]:
+        if self._steps_left and self.state not in (BackoffState.DRAFTING, BackoffState.DIP):
             return self.state, self._steps_left - 1
-        if self.state is not State.WATCHING:
-            return State.WATCHING, 0
+        if self.state is not BackoffState.WATCHING:
+            return BackoffState.WATCHING, 0
         if not self._is_verification_expensive(requests):
-            return State.PLAIN, PLAIN_STEPS - 1
+            return BackoffState.PLAIN, PLAIN_STEPS - 1
         steps = BARE_STEPS if requests > 1 else PLAIN_STEPS
-        return State.BARE, steps - 1
+        return BackoffState.BARE, steps - 1

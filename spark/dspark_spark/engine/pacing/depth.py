@@ -30,14 +30,22 @@ from itertools import accumulate
 from math import prod
 from statistics import median
 
-from dspark.sampling.stopping_rules import FixedBudget, Load, StepCurve, admit, best_budget, expected_tokens, survivals
+from dspark.sampling.stopping_rules import (
+    FixedBudget,
+    StepCurve,
+    StepLoad,
+    admit,
+    best_budget,
+    expected_tokens,
+    survivals,
+)
 from dspark_proto import Lane
 from dspark_spark.engine.pacing.acceptance_rates import AcceptanceRates
 from dspark_spark.engine.pacing.account import DraftAccount, straggler_penalty
 from dspark_spark.engine.pacing.draft_times import RECENT_SAMPLES, DraftLine, DraftTimes
 from dspark_spark.engine.pacing.pass_times import PassTimes
 from dspark_spark.engine.pacing.stored_profile import StoredProfile
-from dspark_spark.engine.prompt_lookup.choice import Baseline
+from dspark_spark.engine.prompt_lookup.choice import NoLookupBaseline
 
 logger = logging.getLogger(__name__)
 
@@ -87,7 +95,7 @@ class StepTiming:
 
 
 @dataclass(frozen=True, slots=True)
-class Costs:
+class DepthCosts:
     """A snapshot of the cost model for one load. Each curve gives seconds by the number of batch tokens."""
 
     forward: StepCurve
@@ -126,7 +134,7 @@ class LoadStats:
     """The recent times of sampling, per batch token."""
     timed_rounds: int = 0
     """The number of rounds whose drafting has been timed."""
-    costs: Costs | None = None
+    costs: DepthCosts | None = None
     held_size: int = 0
     """The batch tokens of the last plan that was made while the size was held."""
     chains_end_in_doubt: bool = False
@@ -235,12 +243,12 @@ class DepthPlanner:
 
     def _make_plan(self, limits: Mapping[int, tuple[Lane, int]], batch_tokens: int) -> CachedPlan:
         rates = {slot: self._acceptance.estimate(slot, lane)[:limit] for slot, (lane, limit) in limits.items()}
-        depths = self._choose_depths(limits, list(rates.values()), Load(len(limits), batch_tokens))
+        depths = self._choose_depths(limits, list(rates.values()), StepLoad(len(limits), batch_tokens))
         tokens = {slot: list(accumulate(map(float, survivals(rates[slot])), initial=1.0)) for slot in rates}
         return CachedPlan(limits, batch_tokens, depths, tokens)
 
     def _choose_depths(
-        self, limits: Mapping[int, tuple[Lane, int]], rates: list[list[float]], load: Load
+        self, limits: Mapping[int, tuple[Lane, int]], rates: list[list[float]], load: StepLoad
     ) -> dict[int, int]:
         """Find the total number of drafts with the best throughput, and spend it on the likeliest drafts."""
         costs = self._costs(load.requests)
@@ -261,7 +269,7 @@ class DepthPlanner:
             for (slot, (lane, limit)), depth in zip(limits.items(), depths, strict=True)
         }
 
-    def _prefer_held_size(self, best_depths: list[int], rates: list[list[float]], load: Load) -> list[int]:
+    def _prefer_held_size(self, best_depths: list[int], rates: list[list[float]], load: StepLoad) -> list[int]:
         """Return depths that keep the batch at its size, unless `best_depths` are clearly faster."""
         costs = self._costs(load.requests)
 
@@ -314,7 +322,7 @@ class DepthPlanner:
         """Return the time of a whole round of this many requests by its batch tokens: drafting, pass and sampling."""
         return self._costs(requests).whole_round
 
-    def _costs(self, requests: int) -> Costs:
+    def _costs(self, requests: int) -> DepthCosts:
         """Return the costs of the current load with this many requests in a pass. They follow each new pass curve."""
         stats = self._load
         forward = self.profile().curve(requests)
@@ -325,10 +333,10 @@ class DepthPlanner:
             draft_each_s = (target.seconds(4 * requests) - target.seconds(requests)) / 3
             change_s = self.profile().size_change_s
             holds_size = change_s > 0 and change_s > EARLY_STOP_GAIN_DRAFTS * draft_each_s
-            stats.costs = Costs(forward, target, target.plus(drafting.median_s, 0.0), drafting, holds_size)
+            stats.costs = DepthCosts(forward, target, target.plus(drafting.median_s, 0.0), drafting, holds_size)
         return stats.costs
 
-    def estimate_without_lookup(self, depths: Mapping[int, int], requests: int) -> Baseline:
+    def estimate_without_lookup(self, depths: Mapping[int, int], requests: int) -> NoLookupBaseline:
         """Estimate a round in which workers draft to the planned `depths`. Prompt lookup must beat this baseline."""
         costs = self._costs(requests)
         drafts = {slot: (depth, self.expected_tokens(slot, depth) - 1) for slot, depth in depths.items() if depth}
@@ -340,7 +348,7 @@ class DepthPlanner:
         pass_times = self.profile()
         # Leaving the usual size is one change, and returning to it another. The early stop has no usual size.
         detour_s = 2 * pass_times.size_change_s if costs.holds_size or not drafts else 0.0
-        return Baseline(
+        return NoLookupBaseline(
             costs.target,
             batch_tokens,
             committed_tokens,

@@ -25,16 +25,16 @@ Source: DSpark paper 2607.05147, algorithm 1 and appendix A.
 from collections.abc import Mapping, Sequence
 
 from dspark.sampling.grammar import GrammarError
-from dspark.sampling.stopping_rules import EarlyStop, Load, StepCurve, admit, best_budget, survivals
+from dspark.sampling.stopping_rules import EarlyStop, StepCurve, StepLoad, admit, best_budget, survivals
 from dspark_proto import Lane
 from dspark_spark.drafting.proposals import Proposal
-from dspark_spark.engine.batch import Batch, width
+from dspark_spark.engine.batch import ForwardBatch, width
 from dspark_spark.engine.grammar_drafts import list_saving_drafts
 from dspark_spark.engine.sequence import Sequence as Request
 
 
 def cut_proposals(
-    curve: StepCurve, batch: Batch, proposals: dict[int, Proposal], asked: Mapping[int, int]
+    curve: StepCurve, batch: ForwardBatch, proposals: dict[int, Proposal], asked: Mapping[int, int]
 ) -> dict[int, Proposal]:
     """Return the proposals by slot, each cut to what is worth verifying.
 
@@ -59,15 +59,15 @@ def cut_proposals(
             confidences[sequence.slot] = proposal.confidences
     if len(batch.decoding) == 1 and confidences and sequence.lane is not Lane.RATIO:
         # These modes may look past an expensive token. In llama.cpp's CPU tiles, three tokens cost as much as four.
-        depth = best_budget([survivals(confidences[sequence.slot])], Load(1, batch_tokens), curve)
+        depth = best_budget([survivals(confidences[sequence.slot])], StepLoad(1, batch_tokens), curve)
         return {sequence.slot: proposals[sequence.slot].cut(depth)}
     shortened = dict(proposals)
-    for slot, depth in worth_verifying(curve, confidences, Load(len(batch.decoding), batch_tokens)).items():
+    for slot, depth in worth_verifying(curve, confidences, StepLoad(len(batch.decoding), batch_tokens)).items():
         shortened[slot] = proposals[slot].cut(depth)
     return shortened
 
 
-def drop_useless_drafts(batch: Batch, proposals: dict[int, Proposal]) -> dict[int, Proposal]:
+def drop_useless_drafts(batch: ForwardBatch, proposals: dict[int, Proposal]) -> dict[int, Proposal]:
     """Return the proposals by slot, each ending with its last draft that could save a step under a grammar.
 
     This reads the drafts, so it leaves those of the ratio mode alone.
@@ -107,7 +107,7 @@ def within_grammar(sequence: Request, proposal: Proposal | None) -> Proposal | N
     return proposal
 
 
-def worth_verifying(curve: StepCurve, confidences: Mapping[int, Sequence[float]], load: Load) -> dict[int, int]:
+def worth_verifying(curve: StepCurve, confidences: Mapping[int, Sequence[float]], load: StepLoad) -> dict[int, int]:
     """Return how many drafts to verify, by slot. This is algorithm 1 of the DSpark paper.
 
     Whether draft k of a request is verified is decided from c_1 .. c_k, which are functions of the drafts before it,

@@ -44,7 +44,7 @@ WAIT_WEIGHT = 0.2
 
 
 @dataclass(slots=True)
-class Trials:
+class GroupCountTrials:
     """The measurements and the choice for one range of request counts."""
 
     groups: int = 1
@@ -110,8 +110,8 @@ class GroupChoice:
     def __init__(self, fixed: int | None = None, now_s: Callable[[], float] = time.perf_counter) -> None:
         self.fixed = fixed
         self._now_s = now_s
-        self._trials: dict[int, Trials] = {}
-        self._current: Trials | None = None
+        self._trials: dict[int, GroupCountTrials] = {}
+        self._current: GroupCountTrials | None = None
         self._groups = 1
         self._steps_to_skip = 0
         self._step_start_s = 0.0
@@ -124,7 +124,7 @@ class GroupChoice:
         self._current = None
         groups = 1
         if drafting > 1 and self.fixed is None:
-            self._current = self._trials.setdefault(drafting.bit_length(), Trials())
+            self._current = self._trials.setdefault(drafting.bit_length(), GroupCountTrials())
             groups = self._current.current_groups
         elif drafting > 1:
             groups = self.fixed or 1
@@ -154,7 +154,7 @@ class GroupChoice:
             if len(self._cycle_steps) == self._groups:
                 self._end_cycle(self._current)
 
-    def _end_cycle(self, trials: Trials) -> None:
+    def _end_cycle(self, trials: GroupCountTrials) -> None:
         requests, tokens, seconds, waited = (sum(column) for column in zip(*self._cycle_steps, strict=True))
         self._cycle_steps.clear()
         trials.observe(int(requests), seconds / tokens, waited / seconds)

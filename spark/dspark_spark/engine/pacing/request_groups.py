@@ -22,7 +22,7 @@ from dataclasses import dataclass
 
 from dspark.sampling.stopping_rules import StepCurve
 from dspark_spark.drafting.leases import DraftRequest, DraftRound
-from dspark_spark.engine.batch import Batch
+from dspark_spark.engine.batch import ForwardBatch
 from dspark_spark.engine.sequence import Sequence
 
 
@@ -30,7 +30,7 @@ from dspark_spark.engine.sequence import Sequence
 class GroupRound:
     """One group's round, from its STEP message until its verification."""
 
-    batch: Batch
+    batch: ForwardBatch
     """The group's requests, each with its lookup draft if it has one."""
     asked: dict[int, DraftRequest]
     """The requests for drafts that were sent to workers, by slot."""

@@ -13,7 +13,7 @@ from operator import mul
 from dspark.sampling.dyadic import CertainRows
 from dspark.sampling.stopping_rules import StepCurve
 from dspark_spark.drafting.proposals import Proposal
-from dspark_spark.engine.prompt_lookup.proposer import Offer
+from dspark_spark.engine.prompt_lookup.proposer import LookupDrafts
 
 MIN_SURVIVAL = 0.15
 """The survival below which a draft is not considered. Beyond the pass, it costs sampling and a copy of its taps."""
@@ -22,7 +22,7 @@ MIN_SURVIVAL_WITH_WORKER = 0.6
 
 
 @dataclass(frozen=True, slots=True)
-class Baseline:
+class NoLookupBaseline:
     """The estimate for a whole round without prompt lookup, which is the baseline to beat."""
 
     curve: StepCurve
@@ -46,7 +46,7 @@ class Baseline:
         return seconds if batch_tokens in (self.batch_tokens, self.last_size) else seconds + self.detour_s
 
 
-def choose_depths_by_gain(offers: Mapping[int, Offer], baseline: Baseline) -> dict[int, int]:
+def choose_depths_by_gain(offers: Mapping[int, LookupDrafts], baseline: NoLookupBaseline) -> dict[int, int]:
     """Return the depths of the lookup drafts that gain more than a worker's would, by slot.
 
     The *gain* of drafts is the number that are expected to be accepted, minus the tokens that the baseline would commit
@@ -92,17 +92,17 @@ def choose_depths_by_gain(offers: Mapping[int, Offer], baseline: Baseline) -> di
     return depths if total_gain > baseline.penalty_tokens else {}
 
 
-def choose_depth_by_survival(offer: Offer, min_survival: float) -> int:
+def choose_depth_by_survival(offer: LookupDrafts, min_survival: float) -> int:
     """Return the number of drafts whose survival is at least `min_survival`."""
     return sum(1 for _ in _survivals(offer, min_survival))
 
 
-def make_proposal(offer: Offer, depth: int) -> Proposal:
+def make_proposal(offer: LookupDrafts, depth: int) -> Proposal:
     """Return the first `depth` drafts as a proposal, in which each has probability 1."""
     tokens = list(offer.tokens[:depth])
     return Proposal(tokens, CertainRows(tokens), from_lookup=True)
 
 
-def _survivals(offer: Offer, min_survival: float) -> Iterator[float]:
+def _survivals(offer: LookupDrafts, min_survival: float) -> Iterator[float]:
     """Yield the survival of each draft, for as long as it is at least `min_survival`."""
     return takewhile(min_survival.__le__, accumulate(offer.probabilities, mul))

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from dspark.drafters.answers.folder import AnswerFile
 from dspark.drafters.answers.memory import AnswerMemory
-from dspark.drafters.answers.recall import Recall
+from dspark.drafters.answers.recall import AnswerRecall
 from dspark_spark.engine.sequence import Sequence
 
 
@@ -23,7 +23,7 @@ class EarlierAnswers:
     """
 
     def __init__(self, memory: AnswerMemory | None, vocab: int, folder: Path | None = None, target: str = "") -> None:
-        self._recall = Recall(memory, vocab) if memory else None
+        self._recall = AnswerRecall(memory, vocab) if memory else None
         self._file = folder and AnswerFile(folder, "verifier", target, memory)
         self._secret = self._file.secret if self._file else secrets.token_bytes(16)
 

@@ -19,7 +19,7 @@ from math import fsum, prod
 from operator import mul
 from typing import NamedTuple
 
-from dspark.drafters.answers.recall import Answer, Recall
+from dspark.drafters.answers.recall import AnswerInProgress, AnswerRecall
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.engine.prompt_lookup.matches import TRUSTED_MATCH_TOKENS, MatchCursor, SuffixAutomaton
 
@@ -44,7 +44,7 @@ MIN_RECALL_PROBABILITY = 0.5
 compete with a worker, to the first `TRUSTED_MATCH_TOKENS` together."""
 
 
-class Offer(NamedTuple):
+class LookupDrafts(NamedTuple):
     """The drafts that prompt lookup can propose for one round."""
 
     tokens: Sequence[int]
@@ -79,7 +79,7 @@ class _Source:
         return bisect_right(SCORE_BUCKETS, min(score, self._max_score)) - 1
 
 
-class Prediction:
+class PredictionCursor:
     """Follows an answer through the text that the client has predicted. At first it expects that text's beginning."""
 
     def __init__(self, predicted: Sequence[int], text: list[int], prompt_length: int) -> None:
@@ -132,7 +132,7 @@ class Prediction:
 class _RecallSource:
     """Follows an answer through the earlier ones of its scope."""
 
-    def __init__(self, recall: Recall, scope: int, text: list[int], prompt_length: int, depth: int) -> None:
+    def __init__(self, recall: AnswerRecall, scope: int, text: list[int], prompt_length: int, depth: int) -> None:
         self._recall = recall
         self._answer = recall.new_answer(scope)
         self._text = text
@@ -155,7 +155,7 @@ class _RecallSource:
     def finish(self) -> None:
         self._recall.learn(self._update_answer())
 
-    def _update_answer(self) -> Answer:
+    def _update_answer(self) -> AnswerInProgress:
         self._answer.record(self._followed_tokens, self._text[self._followed_tokens :])
         self._followed_tokens = len(self._text)
         return self._answer
@@ -170,7 +170,7 @@ class LookupProposer:
     """The prompt lookup of one request. `text` is the request's own list of tokens, to which the engine appends."""
 
     def __init__(
-        self, settings: PromptLookupSettings, text: list[int], prompt_length: int, prediction: Prediction | None
+        self, settings: PromptLookupSettings, text: list[int], prompt_length: int, prediction: PredictionCursor | None
     ):
         self._settings = settings
         self._text = text
@@ -186,7 +186,7 @@ class LookupProposer:
         self._retries_left = 0
         self._recall_source: _RecallSource | None = None
 
-    def recall_from(self, recall: Recall, scope: int) -> None:
+    def recall_from(self, recall: AnswerRecall, scope: int) -> None:
         """Draft from the earlier answers of this scope too, and add this answer to them at `finish`."""
         self._recall_source = _RecallSource(recall, scope, self._text, self._prompt_length, self._settings.depth)
 
@@ -237,17 +237,17 @@ class LookupProposer:
         needed_drafts = TRUSTED_MATCH_TOKENS if has_worker else 1
         return self._recall_source is not None and self._recall_source.is_likely(needed_drafts)
 
-    def offer(self, limit: int) -> Offer | None:
+    def offer(self, limit: int) -> LookupDrafts | None:
         """Return at most `limit` drafts from the likeliest source, or None if no source has any."""
         request_offer = self._offer_from_request(limit)
         tokens, probabilities = self._recall_source.path() if self._recall_source and limit else ([], [])
         if tokens and request_offer is not None:
             request_probabilities = list(request_offer.probabilities)
             if _expected_accepted(request_probabilities) >= _expected_accepted(probabilities[:limit]):
-                return Offer(request_offer.tokens, iter(request_probabilities))
-        return Offer(tokens[:limit], islice(probabilities, limit)) if tokens else request_offer
+                return LookupDrafts(request_offer.tokens, iter(request_probabilities))
+        return LookupDrafts(tokens[:limit], islice(probabilities, limit)) if tokens else request_offer
 
-    def _offer_from_request(self, limit: int) -> Offer | None:
+    def _offer_from_request(self, limit: int) -> LookupDrafts | None:
         """Return drafts from the request's own text or from its prediction, whichever is likelier."""
         ready = [source for source in self.catch_up() if source.cursor.predict(len(source.cursor.source)) is not None]
         if not ready or not limit:
@@ -262,4 +262,4 @@ class LookupProposer:
             period = len(tokens)
             for index in range(period, depth):
                 tokens.append(tokens[index - period])
-        return Offer(tokens, map(source.probability, range(len(tokens)))) if tokens else None
+        return LookupDrafts(tokens, map(source.probability, range(len(tokens)))) if tokens else None

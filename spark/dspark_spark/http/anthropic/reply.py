@@ -69,7 +69,7 @@ class TokenCount(Struct):
 
 
 class MessageReply:
-    """Implements `stream.Reply`."""
+    """Implements `stream.ReplyFormat`."""
 
     def __init__(self, head: ReplyHead, streams: bool, output_spec: OutputSpec) -> None:
         self._head = head

@@ -9,7 +9,7 @@ from enum import Enum, auto
 
 from dspark_spark.requests.errors import bad_request
 from dspark_spark.requests.prompts import Ids
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer
 
 MAX_QUESTIONS = 400
 MAX_OPTIONS = 255
@@ -31,7 +31,7 @@ class QuestionType(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class ParsedQuestion:
     """A question with the text of each option. `path` locates it in the request."""
 
     type: QuestionType
@@ -48,7 +48,7 @@ def describe_option(name: str, description: str | None) -> str:
     return f"{name}: {description}" if description else name
 
 
-def label_options(tokenizer: ChatTokenizer, question: Question) -> dict[str, Ids]:
+def label_options(tokenizer: ServingTokenizer, question: ParsedQuestion) -> dict[str, Ids]:
     """Return the label of each option, with the tokens that spell it. Raises ApiError 400 if there are too few."""
     spellings = _find_spellings(tokenizer)
     if question.type is QuestionType.PREDICATE and all(word in spellings for word in _YES_AND_NO):
@@ -60,7 +60,7 @@ def label_options(tokenizer: ChatTokenizer, question: Question) -> dict[str, Ids
     return {label: spellings[label] for label in labels[: len(question.options)]}
 
 
-def write_question(input_text: str, question: Question, labels: Sequence[str]) -> str:
+def write_question(input_text: str, question: ParsedQuestion, labels: Sequence[str]) -> str:
     """Return the user's message. It begins with the input, so that all questions share that part of their prompts."""
     options = question.options
     if tuple(labels) == _YES_AND_NO:
@@ -76,7 +76,7 @@ def write_question(input_text: str, question: Question, labels: Sequence[str]) -
 
 
 @functools.lru_cache(maxsize=4)
-def _find_spellings(tokenizer: ChatTokenizer) -> Mapping[str, Ids]:
+def _find_spellings(tokenizer: ServingTokenizer) -> Mapping[str, Ids]:
     """Return the labels that are single tokens, each with the tokens that spell it.
 
     Those are with and without a space, and for a word also in lower case. A pair of letters counts only with the

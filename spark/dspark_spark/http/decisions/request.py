@@ -9,7 +9,13 @@ from pydantic import BeforeValidator, Field, SkipValidation
 
 from dspark_spark.chat.media import MediaReader
 from dspark_spark.chat.messages import plain_message, require_field
-from dspark_spark.http.decisions.questions import MAX_OPTIONS, MAX_QUESTIONS, Question, QuestionType, describe_option
+from dspark_spark.http.decisions.questions import (
+    MAX_OPTIONS,
+    MAX_QUESTIONS,
+    ParsedQuestion,
+    QuestionType,
+    describe_option,
+)
 from dspark_spark.requests.chat_fields import MessageFields
 from dspark_spark.requests.errors import bad_request, clip
 from dspark_spark.requests.field_types import MAX_MESSAGES, Arguments, Content, StrictModel, Text, at_most, optional
@@ -83,19 +89,19 @@ class DecisionQuestion(StrictModel):
         f"a list of {_OPTION_COUNT} objects, each with a label"
     )
 
-    def read(self, path: str, media: MediaReader) -> Question:
+    def read(self, path: str, media: MediaReader) -> ParsedQuestion:
         """Convert the question. Raises ApiError 400."""
         instructions = _read_content("user", self.instructions, f"{path}.instructions", media)
         for name, owner in (("choices", "choice"), ("levels", "score")):
             if getattr(self, name) is not None and self.type != owner:
                 raise bad_request(f'{path}.{name}: only allowed with the type "{owner}"', f"{path}.{name}")
         if self.type == "predicate":
-            return Question(QuestionType.PREDICATE, path, instructions, ("", ""))
+            return ParsedQuestion(QuestionType.PREDICATE, path, instructions, ("", ""))
         if self.type == "choice":
-            return Question(QuestionType.CHOICE, path, instructions, self._read_choices(f"{path}.choices"))
+            return ParsedQuestion(QuestionType.CHOICE, path, instructions, self._read_choices(f"{path}.choices"))
         levels = require_field(self.levels, f"{path}.levels", f"{_OPTION_COUNT} objects, each with a label")
         options = [describe_option(level.label, level.description) for level in levels]
-        return Question(QuestionType.SCORE, path, instructions, options)
+        return ParsedQuestion(QuestionType.SCORE, path, instructions, options)
 
     def _read_choices(self, path: str) -> list[str]:
         choices = require_field(self.choices, path, f"{_OPTION_COUNT} objects, each with a value")
@@ -139,7 +145,7 @@ class DecisionRequest(LabelFields):
             return items[0][1]
         return "\n\n".join(f"{heading}: {text}" for heading, text in items)
 
-    def read_questions(self, media: MediaReader) -> list[Question]:
+    def read_questions(self, media: MediaReader) -> list[ParsedQuestion]:
         media = replace(media, image_refusal=_ONLY_TEXT_QUESTIONS)
         return [question.read(f"questions[{index}]", media) for index, question in enumerate(self.questions)]
 
@@ -154,20 +160,20 @@ class SystemOneQuestion(StrictModel):
     )
     multiple: Literal[False] | None = optional("false, and ask a noul for each option")
 
-    def read(self, path: str) -> Question:
+    def read(self, path: str) -> ParsedQuestion:
         """Convert the question. Raises ApiError 400."""
         instructions = _write_text(require_field(self.instructions, f"{path}.instructions", "the question"))
         match self.type, self.criteria:
             case "noul", None:
-                return Question(QuestionType.PREDICATE, path, instructions, ("", ""))
+                return ParsedQuestion(QuestionType.PREDICATE, path, instructions, ("", ""))
             case "noul", dict(criteria) if criteria.keys() <= {"true", "false"}:
                 options = [_write_text(criteria.get(key)) for key in ("true", "false")]
-                return Question(QuestionType.PREDICATE, path, instructions, options)
+                return ParsedQuestion(QuestionType.PREDICATE, path, instructions, options)
             case "choice", dict(criteria) if _is_option_count(criteria):
                 options = [describe_option(name, _write_text(text)) for name, text in criteria.items()]
-                return Question(QuestionType.CHOICE, path, instructions, options)
+                return ParsedQuestion(QuestionType.CHOICE, path, instructions, options)
             case "score", list(levels) if _is_option_count(levels):
-                return Question(QuestionType.SCORE, path, instructions, [_write_text(level) for level in levels])
+                return ParsedQuestion(QuestionType.SCORE, path, instructions, [_write_text(level) for level in levels])
         allowed = {
             "noul": 'null, or an object with descriptions of "true" and "false"',
             "choice": f"an object of {_OPTION_COUNT} options, each with a description or null",
@@ -202,7 +208,7 @@ class SystemOneRequest(LabelFields, MessageFields):
             raise bad_request("state: give a string, an object or an array", "state")
         return images + _write_text(self.state)
 
-    def read_questions(self, media: MediaReader) -> list[Question]:
+    def read_questions(self, media: MediaReader) -> list[ParsedQuestion]:
         return [question.read(f"questions.{clip(name)}") for name, question in self.questions.items()]
 
 

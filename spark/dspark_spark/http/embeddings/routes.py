@@ -26,7 +26,7 @@ from dspark_spark.http.service import ENCODER_ARCHITECTURES, Architecture, Statu
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import explain_shutdown, interrupt_at_shutdown
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR, FINISH_STOP
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import bad_request, engine_error, json_response, unsupported_parameter
 from dspark_spark.requests.schema import EmbeddingRequest, TokenizeRequest
@@ -37,7 +37,7 @@ from dspark_spark.requests.tokenizer import TextTokenizer
 def build_app(
     engine: EmbeddingEngine,
     tokenizer: TextTokenizer,
-    metrics: Metrics,
+    metrics: ServerMetrics,
     settings: EndpointSettings,
     *,
     auto_truncate: bool = False,

@@ -12,7 +12,7 @@ from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.prompts import Ids
 from dspark_spark.requests.sampling_parameters import max_prompt_tokens
 from dspark_spark.requests.text_limit import TextLimit
-from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
+from dspark_spark.requests.tokenizer import ServingTokenizer, spelled
 
 NO_FIM_TOKENS = "this model has no tokens to fill in the middle; serve one that has, such as Granite or Qwen2.5-Coder"
 
@@ -47,7 +47,7 @@ class FimTokens:
     token.
     """
 
-    tokenizer: ChatTokenizer
+    tokenizer: ServingTokenizer
     form: _Form
     file: str
     ends: Ids
@@ -122,7 +122,7 @@ def fim_prompt_budget(fields: GenerationFields, params: SamplingParams, max_cont
     return max_prompt_tokens(params, max_context) if asked == -1 else min(asked, max_context)
 
 
-def find_fim_tokens(tokenizer: ChatTokenizer) -> FimTokens | None:
+def find_fim_tokens(tokenizer: ServingTokenizer) -> FimTokens | None:
     """Return the vocabulary's FIM tokens, or None if it has none."""
     for form in _FORMS:
         marks = list(filter(None, form))
@@ -133,7 +133,7 @@ def find_fim_tokens(tokenizer: ChatTokenizer) -> FimTokens | None:
     return None
 
 
-def _tokens(tokenizer: ChatTokenizer, texts: Iterable[str]) -> dict[str, int]:
+def _tokens(tokenizer: ServingTokenizer, texts: Iterable[str]) -> dict[str, int]:
     """The ids of those that are one token. Not every vocabulary flags them as special."""
     encoded = {text: tokenizer.encode(text, False) for text in texts}
     return {text: ids[0] for text, ids in encoded.items() if len(ids) == 1 and spelled(tokenizer, ids) == text.encode()}

@@ -37,7 +37,7 @@ class Infill(Piece, kw_only=True):
 
 
 class InfillReply:
-    """Implements `stream.Reply`. `truncated` says that text was left out of the prompt."""
+    """Implements `stream.ReplyFormat`. `truncated` says that text was left out of the prompt."""
 
     def __init__(self, model: str, fields: InfillRequest, truncated: bool) -> None:
         self._model = model

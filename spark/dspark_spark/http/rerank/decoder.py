@@ -20,7 +20,7 @@ from dspark_spark.http.rerank.reply import build_ranking
 from dspark_spark.http.rerank.request import DocumentLimit, RerankRequest
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import bad_request, clip, json_response
-from dspark_spark.requests.prompts import Ids, Prompt, tokenize_kept_part
+from dspark_spark.requests.prompts import Ids, TokenizedPrompt, tokenize_kept_part
 from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import spelled
 
@@ -91,10 +91,10 @@ class _PairPrompts:
             kept_count = max(kept_count - excess_tokens, kept_count // 2)
         raise limit.explain_overflow(index)
 
-    def _render(self, document: str) -> Prompt:
+    def _render(self, document: str) -> TokenizedPrompt:
         fields = self._fields
         if self._own_token_ids is not None:
-            return Prompt(self._render_in_own_roles(document))
+            return TokenizedPrompt(self._render_in_own_roles(document))
         text = (
             f"<Instruct>: {fields.instruction or _DEFAULT_INSTRUCTION}\n<Query>: {fields.query}\n<Document>: {document}"
         )

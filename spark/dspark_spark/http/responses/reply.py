@@ -35,7 +35,7 @@ from dspark_spark.requests.errors import OVERFLOW, ApiError, ContextOverflowErro
 
 
 class ResponseReply:
-    """Implements `stream.Reply`. The output is reasoning, a message and calls, or some of them."""
+    """Implements `stream.ReplyFormat`. The output is reasoning, a message and calls, or some of them."""
 
     def __init__(
         self, head: ReplyHead, fields: ResponseRequest, params: SamplingParams, output_spec: OutputSpec

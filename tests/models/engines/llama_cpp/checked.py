@@ -5,12 +5,12 @@ from dataclasses import replace
 import numpy as np
 
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.segments import Segment
 from dspark.random_models.tiny_gguf import VOCAB
 from dspark.targets.source import open_target
 
-EXACT = Options(threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
+EXACT = ModelEngineOptions(threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
 ROUNDING = 0.03
 """Gemma's activation is a table of halves. A stale or missing position moves logits by tenths."""
 

@@ -144,7 +144,7 @@ def test_a_chat_returns_from_the_ram_tier(files, name, monkeypatch):
         first = traffic.start(prompt, 10)
         traffic.start(letters(2, 40), 2)
         traffic.finish()
-        computed = count_rows(monkeypatch, library.Context, "run")
+        computed = count_rows(monkeypatch, library.LlamaContext, "run")
         traffic.start(prompt + first.tokens + letters(3, 9), 10)
         assert sum(computed) <= PROMPT_TOKENS - WHOLE_BLOCKS + 10 + 9
         traffic.finish()

@@ -104,7 +104,9 @@ def test_a_wheel_that_does_not_compute_correctly_fails_its_check(changed_build, 
 )
 def test_a_newer_llama_cpp_may_append_fields_but_not_move_them(changed_build, source, finding):
     environment = os.environ | {user_build.FOLDER_VARIABLE: str(changed_build(source))}
-    program = "from dspark.app.doctor import machine as m; m._check_llama(r := m.Report(), 0); print(m.as_json(r))"
+    program = (
+        "from dspark.app.doctor import machine as m; m._check_llama(r := m.MachineDiagnosis(), 0); print(m.as_json(r))"
+    )
     report = json.loads(subprocess.check_output([sys.executable, "-c", program], env=environment))
     assert report["usable"] == (finding is None), report
     assert (

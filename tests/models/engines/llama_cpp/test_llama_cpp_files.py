@@ -15,9 +15,9 @@ import pytest
 from dspark.errors import DeviceFailedError
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import library, messages, probe
-from dspark.models.engines.llama_cpp.setup import Setup
+from dspark.models.engines.llama_cpp.setup import LlamaLoadSettings
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.models.segments import Segment
 from dspark.process import huge_pages
@@ -25,7 +25,7 @@ from dspark.random_models.tiny_gguf import HIDDEN, VOCAB, write_gguf
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
 
-ON_CPU = Options(threads=1, n_gpu_layers=0)
+ON_CPU = ModelEngineOptions(threads=1, n_gpu_layers=0)
 
 
 def logits(file, options=ON_CPU):
@@ -44,12 +44,14 @@ def logits(file, options=ON_CPU):
 )
 def test_wrong_options(changes, said):
     with pytest.raises(ModelConfigError, match=said):
-        Setup.of(Options(**changes))
+        LlamaLoadSettings.of(ModelEngineOptions(**changes))
 
 
 def test_options_in_the_librarys_terms():
-    options = Options(kv_cache_dtype="int8", cache_type_v="q4_0", tensor_split="3/1", n_gpu_layers=-2, n_cpu_moe=5)
-    assert Setup.of(options, 3) == Setup(-1, (3, 1), 5, "q8_0", "q4_0", "auto", 3)
+    options = ModelEngineOptions(
+        kv_cache_dtype="int8", cache_type_v="q4_0", tensor_split="3/1", n_gpu_layers=-2, n_cpu_moe=5
+    )
+    assert LlamaLoadSettings.of(options, 3) == LlamaLoadSettings(-1, (3, 1), 5, "q8_0", "q4_0", "auto", 3)
 
 
 def test_lines_are_joined_and_get_their_levels(caplog):
@@ -99,7 +101,7 @@ class TestWithTheLibrary:
             writer.add_tensor("token_embd.weight", blocks.view(np.int8), (VOCAB, HIDDEN), raw_dtype=42)
 
         file = write_gguf(tmp_path / "q2_0.gguf", change=as_llama)
-        unpacked = Options(dtype="bf16", threads=1, n_gpu_layers=0)
+        unpacked = ModelEngineOptions(dtype="bf16", threads=1, n_gpu_layers=0)
         engine = register.choose(open_target(file), unpacked)
         assert (engine.name, "stored in Q2_0" in engine.choice_reason) == ("llama.cpp", True)
         assert engine.source.file.container.tensors["token_embd.weight"].tensor_type.name == "Q2_0"
@@ -131,8 +133,8 @@ class TestWithTheLibrary:
     def test_an_abort_ends_the_process_with_a_named_error(self, tmp_path):
         program = (
             "import sys; from pathlib import Path; from dspark.models.engines.llama_cpp.library import *\n"
-            "from dspark.models.engines.llama_cpp.setup import Setup\n"
-            "context = Context(Model(Path(sys.argv[1]), Setup()), 1, 32, max_tokens=32, max_outputs=1)\n"
+            "from dspark.models.engines.llama_cpp.setup import LlamaLoadSettings\n"
+            "context = Context(Model(Path(sys.argv[1]), LlamaLoadSettings()), 1, 32, max_tokens=32, max_outputs=1)\n"
             "context.set_taps([1]); context.run([TokenSpan(0, 0, [1])])"
         )
         command = [sys.executable, "-c", program, write_gguf(tmp_path / "model.gguf")]
@@ -166,7 +168,9 @@ class TestWithTheLibrary:
         before = signal.signal(signal.SIGINT, signal.default_int_handler)
         try:
             with pytest.raises(KeyboardInterrupt):
-                library.Context(library.Model(file, Setup()), 1, 32, max_tokens=32, max_outputs=1)
+                library.LlamaContext(
+                    library.LlamaWeights(file, LlamaLoadSettings()), 1, 32, max_tokens=32, max_outputs=1
+                )
         finally:
             assert signal.signal(signal.SIGINT, before) is signal.default_int_handler
 
@@ -175,7 +179,9 @@ class TestWithTheLibrary:
         text = register.read_tokenizer(source).encode("The capital of France is Paris, and that of Spain is")
         caplog.set_level(logging.INFO)
         for name in ("packed", "llama.cpp"):
-            model = register.choose(source, Options(name, threads=1, n_gpu_layers=0, role="verifier")).load(32)
+            model = register.choose(source, ModelEngineOptions(name, threads=1, n_gpu_layers=0, role="verifier")).load(
+                32
+            )
             cache = model.new_cache(1, 32)
             result = model.forward(cache, [Segment(0, 0, text)], tap_layers=(3, 20))
             found.append([result.logits.copy(), (result.taps.astype(np.uint32) << 16).view(np.float32)])

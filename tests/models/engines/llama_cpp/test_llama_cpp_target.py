@@ -9,7 +9,7 @@ import pytest
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import library, target
 from dspark.models.engines.llama_cpp.library.binding import load_api
 from dspark.models.segments import FINAL_NORM, Segment
@@ -123,7 +123,7 @@ def test_a_draft_model_that_is_always_wrong_replays_only_its_last_round(files, n
     model, dice = load(files[name], role="draft model"), random.Random(4)
     contexts = ModelContexts(model, 1, 160, rollback=model.description.rollback)
     contexts.open(0, None)
-    text, rows = contexts.text(0), count_rows(monkeypatch, library.Context, "run")
+    text, rows = contexts.text(0), count_rows(monkeypatch, library.LlamaContext, "run")
     text += tokens(dice, 50)
     for _ in range(20):
         rows.clear()
@@ -204,7 +204,7 @@ def test_what_would_abort_the_library_is_refused(files):
 
 def test_a_qwen_gives_the_logits_and_the_final_norm_of_the_packed_engine(tmp_path):
     file, text, found = write_qwen(tmp_path), tokens(random.Random(8), 40), []
-    for options in (EXACT, Options("packed", dtype="fp32", threads=1)):
+    for options in (EXACT, ModelEngineOptions("packed", dtype="fp32", threads=1)):
         model = register.choose(open_target(file), options).load(64)
         cache, taps = model.new_cache(1, 64), {"tap_layers": (-1, 1, FINAL_NORM)}
         model.forward(cache, [Segment(0, 0, text, 40)], logit_rows=[])
@@ -272,7 +272,7 @@ def test_the_micro_batch_reaches_the_library(files, name, micro_batch_tokens):
 
 
 def test_a_cache_of_8_bits_takes_what_is_stated_and_may_lie_on_a_gpu(files):
-    options = Options(threads=1, n_gpu_layers=0, kv_cache_dtype="int8")
+    options = ModelEngineOptions(threads=1, n_gpu_layers=0, kv_cache_dtype="int8")
     assert register.candidates(replace(options, device="cuda", dtype="bf16")) == ["llama.cpp"]
     text, found = tokens(random.Random(12), 40), []
     for model in (register.choose(open_target(files["lfm2"]), options).load(), load(files["lfm2"])):

@@ -42,7 +42,7 @@ def files(tmp_path_factory):
 
 @pytest.fixture(scope="module", params=["merges", "pieces"])
 def vocabulary(request, files, with_llama_cpp):
-    return library.Vocabulary(files[request.param])
+    return library.LlamaVocabulary(files[request.param])
 
 
 def test_a_text_is_cut_as_by_the_library_itself(vocabulary):
@@ -72,7 +72,7 @@ def test_a_long_run_does_not_overflow_the_librarys_stack(vocabulary, letter):
 
 def test_hello_is_the_same_whichever_reads_the_vocabulary(files):
     for file in (files["pieces"], embedded_gguf()):
-        ours, its = open_target(str(file)).tokenizer(), LlamaCppTokenizer(library.Vocabulary(file))
+        ours, its = open_target(str(file)).tokenizer(), LlamaCppTokenizer(library.LlamaVocabulary(file))
         assert tokenizer_hash(its) == tokenizer_hash(ours)
         assert (its.special_texts, its.eos_ids[0]) == (ours.special_texts, ours.eos_ids[0])
         messages = [{"role": "user", "content": "the 12345 a\n\n  é"}]

@@ -7,19 +7,19 @@ import gguf
 import psutil
 import pytest
 
-from dspark.app.options.settings import Decoding, ModelOptions
+from dspark.app.options.settings import DecodingOptions, ModelOptions
 from dspark.app.serving import model_setup, verifier_setup
 from dspark.errors import UserError
 from dspark.models.engines import register
-from dspark.models.engines.device import Device
-from dspark.models.engines.engine import Options
+from dspark.models.engines.device import EngineDevice
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import library, messages
-from dspark.models.engines.llama_cpp.setup import Setup
+from dspark.models.engines.llama_cpp.setup import LlamaLoadSettings
 from dspark.models.engines.llama_cpp.target import MAX_BATCH_OUTPUTS
 from dspark.random_models import random_gguf
 from dspark.random_models.gguf_writer import announce, new_gguf, stored_bytes
 from dspark.startup import admission, memory
-from dspark.startup.memory_use import GIB, CacheShape, Memory, host_usage
+from dspark.startup.memory_use import GIB, CacheShape, MemoryAmount, host_usage
 from dspark.targets.source import open_target
 from tests.drafters.on_llama_cpp import tiny
 from tests.drafters.on_llama_cpp.served import Served, letters
@@ -60,12 +60,12 @@ def resolved(path, **options):
 def test_the_plan_fills_in_only_what_the_user_leaves_open(
     hollow_moe, monkeypatch, capsys, options, layers, cpu_experts, micro_batch, chunk, warning
 ):
-    monkeypatch.setattr(library, "gpus", lambda: [Device("CUDA0", "a card", "gpu", 3 * GIB, 3 * GIB, "CUDA")])
+    monkeypatch.setattr(library, "gpus", lambda: [EngineDevice("CUDA0", "a card", "gpu", 3 * GIB, 3 * GIB, "CUDA")])
     monkeypatch.setattr(memory, "free_memory", lambda device, total: 24 * GIB)
     model = resolved(hollow_moe, kv_cache_dtype="f16", **options)
-    setup = Setup.of(model.pair.engine.options)
+    setup = LlamaLoadSettings.of(model.pair.engine.options)
     assert (setup.gpu_layers, setup.cpu_experts, setup.micro_batch_tokens) == (layers, cpu_experts, micro_batch)
-    assert verifier_setup.engine_settings(model, Decoding()).prefill_chunk == chunk
+    assert verifier_setup.engine_settings(model, DecodingOptions()).prefill_chunk == chunk
     said = capsys.readouterr().out
     assert warning in said if warning else "warning" not in said
 
@@ -75,28 +75,28 @@ def test_the_plan_covers_the_buffers_of_a_large_micro_batch(hollow_moe, monkeypa
     planned_bytes = []
     reserved_bytes = []
     for tokens in (512, 4096):
-        engine = register.choose(open_target(str(hollow_moe)), Options("llama.cpp", ubatch_size=tokens))
+        engine = register.choose(open_target(str(hollow_moe)), ModelEngineOptions("llama.cpp", ubatch_size=tokens))
         planned_bytes.append(host_usage(engine.footprint(), CacheShape(1, 32_768, 32_768)).total_bytes)
-        model = library.Model(hollow_moe, Setup.of(engine.options), headers_only=True)
+        model = library.LlamaWeights(hollow_moe, LlamaLoadSettings.of(engine.options), headers_only=True)
         lines = []
         monkeypatch.setattr(messages, "watchers", [lines.append])
-        library.Context(model, 1, 32_768, max_tokens=tokens, max_outputs=MAX_BATCH_OUTPUTS)
+        library.LlamaContext(model, 1, 32_768, max_tokens=tokens, max_outputs=MAX_BATCH_OUTPUTS)
         reserved_bytes.append(float(re.search(r"compute buffer size = +([\d.]+) MiB", str(lines))[1]) * 2**20)
     assert 1 <= (planned_bytes[1] - planned_bytes[0]) / (reserved_bytes[1] - reserved_bytes[0]) <= 1.2
 
 
 def test_a_prompt_reaches_the_library_in_chunks_of_the_given_size(tmp_path, monkeypatch):
     model = resolved(tiny.glm(tmp_path)[0], max_num_batched_tokens=1000, slots=2)
-    settings = verifier_setup.spark_settings(model, verifier_setup.VerifierOptions(decoding=Decoding()))
+    settings = verifier_setup.spark_settings(model, verifier_setup.VerifierOptions(decoding=DecodingOptions()))
     server = Served(verifier_setup.load_spark(model.pair, settings), model.pair)
     passes = []
-    run = library.Context.run
+    run = library.LlamaContext.run
 
     def count(context, parts):
         passes.append(sum(len(part.tokens) for part in parts))
         run(context, parts)
 
-    monkeypatch.setattr(library.Context, "run", count)
+    monkeypatch.setattr(library.LlamaContext, "run", count)
     server.answers(letters(0, 2100), tokens=1)
     assert passes == [1000, 1000, 100]
 
@@ -104,11 +104,11 @@ def test_a_prompt_reaches_the_library_in_chunks_of_the_given_size(tmp_path, monk
 def test_a_moe_that_exceeds_the_ram_is_served_from_its_file_on_request(hollow_moe, monkeypatch, capsys):
     monkeypatch.setattr(memory, "free_memory", lambda device, total: 2 * GIB)
     with pytest.raises(UserError, match="--mmap-experts serves it"):
-        admission.admit(resolved(hollow_moe, engine="auto").pair.target, Memory(2 * GIB))
+        admission.admit(resolved(hollow_moe, engine="auto").pair.target, MemoryAmount(2 * GIB))
     assert "--mmap-experts serves it" in capsys.readouterr().out
 
     model = resolved(hollow_moe, engine="auto", mmap_experts=True)
-    admission.admit(model.pair.target, Memory(2 * GIB))
+    admission.admit(model.pair.target, MemoryAmount(2 * GIB))
     assert (model.max_context, model.pair.engine.name) == (32_768, "llama.cpp")
     assert "warning" not in capsys.readouterr().out
 
@@ -130,7 +130,7 @@ def test_options_for_experts_are_refused_where_they_cannot_work(hollow_moe):
         resolved(hollow_moe, moe_cache_mib=100, n_gpu_layers=0)
 
 
-GPU_THAT_CANNOT_MAP = Device("Vulkan0", "an integrated GPU", "igpu", GIB, GIB, "Vulkan")
+GPU_THAT_CANNOT_MAP = EngineDevice("Vulkan0", "an integrated GPU", "igpu", GIB, GIB, "Vulkan")
 
 
 def write_gemma_with_table(folder, monkeypatch, width):
@@ -157,7 +157,7 @@ def write_gemma_with_table(folder, monkeypatch, width):
 
 
 def uncharged_mib(path, *gpus):
-    engine = register.choose(open_target(str(path)), Options("llama.cpp", gpus=gpus))
+    engine = register.choose(open_target(str(path)), ModelEngineOptions("llama.cpp", gpus=gpus))
     return (path.stat().st_size - engine.footprint().weight_bytes) >> 20
 
 
@@ -169,8 +169,8 @@ def test_a_large_lookup_table_is_charged_only_beside_a_gpu_that_cannot_map_it(tm
 
 def test_a_lookup_table_on_disk_makes_the_time_of_a_pass_depend_on_its_tokens(tmp_path, monkeypatch):
     source = open_target(str(write_gemma_with_table(tmp_path, monkeypatch, 1 << 20)))
-    assert not register.choose(source, Options("llama.cpp", gpus=())).description.even_passes
-    assert register.choose(source, Options("llama.cpp", gpus=(GPU_THAT_CANNOT_MAP,))).description.even_passes
+    assert not register.choose(source, ModelEngineOptions("llama.cpp", gpus=())).description.even_passes
+    assert register.choose(source, ModelEngineOptions("llama.cpp", gpus=(GPU_THAT_CANNOT_MAP,))).description.even_passes
 
 
 @pytest.mark.slow
@@ -179,7 +179,7 @@ def test_the_library_leaves_on_disk_what_is_not_charged(tmp_path, monkeypatch, w
     path = write_gemma_with_table(tmp_path, monkeypatch, width)
     lines = []
     monkeypatch.setattr(messages, "watchers", [lines.append])
-    library.Model(path, Setup())
+    library.LlamaWeights(path, LlamaLoadSettings())
     assert uncharged_mib(path) == sum(map(int, re.findall(r"size = (\d+) MiB\) lazy read enabled", str(lines))))
 
 
@@ -193,7 +193,7 @@ def test_granite_answers_with_offloaded_experts(moe_cache_mib, monkeypatch):
     lines = []
     monkeypatch.setattr(messages, "watchers", [lines.append])
     model = resolved(GRANITE, max_context=2048, slots=2, moe_cache_mib=moe_cache_mib)
-    settings = verifier_setup.spark_settings(model, verifier_setup.VerifierOptions(decoding=Decoding()))
+    settings = verifier_setup.spark_settings(model, verifier_setup.VerifierOptions(decoding=DecodingOptions()))
     spark = verifier_setup.load_spark(model.pair, settings)
     (answer,) = Served(spark, model.pair).answers(spark.tokenizer.encode("The capital of France is"), tokens=3)
     text = spark.tokenizer.decode(answer.tokens)

@@ -12,18 +12,18 @@ import pytest
 from dspark.app.doctor import check_process
 from dspark.app.doctor import machine as doctor
 from dspark.app.options import llama_options
-from dspark.app.options.settings import Drafting, Link, ModelOptions, WorkerHttp
+from dspark.app.options.settings import DraftingOptions, LinkOptions, ModelOptions, WorkerHttp
 from dspark.app.serving import model_setup, process_setup, standalone, worker_setup
 from dspark.drafters.draft_model import DEFAULT_DRAFT_WINDOW
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
-from dspark.models.engines.device import Device
-from dspark.models.engines.engine import AUTO_LAYERS, Options
+from dspark.models.engines.device import EngineDevice
+from dspark.models.engines.engine import AUTO_LAYERS, ModelEngineOptions
 from dspark.models.engines.llama_cpp import library, llama_install, offload
 from dspark.random_models.tiny_gguf import HEADS, LAYERS, write_gguf
 from dspark.startup import memory
-from dspark.startup.memory_use import MARGIN_BYTES, CacheShape, Memory, gpu_usage, usable_vram_bytes
+from dspark.startup.memory_use import MARGIN_BYTES, CacheShape, MemoryAmount, gpu_usage, usable_vram_bytes
 from dspark.startup.plan import MIN_CONTEXT_TOKENS, make_plan
 from dspark.startup.request import MemoryRequest
 from dspark.targets.source import open_target
@@ -40,12 +40,14 @@ def plug_in(monkeypatch):
     """Passes stay on the CPU."""
 
     def plug(backend, *free, kind="gpu"):
-        gpus = [Device(f"{backend}{n}", "a card", kind, one, one, backend) for n, one in enumerate(free)]
+        gpus = [EngineDevice(f"{backend}{n}", "a card", kind, one, one, backend) for n, one in enumerate(free)]
         monkeypatch.setattr(library, "gpus", lambda: gpus)
         monkeypatch.setattr(llama_install, "built_for_gpus", lambda: True)
 
-    load = library.Model.__init__
-    monkeypatch.setattr(library.Model, "__init__", lambda self, path, setup, gpus=(), **k: load(self, path, setup, **k))
+    load = library.LlamaWeights.__init__
+    monkeypatch.setattr(
+        library.LlamaWeights, "__init__", lambda self, path, setup, gpus=(), **k: load(self, path, setup, **k)
+    )
     return plug
 
 
@@ -58,7 +60,7 @@ def needs(engine, slots, tokens):
 
 def context_of(engine, host, slots, **changes):
     own = replace(engine.footprint(), cache_is_cleared=False, **changes)
-    return make_plan(own, Memory(host), MemoryRequest(slots=slots)).context.tokens
+    return make_plan(own, MemoryAmount(host), MemoryRequest(slots=slots)).context.tokens
 
 
 @pytest.fixture(scope="module")
@@ -88,7 +90,7 @@ def embedded():
 def test_it_is_chosen_where_only_it_can_use_the_gpu(plug_in, embedded, backend, options, chosen, why):
     vram_bytes = [8 * GIB] if backend else []
     plug_in(backend, *vram_bytes)
-    engine = register.choose(embedded, Options(**{"n_gpu_layers": AUTO_LAYERS} | options))
+    engine = register.choose(embedded, ModelEngineOptions(**{"n_gpu_layers": AUTO_LAYERS} | options))
     assert (engine.name, engine.choice_reason) == (chosen, why)
 
 
@@ -105,15 +107,18 @@ def test_beside_cuda_only_a_given_device_keeps_a_file_from_it(plug_in, tiny, emb
 
 def test_a_directory_drafts_beside_it_and_is_no_target_for_its_options(sibling_pair):
     source = open_target(str(sibling_pair.drafter))
-    assert register.choose(source, Options("llama.cpp", tensor_split="1,1", role="draft model")).name != "llama.cpp"
+    assert (
+        register.choose(source, ModelEngineOptions("llama.cpp", tensor_split="1,1", role="draft model")).name
+        != "llama.cpp"
+    )
     with pytest.raises(UserError, match=r"^--n-gpu-layers 9 needs the engine llama\.cpp: it reads only GGUF"):
-        register.choose(source, Options(n_gpu_layers=9))
+        register.choose(source, ModelEngineOptions(n_gpu_layers=9))
 
 
 @pytest.mark.parametrize("engine", ["auto", "llama.cpp"])
 def test_a_directory_drafts_without_its_options(sibling_pair, caplog, engine):
     source = replace(open_target(str(sibling_pair.drafter)), name=engine)
-    options = Options(
+    options = ModelEngineOptions(
         engine, n_gpu_layers=99, n_cpu_moe=1, cache_type_k="q8_0", cache_type_v="q8_0", role="draft model"
     )
     assert {register.choose(source, options).options.needs_llama for _ in range(2)} == {None}
@@ -123,7 +128,7 @@ def test_a_directory_drafts_without_its_options(sibling_pair, caplog, engine):
 @pytest.mark.parametrize("role", ["verifier", "draft model"])
 def test_the_plan_counts_every_state_that_is_allocated(plug_in, tmp_path, role):
     plug_in("Vulkan", 8 * GIB)
-    engine = register.choose(open_target(write_gguf(tmp_path / "tiny.gguf", "lfm2")), Options(role=role))
+    engine = register.choose(open_target(write_gguf(tmp_path / "tiny.gguf", "lfm2")), ModelEngineOptions(role=role))
     model, own, whole = engine.load(), engine.description, offload.describe(engine).parts[-1]
     lengths = [64, MAX_PROFILED_TOKENS] if role == "verifier" else [64]
     caches = [model.new_cache(1, length) for length in lengths]
@@ -139,7 +144,7 @@ def test_the_plan_counts_every_state_that_is_allocated(plug_in, tmp_path, role):
 
 def test_layers_count_from_the_head_down_and_experts_may_stay(plug_in, embedded, monkeypatch):
     plug_in("Vulkan", 8 * GIB)
-    engine = register.choose(embedded, Options("llama.cpp"))
+    engine = register.choose(embedded, ModelEngineOptions("llama.cpp"))
     tensors = embedded.file.container.tensors
     size = {part: sum(int(t.n_bytes) for name, t in tensors.items() if part in name) for part in (".29.", ".0.ffn_up")}
     none, head, one, *_, whole = offload.describe(engine).parts
@@ -164,7 +169,7 @@ def planned(tiny, capsys, **options):
 
 def test_auto_takes_the_context_then_all_layers_then_the_drafters_layers(plug_in, tiny, capsys):
     plug_in("Vulkan", GIB)
-    engine = register.choose(open_target(tiny), Options())
+    engine = register.choose(open_target(tiny), ModelEngineOptions())
     least, need, drafter = (needs(engine, 2, tokens) for tokens in (MIN_CONTEXT_TOKENS, 4096, 2 * DEFAULT_DRAFT_WINDOW))
     every = LAYERS + 1
     for free, wanted in [
@@ -187,7 +192,7 @@ def test_the_blocks_of_an_mtp_head_count_as_layers_and_take_nothing(plug_in, tmp
         writer.add_uint32("gemma2.nextn_predict_layers", 1)
 
     plug_in("Vulkan", 8 * GIB)
-    engine = register.choose(open_target(write_gguf(tmp_path / "tiny.gguf")), Options())
+    engine = register.choose(open_target(write_gguf(tmp_path / "tiny.gguf")), ModelEngineOptions())
     plain = offload.describe(engine).parts
     engine.source = open_target(write_gguf(tmp_path / "head.gguf", change=with_head))
     engine.description = replace(engine.description, layers=engine.source.file.sizes().layers)
@@ -195,18 +200,21 @@ def test_the_blocks_of_an_mtp_head_count_as_layers_and_take_nothing(plug_in, tmp
     assert (with_mtp.weight_bytes, with_mtp.kv_fraction) == (head.weight_bytes, 0)
     assert (whole.weight_bytes, whole.kv_fraction) == (plain[-2].weight_bytes, 1)
     assert (
-        make_plan(engine.footprint(), Memory(GIB), MemoryRequest(slots=1, max_context=16)).gpu_layers.offloaded
+        make_plan(engine.footprint(), MemoryAmount(GIB), MemoryRequest(slots=1, max_context=16)).gpu_layers.offloaded
         == LAYERS + 1
     )
 
 
 def test_without_flash_attention_the_scores_of_a_pass_count(plug_in, tiny):
     plug_in("Vulkan", 8 * GIB)
-    usual, without = (register.choose(open_target(tiny), Options(flash_attn=mode)) for mode in ("auto", "off"))
+    usual, without = (
+        register.choose(open_target(tiny), ModelEngineOptions(flash_attn=mode)) for mode in ("auto", "off")
+    )
     assert needs(without, 2, 4096)[-1] - needs(usual, 2, 4096)[-1] == 4096 * 512 * HEADS * 4
     plug_in("Vulkan", int(MARGIN_BYTES + needs(without, 2, 4095)[-1]))
     engines = [
-        register.choose(open_target(tiny), Options(flash_attn=mode, n_gpu_layers=99)) for mode in ("auto", "off")
+        register.choose(open_target(tiny), ModelEngineOptions(flash_attn=mode, n_gpu_layers=99))
+        for mode in ("auto", "off")
     ]
     assert [context_of(engine, GIB, 2) for engine in engines] == [4096, 3584]
     assert [context_of(engine, 2 * needs(usual, 2, 4096)[-1], 2, offload=None) for engine in engines] == [4096, 2048]
@@ -232,7 +240,9 @@ def test_a_cache_that_the_host_cannot_hold_is_refused(plug_in, tiny, monkeypatch
 def test_a_worker_refuses_such_a_cache_and_other_engines_do_not(tiny, monkeypatch):
     monkeypatch.setattr(memory, "free_memory", lambda device, total: 1 << 18)
     machine = ModelOptions(tiny, dtype="packed", max_context=4096)
-    settings = worker_setup.worker_settings(machine, Drafting(), Link(), WorkerHttp(), Path(tiny), "ipc://unused", None)
+    settings = worker_setup.worker_settings(
+        machine, DraftingOptions(), LinkOptions(), WorkerHttp(), Path(tiny), "ipc://unused", None
+    )
     with pytest.raises(UserError, match="fewer --slots"):
         server.build(settings)
     machine = ModelOptions("embedded", dtype="packed", max_context=4096)
@@ -245,10 +255,12 @@ def test_a_build_that_does_not_load_leaves_the_file_to_other_engines(plug_in, em
 
     plug_in("CUDA")
     monkeypatch.setattr(library, "gpus", gpus)
-    assert {register.choose(embedded, Options(n_gpu_layers=AUTO_LAYERS)).name for _ in range(2)} == {"packed"}
+    assert {register.choose(embedded, ModelEngineOptions(n_gpu_layers=AUTO_LAYERS)).name for _ in range(2)} == {
+        "packed"
+    }
     assert caplog.text.count("libcudart.so.12") == 1
     with pytest.raises(UserError, match="libcudart"):
-        register.choose(embedded, Options("llama.cpp"))
+        register.choose(embedded, ModelEngineOptions("llama.cpp"))
 
 
 def test_a_recurrent_target_on_a_gpu_gets_memory_for_its_states(plug_in, tmp_path):
@@ -259,14 +271,14 @@ def test_a_recurrent_target_on_a_gpu_gets_memory_for_its_states(plug_in, tmp_pat
 
 def test_under_a_split_the_first_full_gpu_ends_the_room(plug_in, tiny):
     plug_in("CUDA", MARGIN_BYTES + 300, MARGIN_BYTES + 600)
-    engines = (register.choose(open_target(tiny), Options(tensor_split=s)) for s in ("", "3,1", "0,1", "1"))
+    engines = (register.choose(open_target(tiny), ModelEngineOptions(tensor_split=s)) for s in ("", "3,1", "0,1", "1"))
     assert [usable_vram_bytes(offload.describe(engine)) for engine in engines] == [900, 400, 600, 300]
 
 
 @pytest.mark.parametrize(("kind", "tokens"), [("gpu", 4096), ("igpu", 2048)])
 def test_the_cache_of_an_integrated_gpu_takes_the_hosts_memory(plug_in, tiny, kind, tokens):
     plug_in("Vulkan", 8 * GIB, kind=kind)
-    assert context_of(register.choose(open_target(tiny), Options()), 1 << 20, 2) == tokens
+    assert context_of(register.choose(open_target(tiny), ModelEngineOptions()), 1 << 20, 2) == tokens
 
 
 @pytest.mark.parametrize("fault", [1, pytest.param(1.3, marks=pytest.mark.slow)])
@@ -274,11 +286,11 @@ def test_doctor_lists_the_devices_and_checks_one_against_the_cpu(plug_in, monkey
     plug_in("Vulkan", 8 * GIB)
     # Only this process has the made-up GPU and the planted fault.
     monkeypatch.setattr(check_process, "run_check", lambda check: check_process._call(check.function, check.arguments))
-    right = library.Context.logits
+    right = library.LlamaContext.logits
     monkeypatch.setattr(
-        library.Context, "logits", lambda self, n: right(self, n) * (fault if self._model.setup.gpu_layers else 1)
+        library.LlamaContext, "logits", lambda self, n: right(self, n) * (fault if self._model.setup.gpu_layers else 1)
     )
-    doctor._check_llama(report := doctor.Report(), 0)
+    doctor._check_llama(report := doctor.MachineDiagnosis(), 0)
     assert library.PINNED in report.llama_cpp["release"]
     assert "GiB free" in report.llama_cpp["CPU"]
     assert ["FAILED" in seen for name, seen in report.llama_cpp.items() if "Vulkan0" in name] == [fault != 1] * 3
@@ -291,7 +303,7 @@ def test_doctor_outlives_a_gpu_that_crashes_llama_cpp(plug_in, monkeypatch, tmp_
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     monkeypatch.setenv("PLANTED_CRASH", "tabulate_comparisons")
     monkeypatch.setenv("HF_TOKEN", "quoted by the planted crash")
-    doctor._check_llama(report := doctor.Report(), 0)
+    doctor._check_llama(report := doctor.MachineDiagnosis(), 0)
     assert "GiB free" in report.llama_cpp["CPU"]
     assert report.llama_cpp["Vulkan0, a tiny model"].startswith("FAILED: its process crashed")
     assert not report.usable

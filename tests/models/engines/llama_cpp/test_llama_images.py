@@ -13,7 +13,7 @@ import pytest
 import transformers
 
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import engine, indexer_slots
 from dspark.models.saved import TRANSFER_BLOCK
 from dspark.models.segments import ImageSpan, Segment
@@ -203,7 +203,9 @@ def test_gemma_4_takes_an_image_of_its_full_resolution_on_request(models, engine
     file = shutil.copy(file, tmp_path)
     gguf.GGUFReader(file, "r+").fields["gemma4.context_length"].parts[-1][0] = 4096
     if engine_name == "packed":
-        model = register.choose(open_target(file), Options("packed", dtype="fp32", image_span_tokens=1120)).load()
+        model = register.choose(
+            open_target(file), ModelEngineOptions("packed", dtype="fp32", image_span_tokens=1120)
+        ).load()
     else:
         model = load(file, with_images=True, image_span_tokens=1120)
     assert model.description.max_image_span_tokens == 1120

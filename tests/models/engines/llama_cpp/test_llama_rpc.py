@@ -19,10 +19,10 @@ from dspark.bench.relay import RelayThread
 from dspark.errors import GroupBrokenError
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import llama_install
 from dspark.models.engines.llama_cpp.rpc import child, graph_cache, lender, proxy, servers, tensor_cache, wire
-from dspark.models.engines.llama_cpp.rpc.wire import Channel, Command
+from dspark.models.engines.llama_cpp.rpc.wire import RpcChannel, RpcCommand
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.targets.source import open_target
 from dspark_spark.engine.pacing import pass_times
@@ -31,7 +31,9 @@ from tests.support.processes import wait_until
 from tests.support.rpc_servers import BarePort, rpc_children
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
-HERE = Options(engine="llama.cpp", threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
+HERE = ModelEngineOptions(
+    engine="llama.cpp", threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off"
+)
 PROMPT = list(range(5, 25))
 
 
@@ -126,15 +128,15 @@ def test_a_load_ends_with_its_server_and_reads_no_further_weights(file, port, mo
 
 def test_a_new_stream_ends_a_server_that_hangs_in_a_request(port):
     with connected_to(port.address) as first:
-        client = Channel(first)
-        client.call(Command.HELLO, bytes(24))
+        client = RpcChannel(first)
+        client.call(RpcCommand.HELLO, bytes(24))
         (stuck,) = rpc_children()
         stuck.suspend()
         try:
-            client.send_request(Command.DEVICE_COUNT)
+            client.send_request(RpcCommand.DEVICE_COUNT)
             client.flush()
             with connected_to(port.address) as second:
-                assert Channel(second).call(Command.HELLO, bytes(24))[0] == wire.PROTO_VERSION[0]
+                assert RpcChannel(second).call(RpcCommand.HELLO, bytes(24))[0] == wire.PROTO_VERSION[0]
             assert not stuck.is_running()
         finally:
             with suppress(psutil.NoSuchProcess):
@@ -175,8 +177,8 @@ def test_a_server_keeps_few_graphs_and_one_that_it_has_lost_is_sent_again(file, 
         if number == 2:
             del other_cache  # which frees buffers on the server
     assert_same(found, steps(load(file), ()))
-    assert len({key for command, key in sent if command == Command.GRAPH_COMPUTE}) == graph_cache.MIN_SLOTS
-    assert Command.GRAPH_RECOMPUTE in dict(sent)
+    assert len({key for command, key in sent if command == RpcCommand.GRAPH_COMPUTE}) == graph_cache.MIN_SLOTS
+    assert RpcCommand.GRAPH_RECOMPUTE in dict(sent)
 
 
 def test_damaged_weights_on_a_lender_are_sent_again(file, port, tmp_path, monkeypatch, caplog):
@@ -222,7 +224,7 @@ def test_a_server_that_hangs_while_it_starts_blocks_no_later_stream(port, tmp_pa
             assert first.recv(1) == b""
     assert "it hung for 0.1 s" in caplog.text
     with connected_to(port.address) as second:
-        assert Channel(second).call(Command.HELLO, bytes(24))[0] == wire.PROTO_VERSION[0]
+        assert RpcChannel(second).call(RpcCommand.HELLO, bytes(24))[0] == wire.PROTO_VERSION[0]
 
 
 class Scripted:
@@ -231,7 +233,7 @@ class Scripted:
     def __init__(self, version=wire.PROTO_VERSION):
         self.near, far = socket.socketpair()
         self.greetings = []
-        threading.Thread(target=self._run, args=(Channel(far), version), daemon=True).start()
+        threading.Thread(target=self._run, args=(RpcChannel(far), version), daemon=True).start()
 
     def _run(self, client, version):
         with client.socket, suppress(OSError):
@@ -248,23 +250,25 @@ def connected_to(endpoint):
 def test_neither_end_hears_of_rdma_and_half_a_reply_is_a_loss():
     server = Scripted()
     with closing(proxy.RpcProxy("far", "it", server.near)) as own, connected_to(own.endpoint) as connected:
-        client = Channel(connected)
-        assert client.call(Command.HELLO, b"\7" * 24)[4:] == server.greetings[0] == bytes(24)
+        client = RpcChannel(connected)
+        assert client.call(RpcCommand.HELLO, b"\7" * 24)[4:] == server.greetings[0] == bytes(24)
         own.check()
-        assert client.call(Command.GET_TENSOR, bytes(wire.RPC_TENSOR.itemsize) + wire.U64_PAIR.pack(0, 16)) == bytes(16)
+        assert client.call(RpcCommand.GET_TENSOR, bytes(wire.RPC_TENSOR.itemsize) + wire.U64_PAIR.pack(0, 16)) == bytes(
+            16
+        )
         with pytest.raises(GroupBrokenError, match="it is lost"):
             own.check()
 
 
 def test_the_port_of_the_first_machine_serves_no_other_process():
     script = "import socket, sys; s = socket.create_connection(('127.0.0.1', int(sys.argv[1])), 60)\n"
-    script += f"s.sendall({wire.REQUEST_HEADER.pack(Command.HELLO, 24) + bytes(24)})\n"
+    script += f"s.sendall({wire.REQUEST_HEADER.pack(RpcCommand.HELLO, 24) + bytes(24)})\n"
     script += "try: print(len(s.recv(99)))\nexcept ConnectionError: print(0)"
     with closing(proxy.RpcProxy("far", "it", Scripted().near)) as own:
         command = [sys.executable, "-c", script, own.endpoint.split(":")[1]]
         assert subprocess.run(command, capture_output=True, text=True).stdout == "0\n"
         with connected_to(own.endpoint) as connected:
-            assert Channel(connected).call(Command.HELLO, bytes(24))[0] == wire.PROTO_VERSION[0]
+            assert RpcChannel(connected).call(RpcCommand.HELLO, bytes(24))[0] == wire.PROTO_VERSION[0]
 
 
 def test_a_lenders_server_ends_before_it_answers_a_client_that_is_not_its_parent():
@@ -282,14 +286,14 @@ def test_a_lenders_server_ends_before_it_answers_a_client_that_is_not_its_parent
 
         wait_until(connects)
         with found[0], pytest.raises(ConnectionError):
-            Channel(found[0]).call(Command.HELLO, bytes(24))
+            RpcChannel(found[0]).call(RpcCommand.HELLO, bytes(24))
         assert server.stdout.read() == "ram\nanother program has connected to its port\n"
 
 
 def test_a_lender_opens_no_port_to_other_servers(port, caplog):
     with connected_to(port.address) as connected:
-        client = Channel(connected)
-        client.call(Command.HELLO, bytes(24))
+        client = RpcChannel(connected)
+        client.call(RpcCommand.HELLO, bytes(24))
         client.send_request(20, bytes(80))
         with pytest.raises(ConnectionError):
             client.read_reply(1)
@@ -300,7 +304,7 @@ def test_a_lender_opens_no_port_to_other_servers(port, caplog):
 @pytest.mark.parametrize("typed", ["host", "host:0", "host:65536", "a:1,", "tcp://a:1", "a:1,a:1", "a..b:1"])
 def test_a_bad_address_is_refused_before_any_file_is_read(typed):
     with pytest.raises(ModelConfigError, match=r"^--rpc .*: (give HOST:PORT|name each server once)"):
-        register.candidates(Options(rpc=typed))
+        register.candidates(ModelEngineOptions(rpc=typed))
 
 
 def test_what_keeps_a_server_from_being_used_is_said_with_the_remedy(file, port, monkeypatch):
@@ -310,7 +314,7 @@ def test_what_keeps_a_server_from_being_used_is_said_with_the_remedy(file, port,
     with pytest.raises(ConnectionError, match=r"version 10\.0\.1 of RPC, and this llama\.cpp 10\.0\.2"):
         proxy.RpcProxy("far", "it", Scripted((10, 0, 1)).near)
     with pytest.raises(ModelConfigError, match="--rpc a:1 does not go with --engine packed"):
-        register.candidates(Options(engine="packed", rpc="a:1"))
+        register.candidates(ModelEngineOptions(engine="packed", rpc="a:1"))
     assert llama_install.rpc_obstacle() is None
     monkeypatch.setattr(llama_install, "_has_backend", lambda name: False)
     with pytest.raises(ModelConfigError, match=r"built without GGML_RPC: run `.* install llama --build`"):

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import httpx
 
-from dspark.app.options.settings import Http
+from dspark.app.options.settings import HttpOptions
 from dspark.app.serving import rpc_servers
-from dspark.app.serving.endpoints import Endpoint
+from dspark.app.serving.endpoints import BoundEndpoint
 from dspark.app.serving.split_server import SplitServer
 from dspark.models.engines.llama_cpp.rpc import servers, wire
 from tests.support.processes import wait_until
@@ -30,7 +30,7 @@ class Lenders:
             wire.U32.pack(1),
             wire.U64_PAIR.pack(5, 9),
         ):
-            wire.Channel(far).send_reply(reply)
+            wire.RpcChannel(far).send_reply(reply)
         self.streams[name].append(far)
         return near
 
@@ -62,7 +62,7 @@ def test_a_lender_that_left_during_the_download_is_awaited_and_the_one_that_is_a
 
         lenders.lose("a")
         verifier = SimpleNamespace(load=load, serve=lambda spark, endpoint: served.extend(endpoint.sockets))
-        client = SplitServer(rpc_servers.RpcServers("a,b"), verifier, Endpoint(Http(), [listener]))
+        client = SplitServer(rpc_servers.RpcServers("a,b"), verifier, BoundEndpoint(HttpOptions(), [listener]))
         serving = threading.Thread(target=client.run, daemon=True)
         serving.start()
         wait_until(lambda: lenders.refused or not serving.is_alive())

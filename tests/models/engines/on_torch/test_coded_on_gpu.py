@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from dspark.models.engines.on_torch import coded, triton_trial
-from dspark.models.engines.on_torch.coded import Experts, decode_fp8, fp8_linear, linear
+from dspark.models.engines.on_torch.coded import CodedExperts, decode_fp8, fp8_linear, linear
 from tests.lab.fake_cuda import FakeCuda
 from tests.models.engines.on_torch import coded_cases as cases
 from tests.native.compiler import ROOT
@@ -74,7 +74,7 @@ def test_without_working_kernels_plain_torch_takes_over_and_says_so_once(kernels
     triton_trial.say_once.cache_clear()
     held, routed = cases.experts(3, 64, 32), cases.routed(5, 64, 6, 2)
     with FakeCuda() as gpu:
-        stages = [Experts(held, 2, cases.LIMIT, "cuda", torch.float32) for _ in range(2)]
+        stages = [CodedExperts(held, 2, cases.LIMIT, "cuda", torch.float32) for _ in range(2)]
         given = [tensor.cuda() for tensor in routed]
         gpu.reset()
         found = stages[0](*given)

@@ -6,7 +6,14 @@ import pytest
 import torch
 
 from dspark.models.engines.on_torch import openmp
-from dspark.models.engines.on_torch.coded import Experts, bf16_linear, decode_fp8, experts_on_torch, fp8_linear, on_cpu
+from dspark.models.engines.on_torch.coded import (
+    CodedExperts,
+    bf16_linear,
+    decode_fp8,
+    experts_on_torch,
+    fp8_linear,
+    on_cpu,
+)
 from dspark.native.step_library import usable_instructions
 from tests.models.engines.on_torch import coded_cases as cases
 from tests.models.engines.on_torch.coded_cases import LIMIT, distance, normal
@@ -39,10 +46,12 @@ def test_linear_takes_slices_of_a_mapped_file(tmp_path):
 @pytest.mark.parametrize(("first", "end"), [(0, 8), (2, 5)])
 def test_experts(width, inner, first, end, monkeypatch):
     held = cases.experts(8, width, inner)[first:end]
-    together = experts_on_torch.Together(experts_on_torch.stacked(held, "cpu"), first, experts_on_torch.Gating(LIMIT))
-    compiled = Experts(held, first, LIMIT, "cpu", torch.float32)
+    together = experts_on_torch.DenseGpuExperts(
+        experts_on_torch.stacked(held, "cpu"), first, experts_on_torch.Gating(LIMIT)
+    )
+    compiled = CodedExperts(held, first, LIMIT, "cpu", torch.float32)
     monkeypatch.setattr(on_cpu, "takes_experts", lambda: False)
-    for experts in compiled, Experts(held, first, LIMIT, "cpu", torch.float32), together:
+    for experts in compiled, CodedExperts(held, first, LIMIT, "cpu", torch.float32), together:
         for rows in 2, 21:
             routed = cases.routed(rows, width, 8, 3)
             assert distance(experts(*routed), cases.expected(held, first, *routed)) < 1e-4
@@ -54,9 +63,9 @@ def test_experts(width, inner, first, end, monkeypatch):
 def test_experts_refuse_other_shapes():
     held = cases.experts(2, 128, 256)
     with pytest.raises(ValueError, match="of held expert 2 are"):
-        Experts(held + cases.experts(1, 128, 128), 0, LIMIT, "cpu", torch.float32)
+        CodedExperts(held + cases.experts(1, 128, 128), 0, LIMIT, "cpu", torch.float32)
     with pytest.raises(ValueError, match=r"experts take \[rows, 128\]"):
-        Experts(held, 0, LIMIT, "cpu", torch.float32)(*cases.routed(3, 64, 2, 1))
+        CodedExperts(held, 0, LIMIT, "cpu", torch.float32)(*cases.routed(3, 64, 2, 1))
 
 
 @pytest.fixture(params=["torch", "own"])
@@ -76,9 +85,9 @@ def test_compiled_products_give_a_row_the_same_bits_in_any_batch(instructions, t
     held, routed, x = cases.experts(4, 512, 256), cases.routed(36, 512, 6, 3), normal(36, 1152)
     small = cases.fp8(141, 1152, 32)
     for product, given, wanted, tolerance in [
-        (on_cpu.Product(*small, 32, instructions), [x], x.double() @ decode_fp8(*small, 32).double().T, 1e-6),
-        (on_cpu.Product(codes, scales, 128, instructions), [x], x.double() @ weight.double().T, 1e-6),
-        (on_cpu.Product(bits, instructions=instructions), [x], x.double() @ weight.double().T, 1e-6),
+        (on_cpu.CodedCpuProduct(*small, 32, instructions), [x], x.double() @ decode_fp8(*small, 32).double().T, 1e-6),
+        (on_cpu.CodedCpuProduct(codes, scales, 128, instructions), [x], x.double() @ weight.double().T, 1e-6),
+        (on_cpu.CodedCpuProduct(bits, instructions=instructions), [x], x.double() @ weight.double().T, 1e-6),
         (on_cpu.ExpertSum(held, 1, LIMIT, False, instructions), routed, cases.expected(held, 1, *routed), 1e-4),
         (on_cpu.ExpertSum(held, 1, LIMIT, True, instructions), routed, cases.expected(held, 1, *routed), 0.03),
     ]:
@@ -95,7 +104,7 @@ def test_compiled_products_give_a_row_the_same_bits_in_any_batch(instructions, t
 def test_compiled_products_decode_fp8_bit_for_bit(instructions, tile):
     codes, scales = cases.fp8(256, 256, tile)
     assert len(np.unique(codes)) == 254
-    found = on_cpu.Product(codes, scales, tile, instructions)(torch.eye(256))
+    found = on_cpu.CodedCpuProduct(codes, scales, tile, instructions)(torch.eye(256))
     assert torch.equal(found.T, decode_fp8(codes, scales, tile))
 
 
@@ -111,14 +120,14 @@ def test_packed_experts_leave_the_pages_of_their_file(tmp_path):
     shapes = (512, 1024), (512, 1024), (1024, 512)
     scales = [np.zeros((outputs, inputs // 32), np.uint8) for outputs, inputs in shapes]
     held = [[(codes.reshape(len(s), -1), s) for codes, s in zip(expert, scales, strict=True)] for expert in mapped]
-    Experts(held, 0, LIMIT, "cpu", torch.float32)
+    CodedExperts(held, 0, LIMIT, "cpu", torch.float32)
     assert resident() == 0
 
 
 @pytest.mark.skipif(not usable_instructions(), reason="needs the compiled library")
 def test_real_sizes_take_the_compiled_products_on_torchs_threads():
-    assert isinstance(fp8_linear(*cases.fp8(8, 1024), "cpu", torch.float32), on_cpu.Product)
-    assert isinstance(bf16_linear(np.zeros((8, 256), np.uint16), "cpu", torch.float32), on_cpu.Product)
-    assert isinstance(fp8_linear(*cases.fp8(8, 1280, 32), "cpu", torch.float32, 32), on_cpu.Product)
-    assert isinstance(Experts(cases.experts(1, 64, 32), 0, LIMIT, "cpu", torch.float32)._sum, on_cpu.ExpertSum)
+    assert isinstance(fp8_linear(*cases.fp8(8, 1024), "cpu", torch.float32), on_cpu.CodedCpuProduct)
+    assert isinstance(bf16_linear(np.zeros((8, 256), np.uint16), "cpu", torch.float32), on_cpu.CodedCpuProduct)
+    assert isinstance(fp8_linear(*cases.fp8(8, 1280, 32), "cpu", torch.float32, 32), on_cpu.CodedCpuProduct)
+    assert isinstance(CodedExperts(cases.experts(1, 64, 32), 0, LIMIT, "cpu", torch.float32)._sum, on_cpu.ExpertSum)
     assert bool(openmp._openmp()) == torch.backends.openmp.is_available()

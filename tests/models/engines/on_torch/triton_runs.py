@@ -16,8 +16,8 @@ from dspark.drafters.deepseek_v4 import on_triton as v4_kernels
 from dspark.drafters.deepseek_v4 import small_steps
 from dspark.drafters.deepseek_v4.network import V4Network
 from dspark.models.engines.on_torch import split_kernels
-from dspark.models.engines.on_torch.coded import Experts, on_triton
-from dspark.models.engines.on_torch.coded.experts_on_torch import Gating, Stack, Together
+from dspark.models.engines.on_torch.coded import CodedExperts, on_triton
+from dspark.models.engines.on_torch.coded.experts_on_torch import DenseGpuExperts, Gating, StackedExpertMatrix
 from dspark.models.families import from_hf
 from dspark.random_models import random_v4, tiny_pair
 from tests.drafters.deepseek_v4 import checkpoints
@@ -30,12 +30,12 @@ FLASHES = [v4_config.from_json(fields, 3) for fields in (random_v4.FLASH, random
 
 
 def interpret():
-    """The kernels of `Experts` and `SplitKeys` on the stand-in. 40 rows give an expert several tiles of choices."""
+    """The kernels of `CodedExperts` and `SplitKeys` on the stand-in. 40 rows give an expert several tiles."""
     patch_bf16_dot()
     for width, inner, first, dtype, tolerance in (256, 128, 0, torch.float32, 5e-6), (96, 64, 2, torch.bfloat16, 1e-2):
         held, launches = cases.experts(4, width, inner)[first:], set()
         with FakeCuda() as gpu:
-            experts = Experts(held, first, cases.LIMIT, "cuda", dtype)
+            experts = CodedExperts(held, first, cases.LIMIT, "cuda", dtype)
             assert isinstance(experts._sum, on_triton.ExpertSum)
             for rows, count in (1, 4), (40, 5):
                 x, chosen, weights = cases.routed(rows, width, count, 3)
@@ -50,9 +50,12 @@ def interpret():
             assert max((chosen == first + number).sum() for number in range(len(held))) > on_triton.CHOICES
         assert len(launches) == 1
     with FakeCuda():
-        stacks = [Stack(cases.normal(3 + n, 32, 32)[n:].cuda() / 4, None, cases.normal(3, 32).cuda()) for n in range(3)]
+        stacks = [
+            StackedExpertMatrix(cases.normal(3 + n, 32, 32)[n:].cuda() / 4, None, cases.normal(3, 32).cuda())
+            for n in range(3)
+        ]
         gating, routed = Gating(1.5, 1.7, 0.1, 1.0), [tensor.cuda() for tensor in cases.routed(4, 32, 3, 2)]
-        found, wanted = (kind(stacks, 0, gating)(*routed).cpu() for kind in (on_triton.ExpertSum, Together))
+        found, wanted = (kind(stacks, 0, gating)(*routed).cpu() for kind in (on_triton.ExpertSum, DenseGpuExperts))
         assert cases.distance(found, wanted) < 1e-6
         apart, masked_because = device_check.attention_error("cuda", torch.float32, 2, 1, 40, 600, True)
     assert masked_because is None

@@ -5,7 +5,7 @@ from functools import cache
 
 import numpy as np
 
-from dspark.models.config import DecoderConfig, DeltaNet, Experts, HyperConnections, Indexer, Ngrams
+from dspark.models.config import DecoderConfig, DeltaNet, HyperConnections, IndexerConfig, MoeConfig, NgramConfig
 from dspark.models.engines.packed import quantize
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.files.stored_tensor import as_floats, from_floats
@@ -26,11 +26,11 @@ CONFIG = DecoderConfig(
     qk_norm=True,
     attention_gate=True,
     rotary_dim=16,
-    experts=Experts(count=6, active=2, width=64, shared_gate=True),
+    experts=MoeConfig(count=6, active=2, width=64, shared_gate=True),
     delta_net=DeltaNet((0, 2), 2, 4, key_dim=32, value_dim=32, convolution=4, sigmoid_gate=True),
     hyper_connections=HyperConnections(streams=4, rank=32),
-    ngrams=Ngrams(layer=2, size=3, heads_per_size=2, head_dim=24, convolution=4, end_id=END_ID, image_id=1),
-    indexer=Indexer(heads=2, head_dim=32, block_tokens=4, budget_tokens=16),
+    ngrams=NgramConfig(layer=2, size=3, heads_per_size=2, head_dim=24, convolution=4, end_id=END_ID, image_id=1),
+    indexer=IndexerConfig(heads=2, head_dim=32, block_tokens=4, budget_tokens=16),
 )
 """With two heads in the indexer, many blocks tie at a score of zero."""
 DENSE = replace(CONFIG, experts=None, ngrams=None)

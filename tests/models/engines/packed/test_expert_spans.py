@@ -8,7 +8,7 @@ import gguf
 import numpy as np
 import pytest
 
-from dspark.models.config import DecoderConfig, Experts
+from dspark.models.config import DecoderConfig, MoeConfig
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.segments import Segment
@@ -29,7 +29,7 @@ CONFIG = DecoderConfig(
     rms_eps=1e-6,
     max_context=32,
     tied_embeddings=False,
-    experts=Experts(count=3, active=2, width=768, biases=True),  # one and a half times MAX_SPAN_COLUMNS
+    experts=MoeConfig(count=3, active=2, width=768, biases=True),  # one and a half times MAX_SPAN_COLUMNS
 )
 PASS_ROWS = (20, 1, 3)
 

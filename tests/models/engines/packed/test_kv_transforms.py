@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 
 from dspark.bench.text_scoring import OWN_TEXT
-from dspark.models.config import DecoderConfig, Indexer, RopeScaling
+from dspark.models.config import DecoderConfig, IndexerConfig, RopeScaling
 from dspark.models.engines.packed.network import PackedNetwork
 from dspark.models.engines.packed.target import PackedTarget
-from dspark.models.engines.shares import Share
+from dspark.models.engines.shares import RankShare
 from dspark.models.files.stored_tensor import as_floats, from_floats
 from dspark.models.segments import Segment, TokenTree
 from dspark.native import step_library
@@ -39,7 +39,7 @@ CONFIGS = {
     "shared KV layers": replace(NORMED, layers=4, windows=(33, 0, 33, 0), window_heads=(1, 64), reusing_layers=2),
     "keys as values": replace(NORMED, values_from_keys=True, value_norm=True),
     # All blocks are selected, since rounding must not change the selection.
-    "row-major": replace(qwen4_targets.DENSE, indexer=Indexer(2, 32, block_tokens=4, budget_tokens=LENGTH)),
+    "row-major": replace(qwen4_targets.DENSE, indexer=IndexerConfig(2, 32, block_tokens=4, budget_tokens=LENGTH)),
 }
 TOLERANCE = 0.03
 
@@ -137,7 +137,7 @@ def test_ranks_have_the_bits_of_a_single_one(config, tmp_path):
         models = []
         for group in groups:
             with own_library(tmp_path / f"library{group.rank}"):
-                models.append(packed(config, share=Share.of(config, group)))
+                models.append(packed(config, share=RankShare.of(config, group)))
         found = np.concatenate(on_all(models, logits_of), axis=1)
     assert np.array_equal(found, logits_of(packed(config)))
 

@@ -9,7 +9,7 @@ from dspark.drafters.mtp.network import bf16_to_float32
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.files import hadamard
 from dspark.models.files.gguf_source import GgufFile
@@ -74,7 +74,9 @@ def test_a_misread_format_would_fail_that_comparison(mistake, original, tmp_path
 
 
 def load_on_llama_cpp(path):
-    options = Options(engine="llama.cpp", threads=1, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
+    options = ModelEngineOptions(
+        engine="llama.cpp", threads=1, cache_type_k="f32", cache_type_v="f32", flash_attn="off"
+    )
     return register.choose(open_target(str(path)), options).load(64)
 
 
@@ -153,7 +155,7 @@ def test_invalid_or_unknown_metadata_is_declined_by_its_key(key, value, original
 def test_llama_cpp_is_no_fallback_for_keys_that_it_would_ignore(key, value, original, tmp_path):
     path = write_copy(original, tmp_path / "model.gguf", keys={key: value})
     with pytest.raises(ModelConfigError, match=rf"prism\.hadamard\.{key}"):
-        register.choose(open_target(str(path)), Options())
+        register.choose(open_target(str(path)), ModelEngineOptions())
 
 
 def test_rotated_experts_are_left_to_llama_cpp():
@@ -164,7 +166,7 @@ def test_rotated_experts_are_left_to_llama_cpp():
 @pytest.mark.parametrize("options", [{"ranks": 2}, {"engine": "torch"}], ids=str)
 def test_ranks_and_torch_refuse_it_by_name(options, rotated):
     with pytest.raises(ModelConfigError, match="a Hadamard rotation"):
-        register.choose(open_target(str(rotated)), Options(dtype="fp32", **options))
+        register.choose(open_target(str(rotated)), ModelEngineOptions(dtype="fp32", **options))
 
 
 @pytest.mark.system

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from dspark.app.options.settings import Decoding, ModelOptions
+from dspark.app.options.settings import DecodingOptions, ModelOptions
 from dspark.app.serving import standalone
 from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.models.config import ModelConfigError
@@ -73,7 +73,7 @@ def test_the_fingerprint_names_the_format(source: TargetSource, option, formats)
     for how in formats:
         machine = ModelOptions(str(source.path), dtype=PACKED, max_context=64, **{option: how})
         facts = standalone.load_spark(
-            machine, VerifierOptions(decoding=Decoding('{"num_speculative_tokens": 0}'))
+            machine, VerifierOptions(decoding=DecodingOptions('{"num_speculative_tokens": 0}'))
         ).facts
         assert facts[option] == how
         seen.add(fingerprint("1", facts))

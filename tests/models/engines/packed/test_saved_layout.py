@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from dspark.models.config import LayerSizes
-from dspark.models.engines.packed.rows import Rows
+from dspark.models.engines.packed.rows import PackedKvRows
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.native.step_library import usable_instructions
@@ -19,7 +19,7 @@ FORMATS = {"fp32": (4, 1), "f16": (2, 1), "int16": (2, 2), "int8": (1, 4)}
 
 
 def make_rows(kv_format, columns):
-    rows = Rows(LAYERS, 2, LENGTH, FORMATS[kv_format][0], columns, has_signed_keys=columns == 8)
+    rows = PackedKvRows(LAYERS, 2, LENGTH, FORMATS[kv_format][0], columns, has_signed_keys=columns == 8)
     rows.description.is_int16 = kv_format == "int16"
     return rows
 

@@ -11,10 +11,10 @@ import pytest
 
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.packed import weights
 from dspark.models.engines.packed.weights import Panels
-from dspark.models.engines.tensor_cut import Cut
+from dspark.models.engines.tensor_cut import TensorCut
 from dspark.models.files import gguf_container
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.segments import Segment
@@ -26,7 +26,7 @@ from tests.support.ternary import PACKINGS, add_ternary, encode, weights_of
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
 
-ON_CPU = Options(threads=1, n_gpu_layers=0)
+ON_CPU = ModelEngineOptions(threads=1, n_gpu_layers=0)
 SHAPE = (70, 384)
 """Its last panel is padded, and its rows end in the middle of the 256 inputs that the packer takes at once."""
 
@@ -83,7 +83,7 @@ def test_q2_0_may_have_an_odd_number_of_blocks(inputs):
 @pytest.mark.parametrize("packing", ["Q2_0", "PQ2_0", "PTQ1_0"])
 def test_a_rank_keeps_the_blocks_of_its_columns(packing):
     whole = StoredTensor(PACKINGS[packing], encode(*random_matrix(), packing), SHAPE)
-    part = Cut(columns=[range(128, 384)]).of_stored(whole)
+    part = TensorCut(columns=[range(128, 384)]).of_stored(whole)
     assert part.kind == whole.kind
     assert np.array_equal(as_floats(part), as_floats(whole)[:, 128:])
 

@@ -16,7 +16,7 @@ from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.engine.sequence import Sequence
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.drafters.mtp.heads import parts_of
 from tests.lab.sim.toy_states import StrictStates
 from tests.support.rig import LENGTH, Rig, build_rig, plain_settings, with_draft_model
@@ -64,7 +64,7 @@ def rig_of(parts, kind, slots, remembers=True, worker=None):
         lookup_settings=PromptLookupSettings(depth=4),
         answers=EarlierAnswers(memory, 288),
     )
-    return Rig(parts, EngineRunner(core, Metrics(4)), None)
+    return Rig(parts, EngineRunner(core, ServerMetrics(4)), None)
 
 
 def traffic(seed):

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from dspark.models.description import Description
+from dspark.models.description import ModelDescription
 from dspark_spark.engine.cache import ram_tier
 from dspark_spark.engine.cache.config import CacheConfig
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
@@ -25,7 +25,7 @@ class Rows:
 
     def __init__(self, cuts_anywhere):
         sizes = {"max_context": 1 << 20, "even_passes": True, "position_bytes": 1}
-        self.description = Description(1, 1, 1, True, **sizes, saves_prefixes=True, cuts_anywhere=cuts_anywhere)
+        self.description = ModelDescription(1, 1, 1, True, **sizes, saves_prefixes=True, cuts_anywhere=cuts_anywhere)
         self.saves = 0
 
     def new_cache(self, slots, length, pool):

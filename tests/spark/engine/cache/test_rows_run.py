@@ -6,8 +6,8 @@ from contextlib import suppress
 import pytest
 
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
-from dspark.models.engines.llama_cpp.library import Context
+from dspark.models.engines.engine import ModelEngineOptions
+from dspark.models.engines.llama_cpp.library import LlamaContext
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.packed.network import PackedNetwork
 from dspark.random_models import tiny_gguf, tiny_hybrid
@@ -16,14 +16,14 @@ from dspark.targets.source import open_target
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.support.llama_cpp_models import write_qwen
 from tests.support.rig import Rig, plain_settings
 from tests.support.state_models import Tokens, count_rows, spoiled
 
 pytestmark = pytest.mark.system
 CHUNK, DEPTH = 32, 4
-PASSES = {"packed": (PackedNetwork, "run"), "torch": (TargetModel, "forward"), "llama.cpp": (Context, "run")}
+PASSES = {"packed": (PackedNetwork, "run"), "torch": (TargetModel, "forward"), "llama.cpp": (LlamaContext, "run")}
 MODELS = [
     *((engine, name) for engine in ("packed", "torch") for name in ("dense", "recurrent")),
     *(("llama.cpp", name) for name in (*tiny_gguf.ARCHITECTURES, "qwen")),
@@ -37,10 +37,12 @@ def loaded(request, tmp_path_factory):
     if engine == "llama.cpp":
         request.getfixturevalue("with_llama_cpp")
         path = write_qwen(folder) if name == "qwen" else tiny_gguf.write_gguf(folder / "model.gguf", name)
-        options = Options(engine, threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
+        options = ModelEngineOptions(
+            engine, threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off"
+        )
     else:
         path = request.getfixturevalue("packed_pair").target if name == "dense" else tiny_hybrid.write(folder)
-        options = Options(engine, dtype="fp32", threads=1)
+        options = ModelEngineOptions(engine, dtype="fp32", threads=1)
     return engine, register.choose(open_target(str(path)), options).load()
 
 
@@ -64,7 +66,7 @@ class Server(Rig):
             lookup_settings=PromptLookupSettings(depth=DEPTH, searches_request_text=False),
             files=files,
         )
-        super().__init__(None, EngineRunner(core, Metrics(DEPTH)), None)
+        super().__init__(None, EngineRunner(core, ServerMetrics(DEPTH)), None)
         self._rows, self._replays = rows, replays
 
     def together(self, *requests):
@@ -136,7 +138,7 @@ def test_eight_requests_that_outgrow_the_pool_get_the_texts_that_they_have_alone
         core = Engine(
             model, Tokens(), settings, lookup_settings=PromptLookupSettings(depth=DEPTH, searches_request_text=False)
         )
-        return Rig(None, EngineRunner(core, Metrics(DEPTH)), None)
+        return Rig(None, EngineRunner(core, ServerMetrics(DEPTH)), None)
 
     prompts, alone = [words(dice, length) for length in (*[8] * 7, 270)], rig(1)
     answers = [alone.answer(prompt, max_tokens=60).ids for prompt in prompts]

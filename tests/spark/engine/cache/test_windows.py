@@ -9,7 +9,7 @@ import pytest
 
 from dspark.models.config import DecoderConfig
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.random_models import tiny_gguf
 from dspark.startup.speculative import PromptLookupSettings
@@ -17,7 +17,7 @@ from dspark.targets.source import open_target
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.ranks import group_target
 from tests.models.random_sources import source_of
 from tests.parallel.threads import leading, needs_native, own_library
@@ -57,7 +57,9 @@ def models(request, tmp_path_factory):
         request.getfixturevalue("with_llama_cpp")
         with patch.object(tiny_gguf, "WINDOW", WINDOW):
             file = tiny_gguf.write_gguf(tmp_path / "model.gguf", "olmo2")
-        options = Options(threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
+        options = ModelEngineOptions(
+            threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off"
+        )
         engine = register.choose(open_target(file), options)
         yield engine.load(), engine.load(WINDOW)
         return
@@ -79,7 +81,7 @@ def serve(model, slots=1, files=None, **changes):
         lookup_settings=PromptLookupSettings(depth=DEPTH, searches_request_text=False),
         files=files,
     )
-    return Rig(None, EngineRunner(core, Metrics(DEPTH)), None)
+    return Rig(None, EngineRunner(core, ServerMetrics(DEPTH)), None)
 
 
 def words(seed, count):

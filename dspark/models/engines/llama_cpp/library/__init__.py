@@ -10,11 +10,11 @@
 
 from dspark.models.engines.llama_cpp.library.backends import devices, gpus, serve_rpc
 from dspark.models.engines.llama_cpp.library.binding import PINNED, SWITCH, cpu_features, obstacle, version
-from dspark.models.engines.llama_cpp.library.context import MAX_SEQUENCES, Context, ImageInput, TokenSpan
+from dspark.models.engines.llama_cpp.library.context import MAX_SEQUENCES, ImageInput, LlamaContext, TokenSpan
 from dspark.models.engines.llama_cpp.library.draft_context import CANDIDATE, NO_TOKEN, DraftContext
-from dspark.models.engines.llama_cpp.library.model import Model
+from dspark.models.engines.llama_cpp.library.model import LlamaWeights
 from dspark.models.engines.llama_cpp.library.user_build import FOLDER_VARIABLE
-from dspark.models.engines.llama_cpp.library.vocabulary import TokenAttribute, Vocabulary
+from dspark.models.engines.llama_cpp.library.vocabulary import LlamaVocabulary, TokenAttribute
 
 __all__ = [
     "CANDIDATE",
@@ -23,13 +23,13 @@ __all__ = [
     "NO_TOKEN",
     "PINNED",
     "SWITCH",
-    "Context",
     "DraftContext",
     "ImageInput",
-    "Model",
+    "LlamaContext",
+    "LlamaVocabulary",
+    "LlamaWeights",
     "TokenAttribute",
     "TokenSpan",
-    "Vocabulary",
     "cpu_features",
     "devices",
     "gpus",

@@ -7,7 +7,7 @@ from ctypes import POINTER, c_bool, c_char_p, c_int, c_size_t, c_uint32, c_void_
 from typing import Any
 
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.device import RPC, Device
+from dspark.models.engines.device import RPC, EngineDevice
 from dspark.models.engines.llama_cpp.library.binding import bind, bind_short_call, remote_devices
 from dspark.models.engines.llama_cpp.rpc import servers
 
@@ -15,7 +15,7 @@ _DEVICE_KINDS = ("cpu", "gpu", "igpu", "accel", "meta")
 """The values of `ggml_backend_dev_type`, in order."""
 
 
-def devices() -> list[Device]:
+def devices() -> list[EngineDevice]:
     """Return all devices that this build can compute on. Raises ModelConfigError."""
     found = []
     for index in range(bind("ggml_backend_dev_count", c_size_t)()):
@@ -24,7 +24,7 @@ def devices() -> list[Device]:
         name = _read_string("ggml_backend_dev_name", handle)
         description = _read_string("ggml_backend_dev_description", handle)
         backend = _read_string("ggml_backend_reg_name", _backend_of(handle))
-        found.append(Device(name, description, kind, *query_memory(handle), backend))
+        found.append(EngineDevice(name, description, kind, *query_memory(handle), backend))
     return found
 
 
@@ -36,7 +36,7 @@ def query_memory(device: int) -> tuple[int, int]:
     return free.value, total.value
 
 
-def gpus() -> list[Device]:
+def gpus() -> list[EngineDevice]:
     """Return the GPUs that take layers. As in llama.cpp, integrated ones count only if there is no discrete one."""
     found = devices()
     return [device for device in found if device.kind == "gpu"] or [device for device in found if device.kind == "igpu"]
@@ -60,7 +60,7 @@ def _bind_rpc(name: str, result_type: Any, *argument_types: Any) -> Any:
     return ctypes.CFUNCTYPE(result_type, *argument_types)(address)
 
 
-def open_device(device: Device) -> int | None:
+def open_device(device: EngineDevice) -> int | None:
     """Return ggml's handle of a device. For a remote device, register its server first. Raises ModelConfigError."""
     if device.backend != RPC:
         handle: int | None = bind("ggml_backend_dev_by_name", c_void_p, c_char_p)(device.name.encode())
@@ -78,7 +78,7 @@ def open_device(device: Device) -> int | None:
     return handle
 
 
-def serve_rpc(endpoint: str, served_devices: Sequence[Device], threads: int) -> None:
+def serve_rpc(endpoint: str, served_devices: Sequence[EngineDevice], threads: int) -> None:
     """Run llama.cpp's RPC server, without its tensor cache. This returns only if the server cannot listen."""
     start = _bind_rpc("ggml_backend_rpc_start_server", None, c_char_p, c_char_p, c_size_t, c_size_t, c_void_p)
     handles = (c_void_p * len(served_devices))(*map(open_device, served_devices))

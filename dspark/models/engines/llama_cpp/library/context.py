@@ -20,7 +20,7 @@ from dspark.errors import DeviceFailedError
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.llama_cpp import messages
 from dspark.models.engines.llama_cpp.library.binding import bind, bind_short_call, load_api
-from dspark.models.engines.llama_cpp.library.model import Model
+from dspark.models.engines.llama_cpp.library.model import LlamaWeights
 from dspark.models.engines.llama_cpp.setup import CACHE_TYPES, FLASH_ATTENTION
 from dspark.models.saved import allocate
 from dspark.models.segments import FINAL_NORM
@@ -57,13 +57,13 @@ class ImageInput(NamedTuple):
     """An array of shape [tokens, 4]. Without M-RoPE only the first column counts."""
 
 
-class Embedding(ctypes.Structure):
+class LlamaEmbd(ctypes.Structure):
     """The C structure `llama_embd`."""
 
     _fields_ = (("data", c_void_p), ("rows", c_size_t), ("width", c_size_t))
 
 
-class Context:
+class LlamaContext:
     """A KV cache of `cells` positions, which all sequences share. It is not thread-safe.
 
     If the model `needs_separate_sequences`, each sequence has that many instead.
@@ -85,7 +85,7 @@ class Context:
 
     def __init__(
         self,
-        model: Model,
+        model: LlamaWeights,
         sequences: int,
         cells: int,
         *,
@@ -197,10 +197,10 @@ class Context:
         batch = self._batch
         if self.has_bidirectional_images and len(span.tokens) > api.llama_n_ubatch(self._handle):  # it would abort
             raise ValueError(f"an image of {len(span.tokens)} tokens does not fit one micro-batch")
-        add_embedding = bind("llama_batch_ext_add_embd", c_int32, c_void_p, c_int32, Embedding)
+        add_embedding = bind("llama_batch_ext_add_embd", c_int32, c_void_p, c_int32, LlamaEmbd)
         bind_short_call("llama_batch_ext_clear")(batch)
         for row, position in zip(np.ascontiguousarray(image.embeddings, np.float32), image.positions, strict=True):
-            index = add_embedding(batch, span.sequence, Embedding(row.ctypes.data, 1, len(row)))
+            index = add_embedding(batch, span.sequence, LlamaEmbd(row.ctypes.data, 1, len(row)))
             if index < 0:
                 raise ValueError(f"llama.cpp refuses an image token with {len(row)} values")
             for offset in self._sequence_offsets[1:]:
@@ -339,7 +339,7 @@ class Context:
         self._model.check()
 
 
-def _free_context(handle: Any, batch: Any, _: Model) -> None:
+def _free_context(handle: Any, batch: Any, _: LlamaWeights) -> None:
     """Free a context and its batch. The unused last argument keeps the weights alive until then."""
     load_api().llama_batch_ext_free(batch)
     load_api().llama_free(handle)
@@ -348,7 +348,7 @@ def _free_context(handle: Any, batch: Any, _: Model) -> None:
 class _FloatView:
     """An adapter that shows a context's float buffer to numpy. An array made from it keeps the context alive."""
 
-    def __init__(self, owner: Context, pointer: Any, shape: tuple[int, int]) -> None:
+    def __init__(self, owner: LlamaContext, pointer: Any, shape: tuple[int, int]) -> None:
         self._owner = owner
         address = ctypes.addressof(pointer.contents)
         self.__array_interface__ = {"version": 3, "typestr": "<f4", "data": (address, False), "shape": shape}

@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 
 from dspark.models.engines.footprint import DEFAULT_MICRO_BATCH_TOKENS
 from dspark.models.engines.llama_cpp.library.binding import bind_short_call, find_symbol, load_api
-from dspark.models.engines.llama_cpp.library.context import Context, Embedding, TokenSpan
-from dspark.models.engines.llama_cpp.library.model import Model
+from dspark.models.engines.llama_cpp.library.context import LlamaContext, LlamaEmbd, TokenSpan
+from dspark.models.engines.llama_cpp.library.model import LlamaWeights
 from dspark.models.segments import FINAL_NORM
 
 NO_TOKEN = -1
@@ -21,7 +21,7 @@ CANDIDATE = np.dtype([("id", np.int32), ("logit", np.float32)])
 """A token that the device has selected, with its logit."""
 
 
-class DraftContext(Context):
+class DraftContext(LlamaContext):
     """A drafter's KV cache and forward passes.
 
     `target` is the context whose embedding, LM head or KV cache the drafter may read. `is_head` is for an MTP head or
@@ -30,14 +30,14 @@ class DraftContext(Context):
 
     def __init__(
         self,
-        model: Model,
+        model: LlamaWeights,
         sequences: int,
         cells: int,
         *,
         max_tokens: int = DEFAULT_MICRO_BATCH_TOKENS,
         is_head: bool = False,
         is_causal: bool = True,
-        target: Context | None = None,
+        target: LlamaContext | None = None,
     ) -> None:
         fields: dict[str, Any] = {
             "ctx_type": int(is_head),
@@ -51,7 +51,7 @@ class DraftContext(Context):
         load_api().llama_set_embeddings_nextn(self._handle, True, True)
         load_api().llama_set_causal_attn(self._handle, is_causal)
         symbol = find_symbol(load_api(), f"llama_batch_ext_set_embd_{'state' if is_head else 'token'}")
-        self._attach_state = ctypes.PYFUNCTYPE(c_bool, c_void_p, c_int32, Embedding)(symbol)
+        self._attach_state = ctypes.PYFUNCTYPE(c_bool, c_void_p, c_int32, LlamaEmbd)(symbol)
         self._top_k = 0
 
     def select_top_k(self, count: int) -> None:
@@ -96,7 +96,7 @@ class DraftContext(Context):
         states = np.ascontiguousarray(states, np.float32)
         index = 0
         position = (c_int32 * 4)()
-        embedding = Embedding(states.ctypes.data, 1, states.shape[1])
+        embedding = LlamaEmbd(states.ctypes.data, 1, states.shape[1])
         add_token = bind_short_call("llama_batch_ext_add_token")
         add_without_token = bind_short_call("llama_batch_ext_add")
         set_position = bind_short_call("llama_batch_ext_set_pos")

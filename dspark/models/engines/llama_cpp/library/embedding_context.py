@@ -7,11 +7,11 @@ from numpy.typing import NDArray
 
 from dspark.errors import DeviceFailedError
 from dspark.models.engines.llama_cpp.library.binding import bind_short_call
-from dspark.models.engines.llama_cpp.library.context import Context, TokenSpan
-from dspark.models.engines.llama_cpp.library.model import Model
+from dspark.models.engines.llama_cpp.library.context import LlamaContext, TokenSpan
+from dspark.models.engines.llama_cpp.library.model import LlamaWeights
 
 
-class EmbeddingContext(Context):
+class EmbeddingContext(LlamaContext):
     """A context for an embedding model. It keeps nothing between passes.
 
     A pass has at most `sequences` inputs and `max_tokens` tokens, of which `micro_batch_tokens` are computed at once.
@@ -19,7 +19,7 @@ class EmbeddingContext(Context):
     """
 
     def __init__(
-        self, model: Model, sequences: int, *, max_tokens: int, micro_batch_tokens: int, pooling_type: int
+        self, model: LlamaWeights, sequences: int, *, max_tokens: int, micro_batch_tokens: int, pooling_type: int
     ) -> None:
         super().__init__(
             model,

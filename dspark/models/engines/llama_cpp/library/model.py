@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import Any
 
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.device import RPC, Device
+from dspark.models.engines.device import RPC, EngineDevice
 from dspark.models.engines.llama_cpp import messages
 from dspark.models.engines.llama_cpp.library.backends import create_thread_pool, open_device, query_memory
 from dspark.models.engines.llama_cpp.library.binding import bind, load_api, remote_devices
 from dspark.models.engines.llama_cpp.rpc import servers
-from dspark.models.engines.llama_cpp.setup import MAX_DEVICES, Setup
+from dspark.models.engines.llama_cpp.setup import MAX_DEVICES, LlamaLoadSettings
 from dspark.models.files import kept_files
 from dspark.process import huge_pages
 
@@ -62,7 +62,7 @@ def load_model_file(
     return model
 
 
-class Model:
+class LlamaWeights:
     """The weights of a GGUF, loaded by llama.cpp. The constructor raises ModelConfigError.
 
     For a split GGUF, `path` is the first part. `gpus` are the devices that may take layers. With `headers_only`,
@@ -73,8 +73,8 @@ class Model:
     def __init__(
         self,
         path: Path,
-        setup: Setup,
-        gpus: Sequence[Device] = (),
+        setup: LlamaLoadSettings,
+        gpus: Sequence[EngineDevice] = (),
         *,
         headers_only: bool = False,
         in_huge_pages: bool = False,
@@ -138,7 +138,7 @@ class Model:
         for proxy in self._proxies:
             proxy.check()
 
-    def with_cache_types(self, other: Setup) -> Model:
+    def with_cache_types(self, other: LlamaLoadSettings) -> LlamaWeights:
         """Return a model that shares these weights, but whose contexts have the KV cache types of `other`."""
         view = copy.copy(self)
         view.setup = replace(self.setup, key_type=other.key_type, value_type=other.value_type)

@@ -18,8 +18,8 @@ from dspark.models.config import ModelConfigError
 from dspark.models.engines.llama_cpp import messages
 from dspark.models.engines.llama_cpp.library import user_build
 from dspark.models.engines.llama_cpp.library.binding import load_api
-from dspark.models.engines.llama_cpp.library.model import Model
-from dspark.models.engines.llama_cpp.setup import FLASH_ATTENTION, Setup
+from dspark.models.engines.llama_cpp.library.model import LlamaWeights
+from dspark.models.engines.llama_cpp.setup import FLASH_ATTENTION, LlamaLoadSettings
 
 CROSSED_LIMITS = "is less than image_min_pixels"
 """The words with which libmtmd refuses a maximum of tokens that is below the minimum."""
@@ -87,7 +87,7 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {
 """The result type and the argument types of each function."""
 
 
-class Grid(NamedTuple):
+class TileGrid(NamedTuple):
     """The size of a tile, in tokens."""
 
     width: int
@@ -112,13 +112,13 @@ def _load_library() -> ctypes.CDLL:
 
 
 class TokenizedImage:
-    """The tokens of one image. `pieces` has the ids of its text tokens, and a `Grid` for each tile."""
+    """The tokens of one image. `pieces` has the ids of its text tokens, and a `TileGrid` for each tile."""
 
     def __init__(self) -> None:
         library = _load_library()
         self.handle = library.mtmd_input_chunks_init()
         weakref.finalize(self, library.mtmd_input_chunks_free, self.handle)
-        self.pieces: list[int | Grid] = []
+        self.pieces: list[int | TileGrid] = []
         self.tile_chunks: list[int] = []
 
 
@@ -141,7 +141,7 @@ class VisionTower:
     ) -> None:
         library = _load_library()
         # With the target's headers, libmtmd knows its vocabulary and its kind of RoPE, and checks the encoder's width.
-        self._target = Model(target, Setup(), headers_only=True)
+        self._target = LlamaWeights(target, LlamaLoadSettings(), headers_only=True)
         self.width = self._target.input_size
         params = library.mtmd_context_params_default()
         if (params.image_max_tokens, params.batch_max_tokens) != (-1, _DEFAULT_BATCH_MAX_TOKENS):
@@ -200,16 +200,16 @@ class VisionTower:
         shape = (library.mtmd_input_chunk_get_n_tokens(chunk), self.width)
         return np.ctypeslib.as_array(library.mtmd_get_output_embd(self._handle), shape)
 
-    def _read_grid(self, chunk: int) -> Grid:
+    def _read_grid(self, chunk: int) -> TileGrid:
         """Return a tile's grid. Refuse a model that places its tokens in another way than Qwen's M-RoPE does."""
         library = _load_library()
         token_count = library.mtmd_input_chunk_get_n_tokens(chunk)
         if not library.mtmd_decode_use_mrope(self._handle):
-            return Grid(token_count, 1)
+            return TileGrid(token_count, 1)
         image_tokens = library.mtmd_input_chunk_get_tokens_image(chunk)
         origin = 1  # unlike 0, this shows whether the coordinates are relative to the image's position
         last = library.mtmd_image_tokens_get_decoder_pos(image_tokens, origin, token_count - 1)
-        grid = Grid(last.x - origin + 1, last.y - origin + 1)
+        grid = TileGrid(last.x - origin + 1, last.y - origin + 1)
         position_count = library.mtmd_input_chunk_get_n_pos(chunk)
         if last.t != origin or grid.width * grid.height != token_count or position_count != max(grid):
             raise ModelConfigError("dspark does not support this model's variant of M-RoPE")

@@ -9,7 +9,7 @@ from typing import Any
 
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.llama_cpp.library.binding import bind_short_call, load_api
-from dspark.models.engines.llama_cpp.library.model import Model, load_model_file
+from dspark.models.engines.llama_cpp.library.model import LlamaWeights, load_model_file
 
 _NO_DEVICES = (c_void_p * 1)()
 """An empty, null-terminated list of devices."""
@@ -26,7 +26,7 @@ class TokenAttribute(IntEnum):
     RSTRIP = 256
 
 
-class Vocabulary:
+class LlamaVocabulary:
     """A GGUF's tokenizer, loaded without the weights. It is thread-safe. The constructor raises ModelConfigError."""
 
     def __init__(self, path: Path) -> None:
@@ -81,8 +81,8 @@ class Vocabulary:
             capacity *= 2
 
 
-def read_end_tokens(model: Model) -> list[tuple[int, str]]:
-    """Return what `Vocabulary.end_tokens` does, for a model that is already loaded."""
+def read_end_tokens(model: LlamaWeights) -> list[tuple[int, str]]:
+    """Return what `LlamaVocabulary.end_tokens` does, for a model that is already loaded."""
     return _end_tokens(load_api().llama_model_get_vocab(model.handle))
 
 

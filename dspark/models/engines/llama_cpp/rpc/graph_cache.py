@@ -13,7 +13,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 
 from dspark.models.engines.llama_cpp.rpc import wire
-from dspark.models.engines.llama_cpp.rpc.wire import Channel, Command
+from dspark.models.engines.llama_cpp.rpc.wire import RpcChannel, RpcCommand
 
 SIZE_CLASS_BUDGET_BYTES = 8 << 20
 """The size of the serialized graphs that the server keeps of one size class, which is a power of two.
@@ -36,7 +36,7 @@ class _Graph:
 class GraphCache:
     """The graphs of one device of a server. Its dicts are keyed by the client's `wire.graph_key`."""
 
-    def __init__(self, server: Channel) -> None:
+    def __init__(self, server: RpcChannel) -> None:
         self._server = server
         self._graphs: dict[bytes, _Graph] = {}
         """Every graph that the client may ask to recompute, the oldest first."""
@@ -53,7 +53,7 @@ class GraphCache:
         """Forward a GRAPH_COMPUTE, and return the GET_TENSOR requests for the graph's outputs. Raises OSError."""
         key = wire.graph_key(body)
         size_class_bytes = max(1 << len(body).bit_length(), _MIN_SIZE_CLASS_BYTES)
-        self._send(Command.GRAPH_COMPUTE, body, size_class_bytes)
+        self._send(RpcCommand.GRAPH_COMPUTE, body, size_class_bytes)
         # The server computes meanwhile, so the compression delays nothing.
         graph = _Graph(size_class_bytes, zlib.compress(body, 1), wire.build_output_requests(body))
         self._graphs.pop(key, None)
@@ -70,12 +70,12 @@ class GraphCache:
             raise ConnectionError("llama.cpp has asked for a graph that it has not sent")
         slot = self._slots_by_class[graph.size_class_bytes].get(key)
         if slot is not None and slot not in self._discarded_slots:
-            self._send(Command.GRAPH_RECOMPUTE, body, graph.size_class_bytes)
+            self._send(RpcCommand.GRAPH_RECOMPUTE, body, graph.size_class_bytes)
         else:
-            self._send(Command.GRAPH_COMPUTE, zlib.decompress(graph.compressed_body), graph.size_class_bytes)
+            self._send(RpcCommand.GRAPH_COMPUTE, zlib.decompress(graph.compressed_body), graph.size_class_bytes)
         return graph.output_requests
 
-    def _send(self, command: Command, body: bytes, size_class_bytes: int) -> None:
+    def _send(self, command: RpcCommand, body: bytes, size_class_bytes: int) -> None:
         """Send a request with the graph's slot in place of its `uid`."""
         key = wire.graph_key(body)
         slots = self._slots_by_class[size_class_bytes]

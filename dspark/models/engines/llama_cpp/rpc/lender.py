@@ -27,7 +27,7 @@ from dspark.models.engines.device import RAM
 from dspark.models.engines.llama_cpp.rpc import child, wire
 from dspark.models.engines.llama_cpp.rpc.proxy import REPLY_TIMEOUT_S
 from dspark.models.engines.llama_cpp.rpc.tensor_cache import TensorCache
-from dspark.models.engines.llama_cpp.rpc.wire import Channel, Command
+from dspark.models.engines.llama_cpp.rpc.wire import RpcChannel, RpcCommand
 from dspark.process import host_memory
 
 logger = logging.getLogger(__name__)
@@ -101,7 +101,7 @@ class Lender:
                     sockets.append(connected)
                     connected.settimeout(REPLY_TIMEOUT_S)  # a hanging server must not keep the memory forever
                     logger.info("lending this machine's %s", "memory" if is_ram else "GPU")
-                    _Relay(Channel(stream), Channel(connected), is_ram, self._open_tensor_cache()).run()
+                    _Relay(RpcChannel(stream), RpcChannel(connected), is_ram, self._open_tensor_cache()).run()
             except OSError as error:
                 logger.error("lending has failed: %s", error)
             else:
@@ -166,7 +166,7 @@ def _start_server(settings: LenderSettings) -> Iterator[tuple[socket.socket, boo
 class _Relay:
     """Passes the requests of one stream from the host to the local server, and the replies back."""
 
-    def __init__(self, host: Channel, server: Channel, is_ram: bool, tensor_cache: TensorCache | None) -> None:
+    def __init__(self, host: RpcChannel, server: RpcChannel, is_ram: bool, tensor_cache: TensorCache | None) -> None:
         self._host = host
         self._server = server
         self._is_ram = is_ram
@@ -186,7 +186,7 @@ class _Relay:
             command, size = wire.REQUEST_HEADER.unpack(host.read(wire.REQUEST_HEADER.size))
             if command not in wire.COMMANDS or (command in wire.COMMANDS_WITH_REPLY and size > _CHUNK_BYTES):
                 raise OSError(f"the other machine has sent command {command} of {size} bytes, which no lender takes")
-            if command == Command.SET_TENSOR_HASH:
+            if command == RpcCommand.SET_TENSOR_HASH:
                 host.send_reply(bytes([self._set_from_disk(host.read(size))]))
             elif command in wire.COMMANDS_WITH_REPLY:
                 self._answer(command, host.read(size))
@@ -205,13 +205,13 @@ class _Relay:
         return bool(self._host.socket.recv(1, socket.MSG_PEEK))
 
     def _answer(self, command: int, body: bytes) -> None:
-        if command == Command.HELLO:
+        if command == RpcCommand.HELLO:
             flags = wire.IS_RAM if self._is_ram else 0
             if self._tensor_cache is not None:
                 flags |= wire.SEND_TENSOR_HASH | wire.CACHES_ANY_HASH
             version = self._server.call(command, wire.NO_CONN_CAPS)[:3]
             self._host.send_reply(version + bytes([flags]) + wire.NO_CONN_CAPS)
-        elif command == Command.GET_DEVICE_MEMORY and self._is_ram:  # llama.cpp would report all RAM as free
+        elif command == RpcCommand.GET_DEVICE_MEMORY and self._is_ram:  # llama.cpp would report all RAM as free
             self._host.send_reply(wire.U64_PAIR.pack(host_memory.free_bytes(), host_memory.free_bytes(steady=True)))
         else:
             self._server.send_request(command, body)
@@ -229,7 +229,12 @@ class _Relay:
         chunks = self._host.read_chunks(size)
         tensor_hash = self._missed_hash
         self._missed_hash = None
-        if command == Command.SET_TENSOR and tensor_hash and self._tensor_cache and size > wire.SET_TENSOR_HEADER_BYTES:
+        if (
+            command == RpcCommand.SET_TENSOR
+            and tensor_hash
+            and self._tensor_cache
+            and size > wire.SET_TENSOR_HEADER_BYTES
+        ):
             header = self._host.read(wire.SET_TENSOR_HEADER_BYTES)
             self._server.write(header)
             data_size = size - wire.SET_TENSOR_HEADER_BYTES
@@ -250,7 +255,7 @@ class _Relay:
             return False
         with file:
             size = wire.SET_TENSOR_HEADER_BYTES + os.fstat(file.fileno()).st_size
-            self._server.write(wire.REQUEST_HEADER.pack(Command.SET_TENSOR, size), tensor, b"\0", offset)
+            self._server.write(wire.REQUEST_HEADER.pack(RpcCommand.SET_TENSOR, size), tensor, b"\0", offset)
             for chunk in iter(partial(file.read, _CHUNK_BYTES), b""):
                 self._server.write(chunk)
         return True

@@ -20,10 +20,10 @@ from functools import cached_property
 import psutil
 
 from dspark.errors import GroupBrokenError
-from dspark.models.engines.device import RAM, RPC, Device
+from dspark.models.engines.device import RAM, RPC, EngineDevice
 from dspark.models.engines.llama_cpp.rpc import bandwidth, wire
 from dspark.models.engines.llama_cpp.rpc.graph_cache import GraphCache
-from dspark.models.engines.llama_cpp.rpc.wire import Channel, Command
+from dspark.models.engines.llama_cpp.rpc.wire import RpcChannel, RpcCommand
 from dspark.models.engines.llama_cpp.setup import MAX_DEVICES
 from dspark_proto.buffers import Buffer
 
@@ -35,7 +35,7 @@ HASHED_SIZES = range(1 << 16, wire.HASH_THRESHOLD + 1)
 """The sizes of the weights for which the proxy tries SET_TENSOR_HASH. The client does that itself for larger ones."""
 _POLL_INTERVAL_S = 0.2
 _READ_ONLY_COMMANDS = frozenset(
-    {Command.GET_TENSOR, Command.GET_TENSOR_2D, Command.GET_DEVICE_MEMORY, Command.GET_ALLOC_SIZE}
+    {RpcCommand.GET_TENSOR, RpcCommand.GET_TENSOR_2D, RpcCommand.GET_DEVICE_MEMORY, RpcCommand.GET_ALLOC_SIZE}
 )
 
 
@@ -57,7 +57,7 @@ class RpcProxy:
         """The error message, once the server is lost or the proxy is closed."""
         self.on_loss: Callable[[str], None] = lambda reason: None
         """The callback that gets that message when the server is lost. It is called once, in the proxy's thread."""
-        self._server = Channel(connected)
+        self._server = RpcChannel(connected)
         self._is_closed = False
         self._graphs_by_device: defaultdict[bytes, GraphCache] = defaultdict(lambda: GraphCache(self._server))
         self._unfetched_outputs: dict[bytes, list[bytes]] = {}
@@ -79,7 +79,7 @@ class RpcProxy:
     def seconds_per_byte(self) -> float:
         """The measured cost of the link. Read it before a model is loaded, since the proxy serves one client."""
         with suppress(OSError), socket.create_connection(self._listener.getsockname(), HELLO_TIMEOUT_S) as connected:
-            return bandwidth.measure_seconds_per_byte(Channel(connected))
+            return bandwidth.measure_seconds_per_byte(RpcChannel(connected))
         return math.inf
 
     def check(self) -> None:
@@ -94,21 +94,21 @@ class RpcProxy:
         with suppress(OSError):
             self._server.socket.shutdown(socket.SHUT_RDWR)
 
-    def _handshake(self) -> tuple[bytes, list[Device]]:
+    def _handshake(self) -> tuple[bytes, list[EngineDevice]]:
         """Check the server's version. Return the version and flag bytes of its HELLO, and its devices."""
-        hello = self._server.call(Command.HELLO, wire.NO_CONN_CAPS)[:4]
+        hello = self._server.call(RpcCommand.HELLO, wire.NO_CONN_CAPS)[:4]
         *version, flags = hello
         if tuple(version) != wire.PROTO_VERSION:
             remote, local = ("{}.{}.{}".format(*numbers) for numbers in (version, wire.PROTO_VERSION))
             raise ConnectionError(f"it speaks version {remote} of RPC, and this llama.cpp {local}: install the same")
-        (count,) = wire.U32.unpack(self._server.call(Command.DEVICE_COUNT))
+        (count,) = wire.U32.unpack(self._server.call(RpcCommand.DEVICE_COUNT))
         devices = []
         if not 0 < count <= MAX_DEVICES:
             raise ConnectionError(f"it has {count} devices")
         for number in range(count):
-            free, total = wire.U64_PAIR.unpack(self._server.call(Command.GET_DEVICE_MEMORY, wire.U32.pack(number)))
+            free, total = wire.U64_PAIR.unpack(self._server.call(RpcCommand.GET_DEVICE_MEMORY, wire.U32.pack(number)))
             name = self.name if count == 1 else f"{self.name}/{number}"
-            devices.append(Device(name, self.name, RAM if flags & wire.IS_RAM else "gpu", free, total, RPC))
+            devices.append(EngineDevice(name, self.name, RAM if flags & wire.IS_RAM else "gpu", free, total, RPC))
         return hello, devices
 
     def _run(self) -> None:
@@ -121,7 +121,7 @@ class RpcProxy:
                 if self._has_input(self._listener, _POLL_INTERVAL_S):
                     with suppress(OSError, psutil.Error), self._listener.accept()[0] as connected:
                         if _is_from_this_process(connected):
-                            self._serve(Channel(connected))
+                            self._serve(RpcChannel(connected))
 
     def _has_input(self, local: socket.socket, timeout_s: float = 60.0) -> bool:
         """Wait for input on `local`, and return whether there is some.
@@ -135,7 +135,7 @@ class RpcProxy:
             self._mark_lost("it has sent data without a request")
         return local in ready
 
-    def _serve(self, client: Channel) -> None:
+    def _serve(self, client: RpcChannel) -> None:
         """Handle the requests of one connection. Its end raises OSError."""
         while True:
             if not (client.unread or self._has_input(client.socket)):
@@ -143,14 +143,14 @@ class RpcProxy:
             command, size = wire.REQUEST_HEADER.unpack(client.read(wire.REQUEST_HEADER.size))
             if command not in _READ_ONLY_COMMANDS:
                 self._prefetched.clear()
-            if command == Command.SET_TENSOR:
+            if command == RpcCommand.SET_TENSOR:
                 self._forward_set_tensor(client, size)
             elif command in wire.COMMANDS_WITH_REPLY:
                 client.send_reply(self._fetch_reply(command, client.read(size)))
             else:
                 self._forward(command, client.read(size))
 
-    def _forward_set_tensor(self, client: Channel, size: int) -> None:
+    def _forward_set_tensor(self, client: RpcChannel, size: int) -> None:
         """Forward a SET_TENSOR, unless it carries weights that the lender has on its disk.
 
         The request is not flushed, so that the inputs of a pass travel together with their graph.
@@ -163,37 +163,39 @@ class RpcProxy:
             offset = header[-8:]
             data = client.read(size)
             tensor_hash = hashlib.sha256(data).digest()[:8]
-            if self._fetch_reply(Command.SET_TENSOR_HASH, tensor + offset + tensor_hash) == b"\1":
+            if self._fetch_reply(RpcCommand.SET_TENSOR_HASH, tensor + offset + tensor_hash) == b"\1":
                 return
             header = tensor + b"\1" + offset  # `cache_flag` asks the lender to store the data
             chunks = iter([data])
-        self._unless_lost(self._server.write, wire.REQUEST_HEADER.pack(Command.SET_TENSOR, len(header) + size), header)
+        self._unless_lost(
+            self._server.write, wire.REQUEST_HEADER.pack(RpcCommand.SET_TENSOR, len(header) + size), header
+        )
         for chunk in chunks:
             self._unless_lost(self._server.write, chunk)
         self.sent_bytes += size
 
     def _forward(self, command: int, body: bytes) -> None:
         """Forward a request that has no reply, and keep track of the outputs that can be prefetched."""
-        if command in (Command.GRAPH_COMPUTE, Command.GRAPH_RECOMPUTE):
+        if command in (RpcCommand.GRAPH_COMPUTE, RpcCommand.GRAPH_RECOMPUTE):
             device = wire.graph_device(body)
             graphs = self._graphs_by_device[device]
-            forward = graphs.compute if command == Command.GRAPH_COMPUTE else graphs.recompute
+            forward = graphs.compute if command == RpcCommand.GRAPH_COMPUTE else graphs.recompute
             self._unfetched_outputs[device] = self._unless_lost(forward, body) or []
             return
         self._unless_lost(self._server.send_request, command, body)
         self._unless_lost(self._server.flush)
-        if command == Command.FREE_BUFFER:
+        if command == RpcCommand.FREE_BUFFER:
             for graphs in self._graphs_by_device.values():
                 graphs.on_free_buffer()
             self._unfetched_outputs.clear()
 
     def _fetch_reply(self, command: int, body: bytes) -> Buffer:
         """Return the reply to a request. The server is asked only if the reply is not known here."""
-        if command == Command.HELLO:
+        if command == RpcCommand.HELLO:
             return self._server_hello + wire.NO_CONN_CAPS
-        if command == Command.GET_ALLOC_SIZE and self._server_flags & wire.IS_RAM:
+        if command == RpcCommand.GET_ALLOC_SIZE and self._server_flags & wire.IS_RAM:
             return wire.placeholder_reply(command, body)  # the client asks for each new shape, but a CPU pads no tensor
-        if command == Command.GET_TENSOR:
+        if command == RpcCommand.GET_TENSOR:
             reply = self._unless_lost(self._get_tensor, body)
         else:
             reply = self._unless_lost(self._server.call, command, body)
@@ -214,7 +216,7 @@ class RpcProxy:
             requests[wanted] = body
             self._unfetched_outputs.clear()
             for request in requests.values():
-                self._server.send_request(Command.GET_TENSOR, request)
+                self._server.send_request(RpcCommand.GET_TENSOR, request)
             for buffer, address, size in requests:
                 self._prefetched[buffer, address, size] = self._server.read_reply(size)
         return self._prefetched.pop(wanted)

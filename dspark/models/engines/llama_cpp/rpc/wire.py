@@ -75,7 +75,7 @@ _SMALL_BYTES = 1 << 16
 _CHUNK_BYTES = 1 << 20
 
 
-class Command(IntEnum):
+class RpcCommand(IntEnum):
     """The values of `rpc_cmd`.
 
     COMM_INIT, COMM_ALLREDUCE and COMM_FREE are left out, so a lender refuses them. They would make servers open ports
@@ -105,34 +105,34 @@ class Command(IntEnum):
 
 
 _PLACEHOLDER_REPLIES: dict[int, bytes] = {
-    Command.GET_ALIGNMENT: U64.pack(64),
-    Command.GET_MAX_SIZE: U64.pack(1 << 62),
-    Command.BUFFER_GET_BASE: U64.pack(1 << 20),
-    Command.SET_TENSOR_HASH: b"\1",
-    Command.COPY_TENSOR: b"\1",
-    Command.GET_DEVICE_MEMORY: U64_PAIR.pack(1, 1),
-    Command.GET_ALLOC_SIZE: U64.pack(0),
-    Command.HELLO: bytes(4) + NO_CONN_CAPS,
-    Command.DEVICE_COUNT: U32.pack(1),
+    RpcCommand.GET_ALIGNMENT: U64.pack(64),
+    RpcCommand.GET_MAX_SIZE: U64.pack(1 << 62),
+    RpcCommand.BUFFER_GET_BASE: U64.pack(1 << 20),
+    RpcCommand.SET_TENSOR_HASH: b"\1",
+    RpcCommand.COPY_TENSOR: b"\1",
+    RpcCommand.GET_DEVICE_MEMORY: U64_PAIR.pack(1, 1),
+    RpcCommand.GET_ALLOC_SIZE: U64.pack(0),
+    RpcCommand.HELLO: bytes(4) + NO_CONN_CAPS,
+    RpcCommand.DEVICE_COUNT: U32.pack(1),
 }
-COMMANDS = frozenset(Command)
+COMMANDS = frozenset(RpcCommand)
 COMMANDS_WITH_REPLY = frozenset(
-    {*_PLACEHOLDER_REPLIES, Command.ALLOC_BUFFER, Command.GET_TENSOR, Command.GET_TENSOR_2D}
+    {*_PLACEHOLDER_REPLIES, RpcCommand.ALLOC_BUFFER, RpcCommand.GET_TENSOR, RpcCommand.GET_TENSOR_2D}
 )
 
 
 def reply_size(command: int, body: Buffer) -> int:
     """Return the size in bytes of the reply to a command in `COMMANDS_WITH_REPLY`."""
-    if command == Command.GET_TENSOR:
+    if command == RpcCommand.GET_TENSOR:
         return requested_range(body)[2]
-    if command == Command.GET_TENSOR_2D:
+    if command == RpcCommand.GET_TENSOR_2D:
         return math.prod(U64_PAIR.unpack_from(body, RPC_TENSOR.itemsize + U64.size))  # size times n_copies
-    return U64_PAIR.size if command == Command.ALLOC_BUFFER else len(_PLACEHOLDER_REPLIES[command])
+    return U64_PAIR.size if command == RpcCommand.ALLOC_BUFFER else len(_PLACEHOLDER_REPLIES[command])
 
 
 def placeholder_reply(command: int, body: Buffer) -> bytes:
     """Return the reply of an imaginary server that accepts every request and computes only zeros."""
-    if command == Command.ALLOC_BUFFER:
+    if command == RpcCommand.ALLOC_BUFFER:
         return U64_PAIR.pack(1, *U64.unpack_from(body, U32.size))
     return _PLACEHOLDER_REPLIES.get(command) or bytes(reply_size(command, body))
 
@@ -185,7 +185,7 @@ def wait_readable(*sockets: socket.socket, timeout_s: float = 60.0) -> list[sock
     return [connection for connection in sockets if connection.fileno() in ready]
 
 
-class Channel:
+class RpcChannel:
     """A blocking, buffered RPC connection.
 
     llama.cpp writes a request in four parts, so small writes are collected until `flush`. Every method may raise

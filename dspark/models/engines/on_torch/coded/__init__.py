@@ -9,8 +9,8 @@ load, and their activations have 8 bits with `--dtype packed`, and else 16. On a
 its rounding of keys are one Triton kernel each.
 """
 
-from dspark.models.engines.on_torch.coded.experts import Experts
+from dspark.models.engines.on_torch.coded.experts import CodedExperts
 from dspark.models.engines.on_torch.coded.formats import decode_fp4, decode_fp8
 from dspark.models.engines.on_torch.coded.linear import bf16_linear, fp8_linear
 
-__all__ = ["Experts", "bf16_linear", "decode_fp4", "decode_fp8", "fp8_linear"]
+__all__ = ["CodedExperts", "bf16_linear", "decode_fp4", "decode_fp8", "fp8_linear"]

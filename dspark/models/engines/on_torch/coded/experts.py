@@ -11,10 +11,10 @@ from dspark.models.engines.on_torch.coded.formats import FP4_BLOCK, Expert, as_b
 from dspark.models.engines.on_torch.triton_trial import objection
 
 RoutedSum = Callable[[Tensor, Tensor, Tensor], Tensor]
-"""A function that computes the weighted sum of the chosen experts, as `Experts.__call__` does."""
+"""A function that computes the weighted sum of the chosen experts, as `CodedExperts.__call__` does."""
 
 
-class Experts:
+class CodedExperts:
     """An expert is `w2 @ (silu(min(w1 @ x, limit)) * clip(w3 @ x, -limit, limit))`.
 
     `matrices` are those of the experts `first`, `first + 1` and so on, which this process holds. With `narrow`,
@@ -59,7 +59,7 @@ class Experts:
 
 def on_gpu(matrices: Stacked, first: int, gating: Gating, dtype: torch.dtype) -> RoutedSum:
     """Triton's kernels, once they have been compiled for this card and have agreed with plain torch on it."""
-    plain = experts_on_torch.Together(matrices, first, gating)
+    plain = experts_on_torch.DenseGpuExperts(matrices, first, gating)
     codes = matrices[0].weights
     width = matrices[2].weights.shape[1]
     x = torch.arange(2 * width, device=codes.device).reshape(2, width).sin().to(dtype)

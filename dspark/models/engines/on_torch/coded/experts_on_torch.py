@@ -42,7 +42,7 @@ class Gating(NamedTuple):
         return active * (up + self.offset if self.offset else up)
 
 
-class Stack(NamedTuple):
+class StackedExpertMatrix(NamedTuple):
     """One matrix of every expert: floats [experts, out, in], or FP4 codes with scales. `bias` is [experts, out]."""
 
     weights: Tensor
@@ -56,7 +56,7 @@ class Stack(NamedTuple):
         return y if self.bias is None else y + self.bias[experts].unsqueeze(-2)
 
 
-Stacked = Sequence[Stack]
+Stacked = Sequence[StackedExpertMatrix]
 """The three projections: gate (w1), up (w3) and down (w2)."""
 
 
@@ -69,7 +69,7 @@ def stacked(held: Sequence[Expert], device: torch.device | str) -> Stacked:
             whole[number].copy_(as_tensor(expert[matrix][part]))
         return whole
 
-    return [Stack(stack(matrix, 0), stack(matrix, 1)) for matrix in range(3)]
+    return [StackedExpertMatrix(stack(matrix, 0), stack(matrix, 1)) for matrix in range(3)]
 
 
 class OneByOne:
@@ -95,7 +95,7 @@ class OneByOne:
         return total
 
 
-class Together:
+class DenseGpuExperts:
     """MoE for a GPU: min(experts, tokens * top-k) experts run on all tokens, masked by their routing weights.
 
     No shape depends on the routing, so a CUDA graph can capture it.

@@ -38,7 +38,7 @@ def fp8_linear(
     scale = as_bytes(scale)
     check_fp8(weight, scale, tile)
     if torch.device(device).type == "cpu" and on_cpu.takes(weight.shape[1]):
-        return on_cpu.Product(weight, scale, tile)
+        return on_cpu.CodedCpuProduct(weight, scale, tile)
 
     def decoded(rows: slice) -> Tensor:
         tiles = slice(rows.start // tile, rows.stop // tile)
@@ -51,7 +51,7 @@ def bf16_linear(bits: np.ndarray, device: torch.device | str, dtype: torch.dtype
     """Return the product with a bf16 matrix. `bits` is [out, in] of 16 bits, or [out, 2 * in] of bytes."""
     bits = as_bytes(bits)
     if torch.device(device).type == "cpu" and on_cpu.takes(bits.shape[1] // 2):
-        return on_cpu.Product(bits)
+        return on_cpu.CodedCpuProduct(bits)
     return _on_torch(lambda rows: decode_bf16(bits[rows]), bits.shape[0], bits.shape[1] // 2, device, dtype)
 
 

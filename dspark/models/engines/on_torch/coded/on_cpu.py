@@ -15,16 +15,16 @@ from torch import Tensor
 
 from dspark.models.engines.on_torch.coded.formats import FP4_BLOCK, Coded, Expert
 from dspark.models.engines.on_torch.openmp import torch_threads
-from dspark.models.engines.packed.weights import Buffer, Panels, best_instructions
+from dspark.models.engines.packed.weights import AlignedBuffer, Panels, best_instructions
 from dspark.models.files.expert_tensors import mxfp4_rows
-from dspark.models.files.stored_tensor import Stack, StoredTensor
+from dspark.models.files.stored_tensor import StackedTensors, StoredTensor
 from dspark.native import step_library
 
 _MATRICES = "gate", "up", "down"
 
 
 def takes(inputs: int) -> bool:
-    """Whether `Product` can have a matrix with so many inputs: see `stored_matrix` in step.h."""
+    """Whether `CodedCpuProduct` can have a matrix with so many inputs: see `stored_matrix` in step.h."""
     return step_library.library() is not None and inputs % 128 == 0
 
 
@@ -32,7 +32,7 @@ def takes_experts() -> bool:
     return step_library.library() is not None
 
 
-class Product:
+class CodedCpuProduct:
     """`y = x @ weight.T` for FP8 codes with the scales of their tiles, or for the bytes of bf16 without."""
 
     def __init__(
@@ -74,7 +74,7 @@ class ExpertSum:
     ) -> None:
         stacks = {name: _stack(column) for name, column in zip(_MATRICES, zip(*held, strict=True), strict=True)}
         self._panels = Panels(stacks, instructions)
-        self._scratch = Buffer(np.uint8)
+        self._scratch = AlignedBuffer(np.uint8)
         self._asked = step_library.MoeArgs()
         packed = (self._panels.matrix(name, narrow=narrow) for name in _MATRICES)
         self._experts = step_library.ExpertShard(*packed, first, len(held), limit)
@@ -101,4 +101,4 @@ def _stack(matrices: Sequence[Coded]) -> StoredTensor:
         return mxfp4_rows(*matrices[index]).reshape(outputs, -1)
 
     shape = len(matrices) * outputs, blocks * FP4_BLOCK
-    return StoredTensor(int(Kind.MXFP4), Stack(len(matrices), outputs, matrix), shape)
+    return StoredTensor(int(Kind.MXFP4), StackedTensors(len(matrices), outputs, matrix), shape)
