@@ -98,6 +98,7 @@ class XmlWriter(RawWriter):
         self._markup = MarkupWriter(grammar, dict(schema.special))
         key_start = self._markup.frame((BREAKS, self._tags.key_start))
         self._punctuation = {"{": key_start, ",": key_start, "}": self._markup.frame((BREAKS, *self._tags.closing))}
+        self._scalars = _XmlScalars(grammar, schema, self._markup, unenforced)
         self._slipped_members: dict[str, JoinedForms] = {}
         container_writer = PythonWriter if self._tags.has_python_values else JsonWriter
         self._json = container_writer(grammar, schema, shapes, unenforced)
@@ -149,7 +150,7 @@ class XmlWriter(RawWriter):
         # Outside a string, the mask leads the model to the correct tag.
         if any(scalar.conditions is not None for _, scalar, _ in scalars):
             before_key, before_end = (
-                [f"{frame} {text}" for frame, *value in scalars for text in self._slipped(*value, following)]
+                [f"{frame} {text}" for frame, *value in scalars for text in self._scalars.slipped(*value, following)]
                 for following in ((self._tags.key_start,), self._tags.closing)
             )
             if before_key:
@@ -157,11 +158,42 @@ class XmlWriter(RawWriter):
                 self._slipped_members[member] = JoinedForms(key, *slips)
         return member
 
-    def _slipped(self, scalar: ScalarShape, kinds: frozenset[str], following: Pieces) -> list[str]:
+    def _option_rule(self, option: ScalarShape | ArrayShape | ObjectShape, kinds: frozenset[str]) -> str:
+        """Return the rule for a value with its end tag, or "" if all its texts would be parsed as another type."""
+        end = self._tags.value_end
+        if kinds.isdisjoint(xml_values.kinds_of(option)):
+            return ""
+        if isinstance(option, ScalarShape) and not xml_values.is_multiple(option):
+            body = self._scalars.unquoted(option, kinds)
+            if body and self._tags.has_cdata:
+                body = self._scalars.with_cdata(body, option)
+            if self._scalars.may_end_unnoticed(option, kinds):
+                self._markup.avoid_forcing(end)
+            return body and self._markup.with_end(body, end)
+        return f"{self._json.rule(ShapeUnion([option]))} {self._markup.literal(end)}"
+
+
+class _XmlScalars:
+    """Writes the terminals of scalars between XML tags, and appends what they do not enforce to `unenforced`."""
+
+    def __init__(self, grammar: GrammarBuilder, schema: Schema, markup: MarkupWriter, unenforced: list[Path]) -> None:
+        assert not isinstance(schema.notation, str)
+        self._grammar = grammar
+        self._schema = schema
+        self._tags = schema.notation
+        self._markup = markup
+        self._unenforced = unenforced
+
+    def _raw_string(self, string: ScalarShape, undelimited: str) -> RawString:
+        raw = raw_string(self._schema, string, undelimited)
+        self._unenforced += raw.unenforced
+        return raw
+
+    def slipped(self, scalar: ScalarShape, kinds: frozenset[str], following: Pieces) -> list[str]:
         """Return the rule for a scalar that ends by a slip, with the markup `following`. There may be none."""
         tags = self._tags
         letters, from_token = self._markup.split(following)
-        body = self._unquoted(scalar, kinds)
+        body = self.unquoted(scalar, kinds)
         # Before a special token, llguidance fails on a terminal that cannot go on.
         if not body or (from_token and scalar.conditions != []):
             return []
@@ -181,21 +213,7 @@ class XmlWriter(RawWriter):
         terminal = self._grammar.terminal(" | ".join(f"{form} {letters}" for form in forms))
         return [f"{terminal} {from_token}"]
 
-    def _option_rule(self, option: ScalarShape | ArrayShape | ObjectShape, kinds: frozenset[str]) -> str:
-        """Return the rule for a value with its end tag, or "" if all its texts would be parsed as another type."""
-        end = self._tags.value_end
-        if kinds.isdisjoint(xml_values.kinds_of(option)):
-            return ""
-        if isinstance(option, ScalarShape) and not xml_values.is_multiple(option):
-            body = self._unquoted(option, kinds)
-            if body and self._tags.has_cdata:
-                body = self._with_cdata(body, option)
-            if self._may_end_unnoticed(option, kinds):
-                self._markup.avoid_forcing(end)
-            return body and self._markup.with_end(body, end)
-        return f"{self._json.rule(ShapeUnion([option]))} {self._markup.literal(end)}"
-
-    def _may_end_unnoticed(self, scalar: ScalarShape, kinds: frozenset[str]) -> bool:
+    def may_end_unnoticed(self, scalar: ScalarShape, kinds: frozenset[str]) -> bool:
         """Return whether a scalar's terminal has a negation or an intersection that may rule out all further text."""
         if scalar.conditions is None:
             return scalar.has_bounds
@@ -203,7 +221,7 @@ class XmlWriter(RawWriter):
         has_further_negations = kinds != {"string"} or self._tags.has_cdata
         return string.may_end_by_intersection or (bool(string.enforced) and has_further_negations)
 
-    def _with_cdata(self, body: str, scalar: ScalarShape) -> str:
+    def with_cdata(self, body: str, scalar: ScalarShape) -> str:
         """Extend a scalar's terminal by its strings in a CDATA section."""
         plain = self._outside_cdata(body)
         if scalar.conditions is not None:
@@ -216,7 +234,7 @@ class XmlWriter(RawWriter):
     def _outside_cdata(self, body: str) -> str:
         return f"(({body}) & ~({_text(CDATA_START)} {terminals.ANY_BYTES}))"
 
-    def _unquoted(self, scalar: ScalarShape, kinds: frozenset[str]) -> str:
+    def unquoted(self, scalar: ScalarShape, kinds: frozenset[str]) -> str:
         """Return a scalar's terminal, without the strings that would be parsed as another type.
 
         A parameter that allows all types takes any text.

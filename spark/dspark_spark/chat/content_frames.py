@@ -196,7 +196,7 @@ class FramedReasoningParser(MarkerReasoningParser):
         return isinstance(state, MarkerState) and super().is_reasoning(state)
 
     def leaves_reasoning(self, state: ParserState, token: int) -> bool:
-        """Also count the frame's markers, since Kimi K3 may open or close its content without closing its reasoning."""
+        """Count the frame's markers too, since Kimi K3 may open or close its content inside its reasoning."""
         assert isinstance(state, MarkerState)
         piece = self.piece(token)
         text = state.pending + piece

@@ -256,7 +256,7 @@ class ReasoningParser(ABC):
 
     @cached_property
     def stray_tokens(self) -> list[int]:
-        """Those of the `stray_markers` that are single tokens."""
+        """The ids of the `stray_markers` that are single tokens."""
         return [ids[0] for ids in map(self._ids, self.stray_markers) if len(ids) == 1]
 
     def piece(self, token: int) -> str:
