@@ -36,6 +36,8 @@ os.environ["DSPARK_PAIRINGS"] = os.path.join(os.devnull, "pairings")
 os.environ.setdefault("GGML_NO_BACKTRACE", "1")
 # The idle threads of numpy's BLAS spin after its import and after each call, on cores that other tests need.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+# Tests also call the hub's client directly, which fails on a timeout of weeks.
+os.environ["HF_HUB_ETAG_TIMEOUT"] = str(min(int(os.environ.get("HF_HUB_ETAG_TIMEOUT", "10")), 3600))
 # A test's own `make` must not inherit the options of the one that runs the tests, such as `make -j 3` in `make ci`.
 for name in ("MAKEFLAGS", "MFLAGS", "MAKELEVEL", "MAKEOVERRIDES"):
     os.environ.pop(name, None)

@@ -16,6 +16,8 @@ from urllib.parse import quote
 from dspark.hub import cache_digests, proxies
 
 TIMEOUT_S = 30.0
+MAX_TIMEOUT_S = 24 * 3600.0
+"""The bound on the timeouts in the environment. The HTTP client fails on values that are meant as no limit."""
 RETRY_S = 1.0
 PUBLIC_TIMEOUT_S = 5.0
 MAX_REFUSED_URLS = 3
@@ -95,7 +97,7 @@ def get(
     proxies.normalize_environment()
     timeout_s = PUBLIC_TIMEOUT_S if public else TIMEOUT_S
     if is_download:
-        timeout_s = max(timeout_s, constants.HF_HUB_DOWNLOAD_TIMEOUT)
+        timeout_s = min(max(timeout_s, constants.HF_HUB_DOWNLOAD_TIMEOUT), MAX_TIMEOUT_S)
     client: Any = utils  # it does not list what it exports
     with client.http_stream_backoff(
         "GET",

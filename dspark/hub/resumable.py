@@ -105,17 +105,18 @@ class Downloader:
             self.on_progress(file.name, file.size)
 
     def _attempt(self, file: HubFile) -> None:
-        from huggingface_hub import get_hf_file_metadata, hf_hub_url
+        from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url
 
         job = self.job
+        timeout_s = min(constants.HF_HUB_ETAG_TIMEOUT, hub_api.MAX_TIMEOUT_S)
         url = hf_hub_url(job.repository, file.name, revision=job.commit, endpoint=job.endpoint)
         try:
-            metadata = get_hf_file_metadata(url, endpoint=job.endpoint)
+            metadata = get_hf_file_metadata(url, timeout=timeout_s, endpoint=job.endpoint)
         except Exception as error:
             if hub_api.diagnosis(error).cause != "limit":
                 raise
             # Only now, since the client's own retries would fill the terminal during an outage.
-            metadata = get_hf_file_metadata(url, endpoint=job.endpoint, retry_on_errors=True)
+            metadata = get_hf_file_metadata(url, timeout=timeout_s, endpoint=job.endpoint, retry_on_errors=True)
         blob_name = metadata.etag or file.digest
         if not re.fullmatch(r"[\w+=-][\w.+=-]*", blob_name):
             raise OSError(f"the server gives {file.name} no ETag that can name a file")

@@ -23,6 +23,13 @@ from tests.hub.local_hub import COMMIT
 INDEX_OF_TWO = json.dumps({"weight_map": {"a": "1.safetensors", "b": "2.safetensors"}}).encode()
 
 
+@pytest.mark.parametrize("variable", ["HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"])
+def test_a_timeout_of_years_is_no_error(hub, monkeypatch, variable):
+    monkeypatch.setattr(f"huggingface_hub.constants.{variable}", 1_500_000_000)
+    assert open_target("org/Tiny").name == "org/Tiny"
+    assert hub.downloads
+
+
 def test_a_model_is_downloaded_once(hub, tmp_path, capsys):
     hub.files |= {"consolidated.safetensors": b"copy", "generation_config.json": b'{"top_k": 7}'}
     source = open_target("org/Tiny")
