@@ -150,7 +150,11 @@ class XmlWriter(RawWriter):
         # Outside a string, the mask leads the model to the correct tag.
         if any(scalar.conditions is not None for _, scalar, _ in scalars):
             before_key, before_end = (
-                [f"{frame} {text}" for frame, *value in scalars for text in self._scalars.slipped(*value, following)]
+                [
+                    f"{frame} {text}"
+                    for frame, scalar, kinds in scalars
+                    for text in self._scalars.slipped(scalar, kinds, following)
+                ]
                 for following in ((self._tags.key_start,), self._tags.closing)
             )
             if before_key:

@@ -75,7 +75,7 @@ class ReasoningSwitches:
             chosen.pop(self.effort_name, None)  # the request overrides the server's default
         if enable_reasoning and self.needs_effort and self.effort_name not in chosen:
             level = level or "medium"
-        if level in self.efforts:
+        if level and level in self.efforts:
             chosen[self.effort_name] = self.efforts[level]
         return chosen | dict(request_variables)
 

@@ -147,7 +147,7 @@ class _PackedModel[Config: (EncoderConfig, DecoderConfig)](EmbeddingModel):
         self._refuse_holes()
         with add_path_to_errors(self.source.path):
             compute_states = self._load_network()
-        dense_layers = [(*layer.load(), layer.has_tanh) for layer in self._modules.dense_layers]
+        dense_layers = [(*dense.load(), dense.has_tanh) for dense in self._modules.dense_layers]
         kept_files.check(self.source.path)  # a file may have been overwritten during the load
         self._tensors = {}
         pooling = self.pooling
