@@ -29,7 +29,7 @@ READY = $(VENV)/.ready
 # Serving needs no test tools, but an environment that has them will do.
 SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)
 
-.PHONY: setup torch optional serve chat test test-system test-all test-expensive test-slow test-rdma test-windows check lint types layout format reference docs coverage ci bench installed wheels prove release-check clean
+.PHONY: setup torch optional serve chat test test-system test-page test-all test-expensive test-slow test-rdma test-windows check lint types layout format reference docs coverage ci bench installed wheels prove release-check clean
 
 setup: $(READY)
 
@@ -75,6 +75,16 @@ test-system test-expensive test-all: JOBS ?= 3
 # The tests that start processes, train, prove or run the commands of the docs.
 test-system: setup
 	$(PYTEST) -m "system and $(USUAL_TESTS) and not expensive"
+
+$(VENV)/.browser: pyproject.toml | $(READY)
+	$(call PRINT_EXTRA,browser) > $(VENV)/browser.txt
+	$(PIP) -r $(VENV)/browser.txt
+	@touch $@
+
+# The chat page in Chromium, which gets no network but loopback. Needs Linux, and `chromium` on the PATH.
+test-page: JOBS ?= 2
+test-page: $(VENV)/.browser
+	unshare --net --map-root-user sh -c 'ip link set lo up && $(PYTEST) -m slow tests/page'
 
 # The repeats, which CI leaves out.
 test-expensive: setup

@@ -147,14 +147,14 @@ class _PackedModel[Config: (EncoderConfig, DecoderConfig)](EmbeddingModel):
         self._refuse_holes()
         with add_path_to_errors(self.source.path):
             compute_states = self._load_network()
-        dense_layers = [(*dense.load(), dense.has_tanh) for dense in self._modules.dense_layers]
+        dense_layers = [(layer.load(), layer.has_tanh) for layer in self._modules.dense_layers]
         kept_files.check(self.source.path)  # a file may have been overwritten during the load
         self._tensors = {}
         pooling = self.pooling
 
         def finish(states: Floats) -> Floats:
             vector: Floats = states.mean(axis=0) if pooling == "mean" else states[0 if pooling == "CLS" else -1]
-            for weight, bias, has_tanh in dense_layers:
+            for (weight, bias), has_tanh in dense_layers:
                 # BLAS would start threads of its own, which compete with those of the next pass.
                 vector = np.einsum("oi,i->o", weight, vector) + bias
                 vector = np.tanh(vector) if has_tanh else vector
