@@ -109,6 +109,13 @@ def test_a_known_format_takes_python_s_values_if_its_template_prints_them(model_
     assert_round_trip(model_of("qwen3_coder"), text, ("", "", [SAY]))
 
 
+def test_a_required_call_may_have_a_space_before_a_marker_that_is_a_word(model_of):
+    model = model_of(template(f'{{"name": "{NAME}", "with": {JSON}}}', ("<hm>", "</hm>"), around=(" use[", ", ", "]")))
+    model.says(text := ' use[{"name": "say_no", "with": {}}]</s>')
+    assert from_chat(model, False, tool_choice="required") == ("", "", [SAY_NO])
+    assert model.allows(text)
+
+
 def with_spaces(text):
     for token in ("<|start|>", "<|channel|>", "<|constrain|>", "<|message|>"):
         text = text.replace(token, f"{token} ")

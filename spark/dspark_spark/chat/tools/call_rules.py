@@ -28,7 +28,9 @@ def start_rules(
     if call_format.frame is not None:
         return _framed_rules(call_format, call_format.frame, special, calls, required, answer_rule)
     if required:
-        return [f"start: {'' if only_at_start or call_format.first_only else _BREAKS} {calls}"]
+        # A word's token usually has a space before it.
+        before = f'({_BREAKS} | " ")' if call_format.markers[0][:1].isalpha() else _BREAKS
+        return [f"start: {'' if only_at_start or call_format.first_only else before} {calls}"]
     if answer_rule is not None:
         return [f"start: {calls} | {answer_rule}"]
     if call_format.first_only:
