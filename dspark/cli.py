@@ -1,9 +1,11 @@
 """The entry point of the `dspark` command, and of `python -m dspark.cli`, through which child processes start."""
 
+import atexit
 import gc
 import os
 import signal
 import sys
+from collections.abc import Callable
 
 
 def _leave_process_1() -> None:
@@ -14,6 +16,17 @@ def _leave_process_1() -> None:
 
     system.fork_if_first_process()
     signal.signal(signal.SIGTERM, handler)
+
+
+def _run_without_teardown(command: Callable[[], None]) -> None:
+    """Run a command, and after a success exit without freeing every module, for which `dspark run` would wait."""
+    atexit.register(os._exit, 0)  # it runs after the handlers that the command registers
+    try:
+        command()
+    except BaseException as ending:
+        if not isinstance(ending, SystemExit) or ending.code:
+            atexit.unregister(os._exit)
+        raise
 
 
 def main() -> None:
@@ -40,15 +53,14 @@ def main() -> None:
 
     if head_start.is_waiting_child(sys.argv[1:]):
         sys.argv[2:] = head_start.receive_arguments(sys.argv[1])
-        if sys.argv[1] == "serve" and "--single-answer" not in sys.argv:
-            from dspark.app.serving import worker_setup
-
-            worker_setup.give_worker_head_start()
 
     garbage.age_existing_objects()
     gc.enable()
     signal.signal(signal.SIGINT, handler)
-    cli.main()
+    if sys.argv[1:2] == ["serve"] and "--single-answer" in sys.argv:
+        _run_without_teardown(cli.main)
+    else:
+        cli.main()
 
 
 if __name__ == "__main__":

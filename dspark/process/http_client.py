@@ -13,8 +13,8 @@ END_OF_STREAM = b"[DONE]"
 
 
 @cache
-def _opener() -> OpenerDirector:
-    """Return the opener. Building it reads the system's certificates, which is too slow for an import."""
+def load_opener() -> OpenerDirector:
+    """Return the opener. The first call reads the system's certificates, which is too slow for an import."""
     return build_opener(ProxyHandler({}))
 
 
@@ -38,7 +38,7 @@ def request(
     for name, value in (headers or {}).items():
         prepared.add_unredirected_header(name, value)  # an API key must not follow a redirect to another host
     try:
-        return cast(HTTPResponse, _opener().open(prepared, timeout=timeout_s))
+        return cast(HTTPResponse, load_opener().open(prepared, timeout=timeout_s))
     except HTTPError as refusal:
         return cast(HTTPResponse, refusal)  # it wraps the response, and has its methods
     except URLError as error:

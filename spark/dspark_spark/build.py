@@ -39,7 +39,6 @@ from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.monitoring.metrics import ServerMetrics
-from dspark_spark.ranks import group_target
 
 if TYPE_CHECKING:
     from dspark.models.engines.packed.engine import PackedEngine
@@ -117,6 +116,8 @@ class TargetLoading:
             return engine.load(self.slot_tokens)
         if not isinstance(group, RankGroup):
             return self._load_pipeline(group, cast("PackedEngine", engine), layers)
+        from dspark_spark.ranks import group_target
+
         model = group_target.lead(group, engine.source.config, self.tp_sampler, engine.load, self.slot_tokens)
         self.facts.update(tensor_parallel_size=group.size, distributed_backend=group.backend)
         if group.compact:

@@ -7,6 +7,7 @@ import pytest
 
 BEFORE_SPAWNING = ["dspark.cli", "dspark.app.instances.head_start"]
 CLIENT = ["dspark.app.cli", "dspark.app.commands.chatting", "dspark.app.chat.session", "dspark.hub.model_names"]
+BEFORE_THE_WORKER = ["dspark.app.cli", "dspark.app.commands.serving", "dspark.app.roles.server"]
 SERVER = ["dspark.app.commands.serving", "dspark.startup.steps", "dspark_spark.build", "dspark_spark.http"]
 
 
@@ -15,9 +16,13 @@ SERVER = ["dspark.app.commands.serving", "dspark.startup.steps", "dspark_spark.b
     [
         (BEFORE_SPAWNING, ["dspark_proto.prefix", "msgpack", "psutil", "typer"]),
         (CLIENT, ["dspark_proto.messages", "gguf", "jinja2", "numpy", "tokenizers"]),
-        (SERVER, ["huggingface_hub", "jsonschema_rs", "llguidance", "PIL", "rich", "torch", "zmq"]),
+        (BEFORE_THE_WORKER, ["dspark.startup.speculative", "dspark_spark", "gguf", "jinja2", "tokenizers"]),
+        (
+            SERVER,
+            ["dspark_spark.ranks", "huggingface_hub", "jsonschema_rs", "llguidance", "PIL", "rich", "torch", "zmq"],
+        ),
     ],
-    ids=["before the server is spawned", "client", "server"],
+    ids=["before the server is spawned", "client", "before the worker is spawned", "server"],
 )
 def test_a_stage_leaves_out_what_it_does_not_need(modules, unwanted):
     program = f"import sys, {', '.join(modules)}; print(*sys.modules)"

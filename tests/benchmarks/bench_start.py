@@ -1,12 +1,13 @@
 """Times `dspark run` from command to exit, beside another build of dspark and a script on llama-cpp-python.
 
     python -m tests.benchmarks.bench_start MODEL.gguf --against OTHER/bin/dspark
+    python -m tests.benchmarks.bench_start MODEL.gguf --against OTHER/bin/dspark --serve
     python -m tests.benchmarks.bench_start MODEL.gguf --against OTHER/bin/dspark --first-start --stages 2
     python -m tests.benchmarks.bench_start MODEL.gguf --max-tokens 128 --llama-python RELEASE/bin/python
 
-Every round runs all arms in a shuffled order, with a warm page cache. "first start" has an empty derived cache, and
-"first digest" lacks only the digests of the weights. With --stages, it times `dspark serve` with that many local
-pipeline stages instead, until the server is ready.
+Every round runs all arms in a shuffled order, with a warm page cache and compiled bytecode. "first start" has an empty
+derived cache, and "first digest" lacks only the digests of the weights. With --serve, it times `dspark serve` instead,
+until its first token. --stages gives that server so many local pipeline stages.
 llama-cpp-python must be an optimised build, which that of `make optional` is not.
 """
 
@@ -24,7 +25,7 @@ from pathlib import Path
 from statistics import median
 
 from dspark.models.files import file_cache
-from dspark.process import derived_cache, topology
+from dspark.process import derived_cache, http_client, topology
 
 QUESTIONS = (
     "Explain in detail, step by step, how a bicycle's gears work.",
@@ -48,8 +49,8 @@ if reply["usage"]["completion_tokens"] >= int(max_tokens):
 
 def list_commands(options, question):
     arguments = ["run", options.model, question, "--max-tokens", options.max_tokens, "--temperature", 0]
-    if options.stages:
-        arguments = ["serve", options.model, "--pipeline-parallel-size", options.stages, *SERVER_OPTIONS]
+    if options.serve or options.stages:
+        arguments = ["serve", options.model, "--pipeline-parallel-size", options.stages or 1, *SERVER_OPTIONS]
     commands = {"dspark": [Path(sys.executable).with_name("dspark"), *arguments]}
     if options.first_start:
         commands["first start"] = commands["first digest"] = commands["dspark"]
@@ -63,11 +64,12 @@ def list_commands(options, question):
 
 def make_environment(folder):
     """A state folder of its own hides any running server from a command."""
-    return os.environ | {derived_cache.FOLDER_VARIABLE: folder, "XDG_STATE_HOME": folder}
+    bytecode = {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(Path(folder).with_name("bytecode"))}
+    return os.environ | bytecode | {derived_cache.FOLDER_VARIABLE: folder, "XDG_STATE_HOME": folder}
 
 
 def time_server(command, folder):
-    """Return the seconds until the server is ready, and stop it."""
+    """Return the seconds until the server has answered with one token, and stop it."""
     pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     lines = []
     started_s = time.perf_counter()
@@ -75,10 +77,16 @@ def time_server(command, folder):
         for line in server.stdout:
             lines.append(line)
             if line.startswith("ready: "):
+                body = {"messages": [{"role": "user", "content": "Hi"}], "max_tokens": 1}
+                with http_client.request(f"{line.split()[1]}/v1/chat/completions", body, timeout_s=120) as response:
+                    reply = response.read().decode()
                 duration_s = time.perf_counter() - started_s
                 server.terminate()
                 server.communicate()
-                return duration_s
+                if response.status == 200:
+                    return duration_s
+                lines.append(reply)
+                break
     sys.exit(f"{command[0]} failed:\n{''.join(lines)}")
 
 
@@ -110,10 +118,11 @@ def main():
     parser.add_argument("--first-start", action="store_true")
     parser.add_argument("--against")
     exclusive = parser.add_mutually_exclusive_group()
+    exclusive.add_argument("--serve", action="store_true")
     exclusive.add_argument("--stages", type=int)
     exclusive.add_argument("--llama-python")
     options = parser.parse_args()
-    measure = time_server if options.stages else time_command
+    measure = time_server if options.serve or options.stages else time_command
 
     times_s = defaultdict(list)
     with tempfile.TemporaryDirectory() as folder:

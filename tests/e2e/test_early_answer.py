@@ -1,4 +1,4 @@
-"""The server of a single question answers before it loads its drafter, and that of a chat starts its worker early."""
+"""The server of a single question answers before it loads its drafter, and any other server starts its worker early."""
 
 import subprocess
 from contextlib import contextmanager
@@ -57,16 +57,15 @@ def test_a_single_answer_needs_no_worker_process_and_begins_before_its_drafter_l
     ("option", "first_worker_options"),
     [
         ("--max-context=256", [head_start.ARGUMENTS_FOLLOW]),
-        pytest.param("--threads=2", ["--listen"], marks=pytest.mark.slow),  # the early one has another number
+        pytest.param("--threads=1", ["--listen"], marks=pytest.mark.slow),  # no core is free for an early one
         ("--num-speculative-tokens=0", []),
     ],
 )
 def test_an_early_worker_drafts_or_is_ended(packed_pair, tmp_path, monkeypatch, option, first_worker_options):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setenv("OMP_NUM_THREADS", "1")
     earlier_children = set(psutil.Process().children())
     head_start.begin()
-    arguments = [f"--target={packed_pair.target}", f"--drafter={packed_pair.drafter}", option]
+    arguments = [f"--target={packed_pair.target}", f"--drafter={packed_pair.drafter}", "--threads=2", option]
     with children.private_server(arguments, shows_progress=False, verbose=False) as access:
         (server,) = set(psutil.Process().children()) - earlier_children
         workers = server.children()

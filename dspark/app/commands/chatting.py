@@ -226,6 +226,7 @@ def _import_chat() -> None:
     """Import what the chat needs before its first question, so that this overlaps with the server's start."""
     import_module("dspark.app.chat.session")
     import_module("dspark.hub.model_names")
+    import_module("dspark.process.http_client").load_opener()
 
 
 def _explain_choice_of_model(model: str | None, resumed: SavedChat | None) -> None:

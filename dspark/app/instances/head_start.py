@@ -1,6 +1,6 @@
-"""Starts the processes of `dspark run` early, so that each imports its modules while its parent is still busy.
+"""Starts servers and workers early, so that each imports its modules while its parent is still busy.
 
-`run` knows its private server's arguments only after its own imports, and the server knows its drafter worker's only
+`run` knows its private server's arguments only after its own imports, and any server knows its drafter worker's only
 after it has planned the memory. So each child begins as a bare `dspark serve` or `dspark worker`, and reads them from
 its standard input after its imports. It has no effect until then, and exits if that pipe closes instead.
 """

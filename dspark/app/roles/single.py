@@ -6,9 +6,11 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from dspark import system
 from dspark.app import console
 from dspark.app.installing import offer
-from dspark.app.instances import lifetime, loaded_model
+from dspark.app.instances import head_start, lifetime, loaded_model
+from dspark.app.options.common import DEFAULT_SPECULATIVE
 from dspark.app.options.settings import (
     ComputeMode,
     DecodingOptions,
@@ -36,6 +38,7 @@ from dspark.app.serving.placement import RankPlacement
 from dspark.app.serving.verifier_setup import VerifierOptions, VerifierRunner
 from dspark.models.config import EmbeddingModelError
 from dspark.models.files import kept_files
+from dspark.process import progress
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark_proto.transports.endpoint import PLAIN_IPC, completed
 
@@ -108,6 +111,16 @@ class ServerStartup:
         process_setup.prepare(self.rank_options)
         http = self.endpoint.http
         endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
+        if self._expects_worker_process():
+            head_start.begin_worker(progress.make_child_environment())
+            self.request.context.call_on_close(head_start.cancel)
+
+    def _expects_worker_process(self) -> bool:
+        """Return whether to let a worker import its modules on a free core, before the drafter is chosen."""
+        request = self.request
+        has_late_drafter = request.options.single_answer and request.speculative == DEFAULT_SPECULATIVE
+        has_free_core = request.place.size == 1 and self._worker_threads > 1 and len(system.allowed_cpus()) > 1
+        return system.IS_POSIX and self.worker_count > 0 and has_free_core and not has_late_drafter
 
     def serve(self, target: DescribedTarget | None = None) -> None:
         """Plan, download, load and serve until a signal. `target` is given if it has been described already."""
@@ -154,6 +167,7 @@ class ServerStartup:
         """Download and check an embedding model."""
         from dspark.app.serving.embedding_server import EmbeddingServer
 
+        head_start.cancel()
         self._join_port.close()  # paired machines can then work for a server of a language model
         joining = self.request.options.joining
         helpers = {

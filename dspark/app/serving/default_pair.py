@@ -28,8 +28,6 @@ def choose(
     `is_given` tells whether the user has set a parameter.
     """
     from dspark.hub import hub
-    from dspark.native import step_library
-    from dspark.startup.speculative import DEFAULT_DRAFTER
 
     if is_given("target") or is_given("model"):
         is_default = hub.canonical_name(options.target) == TARGET
@@ -39,6 +37,9 @@ def choose(
                 "which are a lower temperature in the API and, on a CPU, --quantization int8"
             )
         return options, http
+    from dspark.native import step_library
+    from dspark.startup.speculative import DEFAULT_DRAFTER  # the worker's head start would wait for this import
+
     engine_options = process_setup.engine_options(options)
     embedded = replace(options, target="embedded")
     needs_gguf = options.engine == LLAMA or engine_options.needs_llama

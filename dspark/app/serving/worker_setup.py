@@ -18,8 +18,8 @@ from dspark.app.options.settings import (
     WorkAhead,
     WorkerHttp,
 )
-from dspark.app.serving import connect_hint, cores, link_keys, local_worker, pinned_names, process_setup
-from dspark.process import logs, progress
+from dspark.app.serving import connect_hint, link_keys, local_worker, pinned_names, process_setup
+from dspark.process import logs
 from dspark.process.children import link as parent_link
 from dspark.process.device_health import check_device
 from dspark.startup.capacity import WORKER_SLOTS
@@ -32,17 +32,6 @@ if TYPE_CHECKING:
     from dspark.startup.speculative import ResolvedDrafter
     from dspark_workers.in_process import InProcessWorker
     from dspark_workers.server import WorkerSettings
-
-
-def give_worker_head_start() -> None:
-    """Let a worker import its modules on a core that would be idle, before it is known whether the model needs one.
-
-    numpy reads its number of threads when it is imported. So the worker gets the environment that it would get by
-    default, and is replaced if an option changes that.
-    """
-    placement = cores.choose()
-    if len(placement.cores) > 1:
-        head_start.begin_worker(progress.make_child_environment() | placement.environment())
 
 
 @contextmanager

@@ -86,8 +86,6 @@ class SpeculativeShorthands:
 
     def merge_into(self, speculative: str) -> str:
         """Return the --speculative-config with these options added. Raises UserError where the two disagree."""
-        from dspark.startup.speculative import parse
-
         shorthands = [
             ("--drafter", "model", self.drafter),
             ("--num-speculative-tokens", "num_speculative_tokens", self.num_speculative_tokens),
@@ -96,6 +94,8 @@ class SpeculativeShorthands:
         given = [(flag, name, value) for flag, name, value in shorthands if value is not None]
         if not given:
             return speculative
+        from dspark.startup.speculative import parse  # the worker's head start would wait for this import
+
         fields = parse(speculative).model_dump(exclude_defaults=True)
         for flag, name, value in given:
             if fields.setdefault(name, value) != value:

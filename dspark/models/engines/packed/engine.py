@@ -83,6 +83,7 @@ class PackedEngine(DecoderEngine):
         if source.config.delta_net:
             self.layout += f", Gated DeltaNet {arithmetic.DELTA_NET_VERSION}"
         self._layout_before_load = self.layout
+        self._weight_bytes: int | None = None
         self._prepared_memory: WeightMemory | None = None
 
     @staticmethod
@@ -107,7 +108,9 @@ class PackedEngine(DecoderEngine):
             raise ModelConfigError("it does not compute in bf16: leave it out, or leave out --dtype bf16")
 
     def weight_bytes(self) -> float:
-        return sum(map(_count_packed_bytes, self._tensors().values()))
+        if self._weight_bytes is None:  # a start asks several times
+            self._weight_bytes = sum(map(_count_packed_bytes, self._tensors().values()))
+        return self._weight_bytes
 
     def list_costs(self, positions: int | None = None) -> ModelCosts:
         """Return what each layer costs in slots of this length, for dividing the layers among pipeline stages."""
