@@ -56,7 +56,6 @@ def install(folder):
     step_library.library = lambda: step
     for module, allocator in ((weights, "anonymous_memory"), (states, "anonymous_memory"), (rows, "sparse_memory")):
         patch.object(module, allocator, _on_heap).start()  # unlike an assignment, this fails for a name that is gone
-    weights._HUGE_PAGE = 1 << 12
     pack = weights.Panels.matrix
 
     def matrix(panels, name, *arguments, **options):
