@@ -13,7 +13,7 @@ from dspark.random_models.tiny_gguf import write_gguf
 from dspark.targets.source import open_target
 from dspark_spark.http.admission import VALIDATE_ONLY
 from dspark_spark.http.generation import CHOICES_AT_ONCE
-from tests.reading.rig import TEMPLATE, client_of, error_of, language_model, make_tokenizer
+from tests.reading.rig import TEMPLATE, WORDS, client_of, error_of, language_model, make_tokenizer
 from tests.support.image_files import as_base64, data_url, plain_file
 from tests.support.processes import wait_until_async
 
@@ -125,6 +125,22 @@ async def test_a_model_does_not_reason(template, end):
     (prompt,) = rig.engine.prompts
     assert prompt.endswith(end)
     assert prompt.startswith("/no_think") == ("enable_thinking" in template)
+
+
+@pytest.mark.parametrize("route", ["/v1/decisions", "/v1/rerank"])
+@pytest.mark.parametrize(("text", "end"), [("Hi", "<think>\n\n</think>"), ("/no_think", "<think></think>")])
+async def test_reasoning_that_a_template_opens_before_any_answer_is_closed(route, text, end):
+    """As Nemotron-Nano-v2's does, whose only switch is a word in the user's text."""
+    opening = "{{ '<think></think>' if '/no_think' in messages | map(attribute='content') | join else '<think>\n' }}"
+    template = TEMPLATE.replace(
+        "{{ m.content }}", f"{{% if m.role == 'assistant' %}}{opening}{{% endif %}}{{{{ m.content }}}}"
+    )
+    template = template.replace("(assistant)", f"(assistant){opening}")
+    fields = {"input": text, "questions": [PREDICATE]} if "decisions" in route else {"query": "a", "documents": [text]}
+    async with language_model(make_tokenizer(template, (*WORDS, "<think>", "</think>"))) as rig:
+        assert (await rig.post(route, **fields)).is_success
+    (prompt,) = rig.engine.prompts
+    assert prompt.endswith(f"(assistant){end}Answer:")
 
 
 async def test_many_questions_keep_their_order_and_end_with_their_client():

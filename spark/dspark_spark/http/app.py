@@ -71,7 +71,7 @@ def build_app(
         engine, tokenizer, metrics, settings, adapter, depth, reasoning_parser, fim_tokens, images
     )
     service = ServiceRoutes(engine, tokenizer, metrics, settings, adapter, images)
-    labels = LabelReader(engine, tokenizer, metrics, settings, adapter)
+    labels = LabelReader(engine, tokenizer, metrics, settings, adapter, reasoning_parser)
     decisions = DecisionRoutes(labels, images)
     routes = [
         *_generating_routes(completions),

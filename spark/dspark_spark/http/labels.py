@@ -21,6 +21,7 @@ from starlette.requests import Request
 
 from dspark.models.text import chat_template
 from dspark_spark.chat.conversation import Conversation
+from dspark_spark.chat.reasoning import Phase, ReasoningParser
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import AsyncEngine, GenerateRequest, SamplingParams, TokenLogprob
 from dspark_spark.http import admission
@@ -34,7 +35,7 @@ from dspark_spark.requests.errors import ApiError, bad_request
 from dspark_spark.requests.prompts import Ids, TokenizedPrompt
 from dspark_spark.requests.schema import LabelFields
 from dspark_spark.requests.text_limit import TextLimit
-from dspark_spark.requests.tokenizer import ServingTokenizer
+from dspark_spark.requests.tokenizer import ServingTokenizer, spelled
 
 PROMPTS_AT_ONCE = 2 * CHOICES_AT_ONCE
 ANSWER_PREFIX = "Answer:"
@@ -60,13 +61,14 @@ class LabelReadings:
 
 @dataclass(frozen=True)
 class LabelReader:
-    """Renders and runs the prompts of one language model."""
+    """Renders and runs the prompts of one language model. `reasoning_parser` is None if it does not reason."""
 
     engine: AsyncEngine
     tokenizer: ServingTokenizer
     metrics: ServerMetrics
     settings: EndpointSettings
     adapter: TemplateAdapter
+    reasoning_parser: ReasoningParser | None
 
     def admit(self, fields: LabelFields) -> str:
         """Make the checks that need no prompt, and return the model's name for the answer. Raises ApiError."""
@@ -93,7 +95,9 @@ class LabelReader:
         if begins_answer:
             messages = [*conversation.messages, {"role": "assistant", "content": ANSWER_PREFIX}]
             conversation = replace(conversation, messages=messages, continues=True, add_generation_prompt=False)
-        return conversation.render(self.tokenizer, self.adapter, TextLimit(self.engine.max_context, conversation.param))
+        limit = TextLimit(self.engine.max_context, conversation.param)
+        prompt = conversation.render(self.tokenizer, self.adapter, limit)
+        return replace(prompt, ids=self._close_reasoning(prompt.ids)) if begins_answer else prompt
 
     async def read(
         self,
@@ -124,6 +128,19 @@ class LabelReader:
                 inputs=len(text_lengths), prompt_tokens=readings.prompt_tokens, cached_tokens=readings.cached_tokens
             )
         return readings
+
+    def _close_reasoning(self, ids: Ids) -> Ids:
+        """Close the reasoning before a prompt's `ANSWER_PREFIX`, if the template has opened it, as Nemotron's does."""
+        parser = self.reasoning_parser
+        if parser is None:
+            return ids
+        prefix = ANSWER_PREFIX.encode()
+        starts = reversed(range(len(ids)))
+        start = next(start for start in starts if len(spelled(self.tokenizer, ids[start:])) >= len(prefix))
+        state = parser.initial_state(ids[:start], None, False)
+        if state.phase is not Phase.REASONING:
+            return ids
+        return (*ids[:start], *parser.closing_tokens(state, ids[start]), *ids[start:])
 
     @cached_property
     def _shows_user_text(self) -> bool:
