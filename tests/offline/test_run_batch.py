@@ -1,6 +1,7 @@
 """`dspark run-batch` answers each id once, whatever its lines are like, and however often it is stopped."""
 
 import json
+import os
 import subprocess
 import sys
 import threading
@@ -14,7 +15,7 @@ from typer.testing import CliRunner
 from dspark import LLM
 from dspark.app.cli import app
 from dspark.errors import UserError
-from dspark.offline.run_batch import server_client
+from dspark.offline.run_batch import output_file, server_client
 from dspark.offline.run_batch.input_file import open_input
 from dspark.offline.run_batch.job import BatchFileJob
 from dspark.offline.run_batch.output_file import OutputFile
@@ -23,16 +24,17 @@ from tests.support.processes import wait_until
 
 
 class EchoHandler(BaseHTTPRequestHandler):
-    """Answers with the request's body, after the statuses that the server has queued."""
+    """Answers with the request's body, after the statuses that the server has queued. None drops the connection."""
 
     def do_GET(self):
-        self._answer(200, {"data": []})
+        self._answer(self.server.health_status if self.path == "/health" else 200, {"data": []})
 
     def do_POST(self):
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         self.server.received.append(body)
         status = self.server.statuses.pop(0) if self.server.statuses else body.get("status", 200)
-        self._answer(status, body if status == 200 else {"error": {"message": "refused", "code": "no"}})
+        if status is not None:
+            self._answer(status, body if status == 200 else {"error": {"message": "refused", "code": "no"}})
 
     def _answer(self, status, body):
         is_allowed = self.headers.get("Authorization") == self.server.authorization
@@ -50,6 +52,7 @@ def server(monkeypatch):
     with ThreadingHTTPServer(("127.0.0.1", 0), EchoHandler) as echo:
         echo.received = []
         echo.statuses = []
+        echo.health_status = 200
         echo.authorization = None
         threading.Thread(target=echo.serve_forever, args=(0.01,), daemon=True).start()
         yield echo
@@ -130,7 +133,9 @@ def test_half_a_last_line_is_answered_again(run, server, output, kept_bytes):
     assert len(server.received) == (4 if kept_bytes == -1 else 5)
 
 
-@pytest.mark.parametrize("content", ["my notes", make_line("a") + "\n", '{"id": 1}'])
+@pytest.mark.parametrize(
+    "content", ["my notes", make_line("a") + "\n", '{"id": 1}', '{"custom_id": "a", "response": null}']
+)
 def test_a_file_that_is_no_output_stays_as_it_is(run, output, content):
     output.write_text(content)
     with pytest.raises(UserError, match="line 1 is no reply"):
@@ -167,6 +172,67 @@ def test_a_busy_server_is_asked_again_for_a_while(run, server, output, monkeypat
     monkeypatch.setattr(server_client, "MAX_OUTAGE_S", 0.0)
     with pytest.raises(UserError, match="has answered no request"):
         run(make_line("a"), make_line("b", status=503))
+    assert read_ids(output) == ["a"]
+
+
+@pytest.mark.parametrize("status", [502, 504, None])
+def test_a_line_that_always_fails_on_a_healthy_server_gets_its_error(run, server, output, monkeypatch, status):
+    monkeypatch.setattr(server_client, "MAX_OUTAGE_S", 20.0)
+    assert run(make_line("a", status=status), make_line("b")) == 1
+    assert {reply["custom_id"]: bool(reply["error"]) for reply in read_replies(output)} == {"a": True, "b": False}
+    assert len(server.received) == 4
+
+
+def test_an_outage_fails_no_line(run, server):
+    server.health_status = 502
+    server.statuses += [502, None, 504, None, 502]
+    assert run(make_line("a")) == 0
+
+
+def test_the_input_is_refused_as_the_output(run, tmp_path, output):
+    output.symlink_to(tmp_path / "in.jsonl")
+    line = json.dumps(json.loads(make_line("a")) | {"response": None, "error": None})
+    with pytest.raises(UserError, match="is the input"):
+        run(line)
+    assert output.read_text() == line
+
+
+def test_a_second_run_is_refused_while_the_first_replaces_the_output(run, output, monkeypatch):
+    def replace(*names, real_replace=os.replace):
+        with pytest.raises(UserError, match="another `dspark run-batch`"):
+            OutputFile(output)
+        real_replace(*names)
+
+    run(make_line("a", status=400))
+    monkeypatch.setattr(os, "replace", replace)
+    assert run(make_line("a")) == 0
+
+
+def test_a_file_that_was_replaced_before_its_lock_is_not_written(output, monkeypatch):
+    def lock_after_replacement(descriptor):
+        output.with_name("new").touch()
+        output.with_name("new").replace(output)
+        return True
+
+    monkeypatch.setattr(output_file, "try_lock", lock_after_replacement)
+    with pytest.raises(UserError, match="another `dspark run-batch`"):
+        OutputFile(output)
+
+
+def test_replies_survive_in_an_output_that_is_named_by_its_descriptor(run, server, tmp_path, output):
+    run(make_line("a", status=400))
+    source = tmp_path / "in.jsonl"
+    source.write_text(make_line("a"))
+    with output.open("ab") as redirected:
+        arguments = [
+            "-i",
+            str(source),
+            "-o",
+            f"/dev/fd/{redirected.fileno()}",
+            "--url",
+            f"127.0.0.1:{server.server_port}",
+        ]
+        assert CliRunner().invoke(app, ["run-batch", *arguments]).exit_code == 0
     assert read_ids(output) == ["a"]
 
 

@@ -51,6 +51,8 @@ def run_batch(
     console.outlive_output()
     with open_input(input_file) as source:
         check_has_requests(source)
+        if os.path.isfile(output_file) and output_file.samefile(input_file):
+            raise UserError(f"--output-file {output_file} is the input: name another file")
         with closing(OutputFile(output_file)) as output:
             job = BatchFileJob(source, output)
             if job.left_count:
@@ -61,7 +63,7 @@ def run_batch(
                         console.note("\n".join(job.summarize()))
             else:
                 console.note("\n".join(job.summarize()))
-    raise typer.Exit(1 if job.failed_count else 0)
+    raise typer.Exit(1 if job.failed_count or job.left_count else 0)
 
 
 @contextmanager

@@ -10,6 +10,7 @@ Invariants:
 import json
 import os
 import shutil
+import sys
 import tempfile
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
@@ -45,7 +46,7 @@ class OutputFile:
         self.path = path
         self._is_stream = path.exists() and not path.is_file()
         self._has_half_line = False
-        self._file = self._open()
+        self._file = self._open(path)
 
     def close(self) -> None:
         with suppress(OSError):  # `_append` has reported it
@@ -93,11 +94,11 @@ class OutputFile:
             self._file.flush()
         self._has_half_line = False
 
-    def _open(self) -> IO[bytes]:
+    def _open(self, path: Path) -> IO[bytes]:
         with self._explaining_errors():
-            file: IO[bytes] = self.path.open("ab" if self._is_stream else "a+b")
+            file: IO[bytes] = path.open("ab" if self._is_stream else "a+b")
         with suppress(OSError):  # some network file systems have no locks
-            if not self._is_stream and not try_lock(file.fileno()):
+            if not self._is_stream and not _lock(file.fileno(), path):
                 file.close()
                 raise UserError(f"--output-file {self.path}: another `dspark run-batch` is writing it")
         return file
@@ -134,11 +135,13 @@ class OutputFile:
                 new_file.flush()
                 os.fsync(descriptor)
             shutil.copymode(real_path, new_name)
-            self._file.close()  # Windows replaces no open file
+            if sys.platform == "win32":  # it replaces no open file; elsewhere the lock must last until the file is gone
+                self._file.close()
             os.replace(new_name, real_path)
+            self._file.close()
         finally:
             Path(new_name).unlink(missing_ok=True)
-        self._file = self._open()
+        self._file = self._open(real_path)  # a name such as /dev/stdout still means the old file
 
     @contextmanager
     def _explaining_errors(self) -> Iterator[None]:
@@ -148,12 +151,17 @@ class OutputFile:
             raise UserError(f"--output-file {self.path}: {error.strerror}") from None
 
 
+def _lock(descriptor: int, path: Path) -> bool:
+    """Lock the open file. Return False if another run has the lock, or has replaced the file since it was opened."""
+    return try_lock(descriptor) and os.path.samestat(os.fstat(descriptor), path.stat())
+
+
 def _parse_reply(raw: bytes) -> _StoredReply | None:
     try:
         record = json.loads(raw.decode("utf-8-sig"))
         custom_id = record["custom_id"]
         response = record["response"] or {}
-        is_success = not record.get("error") and response.get("status_code") == HTTPStatus.OK
+        is_success = not record["error"] and response.get("status_code") == HTTPStatus.OK
     except ValueError, LookupError, TypeError, AttributeError, RecursionError:
         return None
     if not isinstance(custom_id, str | int | None):

@@ -1,7 +1,9 @@
 """Sends a batch to a running server or a cluster, with a thread for each request in flight.
 
-A request that meets a busy, restarting or unreachable server is sent again. The threads are daemons, so Ctrl-C ends the
-process at once. That closes their connections, which cancels their requests.
+A request that meets a busy, restarting or unreachable server is sent again. A request that keeps failing on a healthy
+server gets its error instead, so that it cannot hold up the batch.
+
+The threads are daemons, so Ctrl-C ends the process at once. Closing their connections cancels their requests.
 """
 
 import json
@@ -25,12 +27,10 @@ MAX_OUTAGE_S = 600.0
 """The time without any reply after which a failing request is not sent again."""
 FIRST_RETRY_DELAY_S = 0.25
 MAX_RETRY_DELAY_S = 10.0
-_RETRIED_STATUSES = (
-    HTTPStatus.TOO_MANY_REQUESTS,
-    HTTPStatus.BAD_GATEWAY,
-    HTTPStatus.SERVICE_UNAVAILABLE,
-    HTTPStatus.GATEWAY_TIMEOUT,
-)
+MAX_OWN_FAILURES = 3
+"""How often a request may fail on a server that is healthy and not busy. It may be too slow for a proxy, say."""
+_BUSY_STATUSES = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
+_RETRIED_STATUSES = (*_BUSY_STATUSES, HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT)
 
 
 class ServerClient:
@@ -88,16 +88,18 @@ class ServerClient:
     def _send_until_answered(self, request: InProcessRequest) -> InProcessReply:
         delay_s = FIRST_RETRY_DELAY_S
         first_failure_s = None
+        own_failures = 0
         while True:
             try:
                 reply = self._send(request, REPLY_TIMEOUT_S)
             except (OSError, HTTPException) as error:
-                failure = str(error)
-            else:
-                if reply.status not in _RETRIED_STATUSES:
-                    self._last_reply_s = time.monotonic()
-                    return reply
-                failure = reply.error_message
+                reply = _make_error_reply(HTTPStatus.BAD_GATEWAY, f"the connection has failed: {error}")
+            if reply.status in _RETRIED_STATUSES and reply.status not in _BUSY_STATUSES and self._is_healthy():
+                own_failures += 1
+            if reply.status not in _RETRIED_STATUSES or own_failures == MAX_OWN_FAILURES:
+                self._last_reply_s = time.monotonic()
+                return reply
+            failure = reply.error_message
             first_failure_s = first_failure_s or time.monotonic()
             if time.monotonic() - max(first_failure_s, self._last_reply_s) > MAX_OUTAGE_S:
                 raise UserError(f"{self._url} has answered no request for {MAX_OUTAGE_S:g} s: {failure}")
@@ -106,6 +108,13 @@ class ServerClient:
                 console.note(f"{self._url}: {failure}. Such requests are sent again.")
             time.sleep(delay_s)
             delay_s = min(2 * delay_s, MAX_RETRY_DELAY_S)
+
+    def _is_healthy(self) -> bool:
+        try:
+            with http_client.request(f"{self._url}/health", headers=self._headers, timeout_s=CHECK_TIMEOUT_S) as answer:
+                return answer.status == HTTPStatus.OK
+        except OSError, HTTPException:
+            return False
 
     def _send(self, request: InProcessRequest, timeout_s: float) -> InProcessReply:
         """Send the request once. Raises OSError or HTTPException, and UserError if the key is refused."""
@@ -129,6 +138,8 @@ def _read_reply(status: int, raw: bytes, ignored_fields: str) -> InProcessReply:
         case {"error": {"message": str()}}:
             return InProcessReply(status, body, ignored_fields)
     message = f"the answer is not one of the API: {raw[:200].decode(errors='replace')}"
-    return InProcessReply(
-        HTTPStatus.INTERNAL_SERVER_ERROR if status == HTTPStatus.OK else status, {"error": {"message": message}}, ""
-    )
+    return _make_error_reply(HTTPStatus.INTERNAL_SERVER_ERROR if status == HTTPStatus.OK else status, message)
+
+
+def _make_error_reply(status: int, message: str) -> InProcessReply:
+    return InProcessReply(status, {"error": {"message": message}}, "")
