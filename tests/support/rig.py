@@ -257,7 +257,7 @@ class Rig:
         reader = Reader()
         lane = lane or ("ratio" if values["temperature"] else "auto")
         request_fields = ("choice", "priority", "cache_salt", "prediction", "images", "resumed_ids", "reports_progress")
-        request_fields += ("is_moved",)
+        request_fields += ("is_moved", "resumed_replacements")
         own = {key: values.pop(key) for key in request_fields if key in values}
         request = GenerateRequest(
             name or f"r{self.count}", tuple(prompt), SamplingParams(**values), speculate, lane, **own

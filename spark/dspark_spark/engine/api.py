@@ -144,6 +144,8 @@ class GenerateRequest:
     """The images of the prompt, in ascending order."""
     resumed_ids: tuple[int, ...] = ()
     """The tokens that another replica has generated for this request. The deltas begin after them."""
+    resumed_replacements: tuple[tuple[int, int], ...] = ()
+    """The `Delta.replacement` of each of that replica's deltas that had one, in order."""
     reports_progress: bool = False
     """Whether deltas with `progress` precede the first token."""
     is_moved: bool = False
@@ -208,6 +210,8 @@ class Delta:
     """The progress of the prefill, if requested. A delta that has it has nothing else, and is no part of the answer."""
     overflow: tuple[int, int] | None = None
     """The tokens of the prompt and the most that fit, if the error is that the prompt is too long."""
+    replacement: tuple[int, int] | None = None
+    """If the server has forced a token: its index in the answer, and the token that the target had chosen there."""
 
 
 class EngineUnavailableError(RuntimeError):

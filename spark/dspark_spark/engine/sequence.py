@@ -235,12 +235,9 @@ class Sequence:
         pushed = None if self.text.try_defer(run) else self.text.push(run)
         if pushed is not None:
             del run[pushed.kept_count :]
-        if replaced_token is None:
-            self._append(run)
-        else:
-            self._append(run[:accepted])
-            self._note_replacement(replaced_token)
-            self._append(run[accepted:])
+        generated = len(self.tokens) - self.prompt_length
+        replacement = None if replaced_token is None else (generated + accepted, replaced_token)
+        self._append_with_replacements(run, (replacement,) if replacement else ())
         if self.prediction is not None:
             self.prediction.catch_up()  # also without drafts, since `stats` needs its index
         self.catching_up = len(run) > accepted + 1
@@ -248,17 +245,20 @@ class Sequence:
             self.counters.forced += len(run) - accepted - 1
             self.prefill_end = len(self.tokens)
         if pushed is None:
-            return lambda: self._build_delta(PushedText(len(run), self.text.decode_deferred()), run, accepted, logprobs)
-        return self._build_delta(pushed, run, accepted, logprobs)
+            return lambda: self._build_delta(
+                PushedText(len(run), self.text.decode_deferred()), run, accepted, logprobs, replacement
+            )
+        return self._build_delta(pushed, run, accepted, logprobs, replacement)
 
-    def resume(self, token_ids: list[int]) -> None:
+    def resume(self, token_ids: list[int], replacements: Iterable[tuple[int, int]]) -> None:
         """Take the tokens that another replica has committed, as if this request had been preempted after them.
 
-        Raises ValueError if they end the text.
+        The tokens alone do not show where the server has begun to close the reasoning, so `replacements` say that.
+        Raises ValueError if the tokens end the text.
         """
         if self.text.push(token_ids).finish_reason is not None:
             raise ValueError("the resumed tokens end the text: this replica's context may be shorter")
-        self._append(token_ids)
+        self._append_with_replacements(token_ids, replacements)
         self.prefill_end = len(self.tokens)
         self.round = len(token_ids)  # each earlier round has committed a token, so none of their keys is used again
 
@@ -269,22 +269,30 @@ class Sequence:
         for committed in run if self.token_forcer is not None else ():
             self.token_forcer = self.token_forcer and self.token_forcer.after(committed)
 
-    def _note_replacement(self, token: int) -> None:
-        if self.token_forcer is not None:
-            generated = len(self.tokens) - self.prompt_length
-            self.token_forcer, self.edits = after_replacement(self.token_forcer, self.edit_state(), token, generated)
+    def _append_with_replacements(self, run: list[int], replacements: Iterable[tuple[int, int]]) -> None:
+        """Append `run`, and tell the forcer which tokens it has replaced. Each pair is a `Delta.replacement`."""
+        for index, token in replacements:
+            count_before = index - (len(self.tokens) - self.prompt_length)
+            self._append(run[:count_before])
+            run = run[count_before:]
+            if self.token_forcer is not None:
+                self.token_forcer, self.edits = after_replacement(self.token_forcer, self.edit_state(), token, index)
+        self._append(run)
 
     def _build_delta(
-        self, pushed: PushedText, kept: list[int], accepted: int, logprobs: tuple[TokenLogprob, ...]
+        self,
+        pushed: PushedText,
+        kept: list[int],
+        accepted: int,
+        logprobs: tuple[TokenLogprob, ...],
+        replacement: tuple[int, int] | None,
     ) -> Delta:
         scores = tuple(self.prompt_logprobs)
         self.prompt_logprobs.clear()
         from_draft = ((True,) * accepted + (False,) * len(kept))[: len(kept)]
         end = (pushed.finish_reason, pushed.stop_reason, None, False, NO_STATS)
-        cached_tokens = self.cached_tokens or 0
-        return Delta(
-            pushed.text, tuple(kept), from_draft, *end, logprobs[: len(kept)], scores, cached_tokens, None, None
-        )
+        rest = (self.cached_tokens or 0, None, None, replacement)
+        return Delta(pushed.text, tuple(kept), from_draft, *end, logprobs[: len(kept)], scores, *rest)
 
     def _take_forced_tokens(self, run: list[int], max_grammar_drafts: int) -> list[int]:
         """Return the forced tokens to commit after `run`, which are none if they begin the new `grammar_draft`."""
@@ -350,7 +358,7 @@ def new_sequence(
     if resumed := request.resumed_ids:
         if not 0 <= min(resumed) <= max(resumed) < vocab:
             raise ValueError(f"a resumed token id is outside the vocabulary of {vocab}")
-        sequence.resume(list(resumed))
+        sequence.resume(list(resumed), request.resumed_replacements)
     sequence.keys()  # a seed outside its range is refused here, not in the middle of a batch
     return sequence
 

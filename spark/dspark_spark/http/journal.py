@@ -83,6 +83,7 @@ class DeltaEntry(msgspec.Struct, array_like=True, omit_defaults=True):
     finish_reason: str | None = None
     stop_reason: str | int | None = None
     stats: SpeculationStats | None = None
+    replacement: tuple[int, int] | None = None
 
     def as_delta(self) -> Delta:
         return Delta(
@@ -95,6 +96,7 @@ class DeltaEntry(msgspec.Struct, array_like=True, omit_defaults=True):
             logprobs=self.logprobs,
             prompt_logprobs=self.prompt_logprobs,
             cached_tokens=self.cached_tokens,
+            replacement=self.replacement,
         )
 
 
@@ -108,6 +110,7 @@ def encode_delta(choice_index: int, delta: Delta) -> bytes:
         entry.finish_reason = delta.finish_reason
         entry.stop_reason = delta.stop_reason
         entry.stats = delta.stats
+    entry.replacement = delta.replacement
     return msgspec.json.encode(entry)
 
 
@@ -199,12 +202,14 @@ def resume_requests(
 ) -> Sequence[GenerateRequest]:
     """Return the requests with the tokens that each has already generated."""
     token_ids: list[list[int]] = [[] for _ in requests]
+    replacements: list[list[tuple[int, int]]] = [[] for _ in requests]
     for entry in entries:
         if entry is not None:
             token_ids[entry.choice_index] += entry.token_ids
+            replacements[entry.choice_index] += [entry.replacement] if entry.replacement else []
     return [
-        replace(request, resumed_ids=tuple(ids), is_moved=True)
-        for request, ids in zip(requests, token_ids, strict=True)
+        replace(request, resumed_ids=tuple(ids), resumed_replacements=tuple(replaced), is_moved=True)
+        for request, ids, replaced in zip(requests, token_ids, replacements, strict=True)
     ]
 
 

@@ -8,6 +8,8 @@ from dspark.sampling.grammar import TokenAutomaton
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.chat.reasoning import MarkerReasoningParser, MarkerState, Phase, RequestReasoning
 from dspark_spark.chat.reasoning_budget import make_reasoning_budget, make_reopening_ban
+from dspark_spark.engine.api import GenerateRequest, SamplingParams
+from dspark_spark.http import journal
 from tests.support.rig import build_rig
 
 pytestmark = pytest.mark.on_packed
@@ -94,3 +96,23 @@ def test_a_model_that_only_wants_to_stop_still_answers(parts, in_thought, sampli
     wanted = [*parts.tokenizer.encode(CLOSE), letter, eos]
     for drafts in ({"speculate": False}, {"prediction": (eos,) * 20}, {"prediction": (*wanted[:-2], eos, eos)}):
         assert rig.answer(PROMPT, **asked, **drafts).ids == wanted
+
+
+def test_a_stream_that_moves_while_its_thought_is_closed_gets_the_same_text(parts, in_thought):
+    """The grammar and the bias make a model that writes a letter, and from then on prefers EOS."""
+    rig, eos = build_rig(parts), parts.tokenizer.eos_ids[0]
+    letter, line_break, *rest_of_close = parts.tokenizer.encode(f"a{CLOSE}")
+    states = [{letter: 1}, {eos: 1, line_break: 2}, dict.fromkeys((letter, *rest_of_close), 2) | {eos: 2}]
+    asked = {"grammar": TokenAutomaton(states, 288), "logit_bias": {eos: 100.0, letter: 50.0}, "ignore_eos": False}
+    asked["token_forcer"] = make_reasoning_budget(in_thought, None, False)
+    whole = rig.answer(PROMPT, speculate=False, **asked)
+    assert whole.ids == [letter, line_break, *rest_of_close, letter, eos]
+    for count in range(1, len(whole.deltas)):
+        received = journal.ResumeJournal(is_resumed=True)
+        received.received += b"\n".join(
+            [b"origin", *(journal.encode_delta(0, one) for one in whole.deltas[:count]), b""]
+        )
+        request = GenerateRequest("moved", tuple(PROMPT), SamplingParams())
+        [moved] = journal.resume_requests([request], received.take_entries(choice_count=1))
+        resumed = {"resumed_ids": moved.resumed_ids, "resumed_replacements": moved.resumed_replacements}
+        assert [*moved.resumed_ids, *rig.answer(PROMPT, **asked, **resumed).ids] == whole.ids
