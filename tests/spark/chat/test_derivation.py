@@ -2,6 +2,7 @@
 
 import json
 import random
+from dataclasses import replace
 from itertools import count
 
 import pytest
@@ -9,10 +10,11 @@ import pytest
 from dspark.models.text import chat_template
 from dspark.process import derived_cache
 from dspark_spark.chat.derivation import derive, layout
+from dspark_spark.chat.derivation.description import NAMED_SYNTAXES
 from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.chat.tools import template_adapter
 from dspark_spark.requests.tokenizer import spelled
-from tests.spark.chat.families import TEMPLATES, tokenizer_of
+from tests.spark.chat.families import TEMPLATES, tokenizer_of, written
 from tests.spark.chat.round_trip import Judge
 from tests.spark.chat.scripted import APIS, SAY, SAY_NO, TOOLS, from_chat
 from tests.spark.http.answers import USER
@@ -267,7 +269,7 @@ def test_the_default_variables_choose_the_format_but_do_not_hide_reasoning():
 def test_an_end_of_the_turn_that_is_no_eos_token_is_no_part_of_the_format(family, end):
     usual = derive.derive_format(tokenizer_of(TEMPLATES[family]), {})
     derived = derive.derive_format(tokenizer_of(TEMPLATES[family].replace("</s>", end)), {})
-    assert derived.calls is not None
+    assert derived.calls.name == family
     assert derived.layout.frame is None
     assert (derived.calls, derived.layout) == (usual.calls, usual.layout)
 
@@ -287,11 +289,58 @@ def test_a_template_that_quotes_strings_between_tags_gets_a_warning_and_the_fall
     assert ["tool calls" in warning for warning in chat_format.warnings] == [True]
 
 
+NAMED_TEMPLATES = {
+    "glm": TEMPLATES["glm"],
+    "deepseek_v4": TEMPLATES["deepseek_v4"],
+    "deepseek_v32": TEMPLATES["deepseek_v4"].replace("tool_calls>", "function_calls>"),
+    "mistral_v13": TEMPLATES["mistral_v13"],
+    "mistral_v11": TEMPLATES["mistral_v13"].replace("[ARGS]", "[CALL_ID]{{ c.id }}[ARGS]"),
+}
+
+
+@pytest.mark.parametrize("name", NAMED_TEMPLATES)
+def test_a_named_syntax_is_the_one_that_its_template_gives(name):
+    derived = derive.derive_format(tokenizer_of(NAMED_TEMPLATES[name]), {})
+    call_format = derived.calls.as_format(derived.layout.frame)
+    assert replace(call_format, sample="") == NAMED_SYNTAXES[name].as_format(None)
+    assert call_format.name == name
+
+
+@pytest.mark.parametrize("name", NAMED_TEMPLATES)
+@pytest.mark.parametrize(
+    ("published", "edited"),
+    [
+        ("c.function.name }}", "c.function.name | replace('-', '_') }}"),
+        ("in m.tool_calls", "in (m.tool_calls or [])[:1]"),
+        ("{{ m.content }}", "{{ m.content | e }}"),
+        ("{{ m.content }}", "{{ 'Aria: ' if m.role == 'assistant' and m.content }}{{ m.content }}"),
+        ("{{ m.content }}", "{% if m.reasoning %}<think>{{ m.reasoning }}</think>{% endif %}{{ m.content }}"),
+        ("</s>", " </s>"),
+    ],
+    ids=["renames", "writes one call", "escapes", "names the speaker", "keeps reasoning", "space before EOS"],
+)
+def test_an_edited_template_keeps_its_named_format(name, published, edited):
+    source = NAMED_TEMPLATES[name]
+    assert published in source
+    usual = detected(source).adapter
+    chat_format = detected(source.replace(published, edited))
+    adapter = chat_format.adapter
+    assert adapter.call_format.name == name
+    assert (adapter.call_format, adapter.layout, adapter.dialect) == (usual.call_format, usual.layout, usual.dialect)
+    assert chat_format.warnings == []
+
+
 def test_the_markers_that_the_prompt_asks_for_win_over_those_of_the_history():
     source = "Reason between <think> and </think>." + template(f"<f>{NAME}{JSON}</f>", ("<hm>", "</hm>"))
     chat_format = detected(source)
     assert chat_format.adapter.layout.reasoning.opening == "<hm>"
     assert chat_format.describe()["reasoning"] == "between '<think>' and '</think>'"
+
+
+def test_glm_s_calls_are_read_although_its_template_quotes_strings(model_of):
+    model = model_of(TEMPLATES["glm"].replace("v if v is string else ", ""))
+    model.says(written("glm", calls=[SAY, SAY_NO]))
+    assert from_chat(model, False) == ("", "", [SAY, SAY_NO])
 
 
 @pytest.mark.parametrize(

@@ -18,8 +18,7 @@ every_family = pytest.mark.parametrize("family", TEMPLATES)
 @pytest.mark.parametrize("api", APIS)
 def test_reasoning_words_and_calls_come_apart_with_no_option(model_of, family, api):
     model, thought = model_of(family), THOUGHT if family in REASONING_FAMILIES else ""
-    names = {"qwen3.5": "qwen3_coder"} | dict.fromkeys(("glm", "deepseek_v4", "mistral_v13"), "derived")
-    call_format = names.get(plain := family.removesuffix(" in special tokens"), plain)
+    call_format = {"qwen3.5": "qwen3_coder"}.get(family, family.removesuffix(" in special tokens"))
     assert model.endpoint.get("/version").json()["tool_calls"] == {"format": call_format, "from_template": True}
     several = [SAY] if family == "harmony" else [SAY_NO, SAY]
     for parts in ((thought, "1 < 2", several), (thought, "Yes, to=functions.say <", []), ("", "", [SAY_NO])):

@@ -108,8 +108,7 @@ class Model:
 @pytest.mark.parametrize("family", WRITTEN)
 async def test_answers_are_allowed_and_parsed_at_every_width(family):
     model = Model(template(family))
-    name = "derived" if family.startswith("mistral_") else family
-    assert (model.adapter.call_format.name, model.adapter.writes_calls) == (name, True)
+    assert (model.adapter.call_format.name, model.adapter.writes_calls) == (family, True)
     answers = {text: (text, []) for text in ("", "a <tool_ca", '{"nam', ' é {"name": "say"} \n')}
     answers[written(family, SAY)] = ("", [SAY])
     if family == "llama3_json":

@@ -22,6 +22,7 @@ NAMING_ID = "functions.{}:{}"
 """The id of a call that carries its function's name, with the call's number in the conversation. Kimi learned this."""
 _NULL_CONTENT = "has_null_content"
 """The key that makes the tokenizer hand None to the template. Until then, every message's content is a string."""
+_DSML = "\uff5cDSML\uff5c"
 
 
 class DerivationError(Exception):
@@ -93,12 +94,23 @@ class CallSyntax:
     short_ids: bool = False
     sample: str = ""
 
+    @property
+    def name(self) -> str:
+        """The name under which clients know this format, or else "derived"."""
+        return next((name for name, known in NAMED_SYNTAXES.items() if known._head == self._head), DERIVED)
+
+    @property
+    def _head(self) -> tuple[str, str, str]:
+        """The markup that tells one family from another, from the marker to the first key."""
+        key_start = self.notation.key_start if isinstance(self.notation, Tags) else ""
+        return self.marker, self.before_arguments, key_start
+
     def as_format(self, frame: ContentFrame | None) -> ToolCallFormat:
         # Mistral's models have seen no other ids, whether or not their templates check that.
         syntax = replace(self, short_ids=True) if self.marker == "[TOOL_CALLS]" else self
         last_tags = TAG.findall((self.notation.end if isinstance(self.notation, Tags) else "") + self.closing)
         return ToolCallFormat(
-            DERIVED,
+            self.name,
             markers=(self.marker,),
             opening=syntax._as_pieces(self.opening),
             before_arguments=syntax._as_pieces(self.before_arguments),
@@ -132,6 +144,28 @@ class CallSyntax:
             else:
                 found.append(pieces.GAP if pieces.GAP.fullmatch(part) else part)
         return tuple(found)
+
+
+def _dsml_syntax(block: str) -> CallSyntax:
+    invoke = f'\n<{_DSML}invoke name="'
+    starts = (('true">', ("string",)), ('false">', ("array", "boolean", "null", "number", "object")))
+    tags = Tags(f'<{_DSML}parameter name="', '" string="', f"</{_DSML}parameter>", f"</{_DSML}invoke>", "", starts)
+    return CallSyntax(f"<{_DSML}{block}>", invoke, '">', invoke, f"\n</{_DSML}{block}>", tags)
+
+
+_GLM_TAGS = Tags("<arg_key>", "</arg_key>", "</arg_value>", "</tool_call>", "\n<arg_value>")
+NAMED_SYNTAXES = {
+    "mistral_v11": CallSyntax("[TOOL_CALLS]", "", f"[CALL_ID]{ID}[ARGS]", "[TOOL_CALLS]", "", "json"),
+    "mistral_v13": CallSyntax("[TOOL_CALLS]", "", "[ARGS]", "[TOOL_CALLS]", "", "json"),
+    "glm": CallSyntax("<tool_call>", "", "", "\n<tool_call>", "\n", _GLM_TAGS),
+    "deepseek_v4": _dsml_syntax("tool_calls"),
+    "deepseek_v32": _dsml_syntax("function_calls"),
+}
+"""The syntaxes that clients know by a name, as the derivation finds them in the makers' own templates.
+
+A template with such markup gets the syntax from here. People edit these templates, and the model still writes what it
+was trained on, so a grammar that was derived from the edit would mask the model's calls.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,8 @@
 """The tool call formats of model families. The grammar, the parser and template detection share this description.
 
 Most formats are derived from the chat template (see `derivation`). Those here are written by hand, because their models
-write more than their templates show, or because their calls are part of a message header.
+write more than their templates show, or because their calls are part of a message header. `NAMED_SYNTAXES` in
+`derivation.description` has five more, which hold for edited templates too.
 """
 
 import re
@@ -16,7 +17,7 @@ Pieces = pieces.Pieces
 _GAP = pieces.GAP
 _BREAKS = pieces.BREAKS
 DERIVED = "derived"
-"""The name of every format that is not written here."""
+"""The name of every format that is not written by hand."""
 SAME_NAME = re.compile(NAME)
 """A placeholder in `before_arguments` for a repetition of the function's name."""
 

@@ -19,7 +19,7 @@ from dspark.process import derived_cache
 from dspark_spark.chat import message_order
 from dspark_spark.chat.content_frames import with_further_parts
 from dspark_spark.chat.derivation.derive import cache_key, derive_format
-from dspark_spark.chat.derivation.description import AnswerMarkers, DerivedFormat, Dialect
+from dspark_spark.chat.derivation.description import NAMED_SYNTAXES, AnswerMarkers, DerivedFormat, Dialect
 from dspark_spark.chat.image_templates import ImageSupport, probe_image_support
 from dspark_spark.chat.markers import TAG
 from dspark_spark.chat.message_order import RETURNED, SAMPLE_FUNCTION, OrderFix, find_order_fixes, move_system_into_user
@@ -276,7 +276,8 @@ def _detect_tool_format(tokenizer: ServingTokenizer, variables: Mapping[str, Any
     ids = {text: token for token, text in tokenizer.special_texts.items() if text.strip()}
     # Of the templates with Qwen3-Coder's calls, only Qwen4's knows the effort "off".
     candidates = [QWEN4 if one is QWEN3_CODER and switches.off_effort == "off" else one for one in FORMATS]
-    for call_format in (*candidates, GRANITE):
+    named = [syntax.as_format(None) for syntax in NAMED_SYNTAXES.values() if syntax.marker in history]
+    for call_format in (*candidates, *named, GRANITE):
         writes_calls = call_format.markers[0] in history and call_format.is_in(history, name)
         is_known = writes_calls or (call_format is GRANITE and call_format.markers[0] in listing)
         if name in listing and is_known and ids.keys() >= set(call_format.tokens):
