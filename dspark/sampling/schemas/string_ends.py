@@ -16,6 +16,10 @@ WHITE_SPACE = re.compile(r"[ \t\r\n]{0,32}")
 _BLANKS = re.compile(r"[ \t\r]{0,8}")
 _MISSPELLING = re.compile(r"(?:[0-9A-Za-z_\/]{1,12}>?)?")
 """What models write in place of the tag's last character, as in `</parameter1>` and `</parameter/>`."""
+_MISSPELLING_WITHOUT_WORD = re.compile(r"(?:[0-9_\/][0-9A-Za-z_\/]{0,11}>?)?")
+"""The misspellings that make no other word, as `</parameters>` does."""
+_COMMON_TAG = re.compile(r'</?[a-z]+(?:>| [a-z]+=")')
+"""Markup that ordinary XML and HTML files have too, such as `<param name="`. It is no evidence of a slip."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +48,7 @@ def exact_ends(tags: Tags) -> list[StringEnd]:
 def inexact_tags(tags: Tags) -> list[Pieces]:
     """Return each misspelled or misplaced closing tag, with the white space after it. None contains an exact end."""
     tag = tags.value_end.lstrip("\n")
-    misspelled = (tag[:-1], _MISSPELLING)
+    misspelled = (tag[:-1], _misspelling(tags))
     if not tags.has_own_lines:
         return [(*misspelled, WHITE_SPACE), (tag, " ", WHITE_SPACE)]
     line_end = (_BLANKS, "\n", WHITE_SPACE)
@@ -54,7 +58,12 @@ def inexact_tags(tags: Tags) -> list[Pieces]:
 def any_tag(tags: Tags) -> Pieces:
     """Return the closing tag in any spelling, with any white space after it."""
     tag = tags.value_end.lstrip("\n")
-    return tag[:-1], _MISSPELLING, re.compile(f"[{re.escape(tag[-1])}]?"), _BLANKS, WHITE_SPACE
+    return tag[:-1], _misspelling(tags), re.compile(f"[{re.escape(tag[-1])}]?"), _BLANKS, WHITE_SPACE
+
+
+def _misspelling(tags: Tags) -> re.Pattern[str]:
+    has_common_tag = any(map(_COMMON_TAG.fullmatch, (tags.key_start, tags.end + tags.outer_end)))
+    return _MISSPELLING_WITHOUT_WORD if has_common_tag else _MISSPELLING
 
 
 def unmistakable_markup(tags: Tags) -> list[Pieces]:
@@ -62,7 +71,8 @@ def unmistakable_markup(tags: Tags) -> list[Pieces]:
 
     A single tag such as `</function>` is not enough, since it may be the last line of a file.
     """
-    return [(tags.key_start,), *([tags.closing] if tags.outer_end else [])]
+    next_key: list[Pieces] = [] if _COMMON_TAG.fullmatch(tags.key_start) else [(tags.key_start,)]
+    return [*next_key, tags.closing] if tags.outer_end else next_key
 
 
 def all_ends(tags: Tags) -> list[StringEnd]:

@@ -4,7 +4,7 @@ A seeded property test sends them through each API, cut at random, and through t
 """
 
 import random
-from itertools import pairwise
+from itertools import pairwise, product
 
 import pytest
 
@@ -43,13 +43,13 @@ def random_string(draw, has_tags):
     return "".join(draw.choices([*WORDS, *mentions], k=draw.randrange(5)))
 
 
-def slips_of(value_end, is_last):
+def slips_of(value_end, may_omit):
     """Return what a model may write in place of a closing tag."""
     tag = value_end.strip()
     misspelled = [tag[:-1] + ending for ending in ("1>", "/>", "_function>", "")]
     if tag != value_end:
         return [tag, f"{tag} ", "", *misspelled, *(f"\n{one}" for one in misspelled)]
-    return [f"{tag} ", f"{tag}\n", *misspelled, *([] if is_last else ["\n"])]
+    return [f"{tag} ", f"{tag}\n", *misspelled, *(["\n"] if may_omit else [])]
 
 
 def write_calls(family, calls):
@@ -74,7 +74,7 @@ def random_answer(family, draw):
     for _, arguments in calls:
         for key, value in arguments.items():
             before, _, after = text.partition(PLACE + value_end)
-            end = draw.choice([value_end, *slips_of(value_end, key == list(arguments)[-1])])
+            end = draw.choice([value_end, *slips_of(value_end, family != CDATA and key != list(arguments)[-1])])
             if family == CDATA and "<" in value:
                 whole = f"<![CDATA[{value}]]>" + draw.choice(["", "\n", " \n  "]) + value_end
             elif value.endswith(("\n", "</parameters>\n ")):
@@ -103,6 +103,33 @@ def test_arguments_arrive_as_meant_and_the_answer_can_end(model_of, family):
         assert model.allows(text), text
 
 
+XML_FILES = (
+    '<suite name="s">\n<parameter name="browser" value="chrome"/>\n</suite>\n',
+    '<function name="f">\n  <parameters>\n    <parameter name="a"/>\n  </parameters>\n</function>\n',
+    '<parameters>\n</parameters>\n<parameter name="a"/>',
+)
+COMMON_TAGS = (
+    "{{ tools | tojson }}{% for m in messages %}{{ m.content }}{% for c in m.tool_calls %}"
+    '<act><function name="{{ c.function.name }}">\n{% for k, v in c.function.arguments | items %}'
+    '<parameter name="{{ k }}">{{ v if v is string else v | tojson }}</parameter>{{ "\n" }}{% endfor %}'
+    "</function></act>{% endfor %}</s>{% endfor %}"
+)
+
+
+@pytest.mark.parametrize("family", [COMMON_TAGS, "qwen3_coder", "glm", "muse"], ids=["common", "qwen", "glm", "muse"])
+def test_an_xml_file_with_the_tags_of_the_format_arrives_whole(model_of, family):
+    model, draw = model_of(family), random.Random(0)
+    for api, content in product(APIS, XML_FILES):
+        calls = [("say", {"text": content, "code": content})]
+        parameters = "".join(f'<parameter name="{key}">{content}</parameter>\n' for key in ("text", "code"))
+        own_text = f'<act><function name="say">\n{parameters}</function></act></s>'
+        text = own_text if family == COMMON_TAGS else written(family, calls=calls)
+        for stream in (False, True):
+            cut_at_random(model, text, draw)
+            assert api(model, stream) == ("", "", calls)
+        assert model.allows(text)
+
+
 def test_a_slip_lets_no_string_escape_its_keywords(model_of):
     model = model_of("qwen3_coder")
     schema = {"properties": {"text": {"type": "string", "minLength": 3, "maxLength": 5}, "code": {"type": "string"}}}
@@ -111,7 +138,7 @@ def test_a_slip_lets_no_string_escape_its_keywords(model_of):
     for text, fits in (("ab", False), ("abc", True), ("abcde", True), ("abcdef", False)):
         for arguments in ({"text": text}, {"text": text, "code": "c"}):
             call = written("qwen3_coder", calls=[("say", arguments)])
-            ends = slips_of("\n</parameter>", is_last=False)
+            ends = slips_of("\n</parameter>", may_omit=True)
             assert {model.allows(call.replace("\n</parameter>", end, 1)) for end in ends} == {fits}
 
 
