@@ -48,8 +48,15 @@ def enter_key(page):
     page.wait_for_selector("#login", state="hidden")
 
 
-def new_chat(page):
-    page.click("#clear")
+def leave_chat(page, button, choice="keep"):
+    """Press a button that shows another chat, and give the `choice` if the page asks about an unsaved one."""
+    page.click(button)
+    if page.is_visible("#leave"):
+        page.click(f"#leave [value={choice}]")
+
+
+def new_chat(page, choice="keep"):
+    leave_chat(page, "#clear", choice)
     page.wait_for_selector("#welcome")
 
 
@@ -64,7 +71,7 @@ def listed_titles(page):
 def resume(page, title, nth=0):
     """Open a chat of the list, and return its answers."""
     page.click("#list")
-    page.click(f".resume:has(.title:text-is('{title}')) >> nth={nth}")
+    leave_chat(page, f".resume:has(.title:text-is('{title}')) >> nth={nth}")
     page.wait_for_selector("#library", state="hidden")
     return answers(page)
 

@@ -10,6 +10,7 @@ from tests.page.browsing import (
     TIMEOUT_MS,
     contents,
     delete,
+    leave_chat,
     new_chat,
     open_tab,
     reload,
@@ -133,7 +134,7 @@ class Tab:
 
     def open(self, record):
         self.page.click("#list")
-        self.page.click(f".resume:has(.title:text-is('{record.turns[0][0]}')):not(:has-text('Not saved'))")
+        leave_chat(self.page, f".resume:has(.title:text-is('{record.turns[0][0]}')):not(:has-text('Not saved'))")
         self.page.wait_for_selector("#library", state="hidden")
         self.shown = next((chat for chat in self.chats if chat.record is record), None) or Chat(record.turns, record)
         if self.shown not in self.chats:

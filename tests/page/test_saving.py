@@ -15,6 +15,7 @@ from tests.page.browsing import (
     attach,
     contents,
     delete,
+    leave_chat,
     listed_titles,
     new_chat,
     open_tab,
@@ -50,6 +51,68 @@ def test_an_unsaved_chat_stays_in_its_tab_and_another_tab_resumes_it_once_saved(
     say(other, "second", 2)
     assert contents(asked[0]) == ["be brief", "first", "A", "second"]
     page.wait_for_selector(".answer :text-is('B')")
+
+
+def kept_in_tab(page):
+    page.evaluate("onpagehide()")
+    return page.evaluate("JSON.stringify(sessionStorage)")
+
+
+def test_no_chat_stays_in_the_browser_unasked(page):
+    answer_with(page, "A", "B", "C")
+    say(page, "first", 1)
+    leave_chat(page, "#clear", "cancel")
+    assert answers(page) == ["A"]
+    new_chat(page, "save")
+    for button in ("#clear", ".resume:has-text('first')"):
+        attach(page, "secret.txt", b"secret")
+        say(page, "secret", 1)
+        if button != "#clear":
+            page.click("#list")
+        leave_chat(page, button, "discard")
+        page.wait_for_selector(".user:text-is('secret')", state="detached")
+        assert "secret" not in kept_in_tab(page)
+    assert listed_titles(page) == ["first"]
+    assert stored_turns(page) == [[("first", "A")]]
+
+
+def test_a_refused_question_can_be_removed_from_a_saved_chat(page):
+    answer_with(page, "A", None)
+    save_first_turn(page)
+    say(page, "secret", 2)
+    page.click(".failed .dismiss")
+    assert (answers(page), page.input_value("#prompt")) == (["A"], "secret")
+    page.fill("#prompt", "")
+    assert "secret" not in kept_in_tab(page)
+
+
+def test_closing_the_tab_asks_while_a_turn_is_on_its_way_to_the_database(page):
+    holds_up_closing = "() => !dispatchEvent(new Event('beforeunload', { cancelable: true }))"
+    answer_with(page, "A", "B")
+    save_first_turn(page)
+    assert not page.evaluate(holds_up_closing)
+    page.evaluate("""() => new Promise((resolve) => (indexedDB.open("dspark chats /").onsuccess = ({ target }) => {
+        const store = target.result.transaction("chats", "readwrite").objectStore("chats");
+        const block = () => window.isReleased || (store.count().onsuccess = block);
+        resolve(void block());
+    }))""")
+    say(page, "second", 2)
+    assert page.evaluate(holds_up_closing)
+    page.evaluate("window.isReleased = true")
+    page.wait_for_selector(SAVED)
+    assert not page.evaluate(holds_up_closing)
+
+
+def test_new_chat_leaves_a_chat_that_was_deleted_while_its_tab_was_away(page):
+    url = page.url
+    answer_with(page, "A")
+    save_first_turn(page)
+    page.goto(f"{url}health")
+    delete(open_tab(page.context, url), "first")
+    page.goto(url)
+    page.wait_for_selector("#save-note:has-text('has deleted')")
+    new_chat(page)
+    page.wait_for_selector("#save-note", state="hidden")
 
 
 def test_every_chat_is_saved_on_request_and_a_deleted_one_stays_deleted(page):

@@ -27,13 +27,13 @@ export class Chats {
 
   // Whether closing or reloading the page now would cut off an answer, or lose what no storage has taken.
   get wouldLoseWork() {
-    return this.keepers.some((keeper) => keeper.conversation.isRunning || keeper.isAtRisk || keeper.saveError);
+    return this.keepers.some((keeper) => keeper.conversation.isRunning || keeper.isAtRisk || keeper.isWritePending);
   }
 
   // A new chat begins with the model and the settings of the one that was shown.
   startNew() {
-    const { model, settings, turns, hasUnsentWork } = this.shown.conversation;
-    if (turns.length || hasUnsentWork) this.#show(this.#add({ model, settings }));
+    const { model, settings } = this.shown.conversation;
+    this.#show(this.#add({ model, settings }));
   }
 
   // Returns the chats of this tab that have no record, and then the saved ones, the newest first.

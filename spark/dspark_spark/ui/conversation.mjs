@@ -165,6 +165,12 @@ export class Conversation {
     this.#commit();
   }
 
+  // Forgets a failed attempt. Its prompt is already back in the message box, or is that of a turn.
+  dismissAttempt() {
+    this.attempt = null;
+    this.onChange("unsent");
+  }
+
   // Takes the content that another tab has stored. Its turns are others, so an edit or a sent prompt goes to the draft.
   replaceContent(content) {
     if (this.isRunning && this.attempt.origin) this.draft = joinPrompts(promptOf(this.attempt.turn), this.draft);

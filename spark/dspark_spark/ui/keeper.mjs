@@ -24,6 +24,7 @@ export class Keeper {
   conflict; // null, or what another tab has done to the record: "changed" or "deleted"
   saveError = null;
   fitsTab = true;
+  mayStayInTab; // the user has agreed that the tab keeps it unsaved behind other chats
   #onChange;
   #queue = Promise.resolve();
   #timer = null;
@@ -37,6 +38,7 @@ export class Keeper {
     this.record = entry.record ?? null;
     this.hasUnsavedChanges = entry.hasUnsavedChanges ?? false;
     this.conflict = entry.conflict ?? null;
+    this.mayStayInTab = entry.mayStayInTab ?? false;
     this.#onChange = onChange;
     this.conversation.onChange = (kind) => this.#noteChange(kind);
   }
@@ -57,10 +59,20 @@ export class Keeper {
     return Boolean(this.record?.isStored) && !this.hasUnsavedChanges;
   }
 
+  // Whether a write to the database is under way, or has failed.
+  get isWritePending() {
+    return Boolean(this.record) && this.hasUnsavedChanges;
+  }
+
   // The content of a saved chat need not fit into the tab, since it is on its way to the database.
   get isAtRisk() {
-    const isBeingSaved = this.record && this.hasUnsavedChanges && !this.saveError;
+    const isBeingSaved = this.isWritePending && !this.saveError;
     return !this.fitsTab && !isBeingSaved && !this.isDispensable;
+  }
+
+  // Whether it is as a new chat, apart from its model and settings.
+  get isBlank() {
+    return !this.conversation.turns.length && !this.conversation.hasUnsentWork && !this.conflict;
   }
 
   // Whether the tab can forget this conversation without a loss.
@@ -70,18 +82,23 @@ export class Keeper {
     return !hasUnsentWork && (this.isSaved || !(turns.length || hasOwnSystemPrompt));
   }
 
-  save() {
+  // Whether it would stay in the browser, out of sight, although the user has not asked for that.
+  get wouldStayUnasked() {
+    return !this.isDispensable && !this.#isSavingWanted && !this.mayStayInTab;
+  }
+
+  async save() {
     if (!this.conversation.turns.length) return;
     if (!this.record) {
       this.record = newRecord();
       this.hasUnsavedChanges = true;
       this.conflict = null;
     }
-    this.#enqueue(() => this.#write());
+    await this.#enqueue(() => this.#write());
   }
 
   saveIfWanted() {
-    if (this.record || (savesEveryChat() && this.conflict !== "deleted")) this.save();
+    if (this.#isSavingWanted) this.save();
   }
 
   // Looks at what another tab has done to the record.
@@ -94,8 +111,8 @@ export class Keeper {
     clearTimeout(this.#timer);
     this.#timer = null;
     if (this.#isClosed) return;
-    const { conversation, record, hasUnsavedChanges, conflict } = this;
-    const entry = { ...conversation.content, ...conversation.unsentState, record, hasUnsavedChanges, conflict };
+    const { conversation, record, hasUnsavedChanges, conflict, mayStayInTab } = this;
+    const entry = { ...conversation.content, ...conversation.unsentState, record, hasUnsavedChanges, conflict, mayStayInTab };
     if (this.isSaved) delete entry.turns;
     this.fitsTab = writeEntry(this.id, entry);
     this.#onChange("unsent");
@@ -131,6 +148,10 @@ export class Keeper {
     if (this.#isOutdated && !this.#isInUse) this.followOtherTab();
     if (kind !== "progress") this.#timer ??= setTimeout(() => this.keepInTab(), TAB_WRITE_DELAY_MS);
     this.#onChange(kind);
+  }
+
+  get #isSavingWanted() {
+    return Boolean(this.record) || (savesEveryChat() && this.conflict !== "deleted");
   }
 
   get #isInUse() {

@@ -1,4 +1,4 @@
-// The dialog that lists the chats, and the toolbar's word on whether the shown one is saved.
+// The dialogs that list the chats and ask about an unsaved one, and the toolbar's word on whether the shown one is saved.
 
 import { $, action, element, fill, setAvailable } from "./dom.mjs";
 import { savesEveryChat } from "./keeper.mjs";
@@ -10,14 +10,15 @@ const CONFLICT_NOTES = {
   deleted: "Another tab has deleted this chat. What you see ends with this tab, unless you press Save.",
 };
 
-function describeStorageProblem({ saveError, isAtRisk, record }) {
+function describeStorageProblem({ saveError, isAtRisk, record, conversation }) {
   if (saveError?.name === "QuotaExceededError") {
     return "The latest changes are not saved: the browser's storage is full. Delete some chats, or download this one.";
   }
   if (saveError) return "The latest changes are not saved: the browser refuses. Let this site store data, or download the chat.";
   if (!isAtRisk) return null;
-  const remedy = record ? "Send the message" : "Press Save";
-  return `This tab's storage is full, so a reload would lose the latest changes. ${remedy}, or delete chats that are not saved.`;
+  const steps = [...(conversation.hasUnsentWork ? ["get this message answered"] : []), ...(record ? [] : ["press Save"])];
+  const remedy = steps.length ? `, or ${steps.join(" and ")}` : "";
+  return `This tab's storage is full, so a reload would lose the latest changes. Delete chats that are not saved${remedy}.`;
 }
 
 function describeState({ keeper, savedAtMs }) {
@@ -31,11 +32,24 @@ function describeState({ keeper, savedAtMs }) {
 
 const showError = (error) => fill("library-error", [error.message]);
 
+// Returns "save", "keep", "discard" or "cancel".
+function askAboutUnsavedChat({ turns }) {
+  const dialog = $("leave");
+  $("save-and-leave").hidden = !turns.length;
+  dialog.returnValue = "cancel"; // Escape sets none, and must not repeat an earlier choice
+  dialog.showModal();
+  return new Promise((resolve) => (dialog.onclose = () => resolve(dialog.returnValue || "cancel")));
+}
+
 export class Library {
   #chats;
 
   constructor(chats) {
     this.#chats = chats;
+    $("clear").onclick = async () => {
+      if (!chats.shown.isBlank) await this.#leaveShownChat(() => chats.startNew());
+      $("prompt").focus();
+    };
     $("save").onclick = () => chats.shown.save();
     $("list").onclick = async () => {
       fill("library-error", []);
@@ -66,6 +80,20 @@ export class Library {
     if ($("library").open) this.#drawList();
   }
 
+  // Calls `showAnother`, unless the user cancels or a save fails. No chat stays in the browser out of sight unasked.
+  async #leaveShownChat(showAnother) {
+    const left = this.#chats.shown;
+    const choice = left.wouldStayUnasked ? await askAboutUnsavedChat(left.conversation) : null;
+    if (choice === "save") await left.save();
+    if (choice === "cancel" || (choice === "save" && left.saveError)) return;
+    if (choice === "keep") {
+      left.mayStayInTab = true;
+      left.keepInTab();
+    }
+    await showAnother();
+    if (choice === "discard") await this.#chats.erase(left.id);
+  }
+
   async #download(id) {
     downloadTranscript(await this.#chats.read(id));
   }
@@ -89,7 +117,7 @@ export class Library {
     const resume = element("button", "resume", titleNode, element("span", "quiet", ...describeState(chat)));
     if (keeper === this.#chats.shown) resume.ariaCurrent = true;
     resume.onclick = this.#handler(async () => {
-      await this.#chats.open(id);
+      if (keeper !== this.#chats.shown) await this.#leaveShownChat(() => this.#chats.open(id));
       $("library").close();
       if (matchMedia("(pointer: fine)").matches) $("prompt").focus(); // on a phone, the keyboard would cover the chat
     });

@@ -116,10 +116,6 @@ $("models").onchange = ({ target }) => {
   shownConversation().setModel(target.value);
   refresh().catch(showTrouble);
 };
-$("clear").onclick = () => {
-  chats.startNew();
-  $("prompt").focus();
-};
 $("skip").onclick = () => $("prompt").focus();
 $("trace").onclick = () => saveTrace(answeringModel(shownConversation().model)).catch(showTrouble);
 window.onbeforeunload = (event) => {

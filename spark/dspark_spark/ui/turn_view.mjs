@@ -109,8 +109,9 @@ export class TurnView {
   }
 
   #failedActions() {
-    if (!hasAnswerText(this.#turn)) return [];
+    const dismiss = vanishingAction("dismiss", "Remove this unanswered turn", () => this.#conversation.dismissAttempt());
+    if (!hasAnswerText(this.#turn)) return [dismiss];
     const title = "Keep this incomplete answer instead of what it was to replace";
-    return [vanishingAction("keep", title, () => this.#conversation.keepAttempt())];
+    return [vanishingAction("keep", title, () => this.#conversation.keepAttempt()), dismiss];
   }
 }
