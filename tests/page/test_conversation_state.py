@@ -35,3 +35,18 @@ console.log(JSON.stringify([reloaded.turns.map(answerText), reloaded.edit?.promp
 )
 def test_a_reload_loses_neither_the_sent_question_nor_the_next_draft(case, answers, edit, draft):
     assert run_script(SCRIPT, case) == [answers, edit, draft]
+
+
+def test_a_question_whose_answer_ends_within_its_reasoning_returns_with_its_file():
+    script = """
+    import { Conversation } from "./conversation.mjs";
+    const generate = ({ attempt: { turn } }) => {
+      turn.answers[0].push(["thought", "Let me think", false]);
+      turn.results.push({ isCut: true });
+    };
+    const chat = new Conversation(generate, { draft: cases });
+    await chat.send();
+    console.log(JSON.stringify([chat.turns, chat.draft]));
+    """
+    prompt = {"question": "Summarise it.", "images": [], "files": [{"name": "notes.txt", "text": "notes"}]}
+    assert run_script(script, prompt) == [[], prompt]

@@ -218,7 +218,9 @@ export class Conversation {
   #conclude() {
     const { turn, index, replacedCount, origin } = this.attempt;
     this.attempt.isRunning = false;
-    const isUsable = replacedCount ? isComplete(turn) && hasAnswerText(turn) : isComplete(turn) || hasAnswerText(turn);
+    // A turn with reasoning alone would be on the screen, while no later request had its question and files.
+    const isAnswered = hasAnswerText(turn) || (turn.isRepetition && isComplete(turn));
+    const isUsable = isAnswered && (isComplete(turn) || !replacedCount);
     if (isUsable) return this.#commit();
     if (origin === "edit") this.edit = { index, prompt: promptOf(turn) };
     if (origin === "draft") this.draft = joinPrompts(promptOf(turn), this.draft);
