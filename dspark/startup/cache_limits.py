@@ -9,9 +9,9 @@ UNLIMITED = sys.maxsize
 class CacheLimits(NamedTuple):
     """Bounds on an engine's caches. They can only lower the sizes with which the engine was started."""
 
-    context_tokens: int = UNLIMITED
+    max_context: int = UNLIMITED
     """The context that the server states."""
-    pool_tokens: int = UNLIMITED
+    kv_cache_tokens: int = UNLIMITED
     """The KV pool. It is smaller than the context only where the machines cannot hold the context of the start."""
     offload_bytes: int = UNLIMITED
     """The RAM tier of the prefix cache, for all layers together."""

@@ -110,8 +110,8 @@ class MemoryLayout:
             reserved = MemoryUsage(weight_bytes=self.reserved.gpu_bytes, kv_bytes=0)
             return sum_usage([reserved, *(gpu_usage(model, padded) for model in self.models)])
         reserved = MemoryUsage(weight_bytes=self.reserved.host_bytes, kv_bytes=0)
-        tap_context_tokens = min(padded.context_tokens, self.drafter.max_tap_tokens or padded.context_tokens)
-        tap_tokens = cached_tokens(self.target, padded._replace(context_tokens=tap_context_tokens))
+        tap_context_tokens = min(padded.max_context, self.drafter.max_tap_tokens or padded.max_context)
+        tap_tokens = cached_tokens(self.target, padded._replace(max_context=tap_context_tokens))
         taps = MemoryUsage(weight_bytes=0, kv_bytes=tap_tokens * self.drafter.tap_bytes_per_token)
         models = [replace(model, on_gpu=False) for model in self.models] if self.free.is_unified else self.models
         return sum_usage([reserved, taps, *(host_usage(model, padded) for model in models)])
@@ -150,13 +150,13 @@ class MemoryLayout:
         requested_shape = self.shape._replace(slots=given_or(self.request.slots, 1))
         is_modest = cached_tokens(self.target, requested_shape) <= PREFERRED_CONTEXT_TOKENS
         # A context that cannot be any shorter may use the hard limit too.
-        is_shortest = self.request.max_context is not AUTO or self.shape.context_tokens <= MIN_CONTEXT_TOKENS
+        is_shortest = self.request.max_context is not AUTO or self.shape.max_context <= MIN_CONTEXT_TOKENS
         return usage.kv_bytes <= (budget.hard_bytes if is_modest or is_shortest else budget.soft_bytes)
 
     def fits(self) -> bool:
         # With a sliding window only the rotary tables grow with the context. They may take 1 % of the memory.
         free_bytes = self.free.gpu_bytes if self.target.on_gpu else self.free.host_bytes
-        if self.shape.context_tokens * self.target.table_bytes > free_bytes / 100:
+        if self.shape.max_context * self.target.table_bytes > free_bytes / 100:
             return False
         return self.fits_on(MemoryKind.HOST) and self.fits_on(MemoryKind.GPU)
 
@@ -179,7 +179,7 @@ class MemoryLayout:
         """Return the size of a prefix cache with which a chat of up to 32K tokens survives a side request."""
         needed_bytes: float = ESSENTIAL_SAVED_STATES * self.target.saved_state_bytes
         if self.shape.slots == 1:  # the side request takes the chat's slot
-            tokens = min(self.shape.context_tokens, PREFERRED_CONTEXT_TOKENS)
+            tokens = min(self.shape.max_context, PREFERRED_CONTEXT_TOKENS)
             needed_bytes += SAVED_KV_OVERHEAD * tokens * (self.target.position_bytes + self.drafter.tap_bytes_per_token)
         return _round_up_to_gib(needed_bytes)
 

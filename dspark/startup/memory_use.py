@@ -29,11 +29,11 @@ class MemoryAmount(NamedTuple):
 
 
 class CacheShape(NamedTuple):
-    """The size of a KV cache. `pool_tokens` bounds all slots together, in engines whose slots share a KV pool."""
+    """The size of a KV cache. `kv_cache_tokens` bounds all slots together, in engines whose slots share a KV pool."""
 
     slots: int
-    context_tokens: int
-    pool_tokens: int
+    max_context: int
+    kv_cache_tokens: int
 
 
 class MemoryUsage(NamedTuple):
@@ -94,8 +94,8 @@ def cached_tokens(model: Footprint, shape: CacheShape) -> int:
 
     A step may exceed the KV pool by a few hundred tokens, which the margins cover.
     """
-    all_slots_tokens = shape.slots * min(shape.context_tokens, model.max_context)
-    return min(all_slots_tokens, shape.pool_tokens) if model.has_kv_pool else all_slots_tokens
+    all_slots_tokens = shape.slots * min(shape.max_context, model.max_context)
+    return min(all_slots_tokens, shape.kv_cache_tokens) if model.has_kv_pool else all_slots_tokens
 
 
 def gpu_overhead_bytes(model: Footprint) -> float:
@@ -133,7 +133,7 @@ def _usage(model: Footprint, part: OffloadedPart, shape: CacheShape, device_coun
         bytes_per_token += device_count * model.score_bytes * model.micro_batch_tokens / DEFAULT_MICRO_BATCH_TOKENS
     # A context that is shorter than the sliding window fills only part of the window's ring buffer.
     ring_share = (
-        min(shape.context_tokens, model.max_context, model.ring_positions) / model.ring_positions
+        min(shape.max_context, model.max_context, model.ring_positions) / model.ring_positions
         if model.ring_positions
         else 1
     )

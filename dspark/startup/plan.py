@@ -140,7 +140,7 @@ class MemoryPlan:
 
     context: ContextChoice
     slots: int
-    kv_pool_tokens: int
+    kv_cache_tokens: int
     """The most tokens that all slots hold together."""
     prefix_cache_gib: float
     needed_prefix_cache_gib: float
@@ -159,7 +159,7 @@ class MemoryPlan:
     @property
     def is_pool_shared(self) -> bool:
         """Whether the KV pool is too small for every slot to fill its context."""
-        return self.kv_pool_tokens < self.slots * self.context.tokens
+        return self.kv_cache_tokens < self.slots * self.context.tokens
 
     @property
     def keeps_chat_cached(self) -> bool:
@@ -168,7 +168,7 @@ class MemoryPlan:
     def __str__(self) -> str:
         requests = f"up to {self.slots} requests at once" if self.slots > 1 else "1 request at a time"
         if self.slots > 1 and self.is_pool_shared:
-            requests += f", which share a KV cache of {self.kv_pool_tokens:,} tokens"
+            requests += f", which share a KV cache of {self.kv_cache_tokens:,} tokens"
         parts = [str(self.context), requests]
         if self.gpu_layers:
             parts.append(str(self.gpu_layers))
@@ -225,13 +225,13 @@ def make_plan(
     # Step 5: the prefix cache.
     prefix_cache_gib = given_or(request.prefix_cache_gib, _default_prefix_cache_gib(layout))
 
-    tokens = layout.shape.context_tokens
+    tokens = layout.shape.max_context
     workers = layout.drafter.workers
     is_drafter_dropped = bool(drafter.workers) and not workers
     return MemoryPlan(
         context=longest if tokens == longest.tokens else ContextChoice(tokens, target.max_context, ContextLimit.MEMORY),
         slots=layout.shape.slots,
-        kv_pool_tokens=layout.shape.pool_tokens,
+        kv_cache_tokens=layout.shape.kv_cache_tokens,
         prefix_cache_gib=prefix_cache_gib,
         needed_prefix_cache_gib=layout.chat_cache_gib(),
         peak_usage=MemoryAmount(layout.usage(MemoryKind.HOST).total_bytes, layout.usage(MemoryKind.GPU).total_bytes),
@@ -267,13 +267,13 @@ def _rank(layout: MemoryLayout) -> PlanRanking:
     # Where the user has sized the prefix cache, the planner gives nothing up for its sake.
     cache_gib = layout.reserved_cache_gib if layout.request.prefix_cache_gib is AUTO else math.inf
     return PlanRanking(
-        essential_context_tokens=min(layout.shape.context_tokens, ESSENTIAL_CONTEXT_TOKENS),
+        essential_context_tokens=min(layout.shape.max_context, ESSENTIAL_CONTEXT_TOKENS),
         saved_states=_largest(range(ESSENTIAL_SAVED_STATES + 1), lambda count: layout.states_gib(count) <= cache_gib),
         gpu_layers=offload.gpu_layers if offload else 0,
         has_second_slot=layout.shape.slots > 1,
         survives_side_request=layout.chat_cache_gib() <= cache_gib,
         has_target_specific_drafter=bool(workers) and layout.drafter.is_target_specific,
-        preferred_context_tokens=layout.shape.context_tokens,
+        preferred_context_tokens=layout.shape.max_context,
         has_all_experts_on_gpu=offload is None or offload.host_expert_bytes == 0,
         has_unquantised_kv_cache=not layout.has_int8_kv_cache,
         has_drafter=bool(workers),
@@ -425,7 +425,7 @@ def _add_draft_layers(layout: MemoryLayout, requested: DrafterCost) -> MemoryLay
 
 def _lengthen_context(layout: MemoryLayout, lengths: Sequence[int]) -> MemoryLayout:
     """Grow a context that has reached `PREFERRED_CONTEXT_TOKENS` as far as fits (step 4)."""
-    current_tokens = layout.shape.context_tokens
+    current_tokens = layout.shape.max_context
     if current_tokens < PREFERRED_CONTEXT_TOKENS:
         return layout
     return _largest([layout.with_context(tokens) for tokens in lengths if tokens >= current_tokens], MemoryLayout.fits)
@@ -443,13 +443,13 @@ def _enlarge_pool(layout: MemoryLayout) -> MemoryLayout:
     """Grow the KV pool from one context towards a full context for every slot (step 4)."""
     shape = layout.shape
     requested_tokens = layout.request.kv_cache_tokens
-    all_slots_tokens = shape.slots * shape.context_tokens
+    all_slots_tokens = shape.slots * shape.max_context
     max_tokens = min(all_slots_tokens, given_or(requested_tokens, all_slots_tokens))
     if not layout.target.has_kv_pool:  # every slot has its own memory, which is counted already
-        return replace(layout, shape=shape._replace(pool_tokens=max_tokens))
+        return replace(layout, shape=shape._replace(kv_cache_tokens=max_tokens))
     step_tokens = max(1024, max_tokens // 1024)
-    sizes = [*range(shape.context_tokens, max_tokens, step_tokens), max_tokens]
-    shapes = [shape._replace(pool_tokens=tokens) for tokens in sizes]
+    sizes = [*range(shape.max_context, max_tokens, step_tokens), max_tokens]
+    shapes = [shape._replace(kv_cache_tokens=tokens) for tokens in sizes]
     tolerance = 0 if requested_tokens is AUTO else math.inf  # a requested size may use the hard limit
     return replace(layout, shape=_largest(shapes, lambda larger: layout.can_grow_to(larger, tolerance)))
 
@@ -519,7 +519,7 @@ def _check_zero_filled_caches(layout: MemoryLayout) -> None:
     left_bytes = host_bytes - min(sum_usage(usages).weight_bytes, host_bytes / 2)
     if needed_bytes > left_bytes:
         raise ModelConfigError(
-            f"llama.cpp cannot make a cache of {shape.pool_tokens:,} tokens for {shape.slots} requests (it would take "
-            f"{needed_bytes / GIB:.1f} GiB of the host's memory, and {left_bytes / GIB:.1f} GiB are free beside the "
-            "weights): give fewer --slots, or a smaller --max-context"
+            f"llama.cpp cannot make a cache of {shape.kv_cache_tokens:,} tokens for {shape.slots} requests (it would "
+            f"take {needed_bytes / GIB:.1f} GiB of the host's memory, and {left_bytes / GIB:.1f} GiB are free beside "
+            "the weights): give fewer --slots, or a smaller --max-context"
         )

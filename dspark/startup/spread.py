@@ -85,7 +85,7 @@ def _divide_for_shape(model: Footprint, offload: Offload, host_bytes: float, sha
 
     llama.cpp gives the output head to the last device and the first layers to the host, so this walks backwards.
     """
-    score_bytes = shape.pool_tokens * model.score_bytes  # needed on every device that has layers
+    score_bytes = shape.kv_cache_tokens * model.score_bytes  # needed on every device that has layers
     bytes_of_last_layers = [
         gpu_usage(replace(model, score_bytes=0).with_gpu_layers(layers), shape).total_bytes
         for layers in range(len(offload.parts))

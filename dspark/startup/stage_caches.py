@@ -42,18 +42,18 @@ class CacheSizes:
     @classmethod
     def of(cls, shape: CacheShape) -> CacheSizes:
         """Return the sizes of a KV cache that has exactly this shape, and no RAM tier."""
-        limits = CacheLimits(shape.context_tokens, shape.pool_tokens, offload_bytes=0, slots=shape.slots)
+        limits = CacheLimits(shape.max_context, shape.kv_cache_tokens, offload_bytes=0, slots=shape.slots)
         return cls(smallest=shape, preferred=shape, planned=limits, largest=limits)
 
     @property
     def wanted_context_tokens(self) -> int:
         """The context for whose sake a further or a slower machine is taken."""
-        return max(self.planned.context_tokens, min(self.largest.context_tokens, PREFERRED_CONTEXT_TOKENS))
+        return max(self.planned.max_context, min(self.largest.max_context, PREFERRED_CONTEXT_TOKENS))
 
     @property
     def saturating_tokens(self) -> int:
         """The size of a KV pool beyond which more memory does not lengthen the context."""
-        longest_tokens = self.largest.context_tokens
+        longest_tokens = self.largest.max_context
         return longest_tokens if longest_tokens <= self.wanted_context_tokens else 2 * longest_tokens
 
     def choose_context(self, held_tokens: float) -> int:
@@ -62,7 +62,7 @@ class CacheSizes:
         As in the memory plan, a context beyond `PREFERRED_CONTEXT_TOKENS` takes at most half of the memory.
         """
         allowed_tokens = max(min(held_tokens, PREFERRED_CONTEXT_TOKENS), held_tokens / 2)
-        return max(self.planned.context_tokens, round_context(allowed_tokens, self.largest.context_tokens))
+        return max(self.planned.max_context, round_context(allowed_tokens, self.largest.max_context))
 
 
 class CacheSpace(NamedTuple):
@@ -76,8 +76,8 @@ class CacheSpace(NamedTuple):
     offload_share: float
     """Its fraction of each offloaded prefix."""
 
-    def count_bytes(self, pool_tokens: float, offload_bytes: float, slots: int) -> float:
-        return pool_tokens * self.position_bytes + offload_bytes * self.offload_share + slots * self.slot_bytes
+    def count_bytes(self, kv_cache_tokens: float, offload_bytes: float, slots: int) -> float:
+        return kv_cache_tokens * self.position_bytes + offload_bytes * self.offload_share + slots * self.slot_bytes
 
 
 def round_context(tokens: float, longest_tokens: int) -> int:
@@ -90,13 +90,13 @@ def divide_for_caches(
 ) -> StageDivision:
     """Divide the layers so that the context fits, or `wanted_tokens` if that is more, and then the preferred cache."""
     most_tokens = count_most_tokens(costs, capacities, sizes.smallest, max(sizes.saturating_tokens, wanted_tokens))
-    context_tokens = min(most_tokens, max(sizes.choose_context(most_tokens), wanted_tokens))
-    needed = sizes.smallest._replace(pool_tokens=max(context_tokens, sizes.smallest.pool_tokens))
+    max_context = min(most_tokens, max(sizes.choose_context(most_tokens), wanted_tokens))
+    needed = sizes.smallest._replace(kv_cache_tokens=max(max_context, sizes.smallest.kv_cache_tokens))
     shape = sizes.preferred
-    while shape.pool_tokens >= needed.pool_tokens:
+    while shape.kv_cache_tokens >= needed.kv_cache_tokens:
         if can_hold(costs, capacities, shape):
             return divide_layers(costs, capacities, shape)
-        shape = shape._replace(pool_tokens=shape.pool_tokens // 2)
+        shape = shape._replace(kv_cache_tokens=shape.kv_cache_tokens // 2)
     return divide_layers(costs, capacities, needed)
 
 
@@ -145,16 +145,16 @@ def limit_stage_caches(
     """Return the limits of the caches on pipeline stages that have these layers."""
     spaces = list_stage_spaces(costs, capacities, all_layers)
     most_tokens = count_most_tokens(costs, capacities, sizes.smallest, sizes.saturating_tokens)
-    held_context_tokens = round_context(count_held_tokens(spaces, sizes.smallest.slots), sizes.largest.context_tokens)
-    context_tokens = min(sizes.choose_context(most_tokens), max(held_context_tokens, sizes.planned.context_tokens))
-    return limit_caches(spaces, sizes, context_tokens)
+    held_context_tokens = round_context(count_held_tokens(spaces, sizes.smallest.slots), sizes.largest.max_context)
+    max_context = min(sizes.choose_context(most_tokens), max(held_context_tokens, sizes.planned.max_context))
+    return limit_caches(spaces, sizes, max_context)
 
 
-def limit_caches(spaces: Sequence[CacheSpace], sizes: CacheSizes, context_tokens: int) -> CacheLimits:
+def limit_caches(spaces: Sequence[CacheSpace], sizes: CacheSizes, max_context: int) -> CacheLimits:
     """Return the largest caches that all machines hold. One request with the whole context comes first."""
     slots = sizes.smallest.slots
-    pool_tokens = max(1, int(min(context_tokens, count_held_tokens(spaces, slots, borrows_margin=True))))
-    limits = CacheLimits(context_tokens, pool_tokens, offload_bytes=0, slots=slots)
+    kv_cache_tokens = max(1, int(min(max_context, count_held_tokens(spaces, slots, borrows_margin=True))))
+    limits = CacheLimits(max_context, kv_cache_tokens, offload_bytes=0, slots=slots)
     # A recurrent model has no cache hit without saved states, so a large planned pool must not crowd them out.
     limits = _grow(spaces, limits, limits._replace(offload_bytes=sizes.planned.offload_bytes), memory_share=0.5)
     limits = _grow(spaces, limits, sizes.planned, memory_share=1)
@@ -163,18 +163,18 @@ def limit_caches(spaces: Sequence[CacheSpace], sizes: CacheSizes, context_tokens
 
 def _grow(spaces: Sequence[CacheSpace], limits: CacheLimits, goal: CacheLimits, memory_share: float) -> CacheLimits:
     """Move all sizes the same part of the way towards `goal`, with a share of the memory that `limits` leave."""
-    more_tokens = max(0, goal.pool_tokens - limits.pool_tokens)
+    more_tokens = max(0, goal.kv_cache_tokens - limits.kv_cache_tokens)
     more_bytes = max(0, goal.offload_bytes - limits.offload_bytes)
     more_slots = max(0, goal.slots - limits.slots)
     fraction = 1.0
     for space in spaces:
-        taken_bytes = space.count_bytes(limits.pool_tokens + _TRANSIENT_TOKENS, limits.offload_bytes, limits.slots)
+        taken_bytes = space.count_bytes(limits.kv_cache_tokens + _TRANSIENT_TOKENS, limits.offload_bytes, limits.slots)
         if wanted_bytes := space.count_bytes(more_tokens, more_bytes, more_slots):
             fraction = min(fraction, memory_share * max(0, space.spare_bytes - taken_bytes) / wanted_bytes)
     if any(space.slot_bytes for space in spaces):  # otherwise a slot takes no memory
         more_slots = int(fraction * more_slots)
     return limits._replace(
-        pool_tokens=limits.pool_tokens + int(fraction * more_tokens),
+        kv_cache_tokens=limits.kv_cache_tokens + int(fraction * more_tokens),
         offload_bytes=limits.offload_bytes + int(fraction * more_bytes),
         slots=limits.slots + more_slots,
     )

@@ -113,8 +113,8 @@ def count_most_tokens(
 ) -> int:
     """Return the largest KV pool, up to `enough_tokens`, that any division holds with the slots of `shape`."""
 
-    def is_too_large(pool_tokens: int) -> bool:
-        return not can_hold(costs, capacities, shape._replace(pool_tokens=pool_tokens))
+    def is_too_large(kv_cache_tokens: int) -> bool:
+        return not can_hold(costs, capacities, shape._replace(kv_cache_tokens=kv_cache_tokens))
 
     if not is_too_large(enough_tokens):
         return enough_tokens
@@ -127,4 +127,4 @@ def _round_speed(ratio: float) -> float:
 
 def count_layer_bytes(layer: LayerCost, shape: CacheShape) -> float:
     """Return the memory that a layer takes with a KV cache of this shape."""
-    return layer.weight_bytes + shape.pool_tokens * layer.position_bytes + shape.slots * layer.slot_bytes
+    return layer.weight_bytes + shape.kv_cache_tokens * layer.position_bytes + shape.slots * layer.slot_bytes

@@ -17,7 +17,7 @@ ALL_LAYERS = GpuLayers(40, 40, "CUDA0", is_planned=True, cpu_moe_layers=0, micro
 GOOD_PLAN = MemoryPlan(
     context=ContextChoice(32_768, 131_072, ContextLimit.MEMORY),
     slots=2,
-    kv_pool_tokens=32_768,
+    kv_cache_tokens=32_768,
     prefix_cache_gib=0,
     needed_prefix_cache_gib=0,
     peak_usage=MemoryAmount(GIB),

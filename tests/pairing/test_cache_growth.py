@@ -59,12 +59,12 @@ def test_forced_stages_lengthen_the_short_context_of_a_model_that_fits(resolve_o
     assert not planner.needs_guests
     assert planner.limit_caches(None) == alone.planned
     limits = planner.limit_caches(planner.choose([make_machine()]))
-    assert alone.max_context < limits.context_tokens <= limits.pool_tokens
+    assert alone.max_context < limits.max_context <= limits.kv_cache_tokens
 
 
 def test_a_given_context_does_not_grow(resolve_on_small_host):
     planner = make_planner(resolve_on_small_host(may_get_stages=True, max_context=1000))
-    assert planner.limit_caches(planner.choose([make_machine()])).context_tokens == 1000
+    assert planner.limit_caches(planner.choose([make_machine()])).max_context == 1000
 
 
 def test_a_small_guest_limits_the_caches_of_a_large_host(target):
@@ -75,14 +75,14 @@ def test_a_small_guest_limits_the_caches_of_a_large_host(target):
     layout = planner.choose([make_machine(usable_gib=usable_bytes / 2**30, speed=0.01)])
     limits = planner.limit_caches(layout)
     assert len(layout.layers[0]) == 1
-    assert limits.pool_tokens >= 1024
-    assert 1024 < limits.pool_tokens + limits.offload_bytes / planner.sizes.position_bytes <= 3000
+    assert limits.kv_cache_tokens >= 1024
+    assert 1024 < limits.kv_cache_tokens + limits.offload_bytes / planner.sizes.position_bytes <= 3000
 
 
 def test_node_zero_leaves_the_context_open_until_the_nodes_are_measured(resolve_on_small_host, monkeypatch):
     place = placement.place(ParallelismOptions(nnodes=2, pipeline_parallel_size=2, master_addr="127.0.0.1"), {})
     model = resolve_on_small_host(place)
-    assert model.planned.context_tokens < model.max_context
+    assert model.planned.max_context < model.max_context
 
     other_replicas = common_kv.ReplicaKvAdvice(common_kv.KvSettings(context_tokens=2048, is_int8=False))
     monkeypatch.setenv(common_kv.VARIABLE, other_replicas.as_variables()[common_kv.VARIABLE])

@@ -74,7 +74,7 @@ def test_after_a_loss_the_layers_leave_as_much_cache_as_they_can_and_the_pool_sh
     planner = make_planner(host_bytes=12 * GIB)
     layout = planner.plan_stages([make_machine(usable_gib=11, speed=3)])
     assert len(layout.layers[0]) <= 35, "speed alone would give it the 43 layers whose weights fit"
-    assert 16_384 <= planner.limit_caches(layout).pool_tokens <= 5 * GIB / SIZES.position_bytes
+    assert 16_384 <= planner.limit_caches(layout).kv_cache_tokens <= 5 * GIB / SIZES.position_bytes
 
 
 @pytest.mark.parametrize(
@@ -192,12 +192,12 @@ def test_each_refusal_of_a_download_leads_to_a_smaller_part():
     assert "its disk is full" in planner.find_disk_faults([machine])["laptop"]
 
 
-def plan_from(context_tokens, **changes):
+def plan_from(max_context, **changes):
     """Return the planner of a server whose first machines gave it this context, of a model's 131,072 tokens."""
-    planned = CacheLimits(context_tokens, context_tokens, offload_bytes=0, slots=1)
+    planned = CacheLimits(max_context, max_context, offload_bytes=0, slots=1)
     caches = CacheSizes(
         smallest=CacheShape(1, 2048, 2048),
-        preferred=CacheShape(1, context_tokens, context_tokens),
+        preferred=CacheShape(1, max_context, max_context),
         planned=planned,
         largest=CacheLimits(131_072, 8 * 131_072, offload_bytes=8 * GIB, slots=8),
     )
@@ -209,18 +209,18 @@ def test_the_context_follows_the_machines_and_not_the_order_of_their_arrival():
     large = make_machine("large", usable_gib=60, speed=0.2)
     planner = plan_from(4096)
     current = planner.choose([small])
-    assert planner.limit_caches(current).context_tokens < 16_384
+    assert planner.limit_caches(current).max_context < 16_384
     layout = planner.choose([small, large], current)
     assert planner.is_better(layout, current), "a slow machine is worth a useful context"
-    assert planner.limit_caches(layout).context_tokens == 131_072
+    assert planner.limit_caches(layout).max_context == 131_072
     assert planner.limit_caches(layout).slots == 8
 
 
 def test_a_loss_keeps_the_announced_context_and_limits_the_pool():
     planner = plan_from(131_072)
     limits = planner.limit_caches(planner.choose([make_machine(usable_gib=8.5)]))
-    assert limits.context_tokens == 131_072
-    assert 2048 <= limits.pool_tokens <= GIB / 2 / SIZES.position_bytes
+    assert limits.max_context == 131_072
+    assert 2048 <= limits.kv_cache_tokens <= GIB / 2 / SIZES.position_bytes
 
 
 def test_the_start_does_not_trade_the_context_of_the_largest_guest_for_speed():
@@ -233,4 +233,4 @@ def test_a_rank_that_has_the_only_kv_head_limits_the_pool_by_all_of_it():
     sizes = replace(SIZES, kv_shares_by_parts=dict.fromkeys(range(1, 16), (1.0, 1.0)))
     planner = make_planner(sizes=sizes)
     limits = planner.limit_caches(planner.plan_ranks(make_machine(usable_gib=12)))
-    assert 16_384 <= limits.pool_tokens <= 3 * GIB / SIZES.position_bytes
+    assert 16_384 <= limits.kv_cache_tokens <= 3 * GIB / SIZES.position_bytes

@@ -16,7 +16,7 @@ from tests.parallel.pipelines import FAMILIES
 pytestmark = pytest.mark.system
 
 COSTS = ModelCosts([LayerCost(products=100, weight_bytes=90, position_bytes=1)] * 12, LayerCost(100, 200))
-SHAPE = CacheShape(slots=1, context_tokens=10, pool_tokens=10)
+SHAPE = CacheShape(slots=1, max_context=10, kv_cache_tokens=10)
 
 
 @pytest.mark.parametrize(

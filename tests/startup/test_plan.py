@@ -40,7 +40,7 @@ def planned(
 
 
 def sizes_of(plan):
-    return plan.context.tokens, plan.slots, plan.kv_pool_tokens if plan.is_pool_shared else None
+    return plan.context.tokens, plan.slots, plan.kv_cache_tokens if plan.is_pool_shared else None
 
 
 def chosen(*arguments, **options):

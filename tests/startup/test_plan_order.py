@@ -93,14 +93,14 @@ def order(model, plan):
         -layers.cpu_moe_layers if layers else 0,
         plan.context.tokens,
         plan.slots,
-        plan.kv_pool_tokens,
+        plan.kv_cache_tokens,
     )
 
 
 def check_margins(model, plan, host_gib, vram_gib):
     """With all caches full, 1 GiB stays free. On the host and on torch it may be half of what the weights leave."""
     position_bytes = model.position_bytes // 2 if plan.has_int8_kv_cache else model.position_bytes
-    kv_gib = plan.kv_pool_tokens * position_bytes / GIB + plan.slots * model.state_gib
+    kv_gib = plan.kv_cache_tokens * position_bytes / GIB + plan.slots * model.state_gib
     head_gib = 0 if plan.drafter_fallback else model.head_gib
     weights_gib = model.dense_gib + model.experts_gib + head_gib
 

@@ -84,7 +84,7 @@ def weightless_server(pair, plan):
         target,
         slots=plan.slots,
         max_context=plan.context.tokens,
-        kv_cache_tokens=plan.kv_pool_tokens,
+        kv_cache_tokens=plan.kv_cache_tokens,
         prefix_cache_gib=plan.prefix_cache_gib,
         prefill_chunk=pair.engine.prefill_chunk_tokens(),
     )
@@ -196,7 +196,7 @@ def rpc_address():
 def load_log_of_llama_server(path, address, plan, margin_bytes):
     """Return the log of its real load, from the end of --fit until all tensors are placed."""
     options = f"--host 127.0.0.1 --port {free_port()} --rpc {address} -v --fit on --spec-type draft-mtp --no-repack"
-    options += f" -c {plan.kv_pool_tokens} -np {plan.slots} --kv-unified --fit-target {margin_bytes >> 20}"
+    options += f" -c {plan.kv_cache_tokens} -np {plan.slots} --kv-unified --fit-target {margin_bytes >> 20}"
     command = [LLAMA_SERVER, "-m", path, *options.split()]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, errors="replace") as server:
         try:

@@ -217,7 +217,7 @@ def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Wor
     plan = plan_drafter(spec, loading, chooses_context=settings.max_context is AUTO)
     # A verifier with the same pool may exceed it by one step of each request.
     has_pool = plan.is_pool_shared and spec.footprint(loading.options).has_kv_pool
-    pool = plan.kv_pool_tokens + loading.slots * STEP_TOKENS if has_pool else None
+    pool = plan.kv_cache_tokens + loading.slots * STEP_TOKENS if has_pool else None
     context = plan.context
     loading = replace(loading, length=plan.context.tokens, pool=pool)
     if plan.gpu_layers and plan.gpu_layers.is_planned:

@@ -79,7 +79,7 @@ def _describe_plan(pair: ModelPair, plan: MemoryPlan, has_gpu: bool) -> dict[str
         **experts,
         "context": plan.context.tokens,
         "slots": plan.slots,
-        "tokens of all slots": plan.kv_pool_tokens,
+        "tokens of all slots": plan.kv_cache_tokens,
         "cache": "int8" if plan.has_int8_kv_cache else unquantised_dtype,
         "drafter": pair.drafter.directory.as_posix() if pair.drafter else "copies",
         **images,

@@ -37,7 +37,7 @@ class ResolvedModel:
     pair: ModelPair
     slots: int
     max_context: int
-    kv_pool_tokens: int | None
+    kv_cache_tokens: int | None
     """The bound on the tokens of all slots together, or None if every slot can fill its context."""
     prefix_cache_gib: float
     gpu_layers: GpuLayers | None
@@ -50,8 +50,8 @@ class ResolvedModel:
     @property
     def largest(self) -> CacheLimits:
         """The sizes with which the engine starts."""
-        pool_tokens = self.kv_pool_tokens or self.slots * self.max_context
-        return CacheLimits(self.max_context, pool_tokens, int(self.prefix_cache_gib * 2**30), self.slots)
+        kv_cache_tokens = self.kv_cache_tokens or self.slots * self.max_context
+        return CacheLimits(self.max_context, kv_cache_tokens, int(self.prefix_cache_gib * 2**30), self.slots)
 
     @property
     def planned(self) -> CacheLimits:
@@ -66,10 +66,10 @@ class ResolvedModel:
         from dspark.startup.stage_caches import CacheSizes
 
         planned = self.planned
-        shortest_tokens = min(planned.context_tokens, MIN_CONTEXT_TOKENS)
+        shortest_tokens = min(planned.max_context, MIN_CONTEXT_TOKENS)
         return CacheSizes(
             smallest=CacheShape(given_or(self.requested.slots, 1), shortest_tokens, shortest_tokens),
-            preferred=CacheShape(planned.slots, planned.context_tokens, planned.pool_tokens),
+            preferred=CacheShape(planned.slots, planned.max_context, planned.kv_cache_tokens),
             planned=planned,
             largest=self.largest,
         )
@@ -82,7 +82,7 @@ class ResolvedModel:
             target=pinned_names.of_target(self.pair.target.located),
             slots=self.slots,
             max_context=self.max_context,
-            kv_cache_tokens=AUTO if self.kv_pool_tokens is None else self.kv_pool_tokens,
+            kv_cache_tokens=AUTO if self.kv_cache_tokens is None else self.kv_cache_tokens,
             kv_cache_dtype=self.pair.engine.options.kv_cache_dtype,
             prefix_cache_gib=self.prefix_cache_gib,
         )
@@ -119,11 +119,11 @@ def _refuse_contradictions(options: ModelOptions) -> None:
             f"--image-min-tokens {options.image_min_tokens} is more than --image-max-tokens "
             f"{options.image_max_tokens}: lower the first, or raise the second"
         )
-    context_tokens = given_or(options.max_context, 0)
-    if given_or(options.kv_cache_tokens, context_tokens) < context_tokens:
+    max_context = given_or(options.max_context, 0)
+    if given_or(options.kv_cache_tokens, max_context) < max_context:
         raise UserError(
             f"--kv-cache-tokens {options.kv_cache_tokens} cannot hold one request of full length: "
-            f"give at least {context_tokens}, or a smaller --max-context"
+            f"give at least {max_context}, or a smaller --max-context"
         )
 
 
@@ -188,13 +188,13 @@ def _allow_growth(model: ResolvedModel, workers: int, options: ModelOptions) -> 
         return model
     planned = model.planned
     slots = max(planned.slots, plan.slots)
-    context_tokens = max(planned.context_tokens, min(plan.context.tokens, _find_common_context(model)))
-    pool_tokens = max(planned.pool_tokens, plan.kv_pool_tokens)
+    max_context = max(planned.max_context, min(plan.context.tokens, _find_common_context(model)))
+    kv_cache_tokens = max(planned.kv_cache_tokens, plan.kv_cache_tokens)
     return replace(
         model,
         slots=slots,
-        max_context=context_tokens,
-        kv_pool_tokens=pool_tokens if pool_tokens < slots * context_tokens else None,
+        max_context=max_context,
+        kv_cache_tokens=kv_cache_tokens if kv_cache_tokens < slots * max_context else None,
         prefix_cache_gib=max(model.prefix_cache_gib, plan.prefix_cache_gib),
         first_limits=planned,
     )
@@ -214,11 +214,11 @@ def _allow_preferred_context(model: ResolvedModel, workers: int) -> ResolvedMode
 
     options = model.requested
     engine = model.pair.engine
-    pool_tokens = min(given_or(options.kv_cache_tokens, PREFERRED_CONTEXT_TOKENS), PREFERRED_CONTEXT_TOKENS)
-    is_short = options.max_context is AUTO and model.max_context < min(pool_tokens, engine.description.max_context)
+    kv_cache_tokens = min(given_or(options.kv_cache_tokens, PREFERRED_CONTEXT_TOKENS), PREFERRED_CONTEXT_TOKENS)
+    is_short = options.max_context is AUTO and model.max_context < min(kv_cache_tokens, engine.description.max_context)
     if not is_short:
         return model
-    return _allow_growth(model, workers, replace(options, kv_cache_tokens=pool_tokens))
+    return _allow_growth(model, workers, replace(options, kv_cache_tokens=kv_cache_tokens))
 
 
 def fit(
@@ -257,7 +257,7 @@ def fit(
         pair=fitted_pair,
         slots=plan.slots,
         max_context=plan.context.tokens,
-        kv_pool_tokens=plan.kv_pool_tokens if plan.is_pool_shared else None,
+        kv_cache_tokens=plan.kv_cache_tokens if plan.is_pool_shared else None,
         prefix_cache_gib=plan.prefix_cache_gib,
         gpu_layers=plan.gpu_layers,
         draft_gpu_layers=plan.draft_gpu_layers,

@@ -77,7 +77,7 @@ def resolve_model(options: ModelOptions, pair: ModelPair) -> ResolvedModel:
         pair=pair,
         slots=given_or(options.slots, VERIFIER_SLOTS),
         max_context=options.max_context,
-        kv_pool_tokens=given_or(options.kv_cache_tokens, None),
+        kv_cache_tokens=given_or(options.kv_cache_tokens, None),
         prefix_cache_gib=given_or(options.prefix_cache_gib, 0.0),
         gpu_layers=None,
         draft_gpu_layers=None,

@@ -273,7 +273,7 @@ def engine_settings(model: ResolvedModel, decoding: DecodingOptions) -> EngineSe
         slots=model.slots,
         max_context=model.max_context,
         prefill_chunk=model.pair.engine.prefill_chunk_tokens(),
-        kv_cache_tokens=model.kv_pool_tokens,
+        kv_cache_tokens=model.kv_cache_tokens,
         prefix_cache_gib=model.prefix_cache_gib,
         cache_limits=model.first_limits,
         enable_prefix_caching=model.requested.enable_prefix_caching,

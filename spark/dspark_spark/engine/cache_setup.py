@@ -31,7 +31,7 @@ def configure_cache(
         enabled=enabled,
         prefill_chunk=settings.prefill_chunk,
         ram_bytes=int((settings.prefix_cache_gib or 0) * 2**30) if can_offload else 0,
-        pool_tokens=settings.kv_cache_tokens,
+        kv_cache_tokens=settings.kv_cache_tokens,
         max_drafts=max_drafts,
         piece_tokens=settings.transfer_piece_tokens,
     )
@@ -39,13 +39,13 @@ def configure_cache(
 
 def limit_cache(config: CacheConfig, limits: CacheLimits) -> CacheConfig:
     """Return the sizes of the caches on machines that have these limits."""
-    pool_tokens = config.pool_tokens
-    if limits.pool_tokens < (pool_tokens or config.slots * config.slot_tokens):
-        pool_tokens = limits.pool_tokens
+    kv_cache_tokens = config.kv_cache_tokens
+    if limits.kv_cache_tokens < (kv_cache_tokens or config.slots * config.slot_tokens):
+        kv_cache_tokens = limits.kv_cache_tokens
     return replace(
         config,
         slots=min(config.slots, limits.slots),
-        pool_tokens=pool_tokens,
+        kv_cache_tokens=kv_cache_tokens,
         ram_bytes=min(config.ram_bytes, limits.offload_bytes),
     )
 
@@ -65,7 +65,7 @@ def make_draft_contexts(
     settings: EngineSettings, config: CacheConfig, target: ModelDescription, drafter: ResolvedDrafter, link: DraftSource
 ) -> DraftContexts:
     """Create the draft contexts, with memory for the taps of all that the KV cache and the prefix cache can hold."""
-    pool_tokens = settings.kv_cache_tokens
+    kv_cache_tokens = settings.kv_cache_tokens
     return DraftContexts(
         drafter,
         link,
@@ -74,7 +74,7 @@ def make_draft_contexts(
         settings.audit_rate,
         cached_positions=_count_cacheable_taps(config, settings.max_context, target, drafter),
         recurrent=target.saves_states,
-        pool=pool_tokens + pool_slack(settings.slots, config.max_drafts) if pool_tokens else None,
+        pool=kv_cache_tokens + pool_slack(settings.slots, config.max_drafts) if kv_cache_tokens else None,
     )
 
 
@@ -86,8 +86,8 @@ def _count_cacheable_taps(
         return 0
     per_text = max_cached_taps(drafter.config, max_context, target.saves_states)
     in_slots = config.slots * per_text
-    if config.pool_tokens:
-        in_slots = min(in_slots, config.pool_tokens)
+    if config.kv_cache_tokens:
+        in_slots = min(in_slots, config.kv_cache_tokens)
     token_bytes = target.position_bytes + 2 * drafter.config.tap_width  # taps are bf16
     in_ram_tier = min(config.ram_bytes // max(1, token_bytes), MAX_OFFLOADED_TEXTS * per_text)
     return in_slots + in_ram_tier

@@ -153,7 +153,7 @@ class Engine:
         self._cache_config = cache_config
         self.cache_limits = settings.cache_limits
         """The limits that take effect with the next target, whose machines may have more or less memory."""
-        self.max_context = min(settings.max_context, self.cache_limits.context_tokens)
+        self.max_context = min(settings.max_context, self.cache_limits.max_context)
         """The context with the latest target."""
         self._earlier_counts = PrefixCounts()
         self.scheduler = Scheduler(self._on_start, self._on_stop)
@@ -255,7 +255,7 @@ class Engine:
         )
         if self.planner is not None:
             self.planner.change_target(time_pass)
-        max_context = min(settings.max_context, limits.context_tokens)
+        max_context = min(settings.max_context, limits.max_context)
         if max_context != self.max_context:
             logger.info("the context is now %s tokens, to suit the machines' memory", f"{max_context:,}")
         self.max_context = max_context
@@ -344,8 +344,8 @@ class Engine:
         if self.link is not None and not (is_quiet and now_s < self._next_pump_s):
             self._next_pump_s = now_s + QUIET_PUMP_INTERVAL_S
             self.link.pump()
-        if (pool_tokens := self.cache.pool.capacity_tokens) < self.settings.max_context or self.scheduler.parked:
-            self.overlong.enforce(pool_tokens, now_s)
+        if (kv_cache_tokens := self.cache.pool.capacity_tokens) < self.settings.max_context or self.scheduler.parked:
+            self.overlong.enforce(kv_cache_tokens, now_s)
         has_transfer_time = self._transfers.grant_piece(now_s)
         self.scheduler.admit(has_transfer_time)
         if self.embeddings.has_work:

@@ -25,16 +25,16 @@ class OverlongRequests:
         self._scheduler = scheduler
         self._end_request = end_request
 
-    def enforce(self, pool_tokens: float, now_s: float) -> None:
+    def enforce(self, kv_cache_tokens: float, now_s: float) -> None:
         """Park or end each request that exceeds the KV pool, and queue the parked ones again that fit it."""
-        self._scheduler.unpark_within(pool_tokens)
+        self._scheduler.unpark_within(kv_cache_tokens)
         for sequence in self._scheduler.list_requests():
-            if len(sequence.tokens) <= pool_tokens:
+            if len(sequence.tokens) <= kv_cache_tokens:
                 continue
             if self.expects_other_target() and now_s < self._start_or_continue_wait(sequence, now_s):
                 self._scheduler.park(sequence)
             else:
-                self._end_request(sequence.request.request_id, _make_last_delta(sequence, int(pool_tokens)))
+                self._end_request(sequence.request.request_id, _make_last_delta(sequence, int(kv_cache_tokens)))
 
     def _start_or_continue_wait(self, sequence: Sequence, now_s: float) -> float:
         """Return the time at which the request's wait ends. Targets that come and go do not prolong it."""
@@ -45,13 +45,13 @@ class OverlongRequests:
         return sequence.parked_until_s
 
 
-def _make_last_delta(sequence: Sequence, pool_tokens: int) -> Delta:
+def _make_last_delta(sequence: Sequence, kv_cache_tokens: int) -> Delta:
     """Return the end that the request would have had if the context had been as short as the KV pool at its arrival."""
     input_tokens = sequence.prompt_length + len(sequence.request.resumed_ids)
-    shortage = f"the server's machines now have memory for {pool_tokens:,} tokens"
+    shortage = f"the server's machines now have memory for {kv_cache_tokens:,} tokens"
     remedy = "let a further machine run `dspark join --compute`"
-    if input_tokens <= pool_tokens:
+    if input_tokens <= kv_cache_tokens:
         logger.warning("an answer is cut short, because %s: %s", shortage, remedy)
         return Delta(sequence.text.flush(), finish_reason=FINISH_LENGTH, cached_tokens=sequence.cached_tokens or 0)
     error = f"{shortage}: shorten the request, or {remedy}"
-    return Delta(finish_reason=FINISH_ERROR, error=error, refused=True, overflow=(input_tokens, pool_tokens))
+    return Delta(finish_reason=FINISH_ERROR, error=error, refused=True, overflow=(input_tokens, kv_cache_tokens))

@@ -175,10 +175,10 @@ class Scheduler:
         if request_id not in self.parked and (entry := self.withdraw(request_id)) is not None:
             self.parked[request_id] = entry
 
-    def unpark_within(self, pool_tokens: float) -> None:
+    def unpark_within(self, kv_cache_tokens: float) -> None:
         """Give each parked request that fits a KV pool of this size its old place in the queue."""
         for request_id, (sequence, _) in list(self.parked.items()):
-            if len(sequence.tokens) <= pool_tokens:
+            if len(sequence.tokens) <= kv_cache_tokens:
                 self._enqueue(self.parked.pop(request_id))
                 self._may_start = True
 

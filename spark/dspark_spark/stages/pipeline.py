@@ -45,17 +45,17 @@ class Pipeline:
 
         With `sizes`, the caches follow the memory of other machines instead, within `cache_limits`.
         """
-        costs = engine.list_costs(shape.context_tokens)
+        costs = engine.list_costs(shape.max_context)
         with self.group.together():
             capacities = self._measure(engine)
         division = divide_for_caches(costs, capacities, sizes or CacheSizes.of(shape))
         holds_context = True
         if sizes is not None and self._local_size < self.group.size:
             self.cache_limits = limit_stage_caches(costs, capacities, division.layers, sizes)
-            context_tokens = self.cache_limits.context_tokens
-            holds_context = can_hold(costs, capacities, sizes.smallest._replace(pool_tokens=context_tokens))
-            pool_tokens = self.cache_limits.pool_tokens
-            logger.info("on these nodes, the context has %d tokens, and the KV pool %d", context_tokens, pool_tokens)
+            max_context = self.cache_limits.max_context
+            holds_context = can_hold(costs, capacities, sizes.smallest._replace(kv_cache_tokens=max_context))
+            kv_cache_tokens = self.cache_limits.kv_cache_tokens
+            logger.info("on these nodes, the context has %d tokens, and the KV pool %d", max_context, kv_cache_tokens)
         if not (division.fits and holds_context):
             logger.warning(
                 "the pipeline stages' free memory does not hold the model with a full KV cache: "

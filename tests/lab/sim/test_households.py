@@ -65,7 +65,7 @@ PLANTS = {
     "the first guest fixes the context": (
         CacheSizes,
         "choose_context",
-        lambda sizes, held_tokens: sizes.planned.context_tokens,
+        lambda sizes, held_tokens: sizes.planned.max_context,
         "short context",
     ),
     "a refused part is not made smaller": (LayoutPolicy, "on_refused", take_a_refusal_for_a_failure, None),

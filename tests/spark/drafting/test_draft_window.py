@@ -151,14 +151,14 @@ def test_a_recurrent_target_goes_on_from_memory_after_a_hit_on_disk_that_brought
 def test_the_memory_for_taps_goes_by_the_pool_and_not_by_the_slots(block):
     """A system refuses a mapping that is larger than its memory, however little of it would be written."""
     slots = 8
-    pool_tokens = MAX_CONTEXT
+    kv_cache_tokens = MAX_CONTEXT
     parts = replace(block, drafter=replace(block.drafter, config=with_draft_window(block.drafter.config, NO_WINDOW)))
-    settings = plain_settings(slots, MAX_CONTEXT, kv_cache_tokens=pool_tokens)
+    settings = plain_settings(slots, MAX_CONTEXT, kv_cache_tokens=kv_cache_tokens)
     rig = build_rig(parts, worker=parts.worker(slots, MAX_CONTEXT), settings=settings)
     # Four requests of 300 tokens overflow the pool.
     rig.finish(*(rig.ask(TEXT[start : start + 200], max_tokens=100) for start in range(4)))
     taps = rig.engine.core.contexts.client.taps
-    assert len(taps.store.rows) < 1.5 * pool_tokens
+    assert len(taps.store.rows) < 1.5 * kv_cache_tokens
     assert taps.positions["dropped"] == 0
     assert rig.total("num_preemptions_total")
 

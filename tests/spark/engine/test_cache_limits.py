@@ -23,7 +23,7 @@ def change_limits(rig, limits):
     swap_target(rig.engine.core, lambda: rig.parts.model)
 
 
-@pytest.mark.parametrize("limits", [CacheLimits(pool_tokens=96), CacheLimits(slots=2)])
+@pytest.mark.parametrize("limits", [CacheLimits(kv_cache_tokens=96), CacheLimits(slots=2)])
 def test_running_requests_keep_their_text_within_new_limits(parts, limits):
     rig = make_rig(parts)
     expected = [rig.answer(prompt, max_tokens=30).ids for prompt in PROMPTS]
@@ -41,7 +41,7 @@ def test_running_requests_keep_their_text_within_new_limits(parts, limits):
 
 
 def test_the_stated_context_follows_the_limits(parts):
-    rig = make_rig(parts, CacheLimits(context_tokens=32))
+    rig = make_rig(parts, CacheLimits(max_context=32))
     bridge = EngineBridge(rig.engine, "tiny", {"max_context": 32})
     assert bridge.max_context == bridge.describe()["max_context"] == 32
     change_limits(rig, NO_LIMITS)
@@ -54,7 +54,7 @@ def test_a_request_that_outgrows_the_pool_ends_alone_and_says_why(parts):
     growing = rig.ask([8] * 30, max_tokens=60)
     short = rig.ask([9] * 10, max_tokens=20)
     rig.turns(2)
-    change_limits(rig, CacheLimits(pool_tokens=48))
+    change_limits(rig, CacheLimits(kv_cache_tokens=48))
     rig.finish(too_long, growing, short)
     assert [reader.finish for reader in (too_long, growing, short)] == ["error", "length", "length"]
     assert "have memory for 48" in too_long.last.error
@@ -66,7 +66,7 @@ def test_an_answer_that_is_cut_short_keeps_all_its_text(parts):
     rig = make_rig(parts)
     growing = rig.ask([8] * 30, max_tokens=60, stop=("never said",))
     rig.turns(2)
-    change_limits(rig, CacheLimits(pool_tokens=48))
+    change_limits(rig, CacheLimits(kv_cache_tokens=48))
     rig.finish(growing)
     assert growing.text == rig.parts.tokenizer.decode_bytes(growing.ids).decode(errors="replace")
 
@@ -77,7 +77,7 @@ def park_requests(rig):
     rig.engine.core.overlong.max_wait_s = math.inf
     readers = [rig.ask([7] * 60, max_tokens=30), rig.ask([8] * 30, max_tokens=60)]
     rig.turns(4)
-    change_limits(rig, CacheLimits(pool_tokens=48))
+    change_limits(rig, CacheLimits(kv_cache_tokens=48))
     while rig.engine.core.has_work:
         rig.turns(1)
     assert len(rig.engine.core.scheduler.parked) == 2

@@ -565,7 +565,7 @@ def _rebalance(planner: LayoutPlanner, layout: Layout, speeds: Sequence[float]) 
         return max(len(layers) / speed for layers, speed in zip(all_layers, [*speeds, 1.0], strict=True))
 
     guests = [replace(machine, prefill_speed=speed) for machine, speed in zip(layout.guests, speeds, strict=True)]
-    stages = planner.plan_stages(guests, planner.limit_caches(layout).context_tokens)
+    stages = planner.plan_stages(guests, planner.limit_caches(layout).max_context)
     if stages is None or find_bottleneck(layout.layers) < MIN_TURN_SPEEDUP * find_bottleneck(stages.layers):
         return None
     return stages

@@ -233,8 +233,8 @@ class LayoutPlanner:
         if isinstance(layout, StageLayout):
             capacities = self._list_capacities(layout.guests)
             return stage_caches.limit_stage_caches(self.sizes.costs, capacities, layout.layers, caches)
-        context_tokens = caches.choose_context(self._count_held_tokens(layout))
-        return stage_caches.limit_caches(self._list_spaces(layout), caches, context_tokens)
+        max_context = caches.choose_context(self._count_held_tokens(layout))
+        return stage_caches.limit_caches(self._list_spaces(layout), caches, max_context)
 
     def count_host_cache_bytes(self, layout: Layout | None) -> float:
         """Return the memory that the host has for caches beside its weights, in a layout or unsplit."""
@@ -308,10 +308,10 @@ class LayoutPlanner:
         rated = []
         for group in _list_groups(machines):
             if layout := self.plan_stages(group, wanted_tokens):
-                context_tokens = self._rate_context(layout, wanted_tokens)
-                if self.is_forced and context_tokens == wanted_tokens and len(group) == min(len(machines), MAX_GUESTS):
+                max_context = self._rate_context(layout, wanted_tokens)
+                if self.is_forced and max_context == wanted_tokens and len(group) == min(len(machines), MAX_GUESTS):
                     return layout
-                rated.append((context_tokens, layout))
+                rated.append((max_context, layout))
         longest_tokens = max((tokens for tokens, _ in rated), default=0)
         layouts = [layout for tokens, layout in rated if tokens == longest_tokens]
         if self.is_forced:
@@ -331,7 +331,7 @@ class LayoutPlanner:
         return best
 
     def _find_wanted_context(self, current: Layout | None) -> int:
-        return max(self.sizes.caches.wanted_context_tokens, self.limit_caches(current).context_tokens)
+        return max(self.sizes.caches.wanted_context_tokens, self.limit_caches(current).max_context)
 
     def _count_tokens_of_largest(self, machines: Sequence[MeasuredGuest]) -> int:
         """Return the KV cache tokens that the fewest and largest machines hold, as far as that lengthens the context.
@@ -395,7 +395,7 @@ class LayoutPlanner:
         smallest = self.sizes.caches.smallest
         while fitting and not self.needs_guests:  # KV heads are not split, which can exceed its share of the KV cache
             spaces = self._list_rank_spaces(guest, fitting[-1])
-            if stage_caches.count_held_tokens(spaces, smallest.slots, borrows_margin=True) >= smallest.pool_tokens:
+            if stage_caches.count_held_tokens(spaces, smallest.slots, borrows_margin=True) >= smallest.kv_cache_tokens:
                 break
             fitting = fitting[:-1]
         if not fitting:

@@ -96,7 +96,7 @@ class ModelSizes:
         assert isinstance(engine, PackedEngine)
         config = engine.source.config
         stored = dict(engine.source.stored())
-        costs = _add_file_bytes(engine.list_costs(caches.largest.context_tokens), config, stored)
+        costs = _add_file_bytes(engine.list_costs(caches.largest.max_context), config, stored)
         products = sum(layer.products for layer in costs.layers)
         doubling_tokens = products / (_ATTENTION_PRODUCT_COST * _count_attention_products(config))
         return cls(

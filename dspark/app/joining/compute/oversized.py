@@ -62,8 +62,8 @@ def _bound_caches(footprint: Footprint, request: MemoryRequest) -> CacheSizes:
     sizes = CacheSizes.of(spread.find_smallest_shape(footprint, request))
     longest_tokens = given_or(request.max_context, given_or(request.kv_cache_tokens, footprint.max_context))
     longest_tokens = min(longest_tokens, footprint.max_context)
-    planned = sizes.planned._replace(context_tokens=min(sizes.planned.context_tokens, longest_tokens))
-    largest = planned._replace(context_tokens=longest_tokens, pool_tokens=longest_tokens)
+    planned = sizes.planned._replace(max_context=min(sizes.planned.max_context, longest_tokens))
+    largest = planned._replace(max_context=longest_tokens, kv_cache_tokens=longest_tokens)
     return replace(sizes, planned=planned, largest=largest)
 
 

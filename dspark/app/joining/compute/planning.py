@@ -32,11 +32,11 @@ def make_planner(
     caches = model.cache_sizes
     if start is None:
         # The planned context must fit every layout. Within that limit, layers are divided by the machines' speeds.
-        one_context = CacheShape(model.planned.slots, model.planned.context_tokens, model.planned.context_tokens)
+        one_context = CacheShape(model.planned.slots, model.planned.max_context, model.planned.max_context)
         caches = replace(caches, smallest=one_context, preferred=one_context)
     else:
         offloaded_tokens = int(caches.planned.offload_bytes / max(1, start.planner.sizes.position_bytes))
-        preferred = caches.preferred._replace(pool_tokens=caches.planned.pool_tokens + offloaded_tokens)
+        preferred = caches.preferred._replace(kv_cache_tokens=caches.planned.kv_cache_tokens + offloaded_tokens)
         caches = replace(caches, smallest=start.planner.sizes.caches.smallest, preferred=preferred)
     sizes = ModelSizes.of(model.pair.engine, caches)
     model.pair.engine.source.close()  # the sizes have read a GGUF's large header again
@@ -55,7 +55,7 @@ def make_planner(
         )
     # The server must not wait for more guests than it has asked for. So the drafter's smallest KV cache comes from the
     # safety margin, and so do its weights if the first guests leave no room for them.
-    host_bytes = start.planner.host_bytes + drafter_position_bytes * caches.smallest.pool_tokens
+    host_bytes = start.planner.host_bytes + drafter_position_bytes * caches.smallest.kv_cache_tokens
     planner = replace(start.planner, sizes=sizes, obstacles=obstacles, host_bytes=host_bytes, is_starting=False)
     beside_drafter = replace(planner, host_bytes=host_bytes - drafter_bytes)
     return beside_drafter if beside_drafter.choose(start.layout.guests) else planner
@@ -80,6 +80,6 @@ def _count_drafter_bytes(verifier: VerifierRunner) -> tuple[float, int]:
 def _count_planned_bytes(sizes: ModelSizes) -> float:
     """Return the memory that the plan has given to the whole target and its caches."""
     planned = sizes.caches.planned
-    shape = CacheShape(planned.slots, planned.context_tokens, planned.pool_tokens)
+    shape = CacheShape(planned.slots, planned.max_context, planned.kv_cache_tokens)
     parts = (*sizes.costs.layers, sizes.costs.ends)
     return sum(count_layer_bytes(part, shape) for part in parts) + planned.offload_bytes

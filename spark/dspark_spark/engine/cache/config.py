@@ -20,7 +20,7 @@ class CacheConfig:
     prefill_chunk: int
     ram_bytes: int = 0
     """The capacity of the RAM tier."""
-    pool_tokens: int | None = None
+    kv_cache_tokens: int | None = None
     """The maximum number of KV entries in all slots together, or None for no limit."""
     max_drafts: int = 0
     """The maximum number of drafts in one round."""

@@ -58,13 +58,13 @@ class PrefixCache:
         self._taps = taps
         self._cuts_anywhere = model.description.cuts_anywhere
         self.index = PrefixIndex(taps if config.enabled else None, model.description.saves_states)
-        pool_with_slack = config.pool_tokens
+        pool_with_slack = config.kv_cache_tokens
         if pool_with_slack:
             pool_with_slack += pool_slack(config.slots, config.max_drafts, config.piece_tokens)
         self.kv_cache = model.new_cache(config.slots, config.slot_tokens, pool_with_slack)
         """The target's KV cache."""
         self.slot_tokens = config.slot_tokens
-        self.pool = KVPool(model, self.kv_cache, config.slots, config.pool_tokens)
+        self.pool = KVPool(model, self.kv_cache, config.slots, config.kv_cache_tokens)
         self.transfers = TransferQueue(model, self.kv_cache, self.pool, config.piece_tokens)
         self.hit_alignment = BLOCK if self._cuts_anywhere else math.lcm(BLOCK, config.prefill_chunk)
         """The number that hits are multiples of, unless they end with an image. If the last bits of a KV entry depend

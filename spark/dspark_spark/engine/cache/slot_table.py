@@ -161,4 +161,4 @@ class CachedSlotTable:
     def _count_excess(self, running_tokens: dict[int, int]) -> float:
         """Count the KV entries by which the running requests and the free slots' texts exceed the KV pool."""
         free_tokens = {slot: text.kv_tokens for slot, text in self.free.items()}
-        return self.shared.count(running_tokens | free_tokens) - (self._config.pool_tokens or math.inf)
+        return self.shared.count(running_tokens | free_tokens) - (self._config.kv_cache_tokens or math.inf)

@@ -120,17 +120,17 @@ def _draw_costs(random: Random) -> ModelCosts:
 
 def _draw_cache_sizes(random: Random, *, fits_host: bool) -> CacheSizes:
     """Draw the result of the memory plan, which for an oversized model depended on the guests that came first."""
-    context_tokens = random.choice((2048, 8192, 32_768))
+    max_context = random.choice((2048, 8192, 32_768))
     slots = random.choice((1, 2, 8))
-    pool_tokens = random.randint(1, slots) * context_tokens
-    planned = CacheLimits(context_tokens, pool_tokens, random.choice((0, GIB, 8 * GIB)), slots)
+    kv_cache_tokens = random.randint(1, slots) * max_context
+    planned = CacheLimits(max_context, kv_cache_tokens, random.choice((0, GIB, 8 * GIB)), slots)
     if fits_host:
-        one_context = CacheShape(slots, context_tokens, context_tokens)
+        one_context = CacheShape(slots, max_context, max_context)
         return CacheSizes(smallest=one_context, preferred=one_context, planned=planned, largest=planned)
-    longest_tokens = random.choice((context_tokens, 131_072))
+    longest_tokens = random.choice((max_context, 131_072))
     return CacheSizes(
         smallest=CacheShape(1, 2048, 2048),
-        preferred=CacheShape(slots, context_tokens, pool_tokens),
+        preferred=CacheShape(slots, max_context, kv_cache_tokens),
         planned=planned,
         largest=CacheLimits(longest_tokens, 8 * longest_tokens, 8 * GIB, slots=8),
     )

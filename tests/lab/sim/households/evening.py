@@ -99,8 +99,8 @@ class Evening:
             if not (alone.speedup.is_worthwhile or self._planner.needs_guests):
                 continue
             caches = self._planner.sizes.caches
-            wanted_tokens = max(caches.wanted_context_tokens, self._planner.limit_caches(layout).context_tokens)
-            if self._planner.limit_caches(alone).pool_tokens > wanted_tokens:
+            wanted_tokens = max(caches.wanted_context_tokens, self._planner.limit_caches(layout).max_context)
+            if self._planner.limit_caches(alone).kv_cache_tokens > wanted_tokens:
                 raise BrokenRuleError(
                     "slow", f"{layout} gain {layout.speedup.turn:.2f}, and {alone} {alone.speedup.turn:.2f}"
                 )

@@ -42,15 +42,15 @@ def check_memory(planner: LayoutPlanner, layout: Layout, limits: CacheLimits, gu
         if needed_bytes > guest.free_bytes:
             raise BrokenRuleError("overfilled", f"{limits} take {needed_bytes:,.0f} bytes of {guest}")
     planned = planner.sizes.caches.planned
-    usable_tokens = limits.context_tokens if planner.needs_guests else min(limits.context_tokens, limits.pool_tokens)
-    if usable_tokens < planned.context_tokens:
+    usable_tokens = limits.max_context if planner.needs_guests else min(limits.max_context, limits.kv_cache_tokens)
+    if usable_tokens < planned.max_context:
         raise BrokenRuleError("shortened context", f"{layout} has {limits}, and the start had {planned}")
 
 
 def check_reason(planner: LayoutPlanner, guests: Sequence[Guest], shortage: str) -> None:
     """Check that a model which is down names the disk if the measured `guests` have enough memory."""
     smallest = planner.sizes.caches.smallest
-    least = CacheLimits(pool_tokens=smallest.pool_tokens, slots=smallest.slots)
+    least = CacheLimits(kv_cache_tokens=smallest.kv_cache_tokens, slots=smallest.slots)
     if "disk" not in shortage and _can_have_stages(planner, guests, least, counts_disk=False):
         raise BrokenRuleError("wrong reason", f"{guests} have enough memory, and the reason is {shortage!r}")
 
@@ -58,7 +58,7 @@ def check_reason(planner: LayoutPlanner, guests: Sequence[Guest], shortage: str)
 def check_outcome(planner: LayoutPlanner, layout: Layout | None, guests: Sequence[Guest], shortage: str | None) -> None:
     """Check the layout at which the household has come to rest, with the `guests` that have stayed."""
     smallest = planner.sizes.caches.smallest
-    least = CacheLimits(pool_tokens=smallest.pool_tokens, slots=smallest.slots)
+    least = CacheLimits(kv_cache_tokens=smallest.kv_cache_tokens, slots=smallest.slots)
     if layout is None:
         must_split = planner.needs_guests or planner.is_forced
         if must_split and (_can_have_stages(planner, guests, least) or _can_have_ranks(planner, guests, least)):
@@ -68,10 +68,8 @@ def check_outcome(planner: LayoutPlanner, layout: Layout | None, guests: Sequenc
         return
     limits = planner.limit_caches(layout)
     for tokens in _USEFUL_CONTEXTS:
-        is_missed = (
-            min(limits.context_tokens, limits.pool_tokens) < tokens <= planner.sizes.caches.largest.context_tokens
-        )
-        if is_missed and _can_have_stages(planner, guests, least._replace(pool_tokens=tokens)):
+        is_missed = min(limits.max_context, limits.kv_cache_tokens) < tokens <= planner.sizes.caches.largest.max_context
+        if is_missed and _can_have_stages(planner, guests, least._replace(kv_cache_tokens=tokens)):
             raise BrokenRuleError("short context", f"{guests} hold {tokens} tokens, and {layout} has {limits}")
 
 
@@ -120,6 +118,6 @@ def _count_whole_bytes(planner: LayoutPlanner, limits: CacheLimits) -> float:
 
 def _count_layers_bytes(planner: LayoutPlanner, layers: range, limits: CacheLimits) -> float:
     return sum(
-        layer.weight_bytes + limits.pool_tokens * layer.position_bytes + limits.slots * layer.slot_bytes
+        layer.weight_bytes + limits.kv_cache_tokens * layer.position_bytes + limits.slots * layer.slot_bytes
         for layer in planner.sizes.costs.layers[layers.start : layers.stop]
     )
