@@ -41,8 +41,8 @@ def find_fitting(
     for model in sorted(models, key=lambda model: -model.download_bytes):
         footprint = _estimate_footprint(model, gpus)
         plan = make_plan(footprint, MemoryAmount(free_ram_bytes), request)
-        if plan.fits and plan.context.tokens >= MIN_CONTEXT_TOKENS:
-            yield Suggestion(model, plan.context.tokens, _describe_placement(plan))
+        if plan.fits and plan.shape.max_context >= MIN_CONTEXT_TOKENS:
+            yield Suggestion(model, plan.shape.max_context, _describe_placement(plan))
 
 
 def recommend(free_ram_bytes: int, gpus: Sequence[EngineDevice] = ()) -> CatalogModel | None:

@@ -155,8 +155,8 @@ def _keeps_essentials(plan: MemoryPlan, text_plan: MemoryPlan) -> bool:
     """Return whether a plan with the encoder differs from that without only by smaller caches."""
     return (
         plan.fits
-        and plan.context.tokens >= min(text_plan.context.tokens, ESSENTIAL_CONTEXT_TOKENS)
-        and plan.slots >= min(text_plan.slots, 2)
+        and plan.shape.max_context >= min(text_plan.shape.max_context, ESSENTIAL_CONTEXT_TOKENS)
+        and plan.shape.slots >= min(text_plan.shape.slots, 2)
         and plan.gpu_layers == text_plan.gpu_layers
         and plan.drafter_fallback == text_plan.drafter_fallback
         and plan.has_int8_kv_cache == text_plan.has_int8_kv_cache

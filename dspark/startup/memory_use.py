@@ -35,6 +35,11 @@ class CacheShape(NamedTuple):
     max_context: int
     kv_cache_tokens: int
 
+    @property
+    def is_pool_shared(self) -> bool:
+        """Whether the KV pool is too small for every slot to fill its context."""
+        return self.kv_cache_tokens < self.slots * self.max_context
+
 
 class MemoryUsage(NamedTuple):
     """The bytes that one or more models take of one kind of memory. Compute buffers count as `kv_bytes`."""

@@ -138,10 +138,9 @@ class GpuLayers(NamedTuple):
 class MemoryPlan:
     """The planner's result, in which every size is resolved."""
 
+    shape: CacheShape
     context: ContextChoice
-    slots: int
-    kv_cache_tokens: int
-    """The most tokens that all slots hold together."""
+    """`shape.max_context`, with what has limited it."""
     prefix_cache_gib: float
     needed_prefix_cache_gib: float
     """The smallest prefix cache with which a chat stays cached across a side request, such as one for its title."""
@@ -157,18 +156,13 @@ class MemoryPlan:
     """What replaces the local drafter, or None if it stays."""
 
     @property
-    def is_pool_shared(self) -> bool:
-        """Whether the KV pool is too small for every slot to fill its context."""
-        return self.kv_cache_tokens < self.slots * self.context.tokens
-
-    @property
     def keeps_chat_cached(self) -> bool:
         return self.prefix_cache_gib >= self.needed_prefix_cache_gib
 
     def __str__(self) -> str:
-        requests = f"up to {self.slots} requests at once" if self.slots > 1 else "1 request at a time"
-        if self.slots > 1 and self.is_pool_shared:
-            requests += f", which share a KV cache of {self.kv_cache_tokens:,} tokens"
+        requests = f"up to {self.shape.slots} requests at once" if self.shape.slots > 1 else "1 request at a time"
+        if self.shape.slots > 1 and self.shape.is_pool_shared:
+            requests += f", which share a KV cache of {self.shape.kv_cache_tokens:,} tokens"
         parts = [str(self.context), requests]
         if self.gpu_layers:
             parts.append(str(self.gpu_layers))
@@ -229,9 +223,8 @@ def make_plan(
     workers = layout.drafter.workers
     is_drafter_dropped = bool(drafter.workers) and not workers
     return MemoryPlan(
+        shape=layout.shape,
         context=longest if tokens == longest.tokens else ContextChoice(tokens, target.max_context, ContextLimit.MEMORY),
-        slots=layout.shape.slots,
-        kv_cache_tokens=layout.shape.kv_cache_tokens,
         prefix_cache_gib=prefix_cache_gib,
         needed_prefix_cache_gib=layout.chat_cache_gib(),
         peak_usage=MemoryAmount(layout.usage(MemoryKind.HOST).total_bytes, layout.usage(MemoryKind.GPU).total_bytes),

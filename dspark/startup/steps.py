@@ -237,7 +237,7 @@ def _list_warnings(pair: ModelPair, plan: MemoryPlan, request: MemoryRequest, fr
     caches_prefixes = request.enable_prefix_caching and description.copies_prefixes
     if not plan.fits:
         yield _explain_lack_of_memory(pair, free)
-    elif caches_prefixes and plan.slots == 1 and not description.saves_prefixes:
+    elif caches_prefixes and plan.shape.slots == 1 and not description.saves_prefixes:
         yield f"{_UNCACHED_CHAT}, because this model's prefixes are cached only in slots: give --slots 2"
     elif caches_prefixes and not plan.keeps_chat_cached:
         yield _explain_uncached_chat(plan, request)

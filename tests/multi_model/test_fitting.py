@@ -10,14 +10,13 @@ from dspark.app.serving import model_setup
 from dspark.app.serving.placement import place
 from dspark.errors import UserError
 from dspark.process import host_memory
-from dspark.startup.memory_use import GIB, MemoryAmount
+from dspark.startup.memory_use import GIB, CacheShape, MemoryAmount
 from dspark.startup.plan import ContextChoice, ContextLimit, DrafterFallback, GpuLayers, MemoryPlan
 
 ALL_LAYERS = GpuLayers(40, 40, "CUDA0", is_planned=True, cpu_moe_layers=0, micro_batch_tokens=512)
 GOOD_PLAN = MemoryPlan(
     context=ContextChoice(32_768, 131_072, ContextLimit.MEMORY),
-    slots=2,
-    kv_cache_tokens=32_768,
+    shape=CacheShape(slots=2, max_context=32_768, kv_cache_tokens=32_768),
     prefix_cache_gib=0,
     needed_prefix_cache_gib=0,
     peak_usage=MemoryAmount(GIB),
@@ -32,8 +31,8 @@ GOOD_PLAN = MemoryPlan(
 @pytest.mark.parametrize(
     "loss",
     [
-        {"context": ContextChoice(16_384, 131_072, ContextLimit.MEMORY)},
-        {"slots": 1},
+        {"shape": CacheShape(2, 16_384, 32_768), "context": ContextChoice(16_384, 131_072, ContextLimit.MEMORY)},
+        {"shape": CacheShape(1, 32_768, 32_768)},
         {"gpu_layers": ALL_LAYERS._replace(offloaded=39)},
         {"gpu_layers": ALL_LAYERS._replace(cpu_moe_layers=1)},
         {"has_int8_kv_cache": True},
@@ -47,7 +46,10 @@ def test_a_loss_for_lack_of_memory_is_a_compromise(loss):
 
 def test_what_the_user_has_asked_for_is_no_compromise():
     plan = replace(
-        GOOD_PLAN, context=ContextChoice(1024, 131_072), slots=1, gpu_layers=ALL_LAYERS._replace(cpu_moe_layers=9)
+        GOOD_PLAN,
+        context=ContextChoice(1024, 131_072),
+        shape=CacheShape(1, 1024, 1024),
+        gpu_layers=ALL_LAYERS._replace(cpu_moe_layers=9),
     )
     assert not is_compromise(plan, ModelOptions(max_context=1024, slots=1, n_cpu_moe=9))
 

@@ -59,7 +59,7 @@ def test_forced_stages_lengthen_the_short_context_of_a_model_that_fits(resolve_o
     assert not planner.needs_guests
     assert planner.limit_caches(None) == alone.planned
     limits = planner.limit_caches(planner.choose([make_machine()]))
-    assert alone.max_context < limits.max_context <= limits.kv_cache_tokens
+    assert alone.shape.max_context < limits.max_context <= limits.kv_cache_tokens
 
 
 def test_a_given_context_does_not_grow(resolve_on_small_host):
@@ -82,11 +82,11 @@ def test_a_small_guest_limits_the_caches_of_a_large_host(target):
 def test_node_zero_leaves_the_context_open_until_the_nodes_are_measured(resolve_on_small_host, monkeypatch):
     place = placement.place(ParallelismOptions(nnodes=2, pipeline_parallel_size=2, master_addr="127.0.0.1"), {})
     model = resolve_on_small_host(place)
-    assert model.planned.max_context < model.max_context
+    assert model.planned.max_context < model.shape.max_context
 
     other_replicas = common_kv.ReplicaKvAdvice(common_kv.KvSettings(context_tokens=2048, is_int8=False))
     monkeypatch.setenv(common_kv.VARIABLE, other_replicas.as_variables()[common_kv.VARIABLE])
-    assert resolve_on_small_host(place).max_context == 2048
+    assert resolve_on_small_host(place).shape.max_context == 2048
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -34,7 +34,7 @@ def resolve(target, monkeypatch):
 
 
 def settings_of(model):
-    return KvSettings(model.max_context, model.pair.engine.options.kv_cache_dtype == "int8")
+    return KvSettings(model.shape.max_context, model.pair.engine.options.kv_cache_dtype == "int8")
 
 
 @pytest.mark.parametrize("settings", [KvSettings(8192, is_int8=False), KvSettings(8192, is_int8=True)])
@@ -56,7 +56,7 @@ def test_short_memory_overrules_advice_only_for_a_newcomer(resolve, capsys):
 
 
 def test_a_context_that_the_model_lacks_is_ignored(resolve):
-    assert resolve(4096, ReplicaKvAdvice(KvSettings(2 * MODEL_TOKENS, is_int8=False))).max_context == MODEL_TOKENS
+    assert resolve(4096, ReplicaKvAdvice(KvSettings(2 * MODEL_TOKENS, is_int8=False))).shape.max_context == MODEL_TOKENS
 
 
 def test_a_successor_counts_on_the_ram_of_its_predecessor(resolve):
@@ -74,7 +74,9 @@ def test_without_a_launcher_the_first_peer_with_the_same_weights_decides(resolve
         return nullcontext(BytesIO(json.dumps({"engine": facts}).encode()))
 
     monkeypatch.setattr(common_kv.http_client, "request", request)
-    assert resolve(4096, ReplicaKvAdvice(peer_urls=("http://down", "http://old", "http://new"))).max_context == 4096
+    assert (
+        resolve(4096, ReplicaKvAdvice(peer_urls=("http://down", "http://old", "http://new"))).shape.max_context == 4096
+    )
 
 
 @pytest.mark.parametrize("text", ["many", "[]", '{"settings": {"is_int8": true}}'])

@@ -55,6 +55,6 @@ def test_the_user_can_decide_where_it_runs(capsys):
 def test_its_memory_is_counted_and_a_named_one_stays():
     where, plan, text_plan = plans(12, named=True)
     assert where == "host"
-    assert plan.context.tokens < text_plan.context.tokens
-    assert plan.peak_usage.host_bytes > 9 * GIB + plan.kv_cache_tokens * (1 << 16)
+    assert plan.shape.max_context < text_plan.shape.max_context
+    assert plan.peak_usage.host_bytes > 9 * GIB + plan.shape.kv_cache_tokens * (1 << 16)
     assert plans(4, named=True)[0] == "host"

@@ -40,7 +40,7 @@ def planned(
 
 
 def sizes_of(plan):
-    return plan.context.tokens, plan.slots, plan.kv_cache_tokens if plan.is_pool_shared else None
+    return plan.shape.max_context, plan.shape.slots, plan.shape.kv_cache_tokens if plan.shape.is_pool_shared else None
 
 
 def chosen(*arguments, **options):
@@ -120,7 +120,7 @@ def test_a_generic_draft_model_comes_after_32k_tokens_and_before_more(memory_gib
     drafter = Footprint(max_context=131072, weight_bytes=2 * GIB)
     cost = DrafterCost(workers=[drafter], is_optional=True)
     plan = make_plan(POOLED, MemoryAmount(memory_gib * GIB), MemoryRequest(), cost)
-    assert (plan.drafter_fallback is DrafterFallback.PROMPT_LOOKUP, plan.context.tokens) == (drops, tokens)
+    assert (plan.drafter_fallback is DrafterFallback.PROMPT_LOOKUP, plan.shape.max_context) == (drops, tokens)
 
 
 def test_one_line_gives_the_plan():
@@ -172,8 +172,8 @@ def test_a_containers_limit_counts(monkeypatch):
 def test_a_server_takes_the_models_own_and_says_so(tiny_pair, capsys):
     machine = ModelOptions(str(tiny_pair.target), dtype="fp32")
     own = open_target(machine.target).config.max_context
-    assert with_context(machine).max_context == own
-    assert with_context(replace(machine, max_context=64)).max_context == 64
+    assert with_context(machine).shape.max_context == own
+    assert with_context(replace(machine, max_context=64)).shape.max_context == 64
     first, second = capsys.readouterr().out.splitlines()
     assert (f"{own:,} tokens, the model's maximum" in first, "64 of the model's" in second) == (True, True)
     with pytest.raises(ModelConfigError, match=f"at most {own}"):
@@ -188,7 +188,9 @@ def test_a_worker_takes_the_drafters_own(monkeypatch):
     def tokens(length, free, reach=0):
         spec = with_draft_window(own, reach)
         monkeypatch.setattr(memory, "free_memory", lambda device, total: free)
-        return plan_drafter(spec, LoadSettings("cpu", "packed", 16, length), chooses_context=not length).context.tokens
+        return plan_drafter(
+            spec, LoadSettings("cpu", "packed", 16, length), chooses_context=not length
+        ).shape.max_context
 
     assert [tokens(0, 64 * GIB), tokens(0, 1), tokens(100, 1)] == [8192, 2048, 100]
     assert tokens(0, 64 * GIB, reach=None) == 256
@@ -206,12 +208,12 @@ def test_a_worker_on_a_gpu_counts_the_slot_that_takes_the_padding(monkeypatch, s
     """The weights and the margin leave room for 49,152 tokens, and a little more."""
     monkeypatch.setattr(memory, "free_memory", lambda device, total: 23 * GIB)
     spec = SimpleNamespace(footprint=lambda options: engine().footprint())
-    assert plan_drafter(spec, LoadSettings("cuda", "bf16", slots, 0), chooses_context=True).context.tokens == tokens
+    assert plan_drafter(spec, LoadSettings("cuda", "bf16", slots, 0), chooses_context=True).shape.max_context == tokens
 
 
 def test_a_drafter_with_a_window_is_bounded_by_its_rotations():
     own = Footprint(max_context=1 << 20, weight_bytes=10 * GIB, table_bytes=4096, on_gpu=True)
-    assert make_plan(own, MemoryAmount(GIB, 25 * GIB), MemoryRequest(slots=16)).context.tokens == 65536
+    assert make_plan(own, MemoryAmount(GIB, 25 * GIB), MemoryRequest(slots=16)).shape.max_context == 65536
 
 
 def test_a_gpu_that_is_not_used_is_mentioned(tmp_path, monkeypatch, capsys):
@@ -277,7 +279,7 @@ def with_memory(monkeypatch, gib, state_bytes=0, **options):
     states = {"slot_bytes": state_bytes, "saved_state_bytes": state_bytes, "saves_states": state_bytes > 0}
     target.description = replace(target.description, **states)
     model = model_setup.fit(machine, pair_of(target))
-    return model.max_context, model.prefix_cache_gib
+    return model.shape.max_context, model.prefix_cache_gib
 
 
 @pytest.mark.parametrize(

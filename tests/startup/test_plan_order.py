@@ -79,28 +79,28 @@ def order(model, plan):
     layers = plan.gpu_layers
     has_experts_on_host = bool(layers and model.experts_gib and layers.cpu_moe_layers)
     return (
-        min(plan.context.tokens, 16_384),
+        min(plan.shape.max_context, 16_384),
         min(plan.prefix_cache_gib // model.state_gib, 2) if model.state_gib else 2,
         layers.offloaded if layers else 0,
-        plan.slots > 1,
+        plan.shape.slots > 1,
         plan.keeps_chat_cached,
         plan.drafter_fallback is None,
-        min(plan.context.tokens, 32_768),
+        min(plan.shape.max_context, 32_768),
         not has_experts_on_host,
         not plan.has_int8_kv_cache,
         plan.draft_gpu_layers.offloaded if plan.draft_gpu_layers else 0,
         layers.micro_batch_tokens if layers else 0,
         -layers.cpu_moe_layers if layers else 0,
-        plan.context.tokens,
-        plan.slots,
-        plan.kv_cache_tokens,
+        plan.shape.max_context,
+        plan.shape.slots,
+        plan.shape.kv_cache_tokens,
     )
 
 
 def check_margins(model, plan, host_gib, vram_gib):
     """With all caches full, 1 GiB stays free. On the host and on torch it may be half of what the weights leave."""
     position_bytes = model.position_bytes // 2 if plan.has_int8_kv_cache else model.position_bytes
-    kv_gib = plan.kv_cache_tokens * position_bytes / GIB + plan.slots * model.state_gib
+    kv_gib = plan.shape.kv_cache_tokens * position_bytes / GIB + plan.shape.slots * model.state_gib
     head_gib = 0 if plan.drafter_fallback else model.head_gib
     weights_gib = model.dense_gib + model.experts_gib + head_gib
 
@@ -174,8 +174,8 @@ def test_more_memory_never_gives_a_worse_plan_and_every_plan_keeps_its_margins(s
 )
 def test_a_card_gets_16k_tokens_then_layers_then_a_slot_then_32k(vram_gib, layers, slots, tokens, has_int8):
     plan = Model(state_gib=0.25).plan(24, vram_gib)
-    assert (plan.gpu_layers.offloaded, plan.slots, plan.has_int8_kv_cache) == (layers, slots, has_int8)
-    assert plan.context.tokens == tokens
+    assert (plan.gpu_layers.offloaded, plan.shape.slots, plan.has_int8_kv_cache) == (layers, slots, has_int8)
+    assert plan.shape.max_context == tokens
     assert plan.keeps_chat_cached
 
 
@@ -183,7 +183,7 @@ def test_the_targets_own_drafter_comes_after_a_second_slot_and_before_32k():
     model = Model("cpu", state_gib=0.25, head_gib=1)
     plans = [model.plan(gib) for gib in (11.4, 11.5, 12)]
     assert [plan.drafter_fallback is None for plan in plans] == [False, True, True]
-    assert [(plan.context.tokens, plan.slots) for plan in plans] == [(32_768, 2), (16_384, 2), (32_768, 2)]
+    assert [(plan.shape.max_context, plan.shape.slots) for plan in plans] == [(32_768, 2), (16_384, 2), (32_768, 2)]
 
 
 MOE = Model(dense_gib=2, experts_gib=16)
@@ -207,7 +207,7 @@ def test_experts_leave_the_gpu_before_layers(model, vram_gib, options, layers, c
 
 
 def test_a_busy_mac_gets_32k_tokens_from_its_working_set_and_no_more():
-    assert [Model("mac").plan(host_gib, 27).context.tokens for host_gib in (3, 24)] == [32_768, 65_536]
+    assert [Model("mac").plan(host_gib, 27).shape.max_context for host_gib in (3, 24)] == [32_768, 65_536]
     assert not Model("igpu").plan(3, 27).fits
 
 
@@ -215,7 +215,7 @@ def test_a_busy_mac_gets_32k_tokens_from_its_working_set_and_no_more():
 def test_mapped_experts_need_no_ram_and_keep_what_32k_tokens_leave(kind):
     assert not replace(MOE, kind=kind).plan(10, 7).fits
     plan = replace(MOE, kind=kind, maps_experts=True).plan(10, 7)
-    assert (plan.fits, plan.context.tokens, plan.prefix_cache_gib) == (True, 32_768, 0)
+    assert (plan.fits, plan.shape.max_context, plan.prefix_cache_gib) == (True, 32_768, 0)
 
 
 def test_torch_does_not_spend_unified_memory_twice():

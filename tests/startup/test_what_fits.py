@@ -82,9 +82,9 @@ def weightless_server(pair, plan):
     target = DescribedTarget(**{name: getattr(pair.engine.description, name) for name in fields})
     return target, serve(
         target,
-        slots=plan.slots,
-        max_context=plan.context.tokens,
-        kv_cache_tokens=plan.kv_cache_tokens,
+        slots=plan.shape.slots,
+        max_context=plan.shape.max_context,
+        kv_cache_tokens=plan.shape.kv_cache_tokens,
         prefix_cache_gib=plan.prefix_cache_gib,
         prefill_chunk=pair.engine.prefill_chunk_tokens(),
     )
@@ -98,7 +98,7 @@ def tokens_computed_after_a_side_request(pair, plan):
     """Return the most prompt tokens that a turn computes, in a chat that grows to 20,000 or nearly the context."""
     random = Random(0)
     target, server = weightless_server(pair, plan)
-    chat = message(random, 6000) + message(random, min(20_000, plan.context.tokens - 1000) - 8200)
+    chat = message(random, 6000) + message(random, min(20_000, plan.shape.max_context - 1000) - 8200)
     computed = []
     for _ in range(3):
         chat += message(random, 600) + ANSWER_HEADER
@@ -122,7 +122,8 @@ def table_row(machine, name, pair, plan, computed):
         drafter = "its MTP head" if pair.drafter.config.tap_width else "the 135M"
     bits = 8 if plan.has_int8_kv_cache else 16
     turn = f"{computed:,}" if plan.keeps_chat_cached else f"{computed:,}, with a warning"
-    return f"| {machine} | {name} | {on_gpu} | {plan.context.tokens:,} | {bits} | {plan.slots} | {drafter} | {turn} |"
+    sizes = f"{plan.shape.max_context:,} | {bits} | {plan.shape.slots}"
+    return f"| {machine} | {name} | {on_gpu} | {sizes} | {drafter} | {turn} |"
 
 
 @pytest.mark.parametrize(
@@ -196,7 +197,7 @@ def rpc_address():
 def load_log_of_llama_server(path, address, plan, margin_bytes):
     """Return the log of its real load, from the end of --fit until all tensors are placed."""
     options = f"--host 127.0.0.1 --port {free_port()} --rpc {address} -v --fit on --spec-type draft-mtp --no-repack"
-    options += f" -c {plan.kv_cache_tokens} -np {plan.slots} --kv-unified --fit-target {margin_bytes >> 20}"
+    options += f" -c {plan.shape.kv_cache_tokens} -np {plan.shape.slots} --kv-unified --fit-target {margin_bytes >> 20}"
     command = [LLAMA_SERVER, "-m", path, *options.split()]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, errors="replace") as server:
         try:
@@ -223,6 +224,6 @@ def test_the_cpu_reads_about_as_much_as_with_llama_servers_fit(hollow, rpc_addre
     # The device reports all of the RAM. So what exceeds the card is added to the default margin of 1 GiB.
     margin_bytes = device.free - vram_gib * GIB + GIB
     theirs = host_bytes_per_token(path, load_log_of_llama_server(path, rpc_address, plan, margin_bytes))
-    sizes = f"{vram_gib} GiB | {plan.context.tokens:,} | {plan.slots}"
+    sizes = f"{vram_gib} GiB | {plan.shape.max_context:,} | {plan.shape.slots}"
     print(f"\n| {sizes} | {ours / 1e6:.0f} MB | {theirs / 1e6:.0f} MB | {ours / theirs:.2f} |")
     assert 0 < ours <= 1.1 * theirs

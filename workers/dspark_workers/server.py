@@ -216,10 +216,10 @@ def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Wor
         logger.warning("%s has no effect: llama.cpp computes GGUFs only, and not %s", option, spec.location)
     plan = plan_drafter(spec, loading, chooses_context=settings.max_context is AUTO)
     # A verifier with the same pool may exceed it by one step of each request.
-    has_pool = plan.is_pool_shared and spec.footprint(loading.options).has_kv_pool
-    pool = plan.kv_cache_tokens + loading.slots * STEP_TOKENS if has_pool else None
+    has_pool = plan.shape.is_pool_shared and spec.footprint(loading.options).has_kv_pool
+    pool = plan.shape.kv_cache_tokens + loading.slots * STEP_TOKENS if has_pool else None
     context = plan.context
-    loading = replace(loading, length=plan.context.tokens, pool=pool)
+    loading = replace(loading, length=plan.shape.max_context, pool=pool)
     if plan.gpu_layers and plan.gpu_layers.is_planned:
         loading = replace(
             loading, engine_options=replace(loading.engine_options, n_gpu_layers=plan.gpu_layers.offloaded)

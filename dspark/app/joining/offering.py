@@ -189,8 +189,8 @@ def _build_task_options(
 
     drafting = worker_setup.drafting_for(model.pair, drafting)
     return TaskWorkerOptions(
-        slots=model.slots,
-        max_context=model.max_context,
+        slots=model.shape.slots,
+        max_context=model.shape.max_context,
         digest_whole_files=model.requested.digest_whole_files,
         remember_answers=remembering.remember_answers or remembering.answers_folder is not None,
         no_copy=not drafting.copy,

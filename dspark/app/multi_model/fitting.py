@@ -92,9 +92,9 @@ class TrialPlanner:
 def is_compromise(plan: MemoryPlan, options: ModelOptions) -> bool:
     """Return whether the plan gives up more than spare cache capacity for lack of memory."""
     has_short_context = (
-        plan.context.limited_by is ContextLimit.MEMORY and plan.context.tokens < PREFERRED_CONTEXT_TOKENS
+        plan.context.limited_by is ContextLimit.MEMORY and plan.shape.max_context < PREFERRED_CONTEXT_TOKENS
     )
-    lacks_second_slot = options.slots is AUTO and plan.slots == 1
+    lacks_second_slot = options.slots is AUTO and plan.shape.slots == 1
     if not plan.fits or plan.has_int8_kv_cache or plan.drafter_fallback or has_short_context or lacks_second_slot:
         return True
     layers = plan.gpu_layers

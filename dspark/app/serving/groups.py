@@ -97,8 +97,8 @@ def run_worker(place: RankPlacement, options: ModelOptions, link: LinkOptions, s
         # Ranks that are started separately must choose the same context, so they plan from their total memory.
         device_count = place.device_count(options.device)
         plan = plan_drafter(spec, loading, chooses_context=True, device_count=device_count, total=not place.owns_group)
-        options = replace(options, max_context=plan.context.tokens)
-        settings = replace(settings, max_context=plan.context.tokens)
+        options = replace(options, max_context=plan.shape.max_context)
+        settings = replace(settings, max_context=plan.shape.max_context)
     weights = spec.weights_digest(source.digest_whole_files) if isinstance(spec, CheckpointSpec) else None
     facts = {
         "--target (digest of its weights)": identity.target_identity,

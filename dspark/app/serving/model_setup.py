@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from dspark.app.serving.placement import RankPlacement
     from dspark.startup.described_target import DescribedTarget
     from dspark.startup.encoder_choice import ImageRequest
-    from dspark.startup.memory_use import MemoryAmount
+    from dspark.startup.memory_use import CacheShape, MemoryAmount
     from dspark.startup.pair import ModelPair
     from dspark.startup.plan import GpuLayers, MemoryPlan
     from dspark.startup.stage_caches import CacheSizes
@@ -35,10 +35,7 @@ class ResolvedModel:
 
     requested: ModelOptions
     pair: ModelPair
-    slots: int
-    max_context: int
-    kv_cache_tokens: int | None
-    """The bound on the tokens of all slots together, or None if every slot can fill its context."""
+    shape: CacheShape
     prefix_cache_gib: float
     gpu_layers: GpuLayers | None
     """The target's layers on GPUs, or None if its engine cannot divide them."""
@@ -48,10 +45,17 @@ class ResolvedModel:
     """The sizes of the memory plan, if those above are larger because further machines may allow that."""
 
     @property
+    def kv_cache_tokens(self) -> int | None:
+        """The bound on the tokens of all slots together, or None if every slot can fill its context."""
+        return self.shape.kv_cache_tokens if self.shape.is_pool_shared else None
+
+    @property
     def largest(self) -> CacheLimits:
         """The sizes with which the engine starts."""
-        kv_cache_tokens = self.kv_cache_tokens or self.slots * self.max_context
-        return CacheLimits(self.max_context, kv_cache_tokens, int(self.prefix_cache_gib * 2**30), self.slots)
+        kv_cache_tokens = self.kv_cache_tokens or self.shape.slots * self.shape.max_context
+        return CacheLimits(
+            self.shape.max_context, kv_cache_tokens, int(self.prefix_cache_gib * 2**30), self.shape.slots
+        )
 
     @property
     def planned(self) -> CacheLimits:
@@ -80,8 +84,8 @@ class ResolvedModel:
         options = replace(
             process_setup.pin_runtime(self.requested),
             target=pinned_names.of_target(self.pair.target.located),
-            slots=self.slots,
-            max_context=self.max_context,
+            slots=self.shape.slots,
+            max_context=self.shape.max_context,
             kv_cache_tokens=AUTO if self.kv_cache_tokens is None else self.kv_cache_tokens,
             kv_cache_dtype=self.pair.engine.options.kv_cache_dtype,
             prefix_cache_gib=self.prefix_cache_gib,
@@ -178,6 +182,7 @@ def resolve(
 def _allow_growth(model: ResolvedModel, workers: int, options: ModelOptions) -> ResolvedModel:
     """Return the model with the largest sizes that other machines could allow. The planned ones become its limits."""
     from dspark.startup import steps
+    from dspark.startup.memory_use import CacheShape
 
     if not model.pair.engine.supports_pipeline_parallel:
         return model
@@ -187,14 +192,14 @@ def _allow_growth(model: ResolvedModel, workers: int, options: ModelOptions) -> 
     except UserError:  # this machine is too small for the drafter's cache, whatever the others have
         return model
     planned = model.planned
-    slots = max(planned.slots, plan.slots)
-    max_context = max(planned.max_context, min(plan.context.tokens, _find_common_context(model)))
-    kv_cache_tokens = max(planned.kv_cache_tokens, plan.kv_cache_tokens)
+    shape = CacheShape(
+        slots=max(planned.slots, plan.shape.slots),
+        max_context=max(planned.max_context, min(plan.shape.max_context, _find_common_context(model))),
+        kv_cache_tokens=max(planned.kv_cache_tokens, plan.shape.kv_cache_tokens),
+    )
     return replace(
         model,
-        slots=slots,
-        max_context=max_context,
-        kv_cache_tokens=kv_cache_tokens if kv_cache_tokens < slots * max_context else None,
+        shape=shape,
         prefix_cache_gib=max(model.prefix_cache_gib, plan.prefix_cache_gib),
         first_limits=planned,
     )
@@ -205,7 +210,7 @@ def _find_common_context(model: ResolvedModel) -> int:
     advice = common_kv.ReplicaKvAdvice.read()
     if advice.settings is not None:
         return advice.settings.context_tokens
-    return model.max_context if advice.peer_urls else UNLIMITED  # the plan has taken those peers' context
+    return model.shape.max_context if advice.peer_urls else UNLIMITED  # the plan has taken those peers' context
 
 
 def _allow_preferred_context(model: ResolvedModel, workers: int) -> ResolvedModel:
@@ -215,7 +220,9 @@ def _allow_preferred_context(model: ResolvedModel, workers: int) -> ResolvedMode
     options = model.requested
     engine = model.pair.engine
     kv_cache_tokens = min(given_or(options.kv_cache_tokens, PREFERRED_CONTEXT_TOKENS), PREFERRED_CONTEXT_TOKENS)
-    is_short = options.max_context is AUTO and model.max_context < min(kv_cache_tokens, engine.description.max_context)
+    is_short = options.max_context is AUTO and model.shape.max_context < min(
+        kv_cache_tokens, engine.description.max_context
+    )
     if not is_short:
         return model
     return _allow_growth(model, workers, replace(options, kv_cache_tokens=kv_cache_tokens))
@@ -255,9 +262,7 @@ def fit(
     return ResolvedModel(
         requested=options,
         pair=fitted_pair,
-        slots=plan.slots,
-        max_context=plan.context.tokens,
-        kv_cache_tokens=plan.kv_cache_tokens if plan.is_pool_shared else None,
+        shape=plan.shape,
         prefix_cache_gib=plan.prefix_cache_gib,
         gpu_layers=plan.gpu_layers,
         draft_gpu_layers=plan.draft_gpu_layers,

@@ -70,14 +70,16 @@ def resolve_drafter(target: str, speculative: str) -> ResolvedDrafter | None:
 
 def resolve_model(options: ModelOptions, pair: ModelPair) -> ResolvedModel:
     """Return the model with the given sizes. The memory is planned only if the context is left to dspark."""
+    from dspark.startup.memory_use import CacheShape
+
     if options.max_context is AUTO:
         return model_setup.fit(options, pair)
+    slots = given_or(options.slots, VERIFIER_SLOTS)
+    kv_cache_tokens = given_or(options.kv_cache_tokens, slots * options.max_context)
     return ResolvedModel(
         requested=options,
         pair=pair,
-        slots=given_or(options.slots, VERIFIER_SLOTS),
-        max_context=options.max_context,
-        kv_cache_tokens=given_or(options.kv_cache_tokens, None),
+        shape=CacheShape(slots, options.max_context, kv_cache_tokens),
         prefix_cache_gib=given_or(options.prefix_cache_gib, 0.0),
         gpu_layers=None,
         draft_gpu_layers=None,

@@ -270,8 +270,8 @@ def engine_settings(model: ResolvedModel, decoding: DecodingOptions) -> EngineSe
     from dspark_spark.engine.settings import EngineSettings
 
     return EngineSettings(
-        slots=model.slots,
-        max_context=model.max_context,
+        slots=model.shape.slots,
+        max_context=model.shape.max_context,
         prefill_chunk=model.pair.engine.prefill_chunk_tokens(),
         kv_cache_tokens=model.kv_cache_tokens,
         prefix_cache_gib=model.prefix_cache_gib,

@@ -44,7 +44,7 @@ def planned(dense, monkeypatch, capsys):
 def test_each_local_head_shortens_the_context(planned, gib, options):
     alone, beside = (planned(gib, workers=workers, **options) for workers in (0, 4 if "gpu_gib" in options else 1))
     assert beside.pair.drafter
-    assert beside.model.max_context < alone.model.max_context
+    assert beside.model.shape.max_context < alone.model.shape.max_context
 
 
 def test_a_head_on_llama_cpps_gpu_leaves_it_fewer_layers(planned):

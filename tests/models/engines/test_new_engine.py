@@ -238,7 +238,7 @@ def test_the_context_is_planned_from_the_description(reciter):
         engine.description = replace(engine.description, **changes)
         return make_plan(
             engine.footprint(), MemoryAmount((1 + 4 * 8 * 17) << 20), MemoryRequest(slots=8)
-        ).context.tokens
+        ).shape.max_context
 
     assert tokens() == 16384  # a quarter of the memory beside the weights gives each slot 17 MiB
     assert tokens(slot_bytes=2 << 20) == 14336

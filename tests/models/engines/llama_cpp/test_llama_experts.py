@@ -109,7 +109,7 @@ def test_a_moe_that_exceeds_the_ram_is_served_from_its_file_on_request(hollow_mo
 
     model = resolved(hollow_moe, engine="auto", mmap_experts=True)
     admission.admit(model.pair.target, MemoryAmount(2 * GIB))
-    assert (model.max_context, model.pair.engine.name) == (32_768, "llama.cpp")
+    assert (model.shape.max_context, model.pair.engine.name) == (32_768, "llama.cpp")
     assert "warning" not in capsys.readouterr().out
 
 

@@ -60,7 +60,7 @@ def needs(engine, slots, tokens):
 
 def context_of(engine, host, slots, **changes):
     own = replace(engine.footprint(), cache_is_cleared=False, **changes)
-    return make_plan(own, MemoryAmount(host), MemoryRequest(slots=slots)).context.tokens
+    return make_plan(own, MemoryAmount(host), MemoryRequest(slots=slots)).shape.max_context
 
 
 @pytest.fixture(scope="module")
@@ -164,7 +164,7 @@ def planned(tiny, capsys, **options):
     model = model_setup.resolve(machine, model_setup.describe(machine), f'{{"model": "{tiny}"}}', workers=1)
     model_setup.announce_loading(model)
     draft_layers = model.child_options.n_gpu_layers_draft
-    return model.max_context, model.pair.engine.options.n_gpu_layers, draft_layers, capsys.readouterr().out
+    return model.shape.max_context, model.pair.engine.options.n_gpu_layers, draft_layers, capsys.readouterr().out
 
 
 def test_auto_takes_the_context_then_all_layers_then_the_drafters_layers(plug_in, tiny, capsys):
@@ -230,7 +230,7 @@ def test_a_cache_that_the_host_cannot_hold_is_refused(plug_in, tiny, monkeypatch
     pair = standalone.open_pair(machine, f'{{"model": "{tiny}"}}')
     needed = (caches + workers) * 4096 * pair.engine.description.position_bytes
     monkeypatch.setattr(memory, "free_memory", lambda device, total: needed + 2 * pair.engine.weight_bytes())
-    assert model_setup.fit(machine, pair, workers=workers).max_context == 4096
+    assert model_setup.fit(machine, pair, workers=workers).shape.max_context == 4096
     if needed:
         monkeypatch.setattr(memory, "free_memory", lambda device, total: needed)
         with pytest.raises(UserError, match=r"4,096 tokens for 8 requests .* GiB .*fewer --slots, .*--max-context"):
@@ -246,7 +246,7 @@ def test_a_worker_refuses_such_a_cache_and_other_engines_do_not(tiny, monkeypatc
     with pytest.raises(UserError, match="fewer --slots"):
         server.build(settings)
     machine = ModelOptions("embedded", dtype="packed", max_context=4096)
-    assert model_setup.fit(machine, standalone.open_pair(machine, '{"method": "ngram"}')).max_context == 4096
+    assert model_setup.fit(machine, standalone.open_pair(machine, '{"method": "ngram"}')).shape.max_context == 4096
 
 
 def test_a_build_that_does_not_load_leaves_the_file_to_other_engines(plug_in, embedded, monkeypatch, caplog):
