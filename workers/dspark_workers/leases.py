@@ -21,7 +21,7 @@ from dspark_workers.slots import DraftSlots
 
 _TAP_DTYPE = np.dtype("<u2")
 STALE_NS = 5_000_000_000
-"""A verifier silent for this long (it pings every second) loses its state slots when another one needs them."""
+"""After this much silence, a verifier's state slots can be evicted for another verifier. It pings every second."""
 
 
 class WorkerLeases:
@@ -43,7 +43,7 @@ class WorkerLeases:
     def load_permille(self, now_ns: int) -> int:
         """Return the share of slots that a new request cannot get, in thousandths.
 
-        The slots of an absent verifier count as free. One that has reconnected leaves such slots behind.
+        The slots of an absent verifier count as free. A verifier that has reconnected leaves its old slots behind.
         """
         taken = self.taken
         for peer in self._peers.values():

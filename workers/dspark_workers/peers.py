@@ -1,4 +1,4 @@
-"""What a worker keeps of each verifier, and of each of its requests."""
+"""A worker's records of each verifier, and of each verifier's requests."""
 
 from dataclasses import dataclass, field
 
@@ -23,7 +23,7 @@ class WorkerLease:
     session: int = 0
     state_slot: int | None = None
     drafted: tuple[int, list[int]] = (0, [])
-    drawn: int = 0  # how many of those drafts are not padding
+    drawn: int = 0  # the number of drafts in `drafted` that are not padding
     guesses: Guesses | None = None
     answer: AnswerInProgress | None = None
 

@@ -7,7 +7,7 @@ wait in the outbox until the iteration ends, or until they are so large that `dr
 
 Invariants: every step is answered, with a proposal or a failure. A request that fails or finds no state slot affects no
 other. A verifier that is gone leaves no state. No frame and no failing request ends the worker: it refuses and counts
-what it cannot do. A draining worker finishes open requests and accepts no new ones.
+what it cannot do. A draining worker finishes open requests and accepts no new requests.
 """
 
 import time
@@ -103,17 +103,17 @@ class Worker:
 
     @property
     def free_slots(self) -> int:
-        """State slots that no request holds."""
+        """The number of free slots in the drafter's KV cache."""
         return len(self._leases.free)
 
     def follow(self, server: ServerTransport) -> None:
-        """Learn from the transport where verifiers are, and which of them have left."""
+        """Let the transport report the verifiers' addresses and disconnects."""
         self.log.follow(server)
         if isinstance(server, KnowsConnections):
             self._leases.is_connected = server.is_connected
 
     def receive(self, arrivals: Iterable[PeerFrame], now_ns: int) -> None:
-        """Feed frames; steps wait until `draft_pending`."""
+        """Process incoming frames. Their steps are queued until `draft_pending`."""
         for arrival in arrivals:
             peer = self.peers.get(arrival.peer)
             if peer is None:
@@ -122,7 +122,7 @@ class Worker:
                 )
                 self.peers[arrival.peer] = peer
             peer.heard_ns = now_ns
-            # All verifiers' slots count: each of them compares workers by it, and sees only its own leases.
+            # The load covers all verifiers' slots, since each verifier balances by it and sees only its leases.
             peer.connection.load_permille = self._leases.load_permille(now_ns)
             for event in peer.connection.receive(arrival.frame, now_ns):
                 self._handle_event(event, peer, now_ns)
@@ -146,7 +146,7 @@ class Worker:
     def drafting(self) -> Iterator[None]:
         """Draft as `draft_pending` does, but yield whenever the outbox is large enough to be worth sending.
 
-        If the caller sends it then, the transfer of large replies overlaps with encoding the remaining ones.
+        If the caller sends it then, the transfer of large replies overlaps with encoding the remaining replies.
         """
         pending = self._pending
         self._pending = []
@@ -161,7 +161,7 @@ class Worker:
             draft.chain.remember = self.idle.works_ahead_for(peer, self._leases.taken)
         try:
             self._chains.sample([draft for *_, draft in live])
-        except Exception:  # whatever it was, the verifiers must hear of it: see the invariants
+        except Exception:  # every step must be answered, whatever has failed
             for peer, item, _ in live:
                 self._fail(peer, item)
         else:
@@ -180,7 +180,7 @@ class Worker:
         return out
 
     def drain(self, deadline_ms: int) -> None:
-        """Tell every verifier that this worker is about to leave, and take no new one; open slots go on."""
+        """Tell every verifier that this worker will exit, and refuse new verifiers. Open slots keep working."""
         self._draining = True
         for peer in self.peers.values():
             if peer.connection.state is DrafterState.ACTIVE:
@@ -191,7 +191,7 @@ class Worker:
         return time.perf_counter_ns() - self._started_ns
 
     def _send(self, peer: VerifierPeer, frames: Sequence[memoryview]) -> None:
-        """Put frames into the outbox; those of a verifier that follow each other leave in one send."""
+        """Queue frames in the outbox. Consecutive frames for the same verifier are merged into one send."""
         if not frames:
             return
         self._outbox_bytes += sum(map(len, frames))
@@ -215,7 +215,7 @@ class Worker:
                 is_large = is_large or self._outbox_bytes >= LARGE_SEND_BYTES
                 if is_large:
                     yield
-        except Exception:  # a row that cannot be formed, a product that overflows: the others still get theirs
+        except Exception:  # such as an invalid distribution or an overflow; other steps are still answered
             self._fail(peer, item)
             return
         self.counters.rounds += 1
@@ -224,7 +224,7 @@ class Worker:
         self.idle.on_reply(peer.leases[item.slot], draft)
 
     def _fail(self, peer: VerifierPeer, item: StepItem) -> None:
-        """Refuse a step because of the exception at hand."""
+        """Log the current exception, and refuse the step."""
         logger.exception("verifier %s: a draft failed", peer.host)
         self._refuse(peer, item)
 
@@ -246,7 +246,7 @@ class Worker:
         )
 
     def _pack(self, rows: Sequence[ProposalRow], support: int) -> tuple[list[int], Buffer, Buffer]:
-        """Entries, ids and q of a sparse reply."""
+        """Return the entry counts, token ids and draft probabilities q of a sparse reply."""
         if support == 1 and type(rows) is CertainRows:
             return rows.on_wire()
         depth = len(rows)
@@ -257,7 +257,7 @@ class Worker:
         return entries.tolist(), ids.data.cast("B"), q.data.cast("B")
 
     def _pack_dense(self, rows: Sequence[ProposalRow]) -> tuple[list[int], Buffer, Buffer]:
-        """Entries, ids (none) and q of a dense reply."""
+        """Return the entry counts, empty token ids and draft probabilities q of a dense reply."""
         q = self._q[: len(rows) * self._vocab].reshape(len(rows), self._vocab)
         pack_dense_rows(rows, self._vocab, q)
         return [self._vocab] * len(rows), b"", q.data.cast("B")
@@ -265,7 +265,7 @@ class Worker:
     # -- events ------------------------------------------------------------------------------------------------
 
     def _handle_event(self, event: DrafterEvent, peer: VerifierPeer, now_ns: int) -> None:  # noqa: C901 - a flat match
-        """Handle one event. Those that need no action (commits, peer errors) are counted by the connection."""
+        """Handle one event. Commits and peer errors need no action, and the connection counts them."""
         match event:
             case StepArrived():
                 self._take_steps(peer, event.items)
@@ -287,14 +287,14 @@ class Worker:
             case SlotReset():
                 self._leases.place(peer, event.slot, event.context_start, event.start_digest, now_ns)
             case SlotCancelled() if event.slot in peer.leases:
-                # The slot stays leased and may be reset; its state is free for others until then.
+                # The lease stays, and may be reset. Until then, other leases can use its state slot.
                 self._leases.vacate(peer.leases[event.slot])
             case SlotClosed():
                 if self._recall and (lease := peer.leases.get(event.slot)) and lease.answer:
                     self.counters.remembered_answers += self._recall.learn(lease.answer)
                 self._leases.release(peer, event.slot)
             case PeerSilent():
-                # A verifier that comes back is a new connection with a new name; this one's leases are free again.
+                # A verifier that returns gets a new connection and name, so these leases can be freed.
                 self.log.lost(peer)
                 self._leases.forget(peer)
 

@@ -1,7 +1,11 @@
-"""The verifier's rounds: STEP starts one, ROW and COMPLETION answer it, a fault or its deadline ends it.
+"""The verifier's side of a round: STEP starts it, ROW and COMPLETION answer it, and a fault or its deadline ends it.
 
-Invariants: a stale frame is dropped from its prefix alone; a refused reply discards the whole proposal; a proposal is
-handed out only when all of it has been checked. Spec: SPEC.md, sections "STEP", "ROW", "COMPLETION" and "COMMIT".
+Invariants:
+- A stale frame is recognized by its prefix alone, and dropped.
+- A refused reply frame discards the whole proposal.
+- A proposal is returned only after all of it has been checked.
+
+Spec: SPEC.md, sections "STEP", "ROW", "COMPLETION" and "COMMIT".
 """
 
 from collections.abc import Sequence
@@ -65,7 +69,7 @@ _FOR_A_SLOT: Final = frozenset({MessageType.ROW, MessageType.COMPLETION, Message
 
 
 class VerifierRounds:
-    """Starts and ends rounds. A slot has at most one unresolved round, whose lease and deadline it holds."""
+    """Starts and ends rounds. Each slot holds the staging lease and the deadline of at most one unresolved round."""
 
     def __init__(self, shared: ConnectionState[VerifierState], table: VerifierSlotTable, leases: ReceiveLeases) -> None:
         self._shared = shared
@@ -73,7 +77,7 @@ class VerifierRounds:
         self._leases = leases
 
     def step(self, items: Sequence[StepItem], now_ns: int, out: memoryview | None, terms: Negotiated) -> memoryview:
-        """The STEP frame of ``items``. All of them are checked before the first round starts."""
+        """Start a round for each item, and return the STEP frame. All items are checked before any round starts."""
         slots = [self._table.get(item.slot) for item in items]
         if len(slots) > 1 and len({slot.index for slot in slots}) < len(slots):
             raise LocalProtocolError(ErrorCode.ROUND_UNRESOLVED, "STEP.items", "twice")
@@ -104,7 +108,7 @@ class VerifierRounds:
         return frame
 
     def commit(self, slot: VerifierSlot, accepted_count: int, token: int, prefix_digest: bytes) -> memoryview:
-        """The COMMIT frame of the slot's last round."""
+        """Return the COMMIT frame of the slot's last round."""
         check_commit(slot, accepted_count, token, None)
         last = slot.item
         assert last is not None
@@ -115,7 +119,7 @@ class VerifierRounds:
         return encode_frame(message, slot.key)
 
     def place(self, view: memoryview) -> memoryview | None:
-        """Where in its round's block the last body of the ROW with the prefix ``view`` belongs, if it is awaited."""
+        """Return the staging memory for the last body of the ROW with the prefix ``view``, or None if not awaited."""
         self._leases.end_write()
         try:
             prefix = read_prefix(view)
@@ -129,7 +133,7 @@ class VerifierRounds:
         return memory
 
     def receive(self, prefix: Prefix, view: memoryview, written: Write | None) -> list[VerifierEvent]:
-        """Take a frame that names a slot; ``written`` is the write that put its last body into staging, if any."""
+        """Process a frame that names a slot. ``written`` is set if the transport put its last body into staging."""
         try:
             slot = self._admit(prefix)
         except RemoteProtocolError as error:
@@ -164,7 +168,7 @@ class VerifierRounds:
         ]
 
     def _admit(self, prefix: Prefix) -> VerifierSlot:
-        """The live slot of a reply, from the prefix alone."""
+        """Return the live slot that a reply's prefix names. Raises RemoteProtocolError if the reply is not expected."""
         if prefix.type not in _FOR_A_SLOT:
             raise RemoteProtocolError(ErrorCode.UNEXPECTED_MESSAGE, "prefix.slot")
         if self._shared.negotiated is None or prefix.slot >= self._shared.negotiated.max_slots:
@@ -194,7 +198,7 @@ class VerifierRounds:
     def _on_placed_row(
         self, slot: VerifierSlot, prefix: Prefix, head: memoryview, body: memoryview
     ) -> list[VerifierEvent]:
-        """:meth:`_on_row` where the last body of the frame is in its place."""
+        """Handle a ROW like :meth:`_on_row`, when its last body is already in staging."""
         message = self._shared.decode(prefix, head, len(body))
         assert isinstance(message, Row)
         self._check_reply_owner(slot, message.session, message.epoch)
@@ -232,7 +236,7 @@ class VerifierRounds:
             raise RemoteProtocolError(ErrorCode.WRONG_SESSION, "session")
 
     def _end_round(self, slot: VerifierSlot, error: RemoteProtocolError) -> StepFailed:
-        """Discard the whole proposal; the slot goes on unless the error's scope is the slot or wider."""
+        """Discard the whole proposal. The slot stays usable unless the error's scope is the slot or wider."""
         generation = slot.generation
         round_ = slot.round
         fatal = error.scope >= Scope.SLOT
@@ -252,7 +256,7 @@ class VerifierRounds:
 
 
 def step_room(items: Sequence[StepItem]) -> int:
-    """Bytes that hold the frame of ``items``: what ``out`` of :meth:`VerifierConnection.step` needs at most."""
+    """Return the size in bytes that ``out`` of :meth:`VerifierConnection.step` needs at most for ``items``."""
     max_bytes = aligned(PREFIX_BYTES + CONTROL_BYTES_MAX)
     for item in items:
         max_bytes += aligned(len(item.taps)) + aligned(len(item.token_ids))
@@ -260,7 +264,7 @@ def step_room(items: Sequence[StepItem]) -> int:
 
 
 def _described_bodies(item: StepItem, terms: Negotiated) -> tuple[list[BodyDescriptor], list[Buffer]]:
-    """What travels of the item's taps and token ids, and the descriptors of that."""
+    """Return the descriptors and the bodies with which the item's taps and token ids are sent."""
     rows = item.tap_rows
     descriptors = []
     bodies = []

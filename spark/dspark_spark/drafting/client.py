@@ -40,7 +40,7 @@ class Ask(NamedTuple):
 
 @dataclass(slots=True)
 class PendingRound:
-    """A round under way. By slot: what was `asked`, and for the other requests the `reasons` why nothing was."""
+    """A drafting round in flight. By slot, `asked` holds the requests sent, and `reasons` why others were not sent."""
 
     asked: dict[int, DraftRequest]
     reasons: dict[int, str]
@@ -116,7 +116,7 @@ class DraftClient:
         only from `text_start` on, so the caller can move the image tokens before that position to hide them.
         """
         self.last_session += 1
-        # Ids are all that the match and greedy lanes use: their rows have one entry.
+        # The match and greedy lanes use only the drafted token, so their distributions have a single entry.
         support = self.drafter.support(temperature) if lane is Lane.RATIO else 1
         lease = DraftLease(slot, self.last_session, seed, lane, support, temperature, _NO_TAPS, tokens)
         lease.may_resume = self._resumes
@@ -131,7 +131,7 @@ class DraftClient:
         return lease
 
     def _place(self, lease: DraftLease) -> None:
-        """Give a lease that was held back to a worker."""
+        """Assign a held-back lease to a worker."""
         if lease.slot in self._held_back:
             self._held_back.remove(lease.slot)
             self.link.lease(lease)
@@ -140,7 +140,7 @@ class DraftClient:
         return lease.slot in self._held_back
 
     def depth_limit(self, lease: DraftLease) -> int:
-        """Deepest proposal that may be asked for; 0 while no worker is there."""
+        """Return the most drafts that may be asked for, or 0 while no worker is connected."""
         if lease.slot in self._held_back:
             return self.drafter.depth if self.link.up else 0
         return self.link.depth_limit(lease)
@@ -160,7 +160,7 @@ class DraftClient:
             self.feed(lease)
 
     def feed(self, lease: DraftLease) -> None:
-        """Send the context that its worker lacks, as far as credit goes."""
+        """Send the context that the lease's worker lacks, as far as the worker's flow-control credit allows."""
         if self.contexts.is_needed(lease):
             self._place(lease)
             self.link.feed(lease)
@@ -198,7 +198,7 @@ class DraftClient:
                 self.contexts.extend(lease)
             self._place(lease)
             if not self.reads_tokens and accepted is None:
-                # A STEP's taps come without token ids: the worker knows those only if it has drafted them itself.
+                # A STEP's taps come without token ids, which the worker knows only for tokens that it drafted.
                 self.link.feed(lease)
             if refusal := self.link.refusal(lease, leases):
                 reasons[lease.slot] = refusal
@@ -224,7 +224,7 @@ class DraftClient:
         return self.reader.read(pending.asked, ready, rows=rows)
 
     def end(self, lease: DraftLease) -> None:
-        """The request has ended or is preempted. Its taps stay cached as far as there is room."""
+        """Stop drafting for a finished or preempted request. Its taps stay cached while there is room."""
         if self.taps is not None and self.taps.store.cache_limit:
             self._flush_deferred(lease)
         self._deferred_taps.pop(lease.slot, None)

@@ -1,18 +1,18 @@
-"""The link to one drafter worker: leases, context, proposals, and what happens when the worker is not there.
+"""The verifier's link to one draft worker: it opens leases, sends context, collects proposals, and reconnects.
 
-States: *down* (saying HELLO, rarely) and *up* (ACCEPT received). Silence, a connection error, a full socket or a frame
-that our own protocol side refuses bring the link down: the engine goes on target-only in the same step, and the link
-keeps trying. Coming up again is a new handshake, so every lease is opened anew and re-seeded from the taps that the
-engine kept. A worker that drains finishes the rounds under way, gets its slots back, and is left.
+The link is *up* once the worker has sent ACCEPT. Otherwise it is *down*, and retries HELLO with a backoff. Silence, a
+connection error, a full socket or a frame that the local protocol check refuses bring it down. The engine then decodes
+without drafts, from the same step on. After a new handshake, every lease is reopened, and its context is sent again
+from the taps that the engine kept. A draining worker finishes its rounds in flight, and is then released.
 
-A `VerifierConnection` knows what the protocol allows; the link decides what to do, and when. Its parts, in `link/`, are
-named after those of the connection: `handshake`, `slot_table`, `rounds`, `credit` and `liveness`. They send through one
-`channel`, and `dispatch` tells them what has arrived.
+`VerifierConnection` enforces the protocol, and the link decides what to send and when. The link's parts in `link/` are
+named after the connection's: `handshake`, `slot_table`, `rounds`, `credit` and `liveness`. They send through `channel`,
+and `dispatch` passes them the incoming events.
 
-Invariants: no call blocks but `collect` and `advance`, which the round's deadline bounds; nothing that a worker sends,
-or fails to send, raises here, and what nobody foresaw ends this link alone (`link.guard`).
-
-Owned by the engine thread. It never decides anything about tokens.
+Invariants:
+- Only `collect` and `advance` block, and at most until the round's deadline.
+- No behaviour of a worker raises here. An unexpected exception restarts only this link (`link.guard`).
+- Only the engine thread drives the link, and the link decides nothing about tokens.
 """
 
 import logging
@@ -50,7 +50,7 @@ WAIT_UP_POLL_S = 0.005
 
 
 class DraftLink:
-    """A `VerifierConnection` over a client transport (ZeroMQ by default). A `DraftSource` of one worker."""
+    """The `DraftSource` for a single worker: a `VerifierConnection` over a transport, which is ZeroMQ by default."""
 
     choice = None
 
@@ -68,8 +68,8 @@ class DraftLink:
     ) -> None:
         """Create the link. `now_ns` is the clock of every deadline and pause, which a simulation replaces.
 
-        `connect` opens a transport after a failure, and the first one if there is no `client`. `quarantine` holds the
-        epochs of worker processes that sent invalid content. The links of a pool share it, and also `counts`.
+        `connect` opens a transport after a failure, and also at the start if there is no `client`. `quarantine` holds
+        the epochs of worker processes that sent invalid content. The links of a pool share it, and also `counts`.
         """
         self.address = endpoint
         self.is_worker_loading: Callable[[], bool] = lambda: False
@@ -106,22 +106,22 @@ class DraftLink:
 
     @property
     def up(self) -> bool:
-        """Whether the worker has accepted."""
+        """Whether the worker has accepted the handshake."""
         return self._channel.up
 
     @property
     def last_error(self) -> str | None:
-        """What a person should know, None when all is well."""
+        """The link's current problem as a message for the user, or None."""
         return self._channel.last_error
 
     @property
     def reconnects(self) -> int:
-        """How often a link was lost and came back, since start."""
+        """The number of times that the link came back after a loss."""
         return self._channel.counts.reconnects
 
     @property
     def generation_bumps(self) -> int:
-        """Slot generations that went up, since start."""
+        """The number of times that a slot's generation was raised."""
         return self._channel.counts.generation_bumps
 
     @property
@@ -135,47 +135,47 @@ class DraftLink:
 
     @property
     def capacity(self) -> int:
-        """Requests that the worker takes from this link; 0 while it is not there."""
+        """The number of requests that the worker accepts from this link, or 0 while the link is down."""
         return self._slots.capacity
 
     @property
     def free_slots(self) -> int:
-        """Further requests that the worker takes now."""
+        """The number of further requests that the worker accepts now."""
         return self._slots.free_slots
 
     @property
     def workers(self) -> tuple[WorkerStatus, ...]:
-        """Its one worker; may be read from any thread."""
+        """The status of the link's worker. Any thread may read it."""
         status = self.health.status(self.state, len(self._slots.by_wire), self.last_error)
         return (self.health.totals.fill_in(status),)
 
     @property
     def held(self) -> int:
-        """Leases that are this link's, open or waiting to be."""
+        """The number of leases on this link, whether open or waiting to be opened."""
         return len(self._slots.leases)
 
     @property
     def drops(self) -> dict[str, int]:
-        """Frames dropped by cause since start."""
+        """The counts of dropped frames, by cause."""
         return self._connection.counters
 
     # -- up and down -------------------------------------------------------------------------------------------
 
     def wait_up(self, timeout_s: float) -> bool:
-        """Wait, from another thread than the engine's, until the worker has accepted."""
+        """Wait until the link is up, and return whether it is. Do not call this from the engine thread."""
         until = time.monotonic() + timeout_s
         while not self._channel.up and time.monotonic() < until:
             time.sleep(WAIT_UP_POLL_S)
         return self._channel.up
 
     def pump(self) -> None:
-        """Take what has arrived, let timers run, leave a draining worker, reconnect when it is time. Never blocks."""
+        """Process incoming frames and timers, release a draining worker, and reconnect when due. Never blocks."""
         self.listen()
         self.tend()
 
     @contained(None)
     def listen(self) -> None:
-        """The first half of `pump`: what has arrived, what is overdue, and the end of a worker that drains."""
+        """Run the first half of `pump`: process incoming frames and timers, and release a draining worker."""
         if not self._channel.up and self.is_worker_loading():
             return
         for _ in range(READS_MAX):
@@ -186,13 +186,13 @@ class DraftLink:
         self._credit.check()
         leaves_ns = self._handshake.leaves_ns
         if leaves_ns is not None and not self._rounds.awaited:
-            for lease in self._slots.leases.values():  # a worker that drains ends when it has all its slots back
+            for lease in self._slots.leases.values():  # a draining worker exits once all its slots are closed
                 self._slots.close(lease, Cause.SHUTDOWN)
             self._handshake.leave(leaves_ns)
 
     @contained(None)
     def tend(self) -> None:
-        """The second half of `pump`: renew lost slots, open leases that found no room, reconnect."""
+        """Run the second half of `pump`: reset lost slots, open waiting leases, and reconnect."""
         now = self._channel.now_ns()
         self._channel.take_client()
         self._revive(now)
@@ -205,7 +205,7 @@ class DraftLink:
 
     @contained(None)
     def retire(self) -> None:
-        """Leave the worker as if it drained: rounds under way finish, then `listen` gives its slots back."""
+        """Treat the worker as draining: rounds in flight finish, and then `listen` closes its slots."""
         if self._channel.up and self._handshake.leaves_ns is None:
             self._handshake.leaves_ns = self._channel.now_ns()
 
@@ -227,7 +227,7 @@ class DraftLink:
         self.health.failures += 1
 
     def close(self) -> None:
-        """Give every lease back and close the socket."""
+        """Release every lease, and close the socket."""
         for lease in list(self._slots.leases.values()):
             self.release(lease)
         self._channel.client.close()
@@ -235,31 +235,31 @@ class DraftLink:
     # -- leases and context ------------------------------------------------------------------------------------
 
     def takes(self, lease: DraftLease) -> bool:
-        """Whether the agreed version has a place for the lease."""
+        """Return whether the negotiated wire version can serve this lease."""
         return self._slots.takes(lease)
 
     @contained(None)
     def lease(self, lease: DraftLease) -> None:
-        """Take a lease for a request; it is opened at the worker as soon as the link is up."""
+        """Add a request's lease. It is opened on the worker as soon as the link is up."""
         self._slots.add(lease)
 
     @contained(None)
     def release(self, lease: DraftLease) -> None:
-        """The request is over."""
+        """Close the lease of a finished request, and stop waiting for its proposal."""
         self._rounds.forget(lease.slot)
         self._slots.remove(lease)
 
     @contained(None)
     def feed(self, lease: DraftLease) -> None:
-        """Send context rows ahead of the first STEP (prefill chunks, re-seeding), as far as credit goes.
+        """Send context rows before the first STEP, during prefill or after a reconnect, as far as credit allows.
 
-        What is left goes before a later STEP, when the worker has granted more.
+        The remaining rows go before a later STEP, when the worker has granted more credit.
         """
         self._credit.feed(lease)
 
     @contained(False)
     def can_draft(self, lease: DraftLease) -> bool:
-        """The worker holds this lease and has, or can take with the next STEP, every context row."""
+        """Return whether the worker holds this lease, and will have its whole context with the next STEP."""
         if not (self._channel.up and lease.open) or lease.lost or self._handshake.leaves_ns is not None:
             return False
         if self._channel.now_ns() < lease.ready_ns:
@@ -273,15 +273,15 @@ class DraftLink:
     # -- rounds ------------------------------------------------------------------------------------------------
 
     def depth_limit(self, lease: DraftLease) -> int:
-        """Deepest proposal that the lease's worker takes; 0 while it is not there."""
+        """Return the most drafts that the worker proposes per round, or 0 while the link is down."""
         negotiated = self._connection.negotiated
         return negotiated.max_depth if self._channel.up and negotiated else 0
 
     @contained("worker_down")
     def refusal(self, lease: DraftLease, asked: Sequence[DraftLease]) -> str:
-        """Why no STEP may ask for this lease now, beside those `asked` already; empty when one may.
+        """Return why this lease cannot join the `asked` leases in a STEP now, or "" if it can.
 
-        May send context, as far as credit goes.
+        This may send context, as far as credit allows.
         """
         if not self._channel.up:
             return "worker_down"
@@ -291,7 +291,7 @@ class DraftLink:
         return "" if staging is not None and staging.has_free(len(asked) + 1) else "in_flight_limit"
 
     def step(self, requests: Sequence[DraftRequest], shared: DraftRound | None = None) -> DraftRound:
-        """Ask for all requests' proposals; `refusal` must have been empty for each. Give the round to `collect`.
+        """Send a STEP for requests that `refusal` has allowed, and return the round to pass to `collect`.
 
         `shared` is a round that other links serve too. It is returned with these requests added.
         """
@@ -306,15 +306,15 @@ class DraftLink:
         self._rounds.ask(requests, round_)
 
     def awaits(self, lease: DraftLease) -> bool:
-        """Whether a round of the lease is under way."""
+        """Return whether the lease has a round in flight."""
         return lease.slot in self._rounds.awaited
 
     def serves(self, round_: DraftRound) -> bool:
-        """Whether the round waits for this worker."""
+        """Return whether the round is waiting for this worker."""
         return self._rounds.serves(round_)
 
     def collect(self, round_: DraftRound) -> dict[int, ProposalReady]:
-        """Proposals by slot, once every awaited slot has answered or the round's deadline is over."""
+        """Wait until every slot has answered or the round's deadline has passed, and return the proposals by slot."""
         while self._rounds.serves(round_):
             self.advance(round_, PROBE_MS)
         self._revive(self._channel.now_ns())
@@ -322,11 +322,11 @@ class DraftLink:
 
     @contained(None)
     def advance(self, round_: DraftRound, limit_ms: int) -> None:
-        """Take what comes for a round that waits: sleep until then, but not past its deadline or `limit_ms`."""
+        """Wait for frames of a round and process them, for at most `limit_ms` and not past the round's deadline."""
         now = self._channel.now_ns()
         self._events.receive(self._liveness.wait_ms(min(round_.until_ns, now + limit_ms * NANOSECONDS_PER_MS), now))
         if not round_.waiting:
-            return  # the engine waits for this, and timers run in the next `pump`
+            return  # the engine is waiting, so leave the timers to the next `pump`
         self._events.expire()
         if not self._rounds.serves(round_):
             return
@@ -336,7 +336,7 @@ class DraftLink:
             self._liveness.probe(now)
 
     def proposal_keys(self, request: DraftRequest) -> Keys:
-        """The key under which the worker draws what this STEP asked for; OPEN and RESET told it all but the round."""
+        """Return the RNG keys of the worker's draws for this STEP. OPEN and RESET sent it all but the round."""
         return Keys(request.lease.seed, generation=self._rounds.resets[request.lease.slot], round=request.round)
 
     def invalid(self, lease: DraftLease, reason: str, cause: str = "invalid_row") -> None:
@@ -355,7 +355,7 @@ class DraftLink:
         self._handshake.distrust(epoch, finding)
 
     def distrusts(self, lease: DraftLease) -> bool:
-        """Whether the worker process that the lease's last STEP went to has been quarantined since."""
+        """Return whether the worker process that got the lease's last STEP has been quarantined since."""
         return self._rounds.asked_epochs[lease.slot] in self._handshake.quarantine
 
 

@@ -71,8 +71,8 @@ def verify_proposal(
 ) -> tuple[int, int]:
     """Verify a proposal. Return the number of accepted drafts, and the token after them.
 
-    `logits` is [depth + 1, vocab]. `method` selects the rule of the ratio mode, while the other modes have one each.
-    Raises LogitsError, and ResidualIdentityError when p or q do not add up.
+    `logits` is [depth + 1, vocab]. `method` selects the rule of the ratio mode, while the other modes have a fixed
+    rule. Raises LogitsError, and ResidualIdentityError when p or q do not add up.
     """
     drafts = proposal.tokens
     if sequence.greedy:
@@ -105,7 +105,7 @@ def argmax(logits: Logits, drafts: Tokens[int] = ()) -> list[int]:
     """
     chosen: list[int] = []
     for index, draft in enumerate([*drafts, None]):
-        token = int(logits[index].argmax())  # numpy takes a NaN for the maximum
+        token = int(logits[index].argmax())  # numpy's argmax returns a NaN's index
         if not math.isfinite(logits.item(index, token)):
             raise LogitsError("the target's logits are not finite")
         chosen.append(token)

@@ -1,4 +1,4 @@
-"""The engine as the endpoint sees it: an async iterator over a thread's deltas."""
+"""Connects the HTTP event loop to the engine thread: each request becomes an async iterator of deltas."""
 
 import asyncio
 import contextlib
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from dspark.sampling.guidance import GrammarCompiler
 
 _QUICK_BUILD_S = 0.25
-"""The time within which a cached grammar's matcher must be built, for its request not to queue behind new grammars."""
+"""A cached grammar whose matcher builds faster than this skips the queue of the compiling threads."""
 _MANY_TOOLS = 200
-"""The number of tools from which a grammar may take up to a minute to compile, and so must not hold up the others."""
+"""A grammar with this many tools may take a minute to compile, so it goes to a separate thread."""
 
 _Outbox = list[tuple[asyncio.Queue[Delta], Delta]]
 
@@ -33,7 +33,7 @@ class EngineBridge:
         self._facts = facts
         self._outboxes: dict[asyncio.AbstractEventLoop, _Outbox] = {}  # belongs to the engine's thread
         self._open_requests: dict[asyncio.Queue[Delta], asyncio.AbstractEventLoop] = {}
-        # One thread each: however many grammars of a kind arrive, they take one core from the engine at most.
+        # One thread per pool, so that a burst of grammars takes at most one core per pool from the engine.
         self._compiling = ThreadPoolExecutor(1, "dspark-grammar")
         self._compiling_many_tools = ThreadPoolExecutor(1, "dspark-many-tools")
         self._compiler: GrammarCompiler | None = None
@@ -46,7 +46,7 @@ class EngineBridge:
 
     @property
     def max_context(self) -> int:
-        """The context, which follows the memory of the machines that hold the target."""
+        """The current context length. It changes with the memory of the machines that hold the target."""
         return self._engine.core.max_context
 
     async def generate(self, request: GenerateRequest) -> AsyncIterator[Delta]:
@@ -79,7 +79,7 @@ class EngineBridge:
         self._is_draining = True
 
     async def compile_grammar(self, spec: GrammarSpec) -> CompiledGrammar:
-        """Return one request's grammar, which another thread builds unless this is cancelled. Raises GrammarError."""
+        """Compile a request's grammar in another thread. Cancelling abandons the work. Raises GrammarError."""
         definition = None if self._compiler is None else self._compiler.cached(spec)
         if definition is not None and definition.build_s < _QUICK_BUILD_S:
             return await asyncio.to_thread(definition.start_request)
@@ -104,7 +104,7 @@ class EngineBridge:
         return self._compiler.compile(spec, raise_if_abandoned)
 
     def _follow_engine(self) -> None:
-        """Look at the engine from its own thread, between two stages."""
+        """Update the queue states, and pass on a drain. This runs in the engine thread, between two stages."""
         core = self._engine.core
         self._queue_watch.update(core.scheduler, self._engine.metrics, self._is_draining)
         if self._is_draining and core.disk_tier is not None:
@@ -113,7 +113,7 @@ class EngineBridge:
     def _wake(self) -> None:
         while self._outboxes:
             loop, outbox = self._outboxes.popitem()
-            # After the loop has closed nobody reads any more; the engine thread must not die of that.
+            # The event loop may have closed, which must not kill the engine thread.
             with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(_distribute, outbox)
 

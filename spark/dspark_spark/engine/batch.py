@@ -26,9 +26,9 @@ class InterruptibleTarget(Protocol):
         logit_rows: abc.Sequence[int],
         should_stop: abc.Callable[[int], bool],
     ) -> ForwardResult:
-        """Run a pass, and now and then ask `should_stop` whether it may end after so many rows.
+        """Run a pass, and periodically ask `should_stop` whether to end it after the rows computed so far.
 
-        The result is then that of a pass over only those rows, so the length of its taps tells their number.
+        The result then covers only the computed rows, and the length of its taps is their number.
         """
 
 
@@ -54,9 +54,9 @@ class ForwardBatch:
         tap_layers: abc.Sequence[int],
         has_arrivals: abc.Callable[[], bool],
     ) -> ForwardResult:
-        """Run the pass, but end it early if something waits for it. The batch then keeps only what was computed.
+        """Run the pass, but end it early if `has_arrivals`. The batch then keeps only the computed rows.
 
-        The rows of answers under way come first, and are always computed.
+        The rows of requests that are already generating come first, and are always computed.
         """
         answer_rows = self.decode_rows() + sum(chunk for sequence, chunk in self.prefilling if sequence.catching_up)
         result = target.forward(
@@ -97,7 +97,7 @@ class ForwardBatch:
         return scored
 
     def drop_largest(self) -> tuple[Sequence, Proposal | None]:
-        """Take out the request that has the most to attend to, with its proposal. The drafts have no say in it."""
+        """Remove and return the request with the highest attention cost, and its proposal. Drafts are not counted."""
         new_tokens = [*((sequence, 1) for sequence, _ in self.decoding), *self.prefilling]
         attention_costs = [(sequence, count * (sequence.computed + count)) for sequence, count in new_tokens]
         largest, _ = max(attention_costs, key=lambda pair: pair[1])
@@ -122,7 +122,7 @@ class ForwardBatch:
         return segments
 
     def logit_rows(self) -> list[int]:
-        """Return the rows that need logits: all decode rows, the last of each completed prompt, and the scored ones."""
+        """Return the rows that need logits: decode rows, each completed prompt's last row, and scored prompt rows."""
         row = self.decode_rows()
         wanted = list(range(row))
         if not self.prefilling:

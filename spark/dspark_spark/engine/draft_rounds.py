@@ -1,9 +1,9 @@
-"""Starts rounds of drafting: chooses each request's source and depth, and tracks the rounds in flight.
+"""Starts drafting rounds: chooses each request's draft source and depth, and tracks the rounds in flight.
 
-With one request group, every step asks for the drafts of all decoding requests, and verifies them. With two, a step
-asks for those that the step before committed, and verifies the others, whose drafts were in flight (`request_groups`).
+With one request group, every step asks for the drafts of all decoding requests, and verifies them. With two groups
+(`request_groups`), a step asks for the drafts of one group while it verifies the other.
 
-Invariant: sources and depths are chosen before anything is drawn, and from nothing that depends on a draw.
+Invariant: sources and depths are chosen before any draft is sampled, and never depend on a sampled value.
 """
 
 from dspark.sampling.dyadic import CertainRows
@@ -24,7 +24,7 @@ from dspark_spark.monitoring.tally import StepTally
 
 
 class DraftRounds:
-    """The rounds of all requests.
+    """The drafting rounds of all requests.
 
     `depth` is the most drafts that the drafter can propose. Without a `planner` depths are fixed, and without a
     `client` only prompt lookup drafts.
@@ -39,7 +39,7 @@ class DraftRounds:
         lookup_settings: PromptLookupSettings | None = None,
     ) -> None:
         self._lookup_settings = lookup_settings
-        # A drafter that reads tokens may end a chain early, so its drafts are counted when they come.
+        # A drafter that reads tokens may stop early, so its drafts are counted on arrival.
         self._counts_late = client is not None and client.reads_tokens
         self.in_flight: list[GroupRound] = []
         self.backoff = SpeculationBackoff(self._is_verification_expensive)
@@ -55,8 +55,8 @@ class DraftRounds:
     def start(self, decoding: list[Sequence], tally: StepTally, joining: list[Sequence]) -> list[GroupRound]:
         """Start a round for the requests that have none in flight. Return the rounds to verify in this step.
 
-        `joining` has the requests whose prefill this step completes. If speculation will be paused once they decode, it
-        is not started for a single round.
+        `joining` holds the requests that finish their prefill in this step. If their extra load will pause speculation,
+        it is not started for just this round.
         """
         limits = {}
         lanes = []
@@ -116,7 +116,7 @@ class DraftRounds:
                 contexts.announce(sequence)
 
     def count_arrived(self, round_: GroupRound, proposals: dict[int, Proposal], tally: StepTally) -> int:
-        """Count what was not counted when it was asked for. Returns the depth of the deepest proposal."""
+        """Count the drafts that have arrived, and return the depth of the deepest proposal."""
         deepest = 0
         for sequence, _ in round_.batch.decoding:
             depth = len(proposals[sequence.slot].tokens) if sequence.slot in proposals else 0
@@ -141,7 +141,7 @@ class DraftRounds:
             self._planner.forget(sequence.slot)
 
     def _ask(self, batch: ForwardBatch, limits: dict[int, int], tally: StepTally) -> GroupRound:
-        """Start the next round of these requests, and ask for drafts of everyone who can use them.
+        """Start the next round of these requests, and ask workers for drafts where they are useful.
 
         `limits` has the `_depth_limit` of each slot.
         """
@@ -183,7 +183,7 @@ class DraftRounds:
         return round_
 
     def _choose_lookup_drafts(self, batch: ForwardBatch, planned: dict[int, int]) -> dict[int, Proposal]:
-        """Return the lookup drafts that are better than the `planned` drafts of a worker, or than none, by slot."""
+        """Return, by slot, the prompt lookup drafts that beat a worker's `planned` drafts, or beat not drafting."""
         offers: dict[int, LookupDrafts] = {}
         # A PLAIN step occurs only where verification is cheap, and the cost is irrelevant if all ask a worker.
         is_expensive = (
@@ -233,13 +233,13 @@ class DraftRounds:
         return max(0, min(self.max_depth, self._client.depth_limit(sequence.lease), sequence.depth_limit()))
 
     def _is_too_late(self, sequence: Sequence) -> bool:
-        """Return whether a request that has had no drafts so far is too near its end to pay for a worker's prefill."""
+        """Return whether a request that no worker has seen is too near its end to repay the worker's prefill."""
         if self._client is None or sequence.lease is None or not self._client.is_held_back(sequence.lease):
             return False
         return sequence.depth_limit() < self.max_depth < sequence.counters.target_only_steps
 
     def _explain_no_drafts(self, sequence: Sequence, limit: int) -> str:
-        """Return the metric's label for why a request without lookup drafts asks no worker either."""
+        """Return the metric label that says why a request gets neither lookup drafts nor a worker's drafts."""
         if limit:
             return "adaptive_depth"
         if sequence.lease is None or self._link is None:
@@ -248,7 +248,7 @@ class DraftRounds:
 
 
 def _list_grammar_drafts(batch: ForwardBatch) -> dict[int, Proposal]:
-    """Return the grammar drafts by slot. They need no worker and involve no draw, so they pass as lookup drafts."""
+    """Return the grammar drafts by slot. Like lookup drafts they need no worker and no sampling, and count as such."""
     return {
         sequence.slot: Proposal(drafts, CertainRows(drafts), from_lookup=True)
         for sequence, _ in batch.decoding

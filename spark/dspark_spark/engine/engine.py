@@ -19,7 +19,7 @@ Invariants:
 - Every draw is keyed by (request seed, round, absolute position, domain), and a request's round advances in every step
   that samples for it. In the match mode the key has no round, so that no round can change the text.
 - A failure inside one request, such as NaN logits, ends only that request.
-- Only ADMIT, VERIFY and JUDGE give the target work. So a target that is lost never leaves a commit half done.
+- Only ADMIT, VERIFY and JUDGE give the target work. So losing the target never leaves a commit half done.
 
 Tokens that a grammar forces, and the text of a preempted request that resumes, are computed as prefill chunks. Ranks
 and workers therefore need no special case for them.
@@ -83,8 +83,10 @@ from dspark_spark.monitoring.tally import StepTally
 logger = logging.getLogger(__name__)
 
 QUIET_PUMP_INTERVAL_S = 0.1
-"""The interval at which the link is polled while speculation is paused, or while every step reads it for its drafts.
-Only heartbeats are left to do then, and polling it in every step takes up to 2 % of a small model's step."""
+"""How often the worker link is polled while speculation is paused, or while every step reads drafts from it anyway.
+
+Only heartbeats need the poll then, and polling in every step takes up to 2 % of a small model's step.
+"""
 NO_MEMORY = "a forward pass ran out of memory: the server needs fewer --slots, or a smaller --max-context"
 
 
@@ -92,7 +94,7 @@ class Engine:
     """The owner of the target, its KV cache and the link to the workers. It is not thread-safe.
 
     Args:
-        pass_seconds: gives the time of a pass over a number of tokens, for a caller whose clock is not the machine's.
+        pass_seconds: gives the time of a pass over a number of tokens, for a caller with a simulated clock.
         lookup_settings: the settings of prompt lookup, or None to turn it off.
         answers: the memory of earlier answers, which the engine closes. Without it, workers remember none either.
         files: the folder of the disk tier. The caller closes `disk_tier` after `shut_down`.
@@ -128,7 +130,7 @@ class Engine:
         self._tap_layers = drafter.tap_layers if drafter else ()
         self._next_pump_s = 0.0
         self._got_all_drafts = False
-        """Whether the last step, with adaptive depths, has read the drafts of all its requests from a lone worker."""
+        """Whether the last step got drafts for all its requests. Set only with adaptive depths and one worker."""
         self.groups = GroupChoice(settings.request_groups, self.stopwatch.now_s)
         self._pass_seconds = pass_seconds
         self.planner: DepthPlanner | None = None
@@ -154,7 +156,7 @@ class Engine:
         self.cache_limits = settings.cache_limits
         """The limits that take effect with the next target, whose machines may have more or less memory."""
         self.max_context = min(settings.max_context, self.cache_limits.max_context)
-        """The context with the latest target."""
+        """The context length that the current target allows."""
         self._earlier_counts = PrefixCounts()
         self.scheduler = Scheduler(self._on_start, self._on_stop)
         self.overlong = OverlongRequests(self.scheduler, self._cancel)
@@ -166,7 +168,7 @@ class Engine:
             keeps_unused=settings.enable_prefix_caching,
         )
         self._carried: hand_over.CarriedPrefixes | None = None
-        """The prefixes that the last target has handed over, until another is attached."""
+        """The cached prefixes of the previous target, kept until the next target is attached."""
         self._prefill_tokens = 0
         self._prefill_s = 0.0
         """The time of the passes that have computed the `_prefill_tokens`."""
@@ -180,7 +182,7 @@ class Engine:
         self._logprobs = LogprobReader(target.vocab_size)
         self._arrived: deque[Event] = deque()
         self.has_arrivals: Callable[[], bool] = lambda: False
-        """Whether the caller has something that waits for the end of this step, such as a request or a cancellation."""
+        """Whether a new request or a cancellation is waiting for this step to end. The caller replaces it."""
         self._tally = StepTally()
         self._output = StageOutput()
         self._stages: dict[StepStage, Callable[[], StepStage]] = {
@@ -196,7 +198,7 @@ class Engine:
 
     @property
     def busy(self) -> bool:
-        """Whether any request has not ended."""
+        """Whether any request is unfinished."""
         return bool(self.scheduler.running or self.scheduler.waiting or self.scheduler.parked or self._arrived)
 
     @property
@@ -206,7 +208,7 @@ class Engine:
 
     @property
     def prefix_counts(self) -> PrefixCounts:
-        """The figures of the prefix cache. Its totals include those of earlier targets."""
+        """The prefix cache's counters. Totals include earlier targets."""
         earlier = self._earlier_counts
         if not self.has_target:
             return earlier
@@ -224,8 +226,9 @@ class Engine:
     def attach_target(self, model: Target) -> None:
         """Compute with `model` from now on. If this raises, there is still no target.
 
-        The caches start with the prefixes that were handed over, if they have this target's bits, and else empty.
-        Every target of an engine must be the same model on the same model engine, whole or on any number of ranks.
+        The caches start with the prefixes that were handed over, if this target computes bit-identical KV entries.
+        Otherwise they start empty. Every target of an engine must be the same model on the same model engine, whole or
+        on any number of ranks.
         """
         settings = self.settings
         target = model.description
@@ -262,13 +265,13 @@ class Engine:
         self.has_target = True
 
     def detach_target(self, limits: HandOverLimits | None = None) -> None:
-        """Drop every reference to the target and its caches. No stage may run until there is one.
+        """Drop every reference to the target and its caches. No stage may run until `attach_target`.
 
         Call this between two steps, or after the target has raised. The running requests wait as after a preemption,
         and the next target computes their committed tokens again. Whatever the step had not committed is discarded.
 
-        With `limits`, which need a call between two steps, the cached prefixes are first copied out for the next
-        target, including those of the running requests. Without them, the target is not called.
+        With `limits`, allowed only between two steps, the cached prefixes are first copied out for the next target,
+        including the running requests' prefixes. Without `limits`, the target is not called.
         """
         if not self.has_target:
             return
@@ -277,7 +280,7 @@ class Engine:
             preemptions = self._tally.preemptions
             for sequence in self.scheduler.sequences():
                 self.scheduler.suspend(sequence)
-            self._tally.preemptions = preemptions  # that metric tells of a full KV pool
+            self._tally.preemptions = preemptions  # that metric counts only preemptions by a full KV pool
             token_s = self._prefill_s / self._prefill_tokens if self._prefill_tokens else math.inf
             self._carried = hand_over.take_out(self.model, self.cache, limits, running, token_s)
         if self.stage in (StepStage.VERIFY, StepStage.JUDGE):
@@ -298,7 +301,7 @@ class Engine:
         del self.model, self.cache, self._transfers
 
     def run_stage(self, events: Iterable[Event], now_ns: int) -> StageOutput:
-        """Take the events, and run one stage. The time from this call to the next counts as that stage's."""
+        """Queue the events, and run the next stage. The time until the next call is attributed to this stage."""
         self.stopwatch.advance(now_ns / NS)
         self._arrived.extend(events)
         self.stage = self._stages[self.stage]()
@@ -332,7 +335,7 @@ class Engine:
     def _admit(self) -> StepStage:
         """Handle new requests and cancellations in order, poll the link, schedule, and advance transfers and images."""
         while self._arrived:
-            event = self._arrived[0]  # it stays until it is dealt with, so that `shut_down` can find it
+            event = self._arrived[0]  # it stays queued until handled, so that `shut_down` can find it
             if isinstance(event, CancelRequest):
                 self._cancel(event.request_id, Delta(finish_reason=FINISH_ABORT))
             else:
@@ -370,8 +373,8 @@ class Engine:
         self.current_step = EngineStep(batch, due, asked=any(round_.asked for round_ in due))
         if batch.prefilling:
             for sequence, _ in batch.prefilling:
-                if sequence.cached_tokens is None:  # only now is its hit certain
-                    sequence.cached_tokens = min(sequence.computed, sequence.prompt_length)  # it may be resumed
+                if sequence.cached_tokens is None:  # only now is its prefix cache hit certain
+                    sequence.cached_tokens = min(sequence.computed, sequence.prompt_length)  # a resumed one has more
                     self._tally.prefix_queries += sequence.prompt_length
                     self._tally.prefix_hits += sequence.cached_tokens
                 self._output.outbox += self.prefills.begin_chunk(sequence, self.stopwatch.now_s())
@@ -420,7 +423,7 @@ class Engine:
         batch = self.current_step.batch
         try:
             if batch.prefilling and self.model.description.pipeline_stages > 1:
-                # A request that waits for a KV transfer or for an image gets on only between two steps.
+                # A request blocked on a KV transfer or an image advances only between steps.
                 is_anyone_blocked = len(self.scheduler.ready()) < len(self.scheduler.running)
                 self.current_step.result = batch.run_until_arrival(
                     cast(InterruptibleTarget, self.model),
@@ -435,7 +438,7 @@ class Engine:
         except (MemoryError, RuntimeError) as error:
             if not is_out_of_memory(error) or isinstance(error, GroupBrokenError):
                 raise
-            logger.error("a request ends: %s (%s)", NO_MEMORY, str(error))  # the record must not keep the tensors
+            logger.error("a request ends: %s (%s)", NO_MEMORY, str(error))  # `str`, or the log keeps the tensors
             self._shrink_batch(batch)
             return StepStage.VERIFY if batch.decoding or batch.prefilling else StepStage.RECORD
         return StepStage.JUDGE
@@ -448,7 +451,7 @@ class Engine:
         return StepStage.COMMIT
 
     def _commit(self) -> StepStage:
-        """Make chunks and outcomes part of their requests."""
+        """Apply the prefill chunks, and append the accepted and sampled tokens to their requests."""
         self.stopwatch.lap = "sample"
         step = self.current_step
         if step.batch.prefilling:
@@ -462,7 +465,7 @@ class Engine:
         return StepStage.RECORD
 
     def _record(self) -> StepStage:
-        """Report the step's counts and times to the caller, and to the choices of groups, depths and drafter."""
+        """Report the step's counts and times to the caller, and to the policies for groups, depths and drafter."""
         step = self.current_step
         batch = self.current_step.batch
         if step.asked:
@@ -517,7 +520,7 @@ class Engine:
             )
 
     def _on_start(self, sequence: Sequence) -> None:
-        """Set up drafting, the disk tier and images for a request that has got a slot, for the first time or again."""
+        """Set up drafting, the disk tier and images for a request that starts or resumes in a slot."""
         self.rounds.join(sequence)
         if self.contexts is not None:
             self.contexts.begin(sequence, sequence.request.cache_salt)
@@ -583,7 +586,7 @@ class Engine:
             drafts, accepted, outcome.token, outcome.logprobs, max_grammar_drafts, outcome.replaced_token
         )
         if proposal is not None:
-            delivered = min(accepted, len(sequence.tokens) - length_before)  # not those after the end of the text
+            delivered = min(accepted, len(sequence.tokens) - length_before)  # excludes drafts after a stop
             outcome.plain_steps = max(1, min(1 + outcome.saved_steps, len(sequence.tokens) - length_before))
             sequence.counters.count_verified(len(proposal.tokens), delivered, from_lookup=proposal.from_lookup)
             self._tally.count_verified(len(proposal.tokens), delivered, from_lookup=proposal.from_lookup)
@@ -621,7 +624,7 @@ class Engine:
         self._finish(outcome.sequence, Delta(finish_reason=FINISH_ERROR, error=str(error), refused=refused))
 
     def _cancel(self, request_id: str, end: Delta) -> None:
-        """End a running or a waiting request whose KV entries are sound."""
+        """End a running or waiting request. Its KV entries are valid, so they stay cached."""
         if request_id in self.scheduler.running:
             self._finish(self.scheduler.running[request_id][0], end, is_kv_sound=True)
         elif (waiting := self.scheduler.withdraw(request_id)) is not None:
@@ -642,11 +645,11 @@ class Engine:
     # Helpers for the whole step.
 
     def _shrink_batch(self, batch: ForwardBatch) -> None:
-        """Fail the largest request of a pass that ran out of memory, and take out all that cannot repeat the pass."""
+        """After running out of memory, fail the largest request, and preempt requests that cannot repeat the pass."""
         sequence, proposal = batch.drop_largest()
         self._fail(PendingCommit(sequence, proposal, None, error=MemoryError(NO_MEMORY)))
         if self.model.description.rollback is None:
-            return  # a pass writes KV entries only after the committed ones, so it can simply run again
+            return  # a pass writes only uncommitted KV entries, so it can run again
         # The pass may have advanced the recurrent states of some layers. So all resume from their last saved states.
         while batch.decoding or batch.prefilling:
             sequence, proposal = batch.drop_largest()

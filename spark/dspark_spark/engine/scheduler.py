@@ -1,11 +1,12 @@
 """Continuous batching: which requests wait, which run, and which are preempted.
 
-Requests are ordered by priority, lowest number first, and then by arrival. Within a priority, streams that have moved
-here from another replica come first. The last running request in that order is preempted when a more urgent one does
-not fit, or when the running ones outgrow the KV pool.
+Requests are ordered by priority, lowest number first, and then by arrival. Within a priority, streams resumed from
+another replica come first. The last running request in that order is preempted when a more urgent request does not fit,
+or when the running requests outgrow the KV pool.
 
-A request that does not fit into the KV pool is *blocked*. Later ones of its priority that fit may overtake it, so that
-a short side request does not wait for a whole answer. After `MAX_OVERTAKES` of them, the others wait behind it.
+A request that does not fit into the KV pool is *blocked*. Later requests of the same priority that fit may overtake it,
+so that a short side request does not wait for a whole answer. After `MAX_OVERTAKES` overtakes, all later requests wait
+behind it.
 
 Invariants:
 
@@ -29,17 +30,16 @@ from dspark_spark.engine.sequence import Sequence
 type Entry = tuple[Sequence, Sink]
 
 HEADROOM_TOKENS = 16
-"""The number of tokens by which every request must be able to grow when one is admitted. Without this headroom, the new
-one would be preempted at once."""
+"""The KV entries that must stay free per request on admission. Otherwise a new request would be preempted at once."""
 MAX_OVERTAKES = 8
-"""The number of requests that may overtake a blocked one. Each can delay it, so this keeps it from starving."""
+"""How many requests may overtake a blocked request. Each can delay it, so the limit prevents starvation."""
 MAX_BLOCKED = 16
 """The number of blocked requests that the scheduler looks past. Each costs a lookup in the prefix cache."""
 
 
 def _scheduling_order(entry: Entry) -> tuple[int, bool, int]:
     sequence, _ = entry
-    is_new = not sequence.request.is_moved  # a stream that has moved here has had its wait on another replica
+    is_new = not sequence.request.is_moved  # a resumed stream has already waited on another replica
     return sequence.request.priority, is_new, sequence.arrival
 
 
@@ -64,7 +64,7 @@ class Scheduler:
     ) -> None:
         self.waiting: list[Entry] = []
         self._waiting_by_id: dict[str, Entry] = {}
-        """The same requests. Thousands may wait, so none is searched for in the list."""
+        """An index of `waiting`, which may hold thousands of requests."""
         self.running: dict[str, Entry] = {}
         """The requests that have a slot, by request id and in their order of admission."""
         self.parked: dict[str, Entry] = {}
@@ -151,7 +151,7 @@ class Scheduler:
             self.suspend(sequence, preempted=False)
 
     def withdraw(self, request_id: str) -> Entry | None:
-        """Take the request of this id out of the waiting list, or out of the parked ones."""
+        """Remove and return the waiting or parked request with this id."""
         if (entry := self._waiting_by_id.get(request_id)) is None:
             return self.parked.pop(request_id, None)
         self._may_start = True
@@ -189,7 +189,7 @@ class Scheduler:
         return self.running.pop(sequence.request.request_id)[1]
 
     def suspend(self, sequence: Sequence, *, preempted: bool = True) -> None:
-        """Move a running request back to the queue. Unless it is `preempted`, its slot holds nothing of use."""
+        """Move a running request back to the queue. Its KV entries stay cached only if it is `preempted`."""
         self._on_stop(sequence, preempted)
         sink = self.release(sequence, keep=preempted)
         sequence.suspend()
@@ -204,7 +204,8 @@ class Scheduler:
         return self._waiting_by_id.pop(sequence.request.request_id)
 
     def _start_waiting(self) -> None:
-        reserved: list[int] = []  # the KV entries of each request that waits for another to compute its prompt
+        # KV entries held for each request that waits for another to compute their shared prefix
+        reserved: list[int] = []
         blocked: list[Sequence] = []
         while (index := len(reserved) + len(blocked)) < len(self.waiting):
             sequence, _ = self.waiting[index]
@@ -228,7 +229,7 @@ class Scheduler:
         self._may_start = bool(reserved) or is_prefilling or self._cache.transfers.busy
 
     def _preempt_for(self, sequence: Sequence, reserved: list[int]) -> bool:
-        """Preempt less urgent requests, if that is enough to let this one run. Return whether it fits now."""
+        """Preempt less urgent requests, if that lets `sequence` run. Return whether it fits now."""
         protected = [other for other in self.sequences() if other.request.priority <= sequence.request.priority]
         while self._fits(sequence, reserved, protected):
             if len(protected) == len(self.running) or self._fits(sequence, reserved, self.sequences()):
@@ -237,7 +238,7 @@ class Scheduler:
         return False
 
     def _fits(self, sequence: Sequence, reserved: list[int], staying: list[Sequence]) -> bool:
-        """Return whether the request has a slot and its KV entries beside the `reserved` and the `staying` requests."""
+        """Return whether a slot and enough KV entries are left beside the `reserved` and `staying` requests."""
         cache = self._cache
         requests = 1 + len(reserved) + len(staying)
         if requests > len(cache.free) + len(self.running):

@@ -1,4 +1,4 @@
-"""One engine step: the data that its stages hand to each other, and the decision of what each request commits.
+"""The data that the stages of an engine step share, and the decision of which tokens each request commits.
 
 Nothing here changes the text of a request. The engine's COMMIT stage applies the outcomes.
 """
@@ -43,7 +43,7 @@ class PendingCommit:
     sequence: Sequence
     proposal: Proposal | None
     taps: Taps | None
-    """The taps of the anchor and the drafts, or None for the token that follows a prefill."""
+    """The taps (hidden states for the drafter) of the anchor and drafts, or None for the token after a prefill."""
     accepted: int = 0
     token: int = 0
     replaced_token: int | None = None
@@ -53,11 +53,11 @@ class PendingCommit:
     logprobs: tuple[TokenLogprob, ...] = ()
     """The logprobs of the committed tokens, if the request asks for them."""
     saved_steps: int = 0
-    """The steps that the accepted drafts have saved: one each, unless a grammar forces the token after it."""
+    """The decode steps that the accepted drafts saved: one per draft, unless a grammar forces the next token."""
     plain_steps: int = 1
-    """The steps that the committed tokens would have taken without drafts. Drafts beyond the text's end save none."""
+    """The decode steps that the committed tokens would take without drafts. Drafts after a stop save nothing."""
     worker: WorkerTotals | None = None
-    """The worker that was asked for this round, whether or not a proposal came of it."""
+    """The worker that was asked for this round, even if it sent no proposal."""
 
 
 @dataclass(slots=True)
@@ -102,7 +102,7 @@ class EngineStep:
             if outcome.proposal and outcome.proposal.from_lookup:
                 timing.lookup_drafts += len(outcome.proposal.tokens)
                 timing.lookup_accepted += outcome.saved_steps
-        # Failed attempts for an overlong request say nothing about drafting for the others. Late rounds do.
+        # A refusal of an overlong request says nothing about drafting time, whereas a late round does.
         has_overlong = refused and any(sequence.lease and sequence.lease.is_too_long for sequence, _ in decoding)
         if self.asked and not has_overlong:
             timing.draft_s = sum([laps.get(name, 0.0) for name in DRAFTING_LAPS])
@@ -122,7 +122,7 @@ class EngineStep:
 
         leases = [sequence.lease for sequence, _ in self.batch.decoding if sequence.lease is not None]
         if leases and not target_only["worker_down"]:
-            # A drafter also answers for the steps in which it was not ready, or not worth asking.
+            # Steps in which the drafter was not ready, or not worth asking, also count against it.
             depends_on_drafter = self.asked or target_only["no_lease"] or target_only["adaptive_depth"]
             choice.record_step(leases, self._make_sample(laps, target_s, is_neutral=not depends_on_drafter))
 
@@ -169,7 +169,7 @@ class EngineStep:
             row += 1
 
     def _verify_in_place(self, result: ForwardResult, method: RejectionMethod) -> None:
-        """Verify drafts where the logits are, on a GPU or on several ranks, as far as that can be done."""
+        """Verify drafts where the logits are, on a GPU or across ranks, for the requests that allow it."""
         if isinstance(result.logits, DeviceLogits):
             on_device = DeviceRows(result.logits, range(len(result.logits.best)))
             result = ForwardResult(cast(Logits, on_device), result.taps)

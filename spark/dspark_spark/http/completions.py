@@ -1,7 +1,8 @@
-"""The routes that generate: the way of a request through validation, prompt, grammar, engine and answer.
+"""The routes that generate text: chat, completions, responses, messages and infill.
 
-Everything is validated before the engine sees it; a client that leaves cancels its generation; an outage is a 503,
-streamed or not.
+Each route validates the request, builds its prompt and grammar, submits it to the engine, and formats the answer. The
+engine sees only validated requests. A client that disconnects cancels its generation. An outage gives a 503, with or
+without streaming.
 """
 
 import asyncio
@@ -57,7 +58,7 @@ from dspark_spark.requests.structured import constraint_of
 from dspark_spark.requests.tokenizer import ServingTokenizer
 
 COMPLETION_DEFAULT_TOKENS = 16
-"""OpenAI's default budget of /v1/completions."""
+"""OpenAI's default `max_tokens` for /v1/completions."""
 
 
 def _ignore_truncation_side(job: ChatJob, fields: GenerationFields) -> ChatJob:
@@ -97,7 +98,7 @@ class CompletionRoutes:
             is_base_model = not self.tokenizer.template_source
             own_chat = OwnChat(self.settings.chat_advice, self.engine.max_context, is_base_model)
             fields = own_chat.add_sampling(fields)
-        # Plain text has no place for tools or images, so such a request is refused as it is for any client.
+        # A base model's plain prompt cannot hold tools or images. The chat path refuses them, as for any client.
         if own_chat and own_chat.is_base_model and not (conversation.selection or conversation.image_parts):
             job = await self._base_model_job(fields, conversation)
         else:
@@ -121,7 +122,7 @@ class CompletionRoutes:
         except ContextOverflowError as error:
             if not fields.stream:
                 raise
-            # Codex takes any 400 for a wrong request, and knows an overflow only from the stream.
+            # Codex treats every 400 as a malformed request. It recognizes a context overflow only in a stream.
             params = await self._params(fields, self.engine.max_context)
             return failed_stream(
                 await preparation.run_if_large(ResponseReply, head, fields, params, OutputSpec()), error
@@ -138,7 +139,7 @@ class CompletionRoutes:
         return await self._answer(request, fields, head, MessageReply(head, bool(fields.stream), job.output_spec), job)
 
     async def count_tokens(self, request: Request) -> Response:
-        """How many tokens the prompt of such a conversation has."""
+        """Count the prompt tokens of a conversation in Anthropic's format."""
         fields = await read_model(
             request, CountRequest, self.settings.max_body_bytes, refusals.COUNT_TOKENS, media=self.images.media
         )
@@ -204,7 +205,7 @@ class CompletionRoutes:
         return await self._raw_job(fields, [prompt], params)
 
     def _head(self, request: Request, prefix: str, fields: GenerationFields) -> ReplyHead:
-        """Checks that need no prompt, then the identity of the answer."""
+        """Run the checks that need no prompt, then choose the answer's id, creation time and model name."""
         fields.check_together()
         check_priority(self.settings, fields.priority)
         model = checked_model(self.engine, self.settings, fields.model)
@@ -212,7 +213,7 @@ class CompletionRoutes:
         origin = Origin(id=prefix + uuid.uuid4().hex, created=int(time.time()), model=model, local_time=datetime.now())
         if journal := find_journal(request.scope):
             origin = journal.begin(origin)
-            chat_template.fixed_time.set(origin.local_time)  # each request's task has a context of its own
+            chat_template.fixed_time.set(origin.local_time)  # a context variable, so it affects only this request
         return ReplyHead(
             id=origin.id,
             created=origin.created,
@@ -299,7 +300,7 @@ class CompletionRoutes:
     async def _resume(
         self, request: Request, requests: Sequence[GenerateRequest], job: ChatJob, reply: ReplyFormat
     ) -> Response:
-        """Continue a stream of another replica. Its client has got its headers there."""
+        """Continue a stream that another replica began. The client already has the response headers."""
         journal = find_journal(request.scope)
         assert journal is not None
         journal.check_job(self._digest_job(requests, job))
@@ -314,7 +315,7 @@ class CompletionRoutes:
         return EventStream(events, generation, journaled_stream.HEADERS)
 
     async def _start(self, generation: Generation, *, watches_queue: bool) -> list[Arrival]:
-        """Start a stream's generation. The engine gets a moment to refuse, while a status code can still say so."""
+        """Start a stream's generation, and wait briefly, so that a refusal can still become an HTTP status."""
         generation.start(watches_queue=watches_queue)
         try:
             return await generation.await_first_token(self.settings.admission_grace_s)
@@ -335,7 +336,7 @@ async def _collect(generation: Generation, reply: ReplyFormat, headers: dict[str
         while not generation.finished:
             await generation.next()
         choices = generation.choices
-        # Logprobs and echoed prompts are many objects: other streams must not wait for them.
+        # Encoding logprobs or echoed prompts is slow, so it must not block the event loop.
         is_large = preparation.is_large() or choices[0].logprobs or choices[0].prompt_logprobs
         body = await asyncio.to_thread(reply.whole, choices) if is_large else reply.whole(choices)
         return json_response(body, headers=headers)

@@ -1,8 +1,11 @@
-"""The choices of one HTTP request while the engine works on them.
+"""Runs the choices of one HTTP request on the engine.
 
-Purpose: run one engine request per choice, merge their deltas in order of arrival, keep what usage needs.
-Invariants: closing cancels every engine request that has not ended; each engine request is counted in the
-metrics once, however it ends; an engine's failure comes out as an `ApiError` and never as an end of text.
+Each choice is one engine request. Their deltas are merged in order of arrival, and counted for `usage`.
+
+Invariants:
+- Closing cancels every unfinished engine request.
+- The metrics count each engine request once, however it ends.
+- An engine failure is raised as an `ApiError`, and never looks like a normal end of text.
 """
 
 import asyncio
@@ -33,7 +36,7 @@ from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_req
 logger = logging.getLogger(__name__)
 
 CHOICES_AT_ONCE = 16
-"""The limit on one request's choices in the engine. A later request thus need not wait for a whole batch."""
+"""The most choices of an HTTP request that are in the engine at a time, so that a large batch starves no one."""
 
 
 class ChoiceState:
@@ -61,13 +64,13 @@ class ChoiceState:
         return 0 if self._reasoning_counter is None else self._reasoning_counter.count
 
     def add(self, delta: Delta) -> None:
-        """Take the next delta."""
+        """Append a delta to the output."""
         self.text.append(delta.text)
         self.token_ids += delta.token_ids
         self.from_draft += delta.from_draft
         self.logprobs += delta.logprobs
         self.prompt_logprobs += delta.prompt_logprobs
-        if not self.delta_count:  # a stream that has moved keeps the count that its client has been told
+        if not self.delta_count:  # a resumed stream keeps the count that its client has already seen
             self.cached_tokens = delta.cached_tokens
         self.last_at = time.monotonic()
         self.first_at = self.first_at or self.last_at
@@ -92,7 +95,7 @@ class ChoiceState:
 
 
 def token_counts(choices: Sequence[ChoiceState]) -> tuple[int, int, int]:
-    """Prompt, cached and generated tokens. A prompt counts once, however many choices it has."""
+    """Return the prompt, cached and generated token counts. A prompt with several choices counts once."""
     firsts = [choice for choice in choices if choice.request.choice == choices[0].request.choice]
     return (
         sum(len(choice.request.prompt_ids) for choice in firsts),
@@ -105,9 +108,10 @@ Arrival = tuple[ChoiceState, Delta]
 
 
 class Generation:
-    """The engine requests of an answer, which run from `start` on. `aclose` must be called, and fills the `record`.
+    """The engine requests of one answer. `start` submits them, and the caller must call `aclose`.
 
-    `finished_indexes` are the choices that have ended on another replica. The engine does not get those.
+    `aclose` writes the token counts into the access log's `record`. `finished_indexes` are choices that ended on
+    another replica, and are not submitted.
     """
 
     def __init__(
@@ -123,7 +127,7 @@ class Generation:
     ) -> None:
         self.choices = [ChoiceState(index, request, reasoning) for index, request in enumerate(requests)]
         self.queue_state = QueueState.RUNNING
-        """RUNNING, unless the generation `watches_queue` and none of its choices is known to have had a slot."""
+        """Whether the request is still queued. It is always RUNNING without `watches_queue`, or once a choice ran."""
         self._has_run = False
         self._engine = engine
         self._metrics = metrics
@@ -143,12 +147,12 @@ class Generation:
 
     @property
     def finished(self) -> bool:
-        """Every choice has its finish reason."""
-        # The last are the last to begin, so that this seldom looks at many.
+        """Whether every choice has a finish reason."""
+        # Later choices start later, so a search from the end usually stops at once.
         return all(choice.finish_reason is not None for choice in reversed(self.choices))
 
     async def next(self, timeout_s: float | None = None) -> Arrival | None:
-        """The next delta of any choice, or None after `timeout_s` seconds of silence. Raises ApiError."""
+        """Return the next delta of any choice, or None after `timeout_s` without a delta. Raises ApiError."""
         try:
             async with asyncio.timeout(timeout_s):
                 choice, item = await self._arrivals.get()
@@ -171,7 +175,10 @@ class Generation:
         return choice, item
 
     async def await_first_token(self, timeout_s: float) -> list[Arrival]:
-        """Return what arrives within `timeout_s`, up to the first delta that is no progress. Raises ApiError."""
+        """Return the deltas that arrive within `timeout_s`, up to the first that is not a progress report.
+
+        Raises ApiError.
+        """
         deadline_s = time.monotonic() + timeout_s
         arrivals = []
         while not self.finished and (arrival := await self.next(max(0.0, deadline_s - time.monotonic()))):
@@ -186,7 +193,7 @@ class Generation:
         self._arrivals.put_nowait((self.choices[0], explain_shutdown(self._retry_after_s)))
 
     async def aclose(self) -> None:
-        """Cancel what still runs and wait until the engine has been told."""
+        """Record the token counts, cancel the unfinished choices, and wait until the engine has been told."""
         prompt, cached, generated = token_counts(self.choices)
         self._record.update(
             prompt_tokens=prompt, cached_tokens=cached, completion_tokens=generated, finished=self.finished
@@ -203,7 +210,7 @@ class Generation:
             self._has_run = True
 
     async def _read(self, first: ChoiceState, later: Iterator[ChoiceState], watches_queue: bool) -> None:
-        """Run the choice `first`, and then one after another from `later`, which all readers share."""
+        """Run the choice `first`, then further choices from the iterator `later`, which all readers share."""
         for choice in chain([first], later):
             request = choice.request
             if watches_queue:
@@ -232,7 +239,7 @@ class Generation:
 async def metered_deltas(
     engine: AsyncEngine, metrics: ServerMetrics, request: GenerateRequest, checker: ChoiceChecker | None = None
 ) -> AsyncIterator[Delta]:
-    """The engine's deltas of one request up to its finish reason, counted and timed on their way.
+    """Yield an engine request's deltas up to its finish reason, and record them in the metrics.
 
     Raises what the engine or the `checker` raises, and RuntimeError when the engine stops without a finish reason.
     """

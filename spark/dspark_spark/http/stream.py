@@ -1,7 +1,6 @@
-"""Server-sent events: the streamed form of an answer.
+"""Streams an answer as server-sent events.
 
-Purpose: frames of a generation, and the ASGI response that sends them.
-Invariants: a stream ends with the reply's closing or with its failure; the generation is closed whatever happens.
+Every stream ends with the format's `closing` or `failure` event, and its generation is always closed.
 """
 
 import time
@@ -22,7 +21,7 @@ STREAM_HEADERS = {"Cache-Control": "no-cache", "X-Accel-Buffering": "no"}
 
 
 class ReplyFormat(Protocol):
-    """How a route words its answer: as the events of a stream (b"" for none), or whole."""
+    """A route's wire format: the events of a stream (b"" for no event), or the whole response body."""
 
     def opening(self) -> bytes: ...
 
@@ -31,7 +30,7 @@ class ReplyFormat(Protocol):
         ...
 
     def heartbeat(self, choices: Sequence[ChoiceState]) -> bytes:
-        """An event that adds nothing to the answer. A comment would not do: clients' idle timers wait for events."""
+        """Return an empty event. An SSE comment would not do, since only events reset clients' idle timers."""
         ...
 
     def closing(self, choices: Sequence[ChoiceState]) -> bytes: ...
@@ -42,15 +41,17 @@ class ReplyFormat(Protocol):
 
 
 def event(body: object) -> bytes:
-    """One event. JSON has no raw newline, so one `data:` line is enough."""
+    """Encode one server-sent event. JSON has no raw newline, so a single `data:` line is enough."""
     return b"data: " + msgspec.json.encode(body) + b"\n\n"
 
 
 async def frames(
     generation: Generation, reply: ReplyFormat, first: Sequence[Arrival], keepalive_s: float
 ) -> AsyncIterator[bytes]:
-    """Frames of the answer. `first` is what was received before the headers went out, if anything; a heartbeat
-    follows whenever nothing was sent for `keepalive_s` seconds."""
+    """Yield the encoded events of an answer, with a heartbeat after every `keepalive_s` of silence.
+
+    `first` holds the deltas that arrived before the response headers were sent.
+    """
     try:
         sent_at = time.monotonic()
         if frame := reply.opening() + b"".join(reply.events(*arrival) for arrival in first):
@@ -67,7 +68,7 @@ async def frames(
 
 
 def failed_stream(reply: ReplyFormat, error: ApiError) -> Response:
-    """A stream that fails as soon as it has begun."""
+    """Return a stream that has only the opening and an error event."""
     return Response(reply.opening() + reply.failure(error), headers=STREAM_HEADERS, media_type=EventStream.media_type)
 
 
@@ -89,7 +90,7 @@ class EventStream(Response):
             await self._generation.aclose()
 
     async def _send_all(self, send: Send) -> None:
-        # Headers go out before the first event, so that a client sees them while the prompt is being read.
+        # Send the headers before the first event, so that the client gets them during the prefill.
         await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
         async for frame in self._events:
             await send({"type": "http.response.body", "body": frame, "more_body": True})

@@ -1,7 +1,7 @@
-"""A link's connection and the transport under it: every frame to the worker leaves here.
+"""Joins a link's connection to its transport. Every frame to the worker is sent here.
 
-Invariant: a frame that the connection has booked is sent, or the link goes down, so the ledgers of the two sides never
-differ unnoticed.
+Invariant: once the connection has recorded a frame, it is sent or the link goes down. So the protocol states of
+verifier and worker never diverge unnoticed.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,7 +18,7 @@ from dspark_spark.drafting.link.journal import LinkLog
 from dspark_spark.drafting.link.records import LinkCounts, LinkHealth
 
 LOCAL_DRAFTER_ENDED = "nobody listens there: the local drafter has ended or is still loading, as the log says"
-"""The transport's own advice is to start the worker or to check the firewall, but the server has started this one."""
+"""Replaces the transport's advice to start the worker or check the firewall, which is wrong for a local worker."""
 
 BULK_BYTES = 2 << 20
 """The size of a chunk of context. At most two are queued at a time, so that the rest of the queue is free for STEPs."""
@@ -26,7 +26,10 @@ _BULK_WAIT_MS = 5
 
 
 class LinkChannel:
-    """`up` while the worker's ACCEPT holds. `down(cause)` ends the whole link; `connect` opens another transport."""
+    """Sends a link's frames, and replaces a failed transport through `connect`.
+
+    `up` is true while the worker's ACCEPT holds. `down(cause)` brings the whole link down.
+    """
 
     def __init__(
         self,
@@ -54,7 +57,7 @@ class LinkChannel:
         self._use(client)
 
     def send(self, frames: Sequence[memoryview]) -> bool:
-        """Send, or go down: what a slot was told must have left, or the two ledgers would differ."""
+        """Send the frames. On failure, bring the link down and return False, since both sides' states now differ."""
         if self.up and self.client.send(frames):
             self.counts.sent_bytes += sum(map(len, frames))
             return True
@@ -62,14 +65,14 @@ class LinkChannel:
         return False
 
     def takes_bulk(self) -> bool:
-        """Whether more context may be sent now. Only a worker that took the last piece in time is waited for."""
+        """Return whether more context may be sent now. Wait briefly only if the worker took the last chunk in time."""
         if self._backlog is None:
             return True
         self._flows = self._backlog.drains_to(BULK_BYTES, _BULK_WAIT_MS if self._flows else 0)
         return self._flows
 
     def tell(self, make: Callable[..., memoryview], *arguments: object) -> bool:
-        """Build a frame and send it; False, and down, when either fails."""
+        """Build a frame with `make`, and send it. If either fails, bring the link down and return False."""
         try:
             frame = make(*arguments)
         except LocalProtocolError as error:
@@ -77,18 +80,18 @@ class LinkChannel:
         return self.send([frame])
 
     def refused(self, error: LocalProtocolError) -> bool:
-        """Our own side refused a frame: the two ledgers differ, which calls for a fresh start and not a dead engine."""
+        """Bring the link down after the local protocol check refused a frame, instead of failing the engine."""
         self.last_error = f"the link started over: {error}"
         self.down("refused_locally")
         return False
 
     def epoch(self) -> int | None:
-        """The worker process that accepted last."""
+        """Return the epoch, which identifies a process, of the worker that accepted last."""
         negotiated = self.connection.negotiated
         return None if negotiated is None else negotiated.peer_epoch
 
     def trouble(self) -> str | None:
-        """Why there is no connection, where the transport knows."""
+        """Return why there is no connection, if the transport knows."""
         trouble: str | None = getattr(self.client, "trouble", None)
         if trouble == NOBODY_LISTENS and self.journal.is_local:
             return LOCAL_DRAFTER_ENDED
@@ -99,15 +102,15 @@ class LinkChannel:
         return isinstance(self.client, ReopeningTransport) and self.client.trouble is None
 
     def give_up_client(self, pause_s: float) -> None:
-        """Close a transport that is not to be trusted any more, and have another one opened after a pause."""
+        """Close a failed transport, and open a new transport in the background after `pause_s`."""
         if isinstance(self.client, ReopeningTransport):
             return
-        with suppress(Exception):  # it may be what has failed
+        with suppress(Exception):  # closing a broken transport may fail too
             self.client.close()
         self._use(ReopeningTransport(self._connect, pause_s))
 
     def take_client(self) -> None:
-        """Use the transport that has been opened meanwhile, if one has."""
+        """Switch to the reopened transport, if it is ready."""
         opened = self.client.taken() if isinstance(self.client, ReopeningTransport) else None
         if opened is not None:
             self._use(opened)

@@ -1,4 +1,4 @@
-"""Gives arriving frames and the time to a link's connection, and each of its events to the parts that it concerns."""
+"""Feeds incoming frames and timer ticks to a link's connection, and routes the resulting events to the link's parts."""
 
 from dspark_proto import (
     Accepted,
@@ -47,7 +47,7 @@ class LinkEventDispatcher:
         self._last_epoch: int | None = None
 
     def receive(self, timeout_ms: int) -> bool:
-        """Take what arrives within `timeout_ms`; True when there was something."""
+        """Process the frames that arrive within `timeout_ms`, and return whether there were any."""
         frames = self._channel.client.poll(timeout_ms)
         for frame in frames:
             for event in self._channel.connection.receive(frame, self._channel.now_ns()):
@@ -63,7 +63,7 @@ class LinkEventDispatcher:
         self._liveness.note_ping()
 
     def down(self, cause: str) -> None:
-        """Discard what was awaited; the next handshake starts over. Harmless when the link is down already."""
+        """Bring the link down, and discard all awaited proposals. This is harmless if it is already down."""
         self._rounds.discard_all(cause)
         self._handshake.ended(cause)
         self._credit.reset()

@@ -1,10 +1,11 @@
-"""The rounds that a link has under way: it asks with a STEP, and books each proposal as ready or as discarded.
+"""Tracks a link's rounds in flight: sends each STEP, and records each proposal as ready or discarded.
 
-Invariants: every awaited proposal ends as ready or as one count in `discards`; no round of a lease is asked for twice,
-which keeps every draw under a key of its own (see `draft_pool`).
+Invariants:
+- Every awaited proposal either becomes ready, or counts once in `discards`.
+- A lease's round is never asked for twice, so no RNG key is reused (see `draft_pool`).
 
-After a late proposal, the slot's generation is raised before the reply's buffer is freed, so whatever still arrives for
-that round can be dropped.
+After a late proposal, the slot's generation is raised before the reply's buffer is freed. Frames that still arrive for
+that round can then be dropped.
 """
 
 from collections.abc import Sequence
@@ -23,7 +24,7 @@ from dspark_spark.drafting.link.slot_table import LinkSlotTable
 
 
 class LinkRounds:
-    """Several rounds may be under way, for different slots."""
+    """The rounds in flight on a link. There may be several, for different slots."""
 
     def __init__(self, channel: LinkChannel, slots: LinkSlotTable, liveness: LinkLiveness, deadline_ms: int) -> None:
         self._channel = channel
@@ -35,12 +36,12 @@ class LinkRounds:
         self.awaited: dict[int, DraftRound] = {}
         self.resets: dict[int, int] = {}
         self.asked_epochs: dict[int, int | None] = {}
-        self._late: set[DraftRound] = set()  # rounds under way that are counted in `late_rounds`
+        self._late: set[DraftRound] = set()  # rounds in flight that `late_rounds` has counted
         self._step_memory = memoryview(b"")
 
     def ask(self, requests: Sequence[DraftRequest], round_: DraftRound) -> None:
         """Add the requests to `round_` and send their STEP."""
-        self._channel.knock()  # a worker takes about as long to wake as the frame takes to make
+        self._channel.knock()  # wake the worker now, which takes about as long as building the frame
         now = self._channel.now_ns()
         round_.until_ns = max(round_.until_ns, now + self._deadline_ms * NANOSECONDS_PER_MS)
         self._liveness.probed_ns = now
@@ -51,11 +52,11 @@ class LinkRounds:
             self._channel.tell(self._channel.connection.step, items, now, self._memory_for(items))
 
     def serves(self, round_: DraftRound) -> bool:
-        """Whether the round waits for this worker."""
+        """Return whether the round is waiting for this worker."""
         return round_ in self.awaited.values()
 
     def take(self, event: ProposalReady) -> bool:
-        """Give a proposal to its round; False, and its staging is released, when no round awaits it."""
+        """Add a proposal to its round. If no round awaits it, release its buffer and return False."""
         lease = self._slots.by_wire.get(event.slot)
         round_ = None if lease is None else self.forget(lease.slot)
         if lease is None or round_ is None:
@@ -73,19 +74,19 @@ class LinkRounds:
         return True
 
     def discard(self, wire: int, cause: str) -> None:
-        """This round's proposal is gone."""
+        """Stop awaiting the proposal of a wire slot, and count it as discarded."""
         lease = self._slots.by_wire.get(wire)
         if lease is not None and self.forget(lease.slot) is not None:
             self._channel.counts.discards[cause] += 1
 
     def discard_all(self, cause: str) -> None:
-        """Every awaited proposal is gone."""
+        """Stop awaiting all proposals, and count them as discarded."""
         for slot in list(self.awaited):
             self.forget(slot)
             self._channel.counts.discards[cause] += 1
 
     def count_late(self, wire: int) -> None:
-        """One more late round, however many requests waited in it."""
+        """Count the wire slot's round as late. A round counts once, however many requests it has."""
         lease = self._slots.by_wire.get(wire)
         round_ = None if lease is None else self.awaited.get(lease.slot)
         if round_ is not None and round_ not in self._late:
@@ -94,14 +95,14 @@ class LinkRounds:
             self._channel.journal.late(self._deadline_ms)
 
     def expire(self, now: int) -> None:
-        """End the link if a round is still awaited after its deadline, though the connection's timers have run."""
+        """Bring the link down if a round is still awaited after its deadline, and after the connection's timers ran."""
         if any(now >= round_.until_ns for round_ in self.awaited.values()):
             for wire in self._slots.by_wire:
                 self.count_late(wire)
             self._channel.down("step_deadline")
 
     def forget(self, slot: int) -> DraftRound | None:
-        """Stop awaiting the slot's proposal; returns the round that awaited it."""
+        """Stop awaiting the slot's proposal, and return the round that awaited it."""
         round_ = self.awaited.pop(slot, None)
         if round_ is not None:
             round_.waiting.discard(slot)
@@ -110,7 +111,7 @@ class LinkRounds:
         return round_
 
     def _await(self, request: DraftRequest, round_: DraftRound) -> bool:
-        """Expect the request's proposal, unless its round was asked for before: its keys are used, at any worker."""
+        """Await the request's proposal. Return False if any worker was asked for this round: its RNG keys are spent."""
         lease = request.lease
         if request.round <= lease.asked_round:
             self._channel.counts.discards["round_used"] += 1
@@ -153,7 +154,7 @@ class LinkRounds:
         )
 
     def _memory_for(self, items: Sequence[StepItem]) -> memoryview:
-        """Memory of a STEP frame, the same for every round: a send is done with it when it returns."""
+        """Return the buffer for a STEP frame. All rounds share it, since a send is done with it on return."""
         size_bytes = step_room(items)
         if len(self._step_memory) < size_bytes:
             self._step_memory = aligned_memory(2 * size_bytes)
