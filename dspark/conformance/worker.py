@@ -1,4 +1,4 @@
-"""The product's worker as a testee: the real one, with tiny drafters that are made for the run."""
+"""Runs dspark's real worker under the conformance harness, with tiny drafters that are generated for the run."""
 
 import tempfile
 from collections.abc import Callable
@@ -37,7 +37,7 @@ class WorkerMachine:
         return []
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
-        """One frame; drafts wait for `expire`."""
+        """Process a frame, and return the replies. Drafting waits for `expire`."""
         self._worker.receive([PeerFrame(_PEER, memoryview(frame))], now_ns)
         return self._sent()
 
@@ -57,14 +57,14 @@ class WorkerMachine:
 
 @dataclass(frozen=True)
 class _Tiny:
-    """A tiny drafter, loaded."""
+    """A loaded tiny drafter: its factory, its facts for the harness, and its depth."""
 
     new_drafter: Callable[[], Any]
     facts: Facts
     depth: int
 
     def worker(self, worker_class: Callable[..., WorkerLike], facts: Facts) -> WorkerMachine:
-        """A fresh worker, with the secret of ``facts``."""
+        """Return a new worker that uses the secret in ``facts``."""
         parameters = HelloParameters(
             facts.compatibility,
             WORKER_EPOCH,
@@ -81,7 +81,7 @@ class _Tiny:
 
 @lru_cache(maxsize=1)
 def _tiny() -> tuple[_Tiny, _Tiny]:
-    """A drafter that reads taps, and the tiny target as its own draft model."""
+    """Return two tiny drafters: a block drafter that reads taps, and the tiny target as a draft model."""
     from dspark.drafters import draft_model
     from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
     from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
@@ -117,7 +117,7 @@ def _tiny() -> tuple[_Tiny, _Tiny]:
 
 @lru_cache(maxsize=1)
 def _tiny_head() -> _Tiny:
-    """The MTP head of a tiny Qwen3.5."""
+    """Return the MTP head of a tiny Qwen3.5 as a drafter."""
     from dspark.drafters.kind import LoadSettings
     from dspark.drafters.mtp import kind as mtp
     from dspark.random_models import tiny_hybrid
@@ -136,7 +136,10 @@ def _tiny_head() -> _Tiny:
 
 
 def worker_peers(worker_class: Callable[..., WorkerLike]) -> tuple[Peer, ...]:
-    """Our worker, without a secret, with one, with a draft model and with an MTP head; one for each connection."""
+    """Return the workers to test: without a secret, with a secret, with a draft model, and with an MTP head.
+
+    Each connection gets a new worker.
+    """
     blocks, chains = _tiny()
     head = _tiny_head()
 

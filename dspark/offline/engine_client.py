@@ -1,12 +1,12 @@
 """Starts the engine's process, and exchanges requests and replies with it. `engine_process` describes the messages.
 
-The engine has a process of its own, because it sets signal handlers, logging, OpenMP's variables and the garbage
+The engine runs in a separate process, because it sets signal handlers, logging, OpenMP's variables and the garbage
 collector, and because llama.cpp may abort. That process is a new interpreter which never imports the caller's script.
 
 Invariants:
 
 - Only this module's threads touch the pipes, so a KeyboardInterrupt cannot cut a message in two.
-- Request ids are never reused, so a late reply to a cancelled batch cannot pass for one of a later batch.
+- Request ids are never reused, so a late reply to a cancelled batch cannot be mistaken for a reply to a later batch.
 """
 
 import itertools
@@ -48,7 +48,7 @@ class InProcessRequest:
 
 @dataclass(frozen=True, slots=True)
 class InFlight:
-    """What is kept of a submitted request, whose body may be large."""
+    """The bookkeeping for a submitted request. It leaves out the body, which may be large."""
 
     key: int
     choices: int
@@ -106,10 +106,10 @@ class EngineClient:
     def exchange(
         self, requests: Iterable[tuple[int, InProcessRequest]], on_reply: Callable[[int, InProcessReply], None]
     ) -> None:
-        """Send the requests as the engine has room, and call `on_reply` with each one's key and reply.
+        """Send the requests as the engine has room, and call `on_reply` with each key and reply.
 
-        An exception cancels the running requests. The replies that have arrived by then are still delivered, and one
-        whose delivery was interrupted is delivered again.
+        An exception cancels the running requests. The replies that have arrived by then are still delivered, and an
+        interrupted delivery is repeated.
         """
         if os.getpid() != self._owner_pid:
             raise RuntimeError("an LLM works only in the process that created it")

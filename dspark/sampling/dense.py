@@ -1,8 +1,8 @@
 """Dense proposal rows: one FP32 value for every token of the vocabulary.
 
-Purpose: rows whose support is the whole draft vocabulary, and their place on the wire: float32 [depth, width] with
-q(v) = count / 2**24 at column v. A dense row is a ``ProposalRow`` like any other, with many entries, so that drawing,
-acceptance and residual know nothing of this module.
+A dense row is a draft distribution q over the whole draft vocabulary. On the wire, a reply's rows are float32 [depth,
+width] with q(v) = count / 2**24 at column v. A dense row is a ``ProposalRow`` with many entries, so sampling and
+verification need no special case.
 
 Invariants:
 
@@ -11,7 +11,7 @@ Invariants:
 - ``dense_row(logits, ...)`` is ``sparse_row`` with a support of all draft tokens, count for count.
 - As in ``dspark.sampling.dyadic``: counts are q, nobody recomputes or repairs them.
 
-It never makes a random number and never sees the target distribution.
+This module never makes a random number and never sees the target distribution.
 
 Source: proto/SPEC.md, "ROW" and "q, p and lanes".
 """
@@ -28,7 +28,7 @@ from dspark.sampling.row import MASS, Float32s, Int32s, Int64s, ProposalRow, Row
 
 
 def dense_row(logits: Float32s, ids: Int32s | None, temperature: float, vocab: int) -> ProposalRow:
-    """The row of all draft tokens at the draft temperature; tokens that get no ticket are left out.
+    """Return the draft distribution at the draft temperature. Tokens whose count rounds to 0 are left out.
 
     Args:
         logits: float32[V_draft], after the Markov bias, before temperature; ``-inf`` masks a token.
@@ -54,7 +54,7 @@ def dense_row(logits: Float32s, ids: Int32s | None, temperature: float, vocab: i
 
 
 def _nonzero(counts: Int64s) -> tuple[Int32s, Int64s]:
-    """Places int32 and values int64 of the nonzero counts, which are consumed."""
+    """Return the int32 indices and int64 values of the nonzero counts. This may overwrite `counts`."""
     kept = kernels.drop_zeros(counts)
     if kept is not None:
         return kept
@@ -63,7 +63,7 @@ def _nonzero(counts: Int64s) -> tuple[Int32s, Int64s]:
 
 
 def pack_dense_rows(rows: Sequence[ProposalRow], vocab: int, q_out: Float32s) -> None:
-    """Write rows into a preallocated wire array float32 [depth, width]; what no row names is written as zero.
+    """Write rows into a preallocated wire array float32 [depth, width]; all other columns are set to zero.
 
     Args:
         rows: one row per drafted position, depth rows in all.
@@ -115,7 +115,7 @@ def _read_rows(tokens: Int32s, q: Float32s, vocab: int) -> list[ProposalRow]:
     columns = np.arange(q.shape[1])
     refuse_where((counts != 0) & (columns >= vocab), RowFault.PADDING, "padding")
     refuse_where(counts.sum(axis=1) != MASS, RowFault.WRONG_SUM, "q")
-    # Compared, not indexed: -1 would name the last column.
+    # Compare instead of indexing, because a token of -1 would index the last column.
     is_drafted_column: NDArray[np.bool] = columns == tokens[:, np.newaxis]
     drafted = (is_drafted_column & (counts > 0)).any(axis=1)
     refuse_where(~drafted, RowFault.ZERO_AT_TOKEN, "tokens")

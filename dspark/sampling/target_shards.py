@@ -1,16 +1,17 @@
 """The logits of a forward pass, split over ranks by token id, and the queries that summarise them for rank 0.
 
-Purpose: a row of logits is hundreds of kilobytes, and a verdict needs little of it. ``group_verification`` chooses the
-queries. Each covers any number of rows in a fixed number of collectives.
+A row of logits is hundreds of kilobytes, and a verdict needs little of it. ``group_verification`` chooses the queries.
+Each covers any number of rows in a fixed number of collectives.
 
 Invariants:
 
 - All ranks answer the same queries in the same order, and all get the same answer.
-- Tickets are those of ``processors.target_row`` on any mixture of machines. ``dspark.sampling.exponential`` has the
-  same bits everywhere, and ``collectives.split_sums`` adds in the order of the whole row.
+- Tickets, which are probabilities as integers, equal the result of ``processors.target_row`` on any mixture of
+  machines. ``dspark.sampling.exponential`` has the same bits everywhere, and ``collectives.split_sums`` adds in the
+  order of the whole row.
 - The size of every collective is bounded by the query. Ids, counts and sums from another rank are checked before use.
 
-It never sees a random number, a draft distribution's counts or an acceptance rule.
+This module never sees a random number, a draft distribution's counts or an acceptance rule.
 """
 
 import math
@@ -32,7 +33,7 @@ from dspark.sampling.tickets import TOTAL
 MAX_CANDIDATES = 2048
 """The most logits that one rank contributes to the candidates of a row."""
 SPAN_TOKENS = 512
-"""The maximum length of a span. Shorter spans make more sums for every row, and longer ones a larger last exchange."""
+"""The maximum length of a span. Shorter spans mean more sums per row, and longer spans a larger final exchange."""
 _RELATIVE_SLACK_BITS = 36  # as in ``tickets.tickets_from_weights``
 _CANDIDATE = np.dtype([("id", "<i4"), ("logit", "<f4")])
 
@@ -187,7 +188,7 @@ def weigh_logits(logits: Float32s | Float64s, peak: float, temperature: float) -
 class LogitShard:
     """One rank's part of the logits of a pass.
 
-    ``shards`` says how each row is split, and ``read_row`` returns this rank's part of one. ``total`` is the sum of a
+    ``shards`` says how each row is split, and ``read_row`` returns this rank's part of a row. ``total`` is the sum of a
     row's tickets, which only the proof changes. No row with NaN or +inf may be queried.
     """
 
@@ -270,7 +271,7 @@ class LogitShard:
         return [self._merge_candidates(query, lists) for query, lists in zip(queries, gathered, strict=True)]
 
     def _list_candidates(self, query: FindCandidates) -> Int64s:
-        """Return this rank's candidates, padded with -inf, and then its mass relative to its own maximum."""
+        """Return this rank's candidates, padded with -inf, followed by its mass relative to its local maximum."""
         logits = self._logits(query.row)
         indices = top_indices(logits, query.count) if logits.size else np.empty(0, np.intp)
         entries = np.zeros(query.count, _CANDIDATE)

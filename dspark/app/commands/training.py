@@ -20,7 +20,7 @@ def register(app: typer.Typer) -> None:
 
 
 @dataclass(frozen=True)
-class TrainingOptions:
+class TrainCommandOptions:
     """The options of `dspark train`. Each sets the field of the same name in `TrainOptions`."""
 
     TITLE: ClassVar[str] = "Training"
@@ -138,7 +138,7 @@ def train(
     output: Annotated[
         Path, typer.Option(help="The run's directory, for corpus, training state, checkpoint and report.")
     ],
-    training: TrainingOptions,
+    training: TrainCommandOptions,
 ) -> None:
     """Train a drafter on answers that the target writes. To resume after an interruption, run it again."""
     # The quantisation is left out, because it concerns only the target that the run loads for itself.

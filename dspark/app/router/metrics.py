@@ -1,4 +1,4 @@
-"""The router's own series for Prometheus."""
+"""The router's Prometheus metrics."""
 
 from collections.abc import Iterable
 from enum import StrEnum, auto
@@ -15,7 +15,7 @@ _QUEUE_SECONDS = (0.001, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 
 
 
 class MoveCause(StrEnum):
-    """What the replica of a moved stream has done."""
+    """Why a stream was moved off its replica."""
 
     GONE = auto()
     FAILED = auto()
@@ -40,7 +40,7 @@ class UnmovableReason(StrEnum):
 
 
 class RouterMetrics:
-    """The series of one router. Each exists from the start, or Prometheus would not see its first increase."""
+    """The router's metrics. Every series starts at 0, or Prometheus would miss its first increase."""
 
     def __init__(self, scheduler: RouterScheduler) -> None:
         self._registry = CollectorRegistry()

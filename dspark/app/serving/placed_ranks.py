@@ -1,4 +1,4 @@
-"""The parts of a model that is split by options: the other ranks of `--tp`, `-pp` or `--nnodes`."""
+"""Provides the other ranks of a model that is split by `--tp`, `-pp` or `--nnodes`."""
 
 import logging
 from collections.abc import Iterator
@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 
 class PlacedRanks(PartSource):
-    """The group of which this process is rank 0. It starts the group again only if it has started all of its ranks."""
+    """The rank group that this process leads as rank 0. It restarts the group only if it launched all ranks."""
 
     what = "the group of ranks"
     never_gives_up = False
@@ -41,12 +41,12 @@ class PlacedRanks(PartSource):
     @contextmanager
     def form_group(self, server: SplitServer) -> Iterator[TargetPlacement]:
         def is_stuck() -> bool:
-            # An engine that is kept goes on with the next group, and its watchdog ends a host that hangs.
+            # A kept engine continues with the next group, and its watchdog ends a hung host.
             return not self.restarts or (server.is_engine_alive and not self.keeps_engine)
 
         if self._unreported_loss is not None:
             self.report_retry(self._unreported_loss)
-        if not self._place.owns_group:  # its supervisor may be restarting it, and clients want to know when to retry
+        if not self._place.owns_group:  # a supervisor may be restarting it, and clients must learn when to retry
             server.report_wait("its ranks are joining and loading the model")
         try:
             with self._process.joined(is_stuck) as group:
@@ -76,7 +76,7 @@ class PlacedRanks(PartSource):
         logger.error("%s; starting the group again", reason, extra=logs.event("group_restart"))
 
     def find_retry_pause_s(self, error: Exception) -> float | None:
-        # What has ended a first start would end the next too.
+        # A failure of the first start would recur, so only a group that has served is restarted.
         return 0.0 if isinstance(error, GroupBrokenError) and self._verifier.has_served else None
 
     def drain(self) -> None:

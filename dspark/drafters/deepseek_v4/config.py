@@ -91,7 +91,7 @@ class V4Design(NamedTuple):
     reads_late: bool
     """Whether each sublayer, and the heads, weigh their input streams by the previous sublayer's coefficients."""
     taps_inputs: bool
-    """Whether config.json names the layers that the taps enter, instead of those that they leave."""
+    """Whether config.json names the layers whose inputs are tapped, instead of the layers whose outputs are."""
     markov: tuple[str, str]
     """The names of the Markov head's two tables."""
 

@@ -1,6 +1,6 @@
-"""The container of a GGUF: its metadata and its tensors where they lie. It knows no architecture.
+"""Reads a GGUF file's metadata and memory-maps its tensors, for any architecture.
 
-The `gguf` library reads the header; nothing is executed from the file.
+The `gguf` library parses the header. Nothing in the file is executed.
 """
 
 import math
@@ -22,7 +22,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.files.stored_tensor import NewerFormat, StoredTensor, check_format, stored_bytes
 from dspark.models.files.weight_files import gguf_files
 
-# Far above any model's. Without them, a damaged count in a file of gigabytes takes minutes and all memory.
+# These limits lie far above any real model. Without them, a damaged count takes minutes and all memory.
 _MAX_ENTRIES = 1 << 17
 _MAX_ITEMS = 1 << 23
 _MAX_HEADER_BYTES = 1 << 28
@@ -37,7 +37,7 @@ _TYPES = {
     r"tokenizer\.ggml\.(token_type|suppress_tokens|eos_token_ids)": "list of integer",
     r"tokenizer\.ggml\.scores": "list of float or list of integer",
 }
-"""What the format prescribes for these keys in every architecture."""
+"""The value types that GGUF prescribes in every architecture, by a pattern of keys."""
 _WORDS = {
     _Type.ARRAY: "list of",
     _Type.STRING: "text",
@@ -75,7 +75,7 @@ class _Reader(gguf.GGUFReader):
         super().__init__(str(path))
 
     def contents(self, field: gguf.ReaderField) -> Any:
-        """What `field.contents()` gives."""
+        """Return the field's value, as `field.contents()` would."""
         if field.types[0] != _Type.ARRAY:
             return field.contents()
         items = self.lists[int(field.parts[-1][0])]
@@ -107,7 +107,7 @@ class _Reader(gguf.GGUFReader):
         elif kind in self.gguf_scalar_to_np:
             self.lists[orig_offs] = numbers = self._get(begin, self.gguf_scalar_to_np[kind], count)
             end = begin + numbers.nbytes
-        else:  # llama.cpp takes no lists of lists either
+        else:  # llama.cpp refuses nested lists too
             raise ValueError(f"it has a list of type {kind}")
         return end - orig_offs, [np.array([orig_offs])], [0], [_Type.ARRAY, _Type(kind)]
 
@@ -149,9 +149,9 @@ class _Reader(gguf.GGUFReader):
 
 
 def _renumber_legacy_q2_0(fields: list[gguf.ReaderField], data_bytes: int, alignment: int) -> None:
-    """Give these tensors PQ2_0's number, if they have its layout under the number of Q2_0.
+    """Relabel tensors as PQ2_0 if they have its layout but Q2_0's type id.
 
-    PrismML's fork used that number before llama.cpp gave it to groups of 64 weights. Only the distance to the next
+    PrismML's fork used that type id before llama.cpp gave it to groups of 64 weights. Only the distance to the next
     tensor tells the two apart. All of a file's tensors must agree, so that one damaged offset changes no format.
     """
     q2_0_fields = [field for field in fields if int(field.parts[-2][0]) == NewerFormat.Q2_0]
@@ -194,7 +194,7 @@ def _strings(data: bytes) -> list[str]:
 
 
 def gguf_paths(path: Path) -> list[Path]:
-    """The file, or all parts of a split one. Raises ModelConfigError where one is missing."""
+    """Return the file's path, or all paths of a split GGUF. Raises ModelConfigError if a part is missing."""
     paths = [path.with_name(name) for name in gguf_files(path.name)]
     for part in paths:
         if not part.is_file():
@@ -218,7 +218,7 @@ def _explaining_failure(path: Path) -> Iterator[None]:
 
 
 class _LeadingReader(_Reader):
-    """A reader that keeps the fields of the header's beginning, and stops without an error where that ends."""
+    """Reads only the first `_LEADING_BYTES` of the header, and keeps the fields that fit."""
 
     def __init__(self, path: Path) -> None:
         try:
@@ -242,9 +242,9 @@ def read_leading_metadata(path: Path) -> dict[str, Any]:
 
 
 def places_in_header(path: Path, known: int) -> dict[str, tuple[int, int]] | None:
-    """Offset and length of each tensor, from the first `known` bytes of a file; None if its header is longer.
+    """Return each tensor's offset and length from a file's first `known` bytes, or None if the header is longer.
 
-    There are none in a damaged file, and `GgufContainer` says why.
+    The result is empty for a damaged file, and `GgufContainer` reports the damage.
     """
     try:
         return {one.name: (one.data_offset, int(one.n_bytes)) for one in _Reader(path, known).tensors}
@@ -255,7 +255,7 @@ def places_in_header(path: Path, known: int) -> dict[str, tuple[int, int]] | Non
 
 
 class GgufContainer:
-    """An opened GGUF file. Of a split one, the first part has the metadata and every part some of the tensors.
+    """An opened GGUF file. In a split GGUF, the first part has the metadata, and all parts have tensors.
 
     `tensors` uses the file's names. Raises ModelConfigError for a file that is damaged or lacks a part.
     """
@@ -278,13 +278,13 @@ class GgufContainer:
         return xxhash.xxh3_128_digest(self._reader.data.data[: self._reader.data_offset])
 
     def required(self, key: str) -> Any:
-        """A value of the metadata. Raises ModelConfigError where the file lacks it."""
+        """Return a metadata value. Raises ModelConfigError if the key is missing."""
         if key not in self._reader.fields:
             raise ModelConfigError(f"the GGUF metadata lacks {key}: fetch {self.path} again")
         return self.optional(key, None)
 
     def optional(self, key: str, default: Any) -> Any:
-        """A value of the metadata."""
+        """Return a metadata value, or `default` if the key is missing."""
         field = self._reader.fields.get(key)
         try:
             return default if field is None else self._reader.contents(field)
@@ -299,7 +299,7 @@ class GgufContainer:
         return [key for key in self._reader.fields if key.startswith(prefix)]
 
     def under(self, prefix: str) -> dict[str, Any]:
-        """The metadata whose keys begin with `prefix`, without it."""
+        """Return the metadata whose keys begin with `prefix`, with the prefix removed."""
         return {key.removeprefix(prefix): self.required(key) for key in self.keys_under(prefix)}
 
     def check_llama_cpp_formats(self) -> None:
@@ -312,7 +312,7 @@ class GgufContainer:
                 )
 
     def stored(self, name: str) -> StoredTensor:
-        """One of `tensors`, with the rows first in its shape. Raises ModelConfigError for a format without floats."""
+        """Return a tensor, with shape [rows, columns]. Raises ModelConfigError if its format cannot be dequantized."""
         found = self.unchecked(name)
         check_format(f"{self.path}: {name}", found.kind)
         return found

@@ -1,7 +1,7 @@
 """The verifier's slots: which session holds each, and how a generation begins and ends.
 
 Invariant: when a round dies, its slot's generation is raised before its staging is given up, so no reply of that round
-is admitted to memory that another round has leased. Spec: SPEC.md, sections "OPEN", "RESET, CANCEL, CLOSE" and
+is written to memory that another round has leased. Spec: SPEC.md, sections "OPEN", "RESET, CANCEL, CLOSE" and
 "Generations and leases".
 """
 
@@ -54,20 +54,20 @@ class VerifierSlotTable:
         return self.slots[index]
 
     def get(self, index: int) -> VerifierSlot:
-        """The slot that the caller names. Raises :class:`LocalProtocolError` beyond the negotiated number."""
+        """Return the slot at ``index``. Raises :class:`LocalProtocolError` beyond the negotiated number of slots."""
         limit = self._shared.terms().max_slots
         if not 0 <= index < limit:
             raise LocalProtocolError(ErrorCode.SLOT_OUT_OF_RANGE, "slot", f"must be in 0..{limit - 1}")
         return self.slots[index]
 
     def held(self, index: int, where: str) -> VerifierSlot:
-        """:meth:`get` for the message ``where``, which needs a slot that a session holds."""
+        """Return the slot as :meth:`get` does, and require that it is open. ``where`` names the message in errors."""
         slot = self.get(index)
         check_session(slot, slot.session, where)
         return slot
 
     def open(self, slot: VerifierSlot, message: Open) -> memoryview:
-        """Give ``slot`` to the message's session, in a new generation; returns the frame."""
+        """Assign ``slot`` to the message's session in a new generation, and return the OPEN frame."""
         generation = slot.next_generation()
         slot.move("open", "OPEN")
         slot.begin(generation, message.context_start)
@@ -78,7 +78,7 @@ class VerifierSlotTable:
         return encode_frame(message, Key(slot.index, generation))
 
     def renew(self, slot: VerifierSlot, message: Reset | Cancel | Close, action: str, context_start: int) -> memoryview:
-        """End the slot's generation, and its round if it has one; returns the frame that tells the drafter."""
+        """End the slot's generation and any unresolved round, and return the frame that tells the drafter."""
         generation = slot.next_generation()
         slot.move(action, message.NAME)
         slot.begin(generation, context_start)
@@ -86,13 +86,13 @@ class VerifierSlotTable:
         return encode_frame(message, Key(slot.index, generation))
 
     def kill_generation(self, slot: VerifierSlot) -> None:
-        """Bump the generation, and only then let go of the staging."""
+        """Raise the slot's generation, and only then release its staging memory."""
         slot.move("fail", "slot")
         slot.begin(slot.generation + 1, 0)
         self._leases.drop(slot)
 
     def fail_idle(self, slot: VerifierSlot, code: ErrorCode) -> list[VerifierEvent]:
-        """The drafter has failed a slot that has no unresolved round."""
+        """Handle the drafter's failure of a slot that has no unresolved round."""
         if slot.state is SlotState.DORMANT:
             return []
         generation = slot.generation
@@ -100,7 +100,7 @@ class VerifierSlotTable:
         return [SlotFailed(slot.index, slot.session, generation, slot.generation, code)]
 
     def on_error(self, message: ErrorMessage) -> list[VerifierEvent]:
-        """Report an ERROR that ends no single slot or round; one of the connection's scope ends them all."""
+        """Report an ERROR that names no slot or round. With the connection's scope, it ends all slots and rounds."""
         self._shared.count(message.code)
         event = PeerError(message.code, message.scope, message.where)
         if message.scope is not Scope.CONNECTION:
@@ -108,7 +108,7 @@ class VerifierSlotTable:
         return [*self.lose(message.code), event]
 
     def lose(self, code: ErrorCode) -> list[VerifierEvent]:
-        """The connection is gone: every slot is free, every unresolved round failed."""
+        """Handle a lost connection: free every slot, and fail every unresolved round."""
         self._shared.move("lose")
         return self.retire(code)
 

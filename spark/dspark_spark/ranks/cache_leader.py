@@ -1,4 +1,7 @@
-"""Rank 0's side of a KV cache that is spread over several processes: it turns a `Target`'s calls into plans."""
+"""Rank 0's side of a KV cache that is sharded over several processes.
+
+It turns each cache operation of a `Target` into a *plan*, which is a message that every rank executes.
+"""
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
@@ -18,14 +21,14 @@ _HEADER_BYTES = 4096
 
 @dataclass(frozen=True)
 class CacheHandle:
-    """A handle to the processes' KV caches. They free them at the first `new_cache` after it is deleted."""
+    """A handle to the ranks' KV caches. Once it is garbage-collected, the next `new_cache` frees them."""
 
     name: int
 
 
 @dataclass(frozen=True)
 class SavedHandle(RemoteSaved):
-    """A handle to what the processes have offloaded. They free that at the first save after it is deleted."""
+    """A handle to data that the ranks have offloaded. Once it is garbage-collected, the next save frees the data."""
 
     leader: CacheLeader
     name: int
@@ -37,7 +40,7 @@ class SavedHandle(RemoteSaved):
 
 
 class CacheLeader(ABC):
-    """The methods of a `SavingTarget` and a `WindowTarget` that concern its cache. `local` is rank 0's own part.
+    """Implements the cache methods of `SavingTarget` and `WindowTarget`. `local` is rank 0's shard.
 
     A subclass says how a plan reaches the other processes.
     """
@@ -84,7 +87,7 @@ class CacheLeader(ABC):
         self._restore(plans.RestoreState(cache.name, _name_of(state), slot), state)
 
     def starts(self, cache: CacheHandle, slot: int) -> range:
-        """Return rank 0's answer, which is the same in all processes."""
+        """Return rank 0's `WindowTarget.starts`, which is the same on all ranks."""
         return cast(WindowTarget, self._local.model).starts(self._local.caches[cache.name], slot)
 
     def free_slot(self, cache: CacheHandle, slot: int, keep: int = 0) -> None:
@@ -100,7 +103,7 @@ class CacheLeader(ABC):
         return handle
 
     def _restore(self, plan: plans.RestoreRows | plans.RestoreState, saved: SavedHandle | Saved) -> None:
-        """Restore what the processes hold, or a file's content. Wrong content raises ValueError, and ends no group."""
+        """Restore offloaded data, or a file's content. Invalid content raises ValueError, and the group survives."""
         if isinstance(saved, SavedHandle):
             self._change(plan)
         elif not self._restore_stored(plan, saved):

@@ -1,4 +1,4 @@
-"""The options of the links to other machines: to paired ones, and between verifier and worker."""
+"""The options for links to paired machines, and for the link between verifier and worker."""
 
 from dataclasses import dataclass
 from enum import StrEnum

@@ -4,10 +4,10 @@ llama.cpp passes its parameters as structures by value, and a changed layout fai
 
 - Each structure gets spare bytes at its end. Fields that a newer release has appended travel there, and so keep their
   defaults. An older function does not notice the spare bytes, because the structure is its last argument.
-- The library's defaults must be the pinned release's, field by field. A field that was inserted or removed moves them.
+- The library's defaults must be the pinned release's, field by field. An inserted or removed field shifts the defaults.
 
 Neither notices a change among neighbouring fields with equal defaults, or in a function's arguments. So `dspark doctor`
-also compares the library's results with those of dspark's own engine.
+also compares the library's results with the results of dspark's engine.
 """
 
 import ctypes
@@ -37,7 +37,7 @@ _CONTEXT_DEFAULTS = {
 
 
 def identify() -> str:
-    """Return a short digest that changes whenever the user's libraries do, or "" if the binding's own are used."""
+    """Return a short digest of the user's library files, or "" if the binding's bundled libraries are used."""
     if FOLDER_VARIABLE not in os.environ:
         return ""
     folder = Path(os.environ[FOLDER_VARIABLE])
