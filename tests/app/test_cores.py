@@ -43,7 +43,7 @@ def test_threads(argument: int | None, environment: dict[str, str], threads: int
 HYBRID_PROCESSOR = """
 from dspark.process import topology
 
-topology.cores = lambda: [topology.Core((0,)), topology.Core((1,), speed=0.4)]
+topology.cores = lambda: [topology.PhysicalCore((0,)), topology.PhysicalCore((1,), speed=0.4)]
 topology.cpu_quota = lambda: None
 """
 

@@ -44,7 +44,7 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], N
 
 
 LINK = "from dspark.process.children import link\nlink.connect()\n"
-READY = LINK + "import time\nprint('loading')\nlink.send(link.Event.READY)\ntime.sleep(60)\n"
+READY = LINK + "import time\nprint('loading')\nlink.send(link.ChildEvent.READY)\ntime.sleep(60)\n"
 
 
 def supervised(*, restart: bool, log: list[str] | None = None) -> LocalWorker:
@@ -268,7 +268,7 @@ def test_a_log_that_was_closed_does_not_block_the_worker(script: Callable[[str],
 
 
 def test_a_childs_activity_reaches_its_parent_and_not_the_log(script: Callable[[str], None]) -> None:
-    report = "link.send(link.Event.ACTIVITY, values=[['a'], 1, 2.0, 3])"
+    report = "link.send(link.ChildEvent.ACTIVITY, values=[['a'], 1, 2.0, 3])"
     script(f"{LINK}import os\nif os.environ['{TO_PARENT}']: {report}\n" + READY)
     log: list[str] = []
     worker = LocalWorker([], restart=False, log=log.append, environment={TO_PARENT: "1"})

@@ -19,11 +19,12 @@ RESAMPLES = 1000
 PROGRAM = """
 import sys, time
 from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.engines import engine as interface
 from dspark.models.segments import Segment
 from dspark.native import step_library
 from dspark.targets.source import open_target
 
+Options = getattr(interface, "ModelEngineOptions", None) or interface.Options  # the other build may be 0.9
 engine = register.choose(open_target(sys.argv[1]), Options(engine="packed", quantization=sys.argv[2]))
 model = engine.load(256)
 cache = model.new_cache(1, 256)

@@ -44,7 +44,7 @@ def test_a_printed_line_is_no_message_and_an_unknown_message_is_no_fault(start):
     script = """
 print('ready: http://127.0.0.1:1', '{"event": "ready"}', sep="\\n")
 link.send("of a later release", size=1)
-link.send(link.Event.FAILURE, reason="no model")
+link.send(link.ChildEvent.FAILURE, reason="no model")
 """
     child = start(script, on_output=lines.append)
     assert child.wait_ready() is None
@@ -63,7 +63,7 @@ def test_replies_stay_out_of_the_end_of_the_log(start, has_own_log, tail):
 
 def test_a_grandchild_does_not_get_the_link(start):
     child = start(
-        f"subprocess.run([sys.executable, '-c', {PRELUDE + 'link.send(link.Event.READY)'!r}], close_fds=False)"
+        f"subprocess.run([sys.executable, '-c', {PRELUDE + 'link.send(link.ChildEvent.READY)'!r}], close_fds=False)"
     )
     assert child.wait_ready() is None
     assert child.explain_end() == "exit status 0"
@@ -73,7 +73,7 @@ def test_a_ready_child_that_hangs_with_python_s_lock_is_killed_with_its_frozen_c
     script = """
 grandchild = subprocess.Popen(["sleep", "600"])
 grandchild.send_signal(signal.SIGSTOP)
-link.send(link.Event.READY, grandchild=grandchild.pid)
+link.send(link.ChildEvent.READY, grandchild=grandchild.pid)
 ctypes.PyDLL(None).sleep(600)
 """
     child = start(script)
@@ -90,7 +90,7 @@ sys.setswitchinterval(600)
 end_s = time.monotonic() + 9
 while time.monotonic() < end_s:
     pass
-link.send(link.Event.READY)
+link.send(link.ChildEvent.READY)
 """
     computing = start(compute)
     frozen = start("signal.raise_signal(signal.SIGSTOP)")
@@ -132,7 +132,7 @@ def test_measuring_a_child_on_linux_reads_no_command_line(monkeypatch):
 
 def test_a_child_refuses_a_parent_with_another_protocol_version(start, monkeypatch):
     monkeypatch.setattr("dspark.process.children.link.PROTOCOL_VERSION", "0")
-    child = start("link.send(link.Event.READY)")
+    child = start("link.send(link.ChildEvent.READY)")
     assert child.wait_ready() is None
     assert "restart the server" in child.explain_end()
 
@@ -150,7 +150,7 @@ def test_the_parent_takes_the_deadline_that_a_loading_child_has_from_its_own_sec
 
 
 def test_a_child_that_ignores_its_drain_is_killed_without_anybody_waiting(start):
-    child = start("signal.signal(signal.SIGTERM, signal.SIG_IGN); link.send(link.Event.READY); time.sleep(600)")
+    child = start("signal.signal(signal.SIGTERM, signal.SIG_IGN); link.send(link.ChildEvent.READY); time.sleep(600)")
     child.wait_ready()
     child.drain(timeout_s=0.1)
     wait_until(lambda: child.has_ended)
@@ -162,7 +162,7 @@ def test_the_link_works_in_a_caller_whose_standard_streams_are_closed():
 import os, subprocess, sys
 from dspark.process.children.child import Child
 os.closerange(0, 3)
-script = {PRELUDE + "link.send(link.Event.READY)"!r}
+script = {PRELUDE + "link.send(link.ChildEvent.READY)"!r}
 child = Child([sys.executable, "-c", script], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
 os._exit(0 if child.wait_ready(60) else 1)
 """
@@ -172,7 +172,9 @@ os._exit(0 if child.wait_ready(60) else 1)
 def test_a_blocked_log_prevents_no_restart(start):
     log_is_read = threading.Event()
     supervisor = Supervisor(
-        lambda: start("link.send(link.Event.READY)"), RestartPolicy(delays_s=(0,)), lambda phrase: log_is_read.wait()
+        lambda: start("link.send(link.ChildEvent.READY)"),
+        RestartPolicy(delays_s=(0,)),
+        lambda phrase: log_is_read.wait(),
     )
     supervisor.start()
     try:
@@ -185,7 +187,7 @@ def test_a_blocked_log_prevents_no_restart(start):
 @pytest.mark.expensive
 def test_a_second_load_may_hold_python_s_lock_as_long_as_it_computes(start):
     script = """
-link.send(link.Event.READY)
+link.send(link.ChildEvent.READY)
 sys.setswitchinterval(600)
 with link.loading():
     end_s = time.monotonic() + 7

@@ -40,8 +40,8 @@ import sys, time
 from dspark.pairing import addresses, codes, host, store
 codes.new_code = lambda: codes.Code(int(sys.argv[1]), ("no", "guess"))
 host.fingerprint = lambda key: sys.argv[2]
-store.Store().add("guest", bytes(32), "earlier")  # for which a host announces its fingerprint
-held = host.Host(store.Store(), addresses.HostAddress("10.77.0.3", 7000), {}, invite=True)
+store.PairingStore().add("guest", bytes(32), "earlier")  # for which a host announces its fingerprint
+held = host.PairingHost(store.PairingStore(), addresses.HostAddress("10.77.0.3", 7000), {}, invite=True)
 print("announcing", flush=True)
 time.sleep(600)
 """

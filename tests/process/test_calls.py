@@ -18,11 +18,11 @@ PATIENCE_S = 600
 CHILD = """
 import os, subprocess, sys, threading
 from dspark.process.calls.child import serve
-from dspark.process.calls.messages import Reply
+from dspark.process.calls.messages import CallReply
 
 def echo(payload, *arguments):
     print("noise", flush=True)
-    return Reply(arguments, payload)
+    return CallReply(arguments, payload)
 
 def crash(_):
     print("last words", flush=True)
@@ -30,7 +30,7 @@ def crash(_):
 
 def start_grandchild(_):
     sleeper = subprocess.Popen([sys.executable, "-S", "-c", "import time; time.sleep(600)"], start_new_session=True)
-    return Reply(sleeper.pid)
+    return CallReply(sleeper.pid)
 
 def block(_):
     threading.Event().wait()
@@ -41,9 +41,9 @@ handlers = {
     "start_grandchild": start_grandchild,
     "block": block,
     "block_in_background": block,
-    "decode": lambda payload: Reply(payload.decode()),
-    "divide": lambda _, divisor: Reply(1 / divisor),
-    "return_a_set": lambda _: Reply({1}),
+    "decode": lambda payload: CallReply(payload.decode()),
+    "divide": lambda _, divisor: CallReply(1 / divisor),
+    "return_a_set": lambda _: CallReply({1}),
 }
 serve(lambda: handlers, ["block_in_background"])
 """

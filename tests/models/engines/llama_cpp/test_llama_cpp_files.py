@@ -152,7 +152,8 @@ class TestWithTheLibrary:
             "import sys; from dspark.process import host_memory; from dspark.models.engines import engine, register\n"
             "from dspark.targets.source import open_target\n"
             "host_memory.free_bytes = lambda: float(sys.argv[2])\n"
-            "model = register.choose(open_target(sys.argv[1]), engine.Options('llama.cpp', n_gpu_layers=0)).load(32)\n"
+            "options = engine.ModelEngineOptions('llama.cpp', n_gpu_layers=0)\n"
+            "model = register.choose(open_target(sys.argv[1]), options).load(32)\n"
             "print(open('/proc/self/smaps').read())"
         )
         file = embedded_gguf()
