@@ -31,7 +31,7 @@ class StateAdvance(NamedTuple):
 class RollbackTracker:
     """The range of each slot. This is only bookkeeping, and the engine holds the states themselves.
 
-    `rollback` and `window` mean the same as in `Description`.
+    `rollback` and `window` mean the same as in `ModelDescription`.
     """
 
     def __init__(self, slots: int, rollback: int = MAX_REPLAY_TOKENS, window: int = 0) -> None:

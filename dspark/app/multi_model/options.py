@@ -62,7 +62,7 @@ ACCESS_OPTIONS = (
     "max_requests_per_key",
     "requests_per_minute",
 )
-"""The fields of `Http` that the gateway enforces for all models together."""
+"""The fields of `HttpOptions` that the gateway enforces for all models together."""
 _GATEWAY_OPTIONS = (
     *ACCESS_OPTIONS,
     *("host", "port", "max_requests", "client_timeout", "shutdown_timeout", "public_metrics", "ui", "detach"),

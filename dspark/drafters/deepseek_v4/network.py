@@ -41,7 +41,7 @@ class V4Network(TorchBlockNetwork[Tensor]):
     """The network of `stored`, which holds the tensors of `tensors.table`. With `ranks`, it is one rank's shard.
 
     Its KV cache is a ring buffer of keys [stages, slots, tail, head_dim]. They carry their position, so their order
-    does not matter. `narrow` is passed to `Experts`.
+    does not matter. `narrow` is passed to `CodedExperts`.
     """
 
     config: V4Config

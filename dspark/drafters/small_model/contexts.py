@@ -83,7 +83,7 @@ class ModelContexts:
     """Runs a model for `slots` contexts, each of at most `capacity` positions including its drafts.
 
     The KV cache has `spare` more lines that no context gets. `rollback`, `window` and `copies_prefixes` come from the
-    model's `Description`. `eos_ids` are the tokens that end messages, or None unless the model `saves_states`.
+    model's `ModelDescription`. `eos_ids` are the tokens that end messages, or None unless the model `saves_states`.
 
     `pool` is the size of the KV pool in tokens, and needs a `PoolingModel`. Lines without a context are evicted when
     the pool is full. With `tree_capacity`, the model computes trees, and a line with its tree has that length.

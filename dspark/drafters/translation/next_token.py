@@ -85,7 +85,8 @@ class NextToken:
     def estimate(self, tail: Tail, unfinished: int, ends_below: float) -> Generator[Question, None, Distribution]:
         """Return the probabilities of target tokens, in no order, or none if the drafter would end its message.
 
-        `tail` and `unfinished` come from `View.tail`. A draft with a probability below `ends_below` ends the chain.
+        `tail` and `unfinished` come from `TranslatedText.tail`. A draft with a probability below `ends_below` ends the
+        chain.
         """
         first = len(tail) - min(unfinished, MAX_HEALED_TOKENS)
         missing = [at for at in range(first, len(tail)) if tail[:at] not in self._known]

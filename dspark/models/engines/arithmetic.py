@@ -41,7 +41,7 @@ ALL_VERSIONS = (
 """Ranks compare these, because all checkouts between two releases report the same version of dspark."""
 
 LABEL = "dspark 0.5.0.dev0" if VERSION == 1 else f"arithmetic {VERSION}"
-"""The version as `Description.layout` spells it. The first release with such files put its own version there."""
+"""The version as `ModelDescription.layout` spells it. The first release with such files put its own version there."""
 
 PACKED_KERNELS_LABEL = "avx2"
 """What the packed engine's layout has in place of its instruction set.

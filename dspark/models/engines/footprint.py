@@ -90,7 +90,7 @@ class Offload:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Footprint:
-    """A model's memory needs in bytes, on all ranks together. Fields that `Description` has too mean the same."""
+    """A model's memory needs in bytes, on all ranks together. Fields mean the same as in `ModelDescription`."""
 
     max_context: int
     weight_bytes: float = 0

@@ -51,7 +51,7 @@ class ChildEvent(StrEnum):
     NOTICE = "notice"
     """A start-up line for the parent to show: its `text`, and whether it `is_warning`."""
     ACTIVITY = "activity"
-    """The fields of a worker's `Activity`, as `values`."""
+    """The fields of a worker's `WorkerActivity`, as `values`."""
 
 
 _descriptor: int | None = None

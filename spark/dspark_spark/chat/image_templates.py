@@ -1,7 +1,7 @@
 """Gives images as content parts to the chat templates that take them.
 
 Such a template decides where an image stands and what surrounds it. It writes a marker, such as `<image>`, which is
-then replaced by the image's tokens. Any other template gets a `Placeholder` within the message's text.
+then replaced by the image's tokens. Any other template gets a `ImagePlaceholder` within the message's text.
 """
 
 import re

@@ -26,7 +26,7 @@ class PoolMember:
 
     `address` names it, also in metrics. `parameters` is the HELLO for the checkpoint that it serves, and `drafter`
     labels that checkpoint, for example by its directory. The same address with another `drafter` is another member.
-    `connect` opens the transport. `target` is the target's name, for messages. `is_attended` is passed to `Journal`.
+    `connect` opens the transport. `target` is the target's name, for messages. `is_attended` is passed to `LinkLog`.
     """
 
     address: str

@@ -37,7 +37,7 @@ class RowTable:
     """The sparse draft distributions of several replies, concatenated as they arrived.
 
     `starts` maps each slot to its first row. `tokens` and `entries` have the shape [rows], and `ids` and `q` [rows,
-    support]. Only the rows of a proposal that is in `Answers` may be used.
+    support]. Only the rows of a proposal that is in `RoundProposals` may be used.
     """
 
     starts: dict[int, int]

@@ -22,10 +22,10 @@ step, so fewer steps are faster. A new request does not wait for the whole step,
 class PrefillPlanner:
     """Shares `budget_tokens` of prefill in each step among the prompts. A chunk that does not fit whole waits.
 
-    `cuts_anywhere` and `rollback` are those of the target's `Description`. Without `cuts_anywhere` a prompt is always
-    cut at the same positions, because a text must not depend on the other requests in its batch.
-    Each of the target's `pipeline_stages` adds a budget, since they work on a step at the same time. But a short
-    prompt's first token comes only at the end of its step, so a much longer chunk does not join it.
+    `cuts_anywhere` and `rollback` are those of the target's `ModelDescription`. Without `cuts_anywhere` a prompt is
+    always cut at the same positions, because a text must not depend on the other requests in its batch. Each of the
+    target's `pipeline_stages` adds a budget, since they work on a step at the same time. But a short prompt's first
+    token comes only at the end of its step, so a much longer chunk does not join it.
 
     An image span that the target needs whole may exceed the budget. It is then the only chunk of a prompt in its step.
     """

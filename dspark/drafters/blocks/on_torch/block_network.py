@@ -93,7 +93,7 @@ class TorchBlockNetwork[Memory](ABC):
 
 
 class HostContexts:
-    """The `Contexts` of such a network, for a sampler on the host."""
+    """The `DrafterKvCache` of such a network, for a sampler on the host."""
 
     def __init__(self, network: TorchBlockNetwork[Any], slots: int, length: int) -> None:
         self._network = network

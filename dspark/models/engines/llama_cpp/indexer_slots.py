@@ -1,7 +1,7 @@
 """The KV cache slots of models that have both a recurrent state and an indexer for sparse attention.
 
 llama.cpp copies only whole sequences of these caches, and aborts if it is asked for a range. Models with an indexer but
-no state, such as DeepSeek-V3.2, have no such limit, and use plain `Slots`.
+no state, such as DeepSeek-V3.2, have no such limit, and use plain `LlamaKvSlots`.
 """
 
 from collections.abc import Sequence

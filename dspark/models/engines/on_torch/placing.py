@@ -37,7 +37,7 @@ def joined_weights(
 ) -> dict[str, Tensor]:
     """Place a target's weights, and join the matrices that read the same input, such as q, k and v into `qkv_proj`.
 
-    A tensor of bytes [rows, blocks, 17] is MXFP4, and becomes codes and `.scales` for `Stack`.
+    A tensor of bytes [rows, blocks, 17] is MXFP4, and becomes codes and `.scales` for `StackedExpertMatrix`.
 
     Parts are copied into the joined tensor as they come, so the device never holds more than the weights.
     Raises ModelConfigError as `check_target` does.

@@ -28,8 +28,9 @@ _TOKEN_BYTES = 4
 class SavedLayers:
     """The sections of each pipeline stage of one cut, in the order of the layers.
 
-    `layout` is that of the whole target's `Description`, and `window` too. `number_bytes` is the size of one element
-    of the KV cache. With `is_state`, the methods take a recurrent state or a sliding window instead of KV entries.
+    `layout` is that of the whole target's `ModelDescription`, and `window` too. `number_bytes` is the size of one
+    element of the KV cache. With `is_state`, the methods take a recurrent state or a sliding window instead of KV
+    entries.
     """
 
     def __init__(

@@ -52,7 +52,7 @@ class CheckpointPolicy:
     min_gain_tokens: int
     """The number of tokens that a state must save where two prompts branch."""
     cuts_anywhere: bool
-    """Whether a hit may end at any position, as the target's `Description` says."""
+    """Whether a hit may end at any position, as the target's `ModelDescription` says."""
     can_save_states: bool
     """Whether the RAM tier is large enough for any state at all."""
 

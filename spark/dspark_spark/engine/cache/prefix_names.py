@@ -41,7 +41,7 @@ class PrefixFile(NamedTuple):
 class PrefixNames:
     """Names the files of one target, and finds those that the folder has.
 
-    `layout` is that of the target's `Description`. `tap_layers` lists the layers that the drafter reads. The files
+    `layout` is that of the target's `ModelDescription`. `tap_layers` lists the layers that the drafter reads. The files
     that have `earlier` names are found too, but none is named so.
     """
 

@@ -9,7 +9,7 @@ from dspark_spark.engine.sequence import Sequence
 class ScoredPrompts:
     """Moves prompt logprobs between requests and the RAM tier.
 
-    Hits are multiples of `hit_alignment`. `cuts_anywhere` is that of the target's `Description`.
+    Hits are multiples of `hit_alignment`. `cuts_anywhere` is that of the target's `ModelDescription`.
     """
 
     def __init__(self, slots: CachedSlotTable, ram_tier: RamTier, *, hit_alignment: int, cuts_anywhere: bool) -> None:

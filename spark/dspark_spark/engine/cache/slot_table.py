@@ -26,7 +26,8 @@ type Matches = dict[CachedText, int]
 class CachedSlotTable:
     """The texts of the free and the running slots. It matches them with those of `ram_tier`, and evicts to that tier.
 
-    Hits are multiples of `hit_alignment`. `cuts_anywhere` and `saves_states` are those of the target's `Description`.
+    Hits are multiples of `hit_alignment`. `cuts_anywhere` and `saves_states` are those of the target's
+    `ModelDescription`.
     """
 
     def __init__(

@@ -58,9 +58,9 @@ PASSES_BEFORE_REPLAY = 2
 class PassTimes:
     """The profile of the forward pass, and the fitted curves. `measure` runs a pass of some size, and returns its time.
 
-    The keywords are those of the target's `Description`. Without `even_passes`, as with MoE, each number of requests
-    has its own curve. The tokens of one request share more experts than those of different requests, so four tokens of
-    four requests say little about four tokens of one.
+    The keywords are those of the target's `ModelDescription`. Without `even_passes`, as with MoE, each number of
+    requests has its own curve. The tokens of one request share more experts than those of different requests, so four
+    tokens of four requests say little about four tokens of one.
     """
 
     def __init__(

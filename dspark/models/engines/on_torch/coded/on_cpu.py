@@ -67,7 +67,7 @@ class CodedCpuProduct:
 
 
 class ExpertSum:
-    """The compiled form of `Experts`, which has checked all shapes. With `narrow`, activations have 8 bits."""
+    """The compiled form of `CodedExperts`, which has checked all shapes. With `narrow`, activations have 8 bits."""
 
     def __init__(
         self, held: Sequence[Expert], first: int, limit: float, narrow: bool, instructions: str | None = None

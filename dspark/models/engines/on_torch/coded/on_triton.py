@@ -33,7 +33,7 @@ def _tile(matrix, rows, step, ROW: tl.constexpr, STEP: tl.constexpr):
 
 @triton.jit
 def _product(codes, scales, bias, outputs, rows, present, INPUTS: tl.constexpr, STEP: tl.constexpr):
-    """Multiply by a `Stack`, and return fp32 [outputs, rows].
+    """Multiply by a `StackedExpertMatrix`, and return fp32 [outputs, rows].
 
     `outputs` are row numbers of its matrices, and `rows` are the addresses of the inputs.
     """
@@ -123,7 +123,7 @@ def _parts(x: Tensor, weights: Tensor, choices: Tensor, bounds: Tensor, matrices
 
 
 class ExpertSum:
-    """What `Experts` computes. Parts are added by a sum of torch's and not by atomics, so results repeat."""
+    """What `CodedExperts` computes. Parts are added by a sum of torch's and not by atomics, so results repeat."""
 
     def __init__(self, matrices: Stacked, first: int, gating: Gating) -> None:
         self._matrices = matrices
