@@ -176,7 +176,7 @@ def test_a_damaged_record_hides_no_other_server(text):
 
 def test_only_a_background_server_needs_a_writable_home(monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", os.devnull)
-    monkeypatch.setattr("dspark.app.options.settings.Logs.start", lambda *_: None)
+    monkeypatch.setattr("dspark.app.options.settings.LogOptions.start", lambda *_: None)
     with lifetime.registered(record(81), None) as mark_ready:
         mark_ready()
     with pytest.raises(UserError, match="XDG_STATE_HOME"):

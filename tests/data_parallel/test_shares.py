@@ -28,7 +28,7 @@ def machine(monkeypatch):
     monkeypatch.setattr(topology, "cores", lambda: CORES)
     monkeypatch.setattr(topology, "cpu_quota", lambda: None)
     monkeypatch.setattr(system, "IS_LINUX", True)
-    monkeypatch.setattr("dspark.app.options.settings.Logs.start", lambda *_: None)
+    monkeypatch.setattr("dspark.app.options.settings.LogOptions.start", lambda *_: None)
     monkeypatch.setattr("dspark.app.serving.endpoints.open_endpoint", lambda *_, **__: pytest.fail("not refused"))
 
 

@@ -42,7 +42,7 @@ def test_only_a_model_that_nobody_named_is_quantised(words, target, quantization
 
     monkeypatch.chdir(tmp_path)
     (tmp_path / "options.yaml").write_text("target: filed")
-    monkeypatch.setattr("dspark.app.options.settings.Logs.start", lambda *_: None)
+    monkeypatch.setattr("dspark.app.options.settings.LogOptions.start", lambda *_: None)
     monkeypatch.setattr(endpoints, "open_endpoint", lambda http, **_: endpoints.BoundEndpoint(http, []))
     monkeypatch.setattr("dspark.app.roles.public.register", lambda request, endpoint, target: endpoint)
     monkeypatch.setattr("dspark.hub.hub._cached", lambda *_: tmp_path)

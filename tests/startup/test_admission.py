@@ -179,7 +179,7 @@ def test_safetensors_are_counted_with_their_quantisation(hub, tmp_path, no_weigh
 def test_no_step_of_a_command_downloads_before_the_verdict(hub, tmp_path, no_weights, memory, monkeypatch, command):
     publish(hub, tmp_path)
     memory(1000)
-    monkeypatch.setattr("dspark.app.options.settings.Logs.start", lambda *_: None)
+    monkeypatch.setattr("dspark.app.options.settings.LogOptions.start", lambda *_: None)
     monkeypatch.setattr("dspark.app.serving.cores.prepare", lambda _: None)
     monkeypatch.setattr(endpoints, "open_endpoint", lambda http, **_: endpoints.BoundEndpoint(http, []))
     monkeypatch.setattr("dspark.app.roles.public.register", lambda request, endpoint, target: endpoint)
