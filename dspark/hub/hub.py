@@ -252,7 +252,7 @@ def locate(where: str, role: _Role = _TARGET, check: Check | None = None) -> Loc
         if _may_be_embedding_model(repository, found):
             _fetch_if_missing(repository, found, *sentence_modules.FILES)
         elif "rerank" in repository.lower():
-            _fetch_if_missing(repository, found, readout.LOGIT_SCORE_FILE, readout.SETTINGS_FILE)
+            _fetch_if_missing(repository, found, *readout.RERANKER_FILES)
     return LocatedModel(found)
 
 

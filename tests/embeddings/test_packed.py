@@ -29,6 +29,7 @@ from tests.native import bit_matrix
 WORDS = ["<s>", "<pad>", "</s>", "<unk>", *"abcdefghijkl"]
 SIZES = {"vocab_size": len(WORDS), "hidden_size": 64, "intermediate_size": 96, "num_hidden_layers": 2}
 SIZES |= {"num_attention_heads": 2, "max_position_embeddings": 600, "initializer_range": 0.15}
+PLAIN_TEXT = {"method": "forward", "method_output_name": "last_hidden_state"}
 PAIRS = {"Bert": "<s> $A </s> $B:1 </s>:1", "XLMRoberta": "<s> $A </s> </s> $B </s>"}
 
 
@@ -146,7 +147,8 @@ def test_dense_layers_normalisation_length_and_case_are_obeyed(bert):
     safetensors_file.write(bert / "2_Dense" / "model.safetensors", tensors)
     put_json(bert / "tokenizer_config.json", {"model_max_length": 99})
     assert plan(bert).max_context == 99
-    put_json(bert / "sentence_bert_config.json", {"max_seq_length": 20, "do_lower_case": True})
+    settings = {"max_seq_length": 20, "do_lower_case": True, "modality_config": {"text": PLAIN_TEXT}}
+    put_json(bert / "sentence_bert_config.json", settings)
     model = plan(bert)
     np.testing.assert_allclose(model.load()(inputs), np.tanh(pooled @ weight.T + 1), atol=1e-5)
     assert not model.is_normalized
@@ -162,6 +164,10 @@ def test_dense_layers_normalisation_length_and_case_are_obeyed(bert):
         ("1_Pooling/config.json", {"pooling_mode": None, "pooling_mode_a": True, "pooling_mode_b": True}, "a and b"),
         ("1_Pooling/config.json", {"include_prompt": False}, "include_prompt"),
         ("config_sentence_transformers.json", {"prompts": {"q": "Q: "}, "default_prompt_name": "q"}, "with 'Q: '"),
+        ("sentence_bert_config.json", {"modality_config": {"text": PLAIN_TEXT, "message": {}}}, "chat template"),
+        ("sentence_bert_config.json", {"modality_config": {"text": {"method_output_name": "x"}}}, "last hidden states"),
+        ("sentence_bert_config.json", {"transformer_task": "fill-mask"}, "last hidden states"),
+        ("sentence_bert_config.json", {"config_kwargs": {"is_causal": False}}, "sets config_kwargs"),
         ("config.json", {"hidden_act": "relu"}, "hidden_act 'relu'"),
         ("config.json", {"position_embedding_type": "alibi"}, "position_embedding_type"),
         ("config.json", {"auto_map": {"AutoModel": "own.Model"}}, "auto_map"),

@@ -10,7 +10,7 @@ import pytest
 
 from dspark.models.config import ModelConfigError
 from dspark.models.text.pairs import PairFormat
-from dspark.models.text.readout import LOGIT_SCORE_FILE, SETTINGS_FILE, read_readout
+from dspark.models.text.readout import LOGIT_SCORE_FILE, SETTINGS_FILE, TRANSFORMER_FILE, read_readout
 from dspark_spark.engine.embedding_engine import Embedder, EmbeddingEngine
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.admission import RERANK_PATHS
@@ -168,6 +168,19 @@ def write_modules(folder, true_id, false_id):
     (folder / LOGIT_SCORE_FILE).write_text(json.dumps({"true_token_id": true_id, "false_token_id": false_id}))
     (folder / SETTINGS_FILE).write_text(json.dumps({"prompts": {"web": "search"}, "default_prompt_name": "web"}))
     return read_readout(folder, 288)
+
+
+@pytest.mark.parametrize(
+    ("variables", "prompt"), [({}, "[search][q][d]"), ({"add_generation_prompt": True, "end": "?"}, "[search][q][d]A?")]
+)
+async def test_a_reranker_s_template_gets_the_variables_of_its_files(tmp_path, variables, prompt):
+    tokenizer = make_tokenizer(ROLES_TEMPLATE + "{% if add_generation_prompt %}A{% endif %}{{ end }}")
+    (tmp_path / TRANSFORMER_FILE).write_text(json.dumps({"processing_kwargs": {"chat_template": variables}}))
+    async with decoder(tokenizer, "10", readout=write_modules(tmp_path, *tokenizer.encode("10"))) as rig:
+        await rig.post("/rerank", query="q", documents=["d"])
+    assert rig.list_inputs() == [prompt]
+    (tmp_path / TRANSFORMER_FILE).write_text('{"modality_config": {"text": {}}}')
+    assert "without a chat template" in write_modules(tmp_path, 1, 2).refusal
 
 
 async def test_a_reranker_s_own_tokens_template_and_instruction_are_obeyed(tmp_path):

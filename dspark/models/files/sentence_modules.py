@@ -16,15 +16,14 @@ from dspark.models.config import ModelConfigError, fields_of, positive, read_jso
 from dspark.models.files import safetensors_file
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.files.weight_files import SINGLE
+from dspark.models.text.readout import SETTINGS_FILE, TRANSFORMER_FILE
 from dspark.models.text.tokenizer_files import tokenizer_config
 
 MODULES = "modules.json"
-_TRANSFORMER_CONFIG = "sentence_bert_config.json"
-_MODEL_CONFIG = "config_sentence_transformers.json"
 FILES = (
     MODULES,
-    _TRANSFORMER_CONFIG,
-    _MODEL_CONFIG,
+    TRANSFORMER_FILE,
+    SETTINGS_FILE,
     "1_Pooling/config.json",
     *(f"{index}_Dense/{name}" for index in (2, 3) for name in ("config.json", SINGLE)),
 )
@@ -33,7 +32,10 @@ FILES = (
 _POOLINGS = {"mean": "mean", "mean_tokens": "mean", "cls": "CLS", "cls_token": "CLS", "lasttoken": "last"}
 """dspark's name for each supported pooling, by its names in both forms of the pooling's configuration."""
 _IS_TANH = {"torch.nn.modules.activation.Tanh": True, "torch.nn.modules.linear.Identity": False}
-_UNSUPPORTED_KEYS = ("model_args", "tokenizer_args", "config_args", "processing_kwargs", "query_length")
+_KNOWN_TRANSFORMER_KEYS = frozenset(
+    ("max_seq_length", "do_lower_case", "modality_config", "transformer_task", "module_output_name", "unpad_inputs")
+)
+"""The Transformer module's settings that are obeyed, checked or without effect. Any other may change the vectors."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,12 +79,12 @@ def has_pooling(folder: Path) -> bool:
 
 def read(folder: Path, hidden_size: int) -> SentenceModules:
     """Read a checkpoint's files. Raises ModelConfigError."""
-    transformer = _read_optional(folder / _TRANSFORMER_CONFIG)
-    _refuse_keys(folder / _TRANSFORMER_CONFIG, transformer, *_UNSUPPORTED_KEYS)
+    transformer = _read_optional(folder / TRANSFORMER_FILE)
     max_tokens = _read_max_tokens(folder, transformer)
     lowercases = bool(transformer.get("do_lower_case"))
     modules = _list_modules(folder)
-    _check_model_config(folder / _MODEL_CONFIG, is_pooled=len(modules) > 1)
+    _check_model_config(folder / SETTINGS_FILE, is_pooled=len(modules) > 1)
+    _check_transformer_config(folder / TRANSFORMER_FILE, transformer, is_pooled=len(modules) > 1)
     kinds = [kind for kind, _ in modules]
     if kinds in ([], ["Transformer"]):
         return SentenceModules(max_tokens=max_tokens, lowercases=lowercases)
@@ -141,6 +143,21 @@ def _read_max_tokens(folder: Path, transformer: Mapping[str, Any]) -> int | None
         if config.get(key) is not None:
             return max(int(positive(config, key)), 1)
     return None
+
+
+def _check_transformer_config(file: Path, config: Mapping[str, Any], *, is_pooled: bool) -> None:
+    """Raise ModelConfigError unless the network reads plain text, and any pooling gets its last hidden states."""
+    _refuse_keys(file, config, *sorted(config.keys() - _KNOWN_TRANSFORMER_KEYS))
+    plain_text = {"method": "forward", "method_output_name": "last_hidden_state"}
+    modalities = config.get("modality_config") or {"text": plain_text}
+    if not isinstance(modalities, dict) or "message" in modalities:
+        raise ModelConfigError(
+            f"{file} has the modality 'message', and dspark puts no text into a chat template before it embeds it: "
+            "remove that entry from a copy of the model, and apply the template in the client"
+        )
+    task = config.get("transformer_task", "feature-extraction")
+    if is_pooled and (task != "feature-extraction" or modalities.get("text") != plain_text):
+        raise ModelConfigError(f"{file} pools something other than the last hidden states: take another model")
 
 
 def _check_model_config(file: Path, *, is_pooled: bool) -> None:

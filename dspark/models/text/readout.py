@@ -1,15 +1,17 @@
 """What a language model's files say about reading scores from it, for reranking and decisions."""
 
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from dspark.models.config import ModelConfigError, read_json
+from dspark.models.config import ModelConfigError, fields_of, read_json
 
 LOGIT_SCORE_FILE = "1_LogitScore/config.json"
 """The file in which sentence-transformers names the tokens of a reranker's answer."""
 SETTINGS_FILE = "config_sentence_transformers.json"
+TRANSFORMER_FILE = "sentence_bert_config.json"
+RERANKER_FILES = (LOGIT_SCORE_FILE, SETTINGS_FILE, TRANSFORMER_FILE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -20,6 +22,8 @@ class Readout:
     """A reranker's tokens for a relevant and for an irrelevant document."""
     default_instruction: str = ""
     """A reranker's instruction for a request that gives none."""
+    template_variables: Mapping[str, Any] = field(default_factory=dict)
+    """What a reranker's chat template gets besides the messages, such as `add_generation_prompt`."""
     refusal: str | None = None
     """What the model is, if its scores cannot be read from the probabilities of tokens."""
 
@@ -48,7 +52,17 @@ def read_readout(folder: Path, vocab_size: int) -> Readout:
         raise ModelConfigError(f"{file}: true_token_id and false_token_id must be two different token ids")
     if not (0 <= true_id < vocab_size and 0 <= false_id < vocab_size):
         raise ModelConfigError(f"{file} names a token outside the vocabulary of {vocab_size}")
-    settings = read_json(folder / SETTINGS_FILE) if (folder / SETTINGS_FILE).is_file() else {}
+    settings, transformer = (
+        read_json(folder / name) if (folder / name).is_file() else {} for name in (SETTINGS_FILE, TRANSFORMER_FILE)
+    )
+    with fields_of(str(folder / TRANSFORMER_FILE)):
+        if "message" not in transformer.get("modality_config", ["message"]):
+            return Readout(refusal="a reranker that reads its pairs without a chat template, which dspark needs")
+        template_variables = dict(dict(transformer.get("processing_kwargs") or {}).get("chat_template") or {})
     prompts = settings.get("prompts")
     instruction = prompts.get(str(settings.get("default_prompt_name"))) if isinstance(prompts, dict) else None
-    return Readout(relevance_token_ids=(true_id, false_id), default_instruction=str(instruction or ""))
+    return Readout(
+        relevance_token_ids=(true_id, false_id),
+        default_instruction=str(instruction or ""),
+        template_variables=template_variables,
+    )

@@ -107,9 +107,11 @@ class _PairPrompts:
         instruction = self._fields.instruction or labels.settings.readout.default_instruction
         messages = [{"role": "system", "content": instruction}] if instruction else []
         messages += [{"role": "query", "content": self._fields.query}, {"role": "document", "content": document}]
+        # These are the defaults of sentence-transformers, with which the model was trained.
+        variables = {"add_generation_prompt": False, **labels.settings.readout.template_variables, "add_special": False}
         try:
             with rendering_within(TextLimit(labels.engine.max_context, "query")):
-                return tuple(labels.tokenizer.encode_chat(messages, add_generation_prompt=True, add_special=False))
+                return tuple(labels.tokenizer.encode_chat(messages, **variables))
         except ValueError as error:
             raise bad_request(f"query: the chat template refuses it: {clip(str(error))}", "query") from None
 
