@@ -5,6 +5,7 @@ import shutil
 
 import numpy as np
 import pytest
+from gguf import GGMLQuantizationType
 from tokenizers import Tokenizer, pre_tokenizers, processors
 from tokenizers.models import Unigram, WordLevel, WordPiece
 
@@ -13,12 +14,15 @@ from dspark.models.config import EmbeddingModelError, ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import library
+from dspark.models.engines.packed import embedding_models
 from dspark.models.files import encoder_tokenizers, safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.gguf_source import embedded_gguf
+from dspark.models.files.sentence_modules import SentenceModules
 from dspark.models.files.stored_tensor import from_floats
 from dspark.models.text.pairs import TokenSequence
 from dspark.native import step_library
+from dspark.random_models import hashed_networks
 from dspark.random_models.gguf_writer import new_gguf
 from dspark.startup.model_summary import summarize
 from dspark.targets.source import open_target
@@ -117,6 +121,19 @@ def test_a_checkpoint_gives_the_vectors_of_transformers_in_any_pass(tmp_path, cl
         expected = {"mean": states.mean(0), "cls": states[0], "lasttoken": states[-1]}[pooling]
         np.testing.assert_allclose(vector, expected, atol=1e-2)
         np.testing.assert_array_equal(embed_alone([sequence])[0], vector)
+
+
+@pytest.mark.parametrize("family", ["Qwen3", "Qwen3_5", "Qwen3Moe", "Gemma4", "GptOss"])
+def test_a_decoders_vector_depends_on_no_neighbour_and_no_earlier_pass(family):
+    config = hashed_networks.make_config(family, 64)
+    tensors = hashed_networks.make_tensors(config, GGMLQuantizationType.Q8_0)
+    options = ModelEngineOptions(threads=1, max_num_batched_tokens=48)
+    model = embedding_models._DecoderModel(None, options, 128, config, tensors, SentenceModules(pooling="mean"))
+    compute_states = model._load_network()
+    inputs = make_inputs(7, 1, 100, 33)
+    for sequence, states in zip(inputs, compute_states(inputs), strict=True):
+        assert np.isfinite(states).all()
+        np.testing.assert_array_equal(compute_states([sequence])[0], states)
 
 
 @pytest.mark.system
