@@ -82,6 +82,15 @@ async def test_documents_come_back_sorted_on_every_path(serve):
         assert (await rig.post("/rerank", query="q", documents=[])).json()["results"] == []
 
 
+@pytest.mark.parametrize("opening", ["\n", "<|START_RESPONSE|>"])
+async def test_a_score_is_read_after_what_the_template_writes_before_an_answer(opening):
+    template = TEMPLATE.replace("{{ m.content }}", f"{{{{ {opening!r} if m.role == 'assistant' }}}}{{{{ m.content }}}}")
+    async with decoder(make_tokenizer(template), words=(" yes", " no")) as rig:
+        (result,) = (await rig.post("/rerank", query="q", documents=["!"])).json()["results"]
+    assert rig.engine.prompts[0].endswith(f"(assistant){opening}Answer:")
+    assert result["relevance_score"] == pytest.approx(sigmoid(1))
+
+
 @both_kinds
 async def test_a_long_document_is_cut_only_on_request(serve):
     long = "!!" + "x" * 100_000

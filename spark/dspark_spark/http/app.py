@@ -77,7 +77,7 @@ def build_app(
         *_generating_routes(completions),
         Route("/v1/decisions", decisions.decide, methods=["POST"]),
         Route("/v1/systemone", decisions.system_one, methods=["POST"]),
-        *rerank_routes(DecoderReranker(labels, reasoning_parser).rerank),
+        *rerank_routes(DecoderReranker(labels).rerank),
         *_tokenizer_routes(service),
     ]
     app = model_app(routes, service, engine.describe().get("weights_digest"))

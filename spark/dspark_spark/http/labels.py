@@ -129,6 +129,22 @@ class LabelReader:
             )
         return readings
 
+    @cached_property
+    def needs_answer_prefix(self) -> bool:
+        """Whether the model may write something before its answer: reasoning, a marker or a line break."""
+        sample = Conversation([{"role": "user", "content": "a"}], selection=None, param="model")
+        asked = self.render(sample, begins_answer=False).ids
+        parser = self.reasoning_parser
+        if parser is not None and parser.initial_state(asked, None, False).phase is not Phase.ANSWER:
+            return True
+        try:
+            begun = self.render(sample, begins_answer=True).ids
+        except ApiError:  # the template cannot continue an answer
+            return False
+        before_answer = spelled(self.tokenizer, begun).removesuffix(ANSWER_PREFIX.encode())
+        generation_prompt = spelled(self.tokenizer, asked)
+        return before_answer != generation_prompt and before_answer.startswith(generation_prompt)
+
     def _close_reasoning(self, ids: Ids) -> Ids:
         """Close the reasoning before a prompt's `ANSWER_PREFIX`, if the template has opened it, as Nemotron's does."""
         parser = self.reasoning_parser

@@ -11,7 +11,6 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from dspark_spark.chat.conversation import Conversation
-from dspark_spark.chat.reasoning import Phase, ReasoningParser
 from dspark_spark.chat.rendering import rendering_within
 from dspark_spark.http import refusals
 from dspark_spark.http.body import ignored_headers, read_model
@@ -35,10 +34,9 @@ _SAMPLE_DOCUMENT = "a"
 
 @dataclass(frozen=True, slots=True)
 class DecoderReranker:
-    """The rerank routes of one language model. `reasoning_parser` is None if the model does not reason."""
+    """The rerank routes of one language model."""
 
     labels: LabelReader
-    reasoning_parser: ReasoningParser | None
 
     async def rerank(self, request: Request) -> Response:
         """Sort documents by their relevance to a query."""
@@ -46,7 +44,7 @@ class DecoderReranker:
         fields = await read_model(request, RerankRequest, labels.settings.max_body_bytes, refusals.RERANK)
         model = labels.admit(fields)
         texts = await preparation.run_if_large(fields.read_documents, labels.settings.max_prompts)
-        prompts = await preparation.run(_PairPrompts, labels, self.reasoning_parser, fields)
+        prompts = await preparation.run(_PairPrompts, labels, fields)
         readings = await labels.read(request, fields, list(map(len, texts)), lambda i: prompts.build(i, texts[i]))
         body: object = {}
         if readings is not None:
@@ -58,16 +56,12 @@ class DecoderReranker:
 class _PairPrompts:
     """Builds the prompts of one request's documents. Raises ApiError."""
 
-    def __init__(self, labels: LabelReader, reasoning_parser: ReasoningParser | None, fields: RerankRequest) -> None:
+    def __init__(self, labels: LabelReader, fields: RerankRequest) -> None:
         self._labels = labels
         self._fields = fields
         self._own_token_ids = labels.settings.readout.relevance_token_ids
-        self._begins_answer = False
+        self._begins_answer = self._own_token_ids is None and labels.needs_answer_prefix
         sample = self._render(_SAMPLE_DOCUMENT)
-        if reasoning_parser is not None and self._own_token_ids is None:
-            # A model that could still open its reasoning must be led past it.
-            self._begins_answer = reasoning_parser.initial_state(sample.ids, None, False).phase is not Phase.ANSWER
-            sample = self._render(_SAMPLE_DOCUMENT)
         self._label_token_ids = [(token,) for token in self._own_token_ids or self._find_yes_and_no()]
         self._other_tokens = len(sample.ids) - 1
         # The engine needs one position for the answer.
