@@ -13,7 +13,7 @@ from dspark.app.serving import model_setup
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
-from dspark.models.engines.llama_cpp.embedding_model import EmbeddingModel
+from dspark.models.engines.register import choose_embedding_model
 from dspark.models.files import holes
 from dspark.models.files.safetensors_file import RawTensor
 from dspark.random_models import tiny_gguf
@@ -98,10 +98,11 @@ def test_llama_cpp_refuses_a_gguf_that_got_its_hole_after_a_first_start(tmp_path
 
 
 @pytest.mark.usefixtures("with_llama_cpp")
-def test_an_embedding_model_with_a_hole_is_refused(tmp_path):
+@pytest.mark.parametrize("engine", ["auto", "llama.cpp"])
+def test_an_embedding_model_with_a_hole_is_refused(tmp_path, engine):
     fill_with_zeros(path := write_bert(tmp_path / "bert.gguf"), "blk.0.ffn_up.weight")
     with pytest.raises(ModelConfigError, match="is damaged"):
-        EmbeddingModel(open_target(str(path)), ModelEngineOptions(threads=1), 64).load()
+        choose_embedding_model(open_target(str(path)), ModelEngineOptions(threads=1, engine=engine), 64).load()
 
 
 def test_only_the_first_start_searches(packed_pair, tmp_path, monkeypatch):

@@ -21,7 +21,7 @@ from dspark_workers.slots import DraftSlots
 
 _TAP_DTYPE = np.dtype("<u2")
 STALE_NS = 5_000_000_000
-"""After this much silence, a verifier's state slots can be evicted for another verifier. It pings every second."""
+"""The silence after which another verifier can evict a verifier's state slots. Each pings every second."""
 
 
 class WorkerLeases:

@@ -645,7 +645,7 @@ class Engine:
     # Helpers for the whole step.
 
     def _shrink_batch(self, batch: ForwardBatch) -> None:
-        """After running out of memory, fail the largest request, and preempt requests that cannot repeat the pass."""
+        """Fail the largest request after running out of memory, and preempt requests that cannot repeat the pass."""
         sequence, proposal = batch.drop_largest()
         self._fail(PendingCommit(sequence, proposal, None, error=MemoryError(NO_MEMORY)))
         if self.model.description.rollback is None:

@@ -14,13 +14,12 @@ from dspark_spark.chat.derivation.description import NAMED_SYNTAXES
 from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.chat.tools import template_adapter
 from dspark_spark.requests.tokenizer import spelled
+from tests.spark.chat.built_templates import JSON, NAME, template
 from tests.spark.chat.families import TEMPLATES, tokenizer_of, written
 from tests.spark.chat.round_trip import Judge
 from tests.spark.chat.scripted import APIS, SAY, SAY_NO, TOOLS, from_chat
 from tests.spark.http.answers import USER
 
-NAME = "{{ c.function.name }}"
-JSON = "{{ c.function.arguments | tojson }}"
 VALUE = "{{ v if v is string else v | tojson }}"
 KIND = "{{ 'text' if v is string else 'map' if v is mapping else 'other' }}"
 
@@ -38,19 +37,6 @@ CALLS = {
     "typed tags": f'<f n="{NAME}">' + each(f'<p n="{{{{ k }}}}" is="{KIND}">{VALUE}</p>') + "</f>",
     "python": f"{NAME}(" + each("{{ k }}={{ v | tojson }}{{ '' if loop.last else ', ' }}") + ")",
 }
-
-
-def template(call, thought=("", ""), content=("", ""), around=("", "", ""), prompt=""):
-    """Build a template. `around` has the texts before, between and after the calls."""
-    return (
-        "{{ tools | tojson }}{% for m in messages %}{{ m.role }}:"
-        f"{{% if m.reasoning_content %}}{thought[0]}{{{{ m.reasoning_content }}}}{thought[1]}{{% endif %}}"
-        "{% if m.role != 'assistant' %}{{ m.content }}"
-        f"{{% elif m.content %}}{content[0]}{{{{ m.content }}}}{content[1]}{{% endif %}}"
-        f"{{% for c in m.tool_calls %}}{{{{ {around[0]!r} if loop.first else {around[1]!r} }}}}{call}"
-        f"{{{{ {around[2]!r} if loop.last else '' }}}}{{% endfor %}}</s>{{% endfor %}}"
-        f"{{% if add_generation_prompt %}}assistant:{prompt}{{% endif %}}"
-    )
 
 
 def generated(notation, seed):

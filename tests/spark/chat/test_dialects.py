@@ -6,10 +6,10 @@ import pytest
 
 from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.http import EndpointSettings
+from tests.spark.chat.built_templates import JSON, NAME, template
 from tests.spark.chat.families import NEXT, TEMPLATES, tokenizer_of, written
 from tests.spark.chat.round_trip import Judge
 from tests.spark.chat.scripted import APIS, SAY, SAY_NO, TOOLS, Model, from_chat
-from tests.spark.chat.test_derivation import JSON, NAME, template
 from tests.spark.http.answers import USER
 from tests.spark.http.conftest import running_endpoint
 

@@ -5,9 +5,9 @@ import random
 import pytest
 
 from dspark_spark.http import EndpointSettings
+from tests.spark.chat.built_templates import NAME, template
 from tests.spark.chat.round_trip import Judge
 from tests.spark.chat.scripted import Model, from_chat
-from tests.spark.chat.test_derivation import NAME, template
 from tests.spark.http.conftest import running_endpoint
 
 PREFIX = "]<]it[>["

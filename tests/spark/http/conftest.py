@@ -97,7 +97,7 @@ class ScriptedEngine:
         prompt = self._tokenizer.decode_bytes(request.prompt_ids).decode()
         try:
             for step in self.scripts.get(prompt, self.script):
-                delta = await self._play(step, stream, request.params.logprobs is not None)
+                delta = await self._play(step, stream, request.params)
                 if delta is not None:
                     finished = delta.finish_reason is not None
                     yield delta
@@ -108,7 +108,7 @@ class ScriptedEngine:
                 self.aborted.append(request.request_id)
             self.running -= 1  # last, since tests wait for it
 
-    async def _play(self, step: Step, stream: TextStream, scores: bool) -> Delta | None:
+    async def _play(self, step: Step, stream: TextStream, params) -> Delta | None:
         if isinstance(step, float):
             await asyncio.sleep(step)
             return None
@@ -124,7 +124,8 @@ class ScriptedEngine:
         kept = tuple(step)[: pushed.kept_count]
         # The last token of a round is the target's own, those before it were drafted.
         origins = tuple(index < len(step) - 1 for index in range(len(kept)))
-        logprobs = tuple(TokenLogprob(token, -1.0, 1, ()) for token in kept if scores)
+        named = tuple((token, -1.0) for token in params.logprob_token_ids)
+        logprobs = tuple(TokenLogprob(token, -1.0, 1, named) for token in kept if params.logprobs is not None)
         end = pushed.finish_reason, pushed.stop_reason
         return Delta(pushed.text, kept, origins, *end, stats=self.stats, logprobs=logprobs)
 
