@@ -196,7 +196,8 @@ def test_wrong_requests_name_their_field(endpoint, route, fields, param):
     assert (answer.status_code, answer.json()["error"]["param"]) == (400, param)
 
 
-def test_the_document_describes_the_routes_and_its_examples_run(endpoint):
+def test_the_document_describes_the_routes_and_its_examples_run(endpoint, monkeypatch):
+    monkeypatch.setattr(endpoint.engine, "max_context", 1000)  # a reranker has a long prompt
     document = endpoint.get("/openapi.json").json()
     schemas = document["components"]["schemas"]
     assert set(re.findall(r'schemas/([^"]+)', json.dumps(document))) == set(schemas)
@@ -205,7 +206,7 @@ def test_the_document_describes_the_routes_and_its_examples_run(endpoint):
         [(method, operation)] = item.items()
         body = operation["requestBody"]["content"]["application/json"]["example"] if method == "post" else None
         answer = endpoint.http.request(method, path.format(model_id="toy"), json=body)
-        assert answer.status_code == 200
+        assert answer.status_code == 200, (path, answer.text)
         assert not answer.content or answer.charset_encoding == "utf-8", path
     page = endpoint.get("/docs").text
     assert set(re.findall('href="#([^"]+)', page)) == set(re.findall('id="([^"]+)', page)) == set(schemas)
