@@ -32,7 +32,7 @@ from dspark.models.engines import register
 del register.ENGINES["torch"]
 """
 SHORT_TEXT = """
-from tests.benchmarks import model_runs
+from dspark.bench import model_runs
 model_runs.SCORED_TOKENS = 64
 """
 CRASH_IN_VECTOR_KERNELS = """

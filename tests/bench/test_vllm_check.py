@@ -8,7 +8,7 @@ from tests.support.processes import ROOT
 
 pytestmark = NEEDS_RIG
 PROGRAM = """
-from tests.benchmarks import device_plan, greedy_answers, vllm_check
+from dspark.bench import device_plan, greedy_answers, vllm_check
 
 greedy_answers.PROMPTS = greedy_answers.PROMPTS[2:3]
 greedy_answers.ANSWER_TOKENS = 8

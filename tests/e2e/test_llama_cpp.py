@@ -33,28 +33,28 @@ HelloParameters.__init__ = partialmethod(HelloParameters.__init__, heartbeat_ms=
 COUNTING = """
 import os, sys
 if "worker" not in sys.orig_argv:
-    from dspark.models.engines.llama_cpp.library import Context
+    from dspark.models.engines.llama_cpp.library import LlamaContext
 
-    def counted(self, parts, run=Context.run):
+    def counted(self, parts, run=LlamaContext.run):
         with open(os.path.join(os.path.dirname(__file__), "rows"), "a") as file:
             print(sum(len(part.tokens) for part in parts), file=file)
         run(self, parts)
 
-    Context.run = counted
+    LlamaContext.run = counted
 """
 STALLING = """
 import os, sys, time
 if "worker" in sys.orig_argv:
-    from dspark.models.engines.llama_cpp.library import Context
+    from dspark.models.engines.llama_cpp.library import LlamaContext
 
-    def stalled(self, parts, run=Context.run):
+    def stalled(self, parts, run=LlamaContext.run):
         flag = os.path.join(os.path.dirname(__file__), "stall")
         if os.path.exists(flag):
             os.remove(flag)
             time.sleep(5)
         run(self, parts)
 
-    Context.run = stalled
+    LlamaContext.run = stalled
 """
 """Makes the worker's next pass outlast three of the usual heartbeats, once the file `stall` exists."""
 FRANCE = [{"role": "user", "content": "What is the capital of France? Answer in a full sentence."}]

@@ -99,7 +99,7 @@ def test_the_gateway_keeps_both_kinds_loaded_and_apart(packed_pair, tmp_path):
                 return [(card["id"], card["status"]["value"]) for card in client.get("/v1/models").json()["data"]]
 
             refused = client.post("/v1/embeddings", json={"model": "writer", "input": "a"})
-            assert "'writer' generates text" in refused.text
+            assert "'writer' is a language model" in refused.text
             refused = client.post("/v1/completions", json={"model": OLLAMA_NAME, "prompt": "a"})
             assert f"'{OLLAMA_NAME}' is an embedding model" in refused.text
             assert client.get("/props", params={"model": OLLAMA_NAME}).status_code == 404

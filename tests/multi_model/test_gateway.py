@@ -23,12 +23,12 @@ from dspark.app.multi_model.options import SeveralModels
 from dspark.app.multi_model.pool import ModelPool
 from dspark.errors import UserError
 from dspark.process import host_memory
-from dspark_spark.http.app import _routes
-from dspark_spark.http.completions import CompletionRoutes
-from dspark_spark.http.service import ServiceRoutes
+from dspark_spark.http import EndpointSettings, build_app
+from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.hub.other_programs import put
 from tests.multi_model.families import find_model_server, list_survivors
+from tests.spark.http.conftest import ByteChatTokenizer, ScriptedEngine
 from tests.support.processes import child, wait_until
 
 pytestmark = pytest.mark.system
@@ -102,7 +102,9 @@ def test_each_api_answers(server, path, body, expected):
 
 def test_every_route_of_a_single_server_is_there(server):
     documented = server.client.get("/openapi.json").json()["paths"]
-    assert {route.path_format for route in _routes(CompletionRoutes, ServiceRoutes)} <= documented.keys()
+    single = build_app(ScriptedEngine(), ByteChatTokenizer(), ServerMetrics(0), EndpointSettings())
+    paths = {route.path_format for route in single.routes if route.include_in_schema}
+    assert paths - documented.keys() == {"/openapi.json", "/docs"}
     for path in ("/props", "/tokenizer_info", "/ui/token-lengths", "/ui/state", "/trace", "/version", "/", "/docs"):
         answer = server.client.get(path, params={"model": "first"})
         assert (answer.status_code, answer.charset_encoding) == (200, "utf-8"), path

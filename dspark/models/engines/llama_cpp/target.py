@@ -28,7 +28,7 @@ _PART_HEADER_BYTES = 1 << 14
 class LlamaCppTarget:
     """A target that llama.cpp computes. The protocols in `dspark.models.segments` describe its methods.
 
-    It is not thread-safe, and its results are valid until the next pass. `snapshots` goes to `library.Context`.
+    It is not thread-safe, and its results are valid until the next pass. `snapshots` goes to `library.LlamaContext`.
     `recurrent_slots` is the class of the KV cache if the model has a recurrent state.
     """
 
