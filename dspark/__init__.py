@@ -6,7 +6,7 @@ The names of the Python API are imported at their first use, because every proce
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from dspark.process import addons
+from dspark.process.installation import addons
 
 __version__ = "0.9.1.dev0"
 __all__ = [

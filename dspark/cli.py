@@ -49,7 +49,7 @@ def main() -> None:
     if sys.argv[1:2] == ["run"]:
         head_start.begin()
     from dspark.app import cli
-    from dspark.process import garbage
+    from dspark.process.memory import garbage
 
     if head_start.is_waiting_child(sys.argv[1:]):
         sys.argv[2:] = head_start.receive_arguments(sys.argv[1])

@@ -20,8 +20,11 @@ from dspark.app import interrupts, laboratory
 from dspark.app.options import help_pages
 from dspark.app.options.common import Engine, Json, known_device
 from dspark.errors import DeviceFailedError, GroupBrokenError, HungError, UserError
-from dspark.process import garbage, handover, logs, packages, streams, temporary_folder
-from dspark.process.children import link
+from dspark.process.children import handover, link
+from dspark.process.files import temporary_folder
+from dspark.process.installation import packages
+from dspark.process.memory import garbage
+from dspark.process.output import logs, streams
 
 if TYPE_CHECKING:
     from dspark.app.serving.endpoints import Transport
@@ -229,7 +232,7 @@ def main(transport: Transport | None = None) -> None:
 
     The Python API gives a `transport`, on which `dspark serve` then answers instead of on a port.
     """
-    from dspark.process.device_health import explain_out_of_memory
+    from dspark.process.hardware.device_health import explain_out_of_memory
 
     venv = os.environ.pop(TORCH_SETUP, None)  # removed, so that no child process installs torch too
     variables = dict(os.environ)

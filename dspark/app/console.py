@@ -5,7 +5,7 @@ import sys
 import textwrap
 from typing import TextIO
 
-from dspark.process import logs, streams
+from dspark.process.output import logs, streams
 
 _outlives_output = False
 

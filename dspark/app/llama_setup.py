@@ -15,7 +15,7 @@ from dspark.errors import UserError
 from dspark.models.engines.llama_cpp import llama_install
 from dspark.models.engines.llama_cpp.library import SWITCH
 from dspark.models.engines.llama_cpp.llama_install import CPU
-from dspark.process import streams
+from dspark.process.output import streams
 from dspark.targets.source import GgufSource, locate, servable
 
 

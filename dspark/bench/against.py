@@ -30,7 +30,7 @@ from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.bench.serial_time import pass_logs
 from dspark.bench.speculation import BenchOptions
 from dspark.errors import UserError
-from dspark.reports import tables
+from dspark.process.output import tables
 
 THIS = "this"
 OTHER = "other"

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from dspark.app.doctor.checks import CannotCheckError, DoctorOutcome, DoctorVerdict
 from dspark.errors import UserError
-from dspark.process import packages
+from dspark.process.installation import packages
 
 _TOOL_TIMEOUT_S = 15.0
 _ROCM_VERSION_FILE = Path("/opt/rocm/.info/version")
@@ -38,7 +38,7 @@ def list_drivers() -> DoctorOutcome:
 
 def list_torch_gpus(device: str) -> DoctorOutcome:
     """List torch's CUDA devices. This passes only if torch can use `device`."""
-    from dspark.process.device_health import check_device
+    from dspark.process.hardware.device_health import check_device
 
     try:
         check_device(device)

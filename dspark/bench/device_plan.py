@@ -13,7 +13,7 @@ from dspark.errors import UserError
 from dspark.hub import model_names, wrong_names
 from dspark.hub.stores import ModelStore
 from dspark.models.engines.engine import AUTO, LLAMA
-from dspark.process import packages
+from dspark.process.installation import packages
 
 VLLM_TARGET = "HuggingFaceTB/SmolLM2-135M-Instruct"
 GGUF_TARGET = "HuggingFaceTB/SmolLM2-1.7B-Instruct-GGUF"

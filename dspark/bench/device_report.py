@@ -30,8 +30,8 @@ from dspark.bench.device_plan import DeviceCheckGroup, DeviceCheckStep
 from dspark.bench.machine_report import describe_machine
 from dspark.bench.redaction import Redactor
 from dspark.bench.report import Log
-from dspark.process import shared_files
-from dspark.reports.tables import as_markdown
+from dspark.process.files import shared_files
+from dspark.process.output.tables import as_markdown
 
 DEFAULT_LIMIT_S = 600.0
 """The time for which the limits of the checks are stated. A longer time stretches them alike."""

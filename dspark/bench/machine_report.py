@@ -30,9 +30,9 @@ from dspark.models.engines.engine import ModelEngine
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.native import step_library
-from dspark.process import topology
-from dspark.process.host_memory import free_bytes
-from dspark.reports.tables import Rows, as_markdown
+from dspark.process.hardware import topology
+from dspark.process.memory.host_memory import free_bytes
+from dspark.process.output.tables import Rows, as_markdown
 
 PROMPT_TOKENS = 128
 SERIAL_NOTE = "The serial time is the part of a step with drafts that lies outside the passes of both models."

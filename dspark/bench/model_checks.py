@@ -24,7 +24,7 @@ from dspark.errors import UserError
 from dspark.models.engines.engine import LLAMA
 from dspark.native import step_library
 from dspark.process.calls.parent import ChildTimeoutError
-from dspark.reports.tables import Rows
+from dspark.process.output.tables import Rows
 
 MAX_PERPLEXITY = 100.0
 MAX_DIVERGENCE_NATS = 0.05

@@ -28,8 +28,8 @@ from dspark.models.segments import Segment, Target
 from dspark.models.text.chat_template import ChatTemplateError
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.native import step_library
-from dspark.process import packages
-from dspark.process.host_memory import free_bytes
+from dspark.process.installation import packages
+from dspark.process.memory.host_memory import free_bytes
 from dspark.targets.source import open_target
 
 PLAIN = "plain"

@@ -16,8 +16,7 @@ import torch.distributed
 from dspark.app.doctor.checks import CannotCheckError, DoctorOutcome, DoctorVerdict, MismatchError
 from dspark.bench.report import format_figures
 from dspark.parallel.torch_backend import TorchBackend
-from dspark.process import child_processes
-from dspark.process.children import link
+from dspark.process.children import child_processes, link
 from dspark.process.children.child import Child
 
 _HIDDEN_SIZE = 4096

@@ -17,7 +17,7 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from dspark.bench.relay import DelayedLink
-from dspark.reports import tables
+from dspark.process.output import tables
 from dspark.startup import capacity
 from dspark.startup.capacity import CapacityInputs
 from dspark.startup.speculative import ResolvedDrafter

@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 
 from dspark.errors import UserError
-from dspark.process.api_keys import KEY_VARIABLE
+from dspark.process.access.api_keys import KEY_VARIABLE
 from dspark.process.children import child
 from dspark.system import termination_signals
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from dspark.process import streams
+from dspark.process.output import streams
 
 _SECRET_NAME = "key|token|secret|passw|credential|auth"
 _MIN_SECRET_LENGTH = 6

@@ -9,7 +9,7 @@ from dspark.bench.peer_servers import ChildServer, ComparedCapacity, DsparkServe
 from dspark.bench.processes import bound_to
 from dspark.bench.relay import DelayedLink
 from dspark.errors import UserError
-from dspark.process import topology
+from dspark.process.hardware import topology
 
 WORKER_SHARE = 4
 """The worker gets one core in so many, and at least one: its model is the much smaller one."""

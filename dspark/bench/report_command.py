@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from dspark.bench.options import progress
-from dspark.process.signals import exit_on_signals
+from dspark.process.children.signals import exit_on_signals
 
 
 def bench_report(

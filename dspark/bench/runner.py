@@ -19,7 +19,7 @@ from dspark.bench.peer_servers import ChildServer, RunningBenchServer
 from dspark.bench.record import BenchRecord, CpuTimeUsage, Repetition
 from dspark.bench.streamed_completions import TimedCompletion
 from dspark.errors import UserError
-from dspark.process.signals import exit_on_signals
+from dspark.process.children.signals import exit_on_signals
 
 RateOf = Callable[[Repetition], float]
 """A function that gives one of a repetition's speeds, in tokens per second."""

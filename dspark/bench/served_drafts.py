@@ -11,11 +11,11 @@ from dspark.bench.report import Log, format_figures, repeat_for
 from dspark.bench.serial_time import PassLogs
 from dspark.bench.streamed_completions import TimedCompletion, ask
 from dspark.errors import UserError
-from dspark.process import child_processes
-from dspark.process.api_keys import KEY_VARIABLE
+from dspark.process.access.api_keys import KEY_VARIABLE
+from dspark.process.children import child_processes
 from dspark.process.children.child import Child
 from dspark.process.children.link import ChildEvent, Message
-from dspark.reports.tables import Rows
+from dspark.process.output.tables import Rows
 from dspark.training.held_out import PROMPT_SETS, chat
 
 ANSWER_TOKENS = 96

@@ -152,7 +152,7 @@ def bench_spec(
     from dspark.bench import against as two_builds
     from dspark.bench import speculation, speculation_report
     from dspark.bench.cases import named_case
-    from dspark.reports import plots
+    from dspark.process.output import plots
 
     if requests is not None:
         from dspark.bench import traffic, traffic_report

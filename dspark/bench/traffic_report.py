@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from dspark.bench.record import NOTABLE_CORES, shown
-from dspark.reports.tables import as_columns
+from dspark.process.output.tables import as_columns
 
 TARGET_ALONE = "no drafts"
 TODAY = "today's choice"

@@ -18,8 +18,10 @@ from dspark.app.doctor.checks import CannotCheckError, DoctorOutcome, DoctorVerd
 from dspark.app.serving.local_worker import LocalWorker, free_port
 from dspark.bench import greedy_answers
 from dspark.bench.report import format_figures
-from dspark.process import child_processes, http_client, nvidia
+from dspark.process import http_client
+from dspark.process.children import child_processes
 from dspark.process.children.child import Child
+from dspark.process.hardware import nvidia
 
 _SMALL_SERVER = ("--max-model-len", "512", "--max-num-seqs", "4", "--gpu-memory-utilization", "0.3")
 """Few sequences need few CUDA graphs. The default share of the memory would leave none to the worker."""

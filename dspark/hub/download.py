@@ -118,7 +118,7 @@ def bar(total: int) -> Iterator[Callable[[int], None]]:
     """
     from rich import progress
 
-    from dspark.process.styled_console import StyledConsole
+    from dspark.process.output.styled_console import StyledConsole
 
     console = StyledConsole(stderr=True)
     last_line_s = time.monotonic()

@@ -50,7 +50,7 @@ from dspark.models.files.weight_files import (
 )
 from dspark.models.text import readout
 from dspark.models.text.tokenizer_files import COMPAT_FOLDER, COMPAT_TOKENIZER, tokenizer_file
-from dspark.process import shared_files
+from dspark.process.files import shared_files
 
 NAME = model_names.HUB_NAME
 DESCRIPTIONS = [

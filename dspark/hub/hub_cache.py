@@ -8,7 +8,7 @@ from pathlib import Path
 from dspark import system
 from dspark.hub.hub_api import CommitListing, folder_of
 from dspark.models.files.weight_files import gguf_files, visible_files
-from dspark.process import shared_files
+from dspark.process.files import shared_files
 
 _CACHE_TAG = b"Signature: 8a477f597d28d172789f06886806bc55\n"
 """The standard content of CACHEDIR.TAG, which makes backup programs skip a folder."""

@@ -34,7 +34,7 @@ from dspark.models.files.weight_files import (
     visible_files,
 )
 from dspark.models.text.tokenizer_files import COMPAT_TOKENIZER
-from dspark.process import shared_files
+from dspark.process.files import shared_files
 
 logger = logging.getLogger(__name__)
 

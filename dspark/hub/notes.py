@@ -8,7 +8,7 @@ from typing import Literal
 
 from dspark.hub.hub_api import folder_of
 from dspark.models.files.weight_files import visible_files
-from dspark.process import shared_files
+from dspark.process.files import shared_files
 
 FOLDER = "dspark-chosen"
 

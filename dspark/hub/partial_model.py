@@ -18,7 +18,7 @@ from dspark.hub.hub_api import CommitListing
 from dspark.models.files import safetensors_file
 from dspark.models.files.gguf_container import places_in_header
 from dspark.models.files.weight_files import gguf_files, is_gguf
-from dspark.process import shared_files
+from dspark.process.files import shared_files
 
 logger = logging.getLogger(__name__)
 

@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from dspark.hub import cache_digests, file_streams, hub_api, hub_cache, proxies
 from dspark.hub.file_streams import say
 from dspark.hub.hub_api import HubError, HubFile
-from dspark.process import shared_files
+from dspark.process.files import shared_files
 
 if TYPE_CHECKING:
     from huggingface_hub import HfFileMetadata

@@ -15,7 +15,7 @@ from functools import cache
 from dspark.errors import UserError
 from dspark.native import kernels
 from dspark.native.loader import VARIABLE, NativeLibrarySpec, Signatures
-from dspark.process import topology
+from dspark.process.hardware import topology
 
 INTERFACE = 30
 """INTERFACE of step.c: a library that was built for other arguments is not called."""

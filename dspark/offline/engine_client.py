@@ -24,7 +24,7 @@ from http import HTTPStatus
 from typing import Any
 
 from dspark.app.options import file_options
-from dspark.process import child_processes, handover
+from dspark.process.children import child_processes, handover
 from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
 
 MAX_CHOICES_IN_FLIGHT = 128

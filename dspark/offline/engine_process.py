@@ -30,8 +30,8 @@ import typer
 from dspark.app import cli
 from dspark.app.options import aliases, command_line
 from dspark.errors import UserError
-from dspark.process import child_processes, event_loop_watch, handover
-from dspark.process.children import link
+from dspark.process.children import child_processes, handover, link
+from dspark.process.health import event_loop_watch
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message

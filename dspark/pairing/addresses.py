@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from dspark.errors import UserError
-from dspark.process import host_names
+from dspark.process.access import host_names
 from dspark_proto.transports.endpoint import is_local
 
 DEFAULT_PORT = 7780

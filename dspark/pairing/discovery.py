@@ -23,7 +23,7 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 from dspark.pairing import networks
 from dspark.pairing.addresses import ALL_INTERFACES, MAX_LINK_PORT, HostAddress
 from dspark.pairing.networks import RouteMedium, RouteRank
-from dspark.process import logs
+from dspark.process.output import logs
 
 logger = logging.getLogger(__name__)
 logging.getLogger("zeroconf").setLevel(logging.ERROR)  # it logs a traceback whenever a local address disappears

@@ -30,7 +30,7 @@ from dspark.pairing.link import PairedLink, Service
 from dspark.pairing.ports import InvitationPort, LinkPort, PortError
 from dspark.pairing.sockets import LoopThread
 from dspark.pairing.store import Pairing, PairingStore, machine_name
-from dspark.process import logs
+from dspark.process.output import logs
 from dspark_proto.join.fields import JoinError, JoinRecord
 from dspark_proto.join.messages import Bye, Hello, Status, decode
 from dspark_proto.join.pairing import PairingCode, Party

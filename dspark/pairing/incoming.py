@@ -18,7 +18,7 @@ from dspark import system
 from dspark.pairing import listening
 from dspark.pairing.link import MAX_BACKLOG_BYTES, PairedLink
 from dspark.pairing.sockets import MAX_QUEUED_MESSAGES, CallbackSocket, create_link_socket
-from dspark.process import logs
+from dspark.process.output import logs
 from dspark_proto.join.fields import JoinError
 from dspark_proto.join.messages import FRAME_BYTES_MAX
 from dspark_proto.join.session import is_hello

@@ -14,7 +14,7 @@ from contextlib import suppress
 
 from dspark import system
 from dspark.pairing.addresses import ALL_INTERFACES
-from dspark.process import logs
+from dspark.process.output import logs
 
 logger = logging.getLogger(__name__)
 

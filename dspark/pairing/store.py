@@ -33,7 +33,7 @@ from pydantic import AwareDatetime, BaseModel, ConfigDict, Field, TypeAdapter, V
 
 from dspark import system
 from dspark.errors import UserError
-from dspark.process.user_folders import user_folder
+from dspark.process.files.user_folders import user_folder
 from dspark_proto.join.fields import Name, Text
 from dspark_proto.join.messages import MEMORY
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 import msgspec
 
-from dspark.process import streams
+from dspark.process.output import streams
 
 _HEADER = struct.Struct("<4sQQ")
 MESSAGE = b"dsrm"

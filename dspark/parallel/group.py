@@ -29,7 +29,7 @@ from dspark.parallel.heartbeats import STOPPED, Heartbeats
 from dspark.parallel.native_callbacks import NativeCallback, address_of
 from dspark.parallel.rendezvous import Membership
 from dspark.parallel.system import RankSystem
-from dspark.process import packages
+from dspark.process.installation import packages
 
 if TYPE_CHECKING:
     from torch import Tensor

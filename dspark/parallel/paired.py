@@ -14,7 +14,7 @@ from dspark.parallel.connection import RankConnection
 from dspark.parallel.group import RankGroup
 from dspark.parallel.heartbeats import Heartbeats
 from dspark.parallel.rendezvous import Membership
-from dspark.process import progress
+from dspark.process.health import progress
 from dspark_proto.join.session import COMPUTING_SILENCE_S
 
 _MAX_PLAN_BYTES = 1 << 28

@@ -32,8 +32,8 @@ from numpy.typing import NDArray
 from dspark.errors import UserError
 from dspark.models.files.gguf_source import GgufFile, embedded_gguf
 from dspark.models.text.gguf_vocabulary import GgufTokenizer
-from dspark.process import shared_files
-from dspark.process.signals import exit_on_signals
+from dspark.process.children.signals import exit_on_signals
+from dspark.process.files import shared_files
 from dspark.random_models import tiny_hybrid
 from dspark.random_models.gguf_writer import announce, new_gguf, stored_bytes
 from dspark.random_models.published_sizes import MODELS, NGRAM_TABLE, Metadata, PublishedModelSizes, ngram_heads

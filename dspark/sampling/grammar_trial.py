@@ -16,10 +16,10 @@ from typing import Any
 from llguidance import GrammarFormat, LLMatcher, LLParserLimits, LLTokenizer, TokenizerWrapper, grammar_from
 
 from dspark import system
-from dspark.process import progress
 from dspark.process.calls.child import Handler, serve
 from dspark.process.calls.messages import CallReply
 from dspark.process.calls.parent import ChildConnection, ChildEndedError, ChildProcess
+from dspark.process.health import progress
 from dspark.sampling.schemas.gaps import SchemaGaps
 from dspark.sampling.schemas.rules import schema_rules
 from dspark.sampling.schemas.source import Schema

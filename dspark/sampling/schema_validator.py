@@ -11,10 +11,10 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from dspark import system
-from dspark.process import progress
 from dspark.process.calls.child import serve
 from dspark.process.calls.messages import CallReply
 from dspark.process.calls.parent import ChildEndedError, ChildProcess
+from dspark.process.health import progress
 from dspark.sampling.schemas.gaps import SchemaCheck
 from dspark.sampling.schemas.references import dotted
 from dspark.sampling.schemas.validator_library import build_validator

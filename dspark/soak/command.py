@@ -37,7 +37,7 @@ def soak(
     """
     from dspark.app.instances.children import ServerAccess
     from dspark.app.launcher import local_keys
-    from dspark.process.api_keys import key_to_send
+    from dspark.process.access.api_keys import key_to_send
     from dspark.soak import load
     from dspark.soak import report as soak_report
 

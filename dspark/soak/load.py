@@ -18,8 +18,9 @@ from typing import Any
 
 from dspark.bench.endpoint_view import MetricsReading
 from dspark.errors import UserError
-from dspark.process import anonymous_memory, http_client
-from dspark.process.output_folders import refuse_to_overwrite
+from dspark.process import http_client
+from dspark.process.files.output_folders import refuse_to_overwrite
+from dspark.process.memory import anonymous_memory
 from dspark.soak.acceptance import DraftTotals
 from dspark.soak.report import SoakSample, evaluate
 

@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 
 from dspark.models.engines.footprint import Footprint
-from dspark.process.device_health import check_device
-from dspark.process.host_memory import free_bytes
+from dspark.process.hardware.device_health import check_device
+from dspark.process.memory.host_memory import free_bytes
 from dspark.startup.memory_use import MemoryAmount
 
 

@@ -1,4 +1,4 @@
-"""Queries the operating system about the CPUs. `dspark.process.topology` derives a number of threads from this."""
+"""Queries the operating system about the CPUs. `process.hardware.topology` derives a number of threads."""
 
 import ctypes
 import os

@@ -19,7 +19,7 @@ from dspark.models.engines.register import read_tokenizer
 from dspark.models.files.target_source import TargetSource
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.models.text.tokenizer_files import COMPAT_FOLDER
-from dspark.process import derived_cache
+from dspark.process.files import derived_cache
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import DirectoryOutline, SourceOutline, TargetOutline
 from dspark.targets.source import DirectorySource, GgufSource

@@ -26,7 +26,7 @@ from dspark.models.config import read_json
 from dspark.models.engines.packed.quantize import rows_in
 from dspark.models.files.stored_tensor import from_floats
 from dspark.native.step_library import BLOCK
-from dspark.process.shared_files import replacing
+from dspark.process.files.shared_files import replacing
 from dspark.targets.outline import SourceOutline, TargetOutline, path_of
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from dspark.drafters.blocks.drafter_config import DrafterConfig
-from dspark.reports import plots, tables
+from dspark.process.output import plots, tables
 from dspark.training.whole_files import replace_text
 
 _OPENING = """<p>Held-out figures under teacher forcing: acceptance at T = 1 is the mean overlap with the target's

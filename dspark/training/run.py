@@ -36,7 +36,7 @@ from dspark.models.engines.packed.native_support import obstacle
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.files.target_source import TargetSource
 from dspark.models.shapes import EMBED
-from dspark.process.styled_console import StyledConsole
+from dspark.process.output.styled_console import StyledConsole
 from dspark.startup.memory import free_memory
 from dspark.startup.speculative import SHIPPED, model_fingerprint, shipped_drafter
 from dspark.targets.outline import open_outline

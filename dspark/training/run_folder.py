@@ -6,7 +6,7 @@ from pathlib import Path
 
 from dspark.errors import UserError
 from dspark.models.files.weight_files import PHRASES, SINGLE
-from dspark.process.output_folders import refuse_to_overwrite
+from dspark.process.files.output_folders import refuse_to_overwrite
 from dspark.training.trainer import STATE_FILE
 
 MARKER_FILE = ".dspark-run"

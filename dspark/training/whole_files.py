@@ -3,7 +3,7 @@
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from dspark.process import shared_files
+from dspark.process.files import shared_files
 
 
 def replacing(path: Path) -> AbstractContextManager[Path]:

@@ -17,7 +17,7 @@ from dspark.models.files.weight_files import weight_files
 from dspark.models.segments import Target
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.parallel.group import RankGroup
-from dspark.process import packages
+from dspark.process.installation import packages
 from dspark.startup.memory_use import CacheShape
 from dspark.startup.pair import ModelPair
 from dspark.startup.plan import check_context

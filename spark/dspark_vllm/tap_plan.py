@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from dspark.drafters.draft_window import positions_read
 from dspark.drafters.kind import DrafterSpec
 from dspark.errors import UserError
-from dspark.process import host_memory
+from dspark.process.memory import host_memory
 from dspark_spark.drafting.connect import GIB
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
 

@@ -17,7 +17,7 @@ from dspark.app.chat.history import ChatHistory, UserQuestion
 from dspark.app.cli import app
 from dspark.app.commands import chatting
 from dspark.app.instances import children
-from dspark.process import live_line
+from dspark.process.output import live_line
 from tests.support.processes import wait_until
 
 LINE = "prefill: 2,000 of 6,000 prompt tokens (33%), 1,000 cached, 500 tokens/s"

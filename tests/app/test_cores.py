@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from dspark.app.serving import cores
-from dspark.process import topology
+from dspark.process.hardware import topology
 from tests.support.processes import child
 
 pytestmark = pytest.mark.system
@@ -41,7 +41,7 @@ def test_threads(argument: int | None, environment: dict[str, str], threads: int
 
 
 HYBRID_PROCESSOR = """
-from dspark.process import topology
+from dspark.process.hardware import topology
 
 topology.cores = lambda: [topology.PhysicalCore((0,)), topology.PhysicalCore((1,), speed=0.4)]
 topology.cpu_quota = lambda: None

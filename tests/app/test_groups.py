@@ -12,7 +12,7 @@ from dspark.app.options.settings import ParallelismOptions
 from dspark.app.serving import cores, groups, placement
 from dspark.models.engines import arithmetic
 from dspark.models.engines.packed import engine as packed_engine
-from dspark.process import packages
+from dspark.process.installation import packages
 
 
 @pytest.fixture

@@ -23,7 +23,8 @@ from dspark.errors import UserError
 from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO_LAYERS, ModelEngineOptions
 from dspark.models.engines.llama_cpp import library, llama_install
-from dspark.process import addons, nvidia, packages
+from dspark.process.hardware import nvidia
+from dspark.process.installation import addons, packages
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.targets.source import open_target
 from tests.support.processes import ROOT

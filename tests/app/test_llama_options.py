@@ -47,7 +47,7 @@ def machine_of(commands, monkeypatch):
     monkeypatch.setattr(process_setup, "prepare", stop)
     monkeypatch.setattr(endpoints, "open_endpoint", lambda http, **_: endpoints.BoundEndpoint(http, []))
     monkeypatch.setattr("dspark.app.roles.public.register", lambda request, endpoint, target: endpoint)
-    monkeypatch.setattr("dspark.process.logs.configure", lambda *_: None)
+    monkeypatch.setattr("dspark.process.output.logs.configure", lambda *_: None)
     return run
 
 

@@ -128,7 +128,7 @@ def test_a_field_that_is_named_by_a_stale_string_is_refused():
     ],
 )
 def test_serve_explains_options_for_workers_that_do_not_go_together(words, remedy, monkeypatch):
-    monkeypatch.setattr("dspark.process.logs.configure", lambda *_: None)
+    monkeypatch.setattr("dspark.process.output.logs.configure", lambda *_: None)
     with pytest.raises((typer.BadParameter, UserError), match=remedy):
         typer.main.get_command(cli.app).main(["serve", *words.split()], standalone_mode=False)
 

@@ -15,7 +15,8 @@ from dspark.models.engines import register
 from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import llama_install, offload
-from dspark.process import host_memory, nvidia
+from dspark.process.hardware import nvidia
+from dspark.process.memory import host_memory
 from dspark.random_models import published_sizes, random_gguf
 from dspark.startup.memory_use import GIB
 from dspark.targets.source import locate

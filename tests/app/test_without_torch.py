@@ -13,7 +13,8 @@ from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import cores, process_setup
 from dspark.errors import UserError
 from dspark.native import step_library
-from dspark.process import nvidia, packages
+from dspark.process.hardware import nvidia
+from dspark.process.installation import packages
 from dspark.random_models.tiny_pair import write_dflash2
 from tests.conftest import TinyPair
 from tests.e2e import roles

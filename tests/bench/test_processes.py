@@ -19,7 +19,7 @@ from dspark.bench.processes import (
     process_tree,
     rss_kib,
 )
-from dspark.process.signals import exit_on_signals
+from dspark.process.children.signals import exit_on_signals
 from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system

@@ -18,8 +18,8 @@ from dspark.app.serving import cores
 from dspark.bench import answer_prompts
 from dspark.bench.peer_servers import ComparedCapacity, DsparkServer, RunningBenchServer
 from dspark.bench.streamed_completions import Body, TimedCompletion
-from dspark.reports import plots
-from dspark.reports.tables import as_columns
+from dspark.process.output import plots
+from dspark.process.output.tables import as_columns
 from dspark.training.held_out import chat
 
 WAVE = 10

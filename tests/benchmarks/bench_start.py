@@ -25,7 +25,9 @@ from pathlib import Path
 from statistics import median
 
 from dspark.models.files import file_cache
-from dspark.process import derived_cache, http_client, topology
+from dspark.process import http_client
+from dspark.process.files import derived_cache
+from dspark.process.hardware import topology
 
 QUESTIONS = (
     "Explain in detail, step by step, how a bicycle's gears work.",

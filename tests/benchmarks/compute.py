@@ -44,7 +44,7 @@ from dspark.bench.record import Repetition, pooled, pooled_ratio, shown
 from dspark.bench.remote_pair import split_cores
 from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.errors import UserError
-from dspark.reports import plots, tables
+from dspark.process.output import plots, tables
 from dspark.training.held_out import PROMPTS
 from tests.benchmarks import compute_servers
 from tests.benchmarks.compute_servers import CABLE_BYTES, EXCHANGE_SECONDS, ComputePair, FirstSide, SecondSide, Testbed

@@ -38,7 +38,7 @@ from dspark.bench.remote_pair import RoleCpus
 from dspark.bench.streamed_completions import Body, TimedCompletion, ask
 from dspark.errors import UserError
 from dspark.pairing.store import FOLDER_VARIABLE
-from dspark.process import secret_files
+from dspark.process.access import secret_files
 from dspark_proto.join.messages import COMPUTE
 from tests.benchmarks.llama_servers import NEVER, LlamaServer, Peer
 from tests.lab.chaos.joined_cluster import pair_stores

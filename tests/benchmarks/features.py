@@ -21,7 +21,7 @@ from dspark.bench.record import Repetition, median, ratios
 from dspark.bench.report import three_quartiles
 from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.bench.streamed_completions import abandon
-from dspark.reports import tables
+from dspark.process.output import tables
 from dspark.startup.capacity import VERIFIER_SLOTS
 from dspark.training.held_out import PROMPTS, SELF_WRITTEN
 

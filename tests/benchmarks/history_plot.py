@@ -9,7 +9,7 @@ from typing import Any
 from dspark.bench.cases import named_case
 from dspark.bench.speculation_report import SPECULATIVE, WHOLE_TEXT
 from dspark.errors import UserError
-from dspark.reports import plots
+from dspark.process.output import plots
 
 _LINES = {SPECULATIVE: ("the drafter reads its window", plots.BLUE), WHOLE_TEXT: ("it reads the whole text", plots.RED)}
 

@@ -27,7 +27,7 @@ from dspark.bench.cases import TARGET_ONLY
 from dspark.bench.peer_servers import ChildServer, ComparedCapacity, DsparkServer
 from dspark.bench.report import three_quartiles
 from dspark.bench.streamed_completions import Body, RequestFailed, TimedCompletion, ask
-from dspark.reports import tables
+from dspark.process.output import tables
 from tests.benchmarks.llama_servers import LLAMA, LlamaServer, Peer
 
 FIRST_QUESTION = "Which shapes do you see?"

@@ -43,7 +43,7 @@ from dspark.bench.serial_time import pass_logs
 from dspark.bench.speculation import BenchOptions
 from dspark.errors import UserError
 from dspark.pairing.store import FOLDER_VARIABLE
-from dspark.reports import tables
+from dspark.process.output import tables
 from tests.benchmarks import round_timeline
 from tests.benchmarks.round_timeline import TracedStep
 from tests.lab.chaos.joined_cluster import pair_stores

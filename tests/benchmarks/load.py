@@ -23,7 +23,7 @@ from dspark.bench.cases import BenchCase, BenchPrompts
 from dspark.bench.peer_servers import NO_DRAFTS, ComparedCapacity, DsparkServer
 from dspark.bench.record import Repetition, pooled, pooled_ratio, shown
 from dspark.bench.runner import BenchArm, BenchRunner
-from dspark.reports import tables
+from dspark.process.output import tables
 from dspark.targets.source import open_target
 from dspark.training.held_out import PROMPTS
 

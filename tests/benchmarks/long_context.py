@@ -59,8 +59,8 @@ from dspark.errors import UserError
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile
 from dspark.native import step_library
+from dspark.process.output import tables
 from dspark.random_models.published_sizes import NGRAM_TABLE
-from dspark.reports import tables
 from tests.benchmarks.llama_servers import LlamaServer, Peer
 
 OWN = "dspark"

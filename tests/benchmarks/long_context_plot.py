@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from dspark.errors import UserError
-from dspark.reports import plots
+from dspark.process.output import plots
 from tests.benchmarks.long_context import OWN
 
 _TITLES = {"decoding": "Decoding after that context", "prefill": "Prefill of the step that ends there"}

@@ -36,7 +36,7 @@ from dspark.bench.peer_servers import ComparedCapacity
 from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.errors import UserError
 from dspark.models.files.gguf_container import gguf_paths
-from dspark.process import host_memory
+from dspark.process.memory import host_memory
 from tests.benchmarks.llama_servers import IK, NGRAM_MODES, LlamaServer, Peer, peer_modes
 
 REPETITIONS = 3

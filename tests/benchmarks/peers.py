@@ -44,7 +44,7 @@ from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.errors import UserError
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import embedded_gguf
-from dspark.process.topology import default_threads
+from dspark.process.hardware.topology import default_threads
 from dspark.targets.source import EMBEDDED
 from dspark.training.held_out import PROMPT_SETS
 from tests.benchmarks import peer_tuning

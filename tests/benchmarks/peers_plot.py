@@ -20,7 +20,7 @@ from typing import Any
 from dspark.bench.record import NOTABLE_CORES
 from dspark.bench.report import three_quartiles
 from dspark.errors import UserError
-from dspark.reports import plots
+from dspark.process.output import plots
 from tests.benchmarks.llama_servers import IK, LLAMA, Kind
 from tests.benchmarks.peers import chosen_cases
 from tests.benchmarks.peers_report import DEFAULTS, OWN, OWN_ALONE, TUNED, describe_sampling, peer_builds

@@ -16,7 +16,7 @@ from dspark.bench.peer_servers import ComparedCapacity, DsparkServer
 from dspark.bench.runner import BenchRunner
 from dspark.bench.streamed_completions import TimedCompletion
 from dspark.models.saved import TRANSFER_BLOCK
-from dspark.reports import tables
+from dspark.process.output import tables
 from dspark.training.held_out import SELF_WRITTEN
 from dspark_spark.drafting.tap_store import BLOCK
 

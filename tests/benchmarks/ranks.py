@@ -17,7 +17,7 @@ from dspark.bench.record import median, ratios
 from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.bench.streamed_completions import SILENCE_S, RequestFailed, call
 from dspark.errors import UserError
-from dspark.reports import tables
+from dspark.process.output import tables
 from dspark.training.held_out import PROMPTS
 
 CASES = (BenchCase("greedy", 1), BenchCase("seeded", 1, temperature=0.8, seeded=True))

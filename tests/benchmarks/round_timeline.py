@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from dspark.bench.streamed_completions import TimedCompletion, call
-from dspark.reports import plots
+from dspark.process.output import plots
 from dspark_spark.engine.step import DRAFTING_LAPS
 
 STAGES = (*DRAFTING_LAPS, "verify", "sample")

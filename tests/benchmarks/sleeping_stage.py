@@ -36,7 +36,7 @@ def sleep_for_pass(network, _cache, segments, _threads):
 
 def draw_passes(log, file):
     """Draw the logged passes with a row for each stage. A micro-batch has the same colour in all rows."""
-    from dspark.reports import plots
+    from dspark.process.output import plots
 
     passes_by_stage = defaultdict(list)  # in the order in which the first micro-batch reaches them
     for pid, *timed in map(json.loads, log.read_text().splitlines()):

@@ -42,7 +42,7 @@ from dspark.errors import UserError
 from dspark.models.config import DecoderConfig, LayerSizes, kv_bytes_per_token
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.engines.packed.weights import best_instructions
-from dspark.reports import tables
+from dspark.process.output import tables
 from tests.benchmarks import timed_passes
 from tests.benchmarks.timed_passes import Pass, PassTimer, Setup
 

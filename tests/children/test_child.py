@@ -8,10 +8,10 @@ import threading
 import psutil
 import pytest
 
-from dspark.process import progress
 from dspark.process.children.child import Child, _measure_cpu_s
 from dspark.process.children.restart import RestartPolicy
 from dspark.process.children.supervisor import Supervisor
+from dspark.process.health import progress
 from tests.multi_model.families import list_survivors
 from tests.support.processes import wait_until
 
@@ -144,7 +144,7 @@ def test_a_load_that_sends_heartbeats_still_has_its_deadline(start):
 
 
 def test_the_parent_takes_the_deadline_that_a_loading_child_has_from_its_own_section(start):
-    child = start("from dspark.process import progress; progress.set_deadline(0); time.sleep(600)")
+    child = start("from dspark.process.health import progress; progress.set_deadline(0); time.sleep(600)")
     assert wait_until(lambda: child.progress_deadline_s == float("inf"))
     assert child.ready_message is None
 

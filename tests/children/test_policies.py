@@ -7,8 +7,8 @@ import queue
 import pytest
 
 from dspark.app.multi_model.load_progress import LoadProgress, LoadResourceUsage
-from dspark.process import progress
 from dspark.process.children.restart import FailureHistory, RestartPolicy
+from dspark.process.health import progress
 from dspark_spark.engine.expected_times import ExpectedTimes
 
 

@@ -12,7 +12,7 @@ import pytest
 from dspark import system
 from dspark.app.instances import registry
 from dspark.hub.hub import locate
-from dspark.process import addons
+from dspark.process.installation import addons
 from tests.compatibility import everyday_state, record_wire
 from tests.compatibility.everyday_state import WEIGHTS, WEIGHTS_FILE
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)

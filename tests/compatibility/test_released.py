@@ -11,7 +11,7 @@ import pytest
 import zmq
 
 from dspark.app.serving.local_worker import LocalWorker
-from dspark.process.api_keys import key_digests, read_api_keys
+from dspark.process.access.api_keys import key_digests, read_api_keys
 from dspark_proto.capture import OwnDrafter, read_frames, replay
 from dspark_proto.codec_pipe.runner import run_vectors
 from dspark_proto.transports.curve import read_public_keys, read_secret_key

@@ -10,7 +10,7 @@ import pytest
 from dspark.app.diagnostics.worker_check import check
 from dspark.app.serving.default_pair import TARGET
 from dspark.drafters.blocks import drafter_config
-from dspark.process.refusals import ModelNames
+from dspark.process.access.refusals import ModelNames
 from dspark.sampling.audit import AuditPlan
 from dspark.sampling.philox import Keys
 from dspark.startup.speculative import DEFAULT_DRAFTER

@@ -19,7 +19,7 @@ from typer.testing import CliRunner
 from dspark.app.cli import app
 from dspark.app.instances import registry
 from dspark.app.router import control
-from dspark.process import topology
+from dspark.process.hardware import topology
 from tests.children.parents import HOOKS
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.router.routers import private_network

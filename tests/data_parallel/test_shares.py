@@ -14,7 +14,8 @@ from dspark.app.options.settings import LogOptions, ModelOptions, ParallelismOpt
 from dspark.app.serving import placement
 from dspark.errors import UserError
 from dspark.models.engines.device import EngineDevice
-from dspark.process import host_memory, topology
+from dspark.process.hardware import topology
+from dspark.process.memory import host_memory
 from dspark.startup import memory
 
 GIB = 1 << 30

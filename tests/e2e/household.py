@@ -14,7 +14,7 @@ from tests.support.processes import wait_until
 DEADLINE_S = 180
 LAUNCHER = """
 import os, time
-from dspark.process import host_memory
+from dspark.process.memory import host_memory
 from dspark_spark.engine.runner import EngineRunner
 host_memory.memory_limits = lambda: {limits}
 run_pass = EngineRunner._run_pass

@@ -65,7 +65,7 @@ def test_without_a_hub_the_embedded_model_serves(monkeypatch):
         HttpOptions(),
     )
     assert f"hf download {TARGET}" in said[0]
-    monkeypatch.setattr("dspark.process.packages.has", lambda name: False)
+    monkeypatch.setattr("dspark.process.installation.packages.has", lambda name: False)
     with pytest.raises(UserError, match="no route"):
         choose(ModelOptions(TARGET), HttpOptions(), '{"method": "dspark"}', lambda _: False)
 

@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from dspark.errors import HungError
-from dspark.process import progress
+from dspark.process.health import progress
 
 pytestmark = pytest.mark.system
 

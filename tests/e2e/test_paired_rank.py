@@ -26,7 +26,7 @@ PROMPT = list(range(5, 25))
 QUESTION = {"prompt": PROMPT, "temperature": 0, "ignore_eos": True, "dspark_token_origins": True}
 DEADLINE_S = 180
 LAUNCHER = """
-from dspark.process import host_memory
+from dspark.process.memory import host_memory
 host_memory.memory_limits = lambda: {limits}
 from dspark.app.cli import main
 main()

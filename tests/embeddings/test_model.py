@@ -16,7 +16,7 @@ from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import library, llama_install, messages
 from dspark.models.engines.llama_cpp.embedding_model import LlamaEmbeddingModel
-from dspark.process.signals import exit_on_signals
+from dspark.process.children.signals import exit_on_signals
 from dspark.random_models import tiny_gguf
 from dspark.random_models.gguf_writer import new_gguf
 from dspark.startup.model_summary import summarize

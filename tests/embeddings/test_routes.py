@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from dspark.errors import HungError
-from dspark.process import progress
+from dspark.process.health import progress
 from dspark_spark.engine import embedding_engine
 from dspark_spark.engine.embedding_engine import Embedder, EmbeddingEngine
 from dspark_spark.http import EndpointSettings, make_server

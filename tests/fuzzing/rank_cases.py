@@ -20,7 +20,7 @@ from dspark.models.engines.packed import rows
 from dspark.parallel import encryption, rendezvous
 from dspark.parallel.connection import MESSAGE
 from dspark.parallel.heartbeats import STOPPED
-from dspark.process import streams
+from dspark.process.output import streams
 from dspark_proto.join import messages
 from dspark_proto.join.fields import JoinError
 from dspark_proto.join.task import Task

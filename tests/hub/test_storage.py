@@ -20,7 +20,7 @@ from dspark.hub.hub import locate
 from dspark.hub.hub_api import assets_folder
 from dspark.models.engines.llama_cpp.rpc import tensor_cache
 from dspark.models.files.weight_files import SINGLE
-from dspark.process import addons
+from dspark.process.installation import addons
 from dspark.random_models.tiny_pair import hf_config
 from dspark.targets.outline import open_outline
 from tests.hub.local_hub import leave_partial_file

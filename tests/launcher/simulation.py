@@ -13,7 +13,7 @@ from dspark.app.launcher import control, probes, protocol, starting, state
 from dspark.app.launcher.backends import LaunchBackend
 from dspark.app.launcher.supervisor import ClusterSupervisor
 from dspark.app.serving.ports import INHERITED_PORT_VARIABLE
-from dspark.process import secret_files
+from dspark.process.access import secret_files
 from tests.launcher.conftest import PATIENT, read
 
 TWO_HOSTS = {

@@ -16,8 +16,8 @@ from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.models.engines.engine import ModelEngine
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.on_torch.loading import read_weights
-from dspark.process import nvidia
-from dspark.process.host_memory import memory_limits
+from dspark.process.hardware import nvidia
+from dspark.process.memory.host_memory import memory_limits
 from dspark.targets.source import open_target
 from dspark_proto.transports import memlock
 from tests.launcher.conftest import read

@@ -10,7 +10,8 @@ from dspark.app.launcher.role_commands import ClusterLayout, HostSite, fixed_por
 from dspark.app.serving import cores, host_share
 from dspark.errors import UserError
 from dspark.models.engines.footprint import Footprint
-from dspark.process import host_memory, topology
+from dspark.process.hardware import topology
+from dspark.process.memory import host_memory
 from tests.launcher.conftest import read
 
 pytestmark = pytest.mark.system

@@ -14,7 +14,7 @@ from dspark.errors import UserError
 from dspark.models.files import file_cache
 from dspark.models.files.weight_digests import END_BYTES, digest_weights, file_digest
 from dspark.models.files.weight_files import INDEX, TOWER_PREFIX
-from dspark.process import derived_cache
+from dspark.process.files import derived_cache
 from dspark.targets.source import DirectorySource, GgufSource
 from dspark_spark.requests.defaults import SamplingDefaults
 

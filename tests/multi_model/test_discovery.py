@@ -179,7 +179,7 @@ def test_only_what_is_named_or_has_changed_is_read(hub, home, monkeypatch):  # n
 )
 def test_what_cannot_apply_is_refused_at_the_start(words, config, message, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("dspark.process.logs.configure", lambda *arguments: None)
+    monkeypatch.setattr("dspark.process.output.logs.configure", lambda *arguments: None)
     monkeypatch.setattr(gateway.endpoints, "listen", lambda *arguments, **options: None)
     put(tmp_path / "config.json", json.dumps(config))
     put(tmp_path / "twin.gguf")

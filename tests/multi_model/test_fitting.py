@@ -9,7 +9,7 @@ from dspark.app.options.settings import ModelOptions, ParallelismOptions
 from dspark.app.serving import model_setup
 from dspark.app.serving.placement import place
 from dspark.errors import UserError
-from dspark.process import host_memory
+from dspark.process.memory import host_memory
 from dspark.startup.memory_use import GIB, CacheShape, MemoryAmount
 from dspark.startup.plan import ContextChoice, ContextLimit, DrafterFallback, GpuLayers, MemoryPlan
 

@@ -22,7 +22,7 @@ from dspark.app.multi_model.model_server import ModelServer, server_arguments
 from dspark.app.multi_model.options import SeveralModels
 from dspark.app.multi_model.pool import ModelPool
 from dspark.errors import UserError
-from dspark.process import host_memory
+from dspark.process.memory import host_memory
 from dspark_spark.http import EndpointSettings, build_app
 from dspark_spark.monitoring.metrics import ServerMetrics
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)

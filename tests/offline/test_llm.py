@@ -295,7 +295,8 @@ def state():
 before = state()
 import dspark
 imported = {name for name in sys.modules if name.startswith("dspark")}
-assert imported == {"dspark", "dspark.process", "dspark.process.addons", "dspark.process.user_folders"}
+parts = ("", ".installation", ".installation.addons", ".files", ".files.user_folders")
+assert imported == {"dspark", *("dspark.process" + part for part in parts)}
 llm = dspark.LLM(sys.argv[1], drafter=sys.argv[2], threads=1, max_model_len=128)
 if os.fork() == 0:
     sys.exit()

@@ -13,8 +13,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from dspark.app.diagnostics.worker_check import check
-from dspark.process import certificates
-from dspark.process.refusals import ModelNames
+from dspark.process.access import certificates
+from dspark.process.access.refusals import ModelNames
 from dspark.targets.source import open_target
 from dspark_proto import spoken_versions
 from dspark_proto.transports import Security, endpoint, open_client, open_server, zmq, zmq_monitor

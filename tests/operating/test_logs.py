@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.process import logs
+from dspark.process.output import logs
 from tests.support.pool_helpers import kill, silence, start
 from tests.support.rig import build_pool_rig
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.system
 
 
 def logged(code):
-    head = "import logging; from dspark.process import logs; log = logging.getLogger('dspark_spark.x')\n"
+    head = "import logging; from dspark.process.output import logs; log = logging.getLogger('dspark_spark.x')\n"
     return subprocess.run([sys.executable, "-c", head + code], capture_output=True, text=True).stderr.splitlines()
 
 

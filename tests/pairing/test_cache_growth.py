@@ -13,7 +13,7 @@ from dspark.app.joining.compute.model_sizes import LayoutObstacles
 from dspark.app.options.settings import ModelOptions, ParallelismOptions
 from dspark.app.serving import common_kv, model_setup, placement
 from dspark.models.engines.layer_ranges import LayerCost, ModelCosts
-from dspark.process import host_memory
+from dspark.process.memory import host_memory
 from dspark.startup import memory
 from dspark.startup.memory_use import CacheShape
 from dspark.startup.stage_cuts import StageCapacity, can_hold, count_layer_bytes, divide_layers

@@ -15,7 +15,7 @@ from dspark.app.joining.compute.refusing import refuse_offers
 from dspark.app.joining.compute.roster import GuestRoster
 from dspark.errors import UserError
 from dspark.pairing.addresses import HostAddress
-from dspark.process import progress
+from dspark.process.health import progress
 from dspark_proto.join.task import Task
 from dspark_proto.transports.tls_identity import TlsIdentity
 from tests.pairing.layouts import GIB, willing_guest

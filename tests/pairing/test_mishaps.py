@@ -20,7 +20,7 @@ from dspark.pairing.addresses import HostAddress
 from dspark.pairing.guest import Connected
 from dspark.pairing.link import PairedLink
 from dspark.pairing.store import PairingStore
-from dspark.process.logs import RepeatedLineFilter
+from dspark.process.output.logs import RepeatedLineFilter
 from dspark_proto.join import messages as m
 from dspark_proto.join import pairing
 from dspark_proto.join.fields import JoinError

@@ -9,7 +9,8 @@ import pytest
 from dspark.app.joining.compute import oversized
 from dspark.app.options.settings import ComputeMode, JoiningOptions
 from dspark.parallel import paired
-from dspark.process import host_memory, progress
+from dspark.process.health import progress
+from dspark.process.memory import host_memory
 from dspark.startup.request import MemoryRequest
 from tests.parallel import pipelines
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from dspark.errors import GroupBrokenError
 from dspark.models.segments import ImageSpan, Segment, TokenTree
 from dspark.parallel.message_link import MessageLink
-from dspark.process import host_memory
+from dspark.process.memory import host_memory
 from dspark.startup.memory_use import CacheShape
 from dspark_spark.engine.target_tasks import DistributedTarget
 from dspark_spark.ranks import plans

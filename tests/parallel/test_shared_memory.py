@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from dspark.parallel import shared_memory
-from dspark.process import packages
+from dspark.process.installation import packages
 from tests.parallel.threads import groups_of, needs_native, on_all
 
 

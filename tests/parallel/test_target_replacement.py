@@ -11,7 +11,7 @@ import pytest
 
 from dspark.errors import GroupBrokenError
 from dspark.models.segments import Segment
-from dspark.process import garbage
+from dspark.process.memory import garbage
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark_spark.engine.cache import hand_over

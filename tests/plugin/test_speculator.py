@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from dspark.errors import UserError
-from dspark.process import host_memory
+from dspark.process.memory import host_memory
 from dspark_vllm import versions
 from tests.benchmarks import bench_plugin_prefill
 from tests.benchmarks.plugin_memory import _private_bytes

@@ -6,7 +6,7 @@ import sys
 import psutil
 import pytest
 
-from dspark.process.anonymous_memory import anonymous_kib
+from dspark.process.memory.anonymous_memory import anonymous_kib
 from tests.support.processes import ROOT
 
 LEAK_AND_PAGE_OUT = """

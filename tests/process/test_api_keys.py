@@ -11,7 +11,7 @@ from starlette.testclient import TestClient
 from dspark.app.options.settings import HttpOptions
 from dspark.app.serving import access, endpoints
 from dspark.errors import UserError
-from dspark.process import api_keys
+from dspark.process.access import api_keys
 from dspark_spark.http.app import guarded_app
 from dspark_spark.requests.defaults import SamplingDefaults
 

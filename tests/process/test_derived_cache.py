@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from dspark.process import derived_cache
+from dspark.process.files import derived_cache
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import pytest
 
 from dspark.app import cli
 from dspark.errors import DeviceFailedError, UserError
-from dspark.process import device_health
+from dspark.process.hardware import device_health
 from tests.support.failing_cuda import ILLEGAL, FailingCuda, out_of_memory
 
 

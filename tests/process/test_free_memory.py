@@ -8,7 +8,7 @@ import pytest
 
 from dspark import system
 from dspark.models.engines.footprint import Footprint
-from dspark.process import host_memory
+from dspark.process.memory import host_memory
 from dspark.startup import memory
 from dspark.startup.memory_use import GIB, MemoryAmount
 from tests.process.sysctls import mock_sysctls

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from dspark.process import garbage, huge_pages
+from dspark.process.memory import garbage, huge_pages
 
 
 def test_old_objects_are_not_walked_until_the_server_has_ended_in_any_way():

@@ -14,13 +14,14 @@ from dspark.app.options import file_options
 from dspark.app.options.settings import LinkOptions
 from dspark.app.serving import link_keys
 from dspark.errors import UserError
-from dspark.process import api_keys, handover
+from dspark.process.access import api_keys
+from dspark.process.children import handover
 from dspark_proto.transports import TransportError, curve, security, settings_files
 from dspark_spark.drafting import workers_file
 
 PRINT_FILES = """
 import pathlib, sys
-from dspark.process import handover
+from dspark.process.children import handover
 from dspark_proto.transports import settings_files
 handover.receive()
 for name in sys.argv[1:]:

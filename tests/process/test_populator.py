@@ -12,7 +12,7 @@ from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.engines.packed.weight_memory import WeightMemory
 from dspark.models.engines.packed.weights import Panels
 from dspark.models.files.stored_tensor import from_floats
-from dspark.process import huge_pages
+from dspark.process.memory import huge_pages
 from tests.models.random_sources import source_of
 from tests.support.processes import wait_until
 

@@ -5,7 +5,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from dspark.process import http_client, shared_files
+from dspark.process import http_client
+from dspark.process.files import shared_files
 
 
 class EchoKey(BaseHTTPRequestHandler):

@@ -9,7 +9,7 @@ import pytest
 HEAD = """
 import logging, os, sys, threading
 from dspark.app.console import say
-from dspark.process import logs, streams
+from dspark.process.output import logs, streams
 streams.prepare()
 logs.configure("info", "text", "test")
 """

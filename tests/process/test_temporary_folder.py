@@ -8,7 +8,7 @@ import pytest
 
 from dspark.app.instances import children
 from dspark.errors import UserError
-from dspark.process import temporary_folder
+from dspark.process.files import temporary_folder
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ from rich.control import Control
 from rich.table import Table
 from rich.text import Text
 
-from dspark.process import streams
-from dspark.process.styled_console import StyledConsole
+from dspark.process.output import streams
+from dspark.process.output.styled_console import StyledConsole
 from tests.support.processes import ROOT
 
 NAME = "x\x1b]0;title\x07\x9b2Jy"
@@ -31,12 +31,12 @@ BYPASS = re.compile(
     re.VERBOSE | re.MULTILINE,
 )
 ALLOWED_BYPASSES = {
-    "dspark/process/streams.py": "it is the writer",
-    "dspark/process/styled_console.py": "it escapes the text between its own sequences",
-    "dspark/process/live_line.py": "it escapes the line that it redraws",
+    "dspark/process/output/streams.py": "it is the writer",
+    "dspark/process/output/styled_console.py": "it escapes the text between its own sequences",
+    "dspark/process/output/live_line.py": "it escapes the line that it redraws",
     "dspark/system/processes.py": "it only sets the encoding",
     "dspark/system/init_process.py": "it only asks whether there is a terminal",
-    "dspark/process/handover.py": "its relay writes to a pipe",
+    "dspark/process/children/handover.py": "its relay writes to a pipe",
     "dspark/app/launcher/agent_session.py": "it writes JSON to the launcher's pipe",
     "dspark/app/launcher/lifeline.py": "it writes single bytes to an agent's pipe",
     "dspark/app/chat/editor.py": "prompt_toolkit escapes what the user types",
@@ -102,7 +102,7 @@ def test_every_program_installs_the_writer(sources):
 PROGRAM = f"""
 import logging, sys, threading, typer, warnings
 from dspark.app import console
-from dspark.process import logs, streams
+from dspark.process.output import logs, streams
 name = {NAME!a}
 streams.prepare()
 print("print", name)

@@ -6,7 +6,7 @@ import struct
 import pytest
 
 from dspark import system
-from dspark.process import topology
+from dspark.process.hardware import topology
 from tests.process.sysctls import mock_sysctls
 
 SPARK = {

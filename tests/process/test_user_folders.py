@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from dspark.process.user_folders import user_folder
+from dspark.process.files.user_folders import user_folder
 
 
 @pytest.mark.parametrize(

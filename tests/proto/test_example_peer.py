@@ -18,7 +18,7 @@ import pytest
 from wire_pairs import VOCAB, compatibility, parameters, taps, tokens_bytes
 
 from dspark.app.diagnostics.worker_check import check
-from dspark.process.refusals import ModelNames
+from dspark.process.access.refusals import ModelNames
 from dspark.sampling.dyadic import draw, validate_reply
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import (

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dspark.process.api_keys import read_api_keys
+from dspark.process.access.api_keys import read_api_keys
 from dspark_proto.conformance import read_known_failures
 from dspark_proto.transports import TransportError
 from dspark_proto.transports.curve import read_public_keys, read_secret_key

@@ -16,7 +16,7 @@ from wire_pairs import (
 )
 
 from dspark.models import segments
-from dspark.process.refusals import ModelNames, explain
+from dspark.process.access.refusals import ModelNames, explain
 from dspark_proto import (
     FINAL_NORM,
     Checksum,

@@ -18,7 +18,7 @@ from wire_pairs import (
     tokens_bytes,
 )
 
-from dspark.process.refusals import ModelNames, explain
+from dspark.process.access.refusals import ModelNames, explain
 from dspark_proto import (
     Cause,
     Checksum,

@@ -10,7 +10,7 @@ from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import common_kv, model_setup
 from dspark.app.serving.common_kv import KvSettings, ReplicaKvAdvice
 from dspark.errors import UserError
-from dspark.process import host_memory
+from dspark.process.memory import host_memory
 from dspark.random_models.tiny_pair import write_target
 
 MIB = 1 << 20

@@ -165,7 +165,7 @@ def test_a_window_does_not_shorten_the_default():
 
 
 def test_a_containers_limit_counts(monkeypatch):
-    monkeypatch.setattr("dspark.process.host_memory.memory_limits", lambda: [12345])
+    monkeypatch.setattr("dspark.process.memory.host_memory.memory_limits", lambda: [12345])
     assert memory.free_memory("cpu") == 12345
 
 

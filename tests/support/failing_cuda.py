@@ -8,7 +8,7 @@ import subprocess
 
 import torch
 
-from dspark.process import device_health
+from dspark.process.hardware import device_health
 from tests.lab import fake_cuda
 
 ILLEGAL = "CUDA error: an illegal memory access was encountered"

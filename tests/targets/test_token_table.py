@@ -6,7 +6,7 @@ import pytest
 
 from dspark.drafters.translation.vocabulary import TranslationVocabulary
 from dspark.models.text.tokenizer import ChatTokenizer
-from dspark.process import derived_cache
+from dspark.process.files import derived_cache
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.targets import token_table
 from dspark.targets.identity import tokenizer_hash

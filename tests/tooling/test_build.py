@@ -16,7 +16,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.process import packages
+from dspark.process.installation import packages
 from tests.support.processes import ROOT
 
 PROJECT = """

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from dspark.process import packages
+from dspark.process.installation import packages
 from tests.support.ucx import need_ucxx
 
 ROOT = Path(__file__).resolve().parents[2]

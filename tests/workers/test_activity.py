@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from dspark.process import live_line
+from dspark.process.output import live_line
 from dspark_workers.activity import ActivityMeter, WorkerActivity
 from tests.spark.conftest import parts  # noqa: F401
 from tests.support.pool_helpers import PROMPT

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, NamedTuple
 
-from dspark.process import live_line
 from dspark.process.children import link
+from dspark.process.output import live_line
 from dspark_proto.limits import NANOSECONDS_PER_MS, SILENT_HEARTBEATS
 
 if TYPE_CHECKING:

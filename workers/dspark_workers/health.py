@@ -19,10 +19,10 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from dspark import __version__
 from dspark.errors import HungError, UserError
-from dspark.process import logs
-from dspark.process.alarms import Alarms
-from dspark.process.process_metrics import ProcessCollector
-from dspark.process.progress import Watchdog
+from dspark.process.health.alarms import Alarms
+from dspark.process.health.process_metrics import ProcessCollector
+from dspark.process.health.progress import Watchdog
+from dspark.process.output import logs
 from dspark_workers.worker import Worker
 
 logger = logging.getLogger(__name__)

@@ -6,8 +6,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from dspark.process import logs
-from dspark.process.refusals import PROBE_OFFER, PROBE_VOCABULARY, ModelNames, explain_to_worker, introduced, remark
+from dspark.process.access.refusals import (
+    PROBE_OFFER,
+    PROBE_VOCABULARY,
+    ModelNames,
+    explain_to_worker,
+    introduced,
+    remark,
+)
+from dspark.process.output import logs
 from dspark_proto import NO_COMMIT, ErrorCode, RemoteProtocolError, StepItem
 from dspark_proto.hello import Hello
 from dspark_proto.negotiation import Mismatch, compatibility_of

@@ -28,8 +28,12 @@ from dspark.drafters.register import kind_of
 from dspark.errors import HungError, UserError
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.packed.quantize import FIVE_BITS
-from dspark.process import certificates, device_health, garbage, logs, progress
-from dspark.process.refusals import ModelNames
+from dspark.process.access import certificates
+from dspark.process.access.refusals import ModelNames
+from dspark.process.hardware import device_health
+from dspark.process.health import progress
+from dspark.process.memory import garbage
+from dspark.process.output import logs
 from dspark.startup import memory
 from dspark.startup.plan import MemoryPlan, make_plan
 from dspark.startup.request import AUTO, Auto, MemoryRequest, given_or

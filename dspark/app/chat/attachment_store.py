@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dspark import system
-from dspark.process import shared_files
+from dspark.process.files import shared_files
 
 UNUSED_GRACE_S = 30 * 24 * 3600
 """How long an unused attachment stays, since its conversation may come back from the trash or from another disk."""

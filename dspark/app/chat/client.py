@@ -11,7 +11,8 @@ from typing import Any
 from urllib.parse import SplitResult, quote, urlsplit
 
 from dspark import system
-from dspark.process import host_names, http_client
+from dspark.process import http_client
+from dspark.process.access import host_names
 
 _API_PATH = re.compile(r"(/v1(/chat/completions|/completions|/models)?)?/*$")
 """People paste what their client takes as its base URL, or a whole route."""

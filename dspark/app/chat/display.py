@@ -11,7 +11,7 @@ from rich.console import Console
 from dspark.app.chat.answer import AnswerPiece
 from dspark.app.chat.history import ChatHistory
 from dspark.app.chat.screen import PlainScreen, RenderedScreen, can_redraw
-from dspark.process.streams import escape
+from dspark.process.output.streams import escape
 from dspark_spark.monitoring import pool_view
 
 

@@ -12,7 +12,7 @@ from prompt_toolkit.layout.processors import TabsProcessor
 from prompt_toolkit.output import create_output
 
 from dspark.app import interrupts
-from dspark.process import streams
+from dspark.process.output import streams
 
 PASTE_GAP_S = 0.05
 """The time within which more text must follow an Enter for it to be part of a paste.

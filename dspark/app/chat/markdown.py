@@ -20,7 +20,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from dspark.app.chat import formulas, table_bars, verbatim
-from dspark.process.streams import escape
+from dspark.process.output.streams import escape
 
 Line = list[Segment]
 

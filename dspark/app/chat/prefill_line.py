@@ -6,8 +6,8 @@ from contextlib import ExitStack
 from typing import Any
 
 from dspark.app.chat.screen import can_redraw
-from dspark.process import live_line
-from dspark.process.styled_console import StyledConsole
+from dspark.process.output import live_line
+from dspark.process.output.styled_console import StyledConsole
 from dspark_spark.monitoring.prefill_progress import PrefillProgress
 
 

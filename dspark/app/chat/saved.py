@@ -25,7 +25,7 @@ from dspark.app.chat.attachment_store import AttachmentStore, write_private
 from dspark.app.chat.history import ChatHistory
 from dspark.app.chat.saved_format import ChatFileRecord
 from dspark.errors import UserError
-from dspark.process.user_folders import user_folder
+from dspark.process.files.user_folders import user_folder
 
 _UNUSABLE_NAME = re.compile(r'[<>:"/\\|?*\x00-\x1f]|^[.-]|^$|^(con|prn|aux|nul|com\d|lpt\d)(\.|$)', re.IGNORECASE)
 """Names that one of the operating systems refuses or hides, or that look like an option."""

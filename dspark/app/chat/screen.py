@@ -11,7 +11,7 @@ from rich.style import Style
 
 from dspark import system
 from dspark.app.chat.markdown import Line, MarkdownLayout, with_draft_style
-from dspark.process.streams import escape
+from dspark.process.output.streams import escape
 
 _REDRAW_PAUSE_FACTOR = 20
 """The pause after a redraw, as a multiple of its cost.

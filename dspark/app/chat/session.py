@@ -14,8 +14,8 @@ from dspark.app.chat.exchange import ConversationTooLong
 from dspark.app.chat.markdown import DRAFT_STYLE
 from dspark.app.chat.screen import can_redraw
 from dspark.errors import UserError
-from dspark.process.streams import escape
-from dspark.process.styled_console import StyledConsole
+from dspark.process.output.streams import escape
+from dspark.process.output.styled_console import StyledConsole
 
 EXIT_FAILED = 1
 EXIT_CUT_OFF = 3

@@ -20,7 +20,7 @@ from dspark.app.instances.log_view import POLL_S
 from dspark.app.options import help_pages
 from dspark.app.options.common import DEFAULT_URL, complete_model, known_device
 from dspark.errors import UserError
-from dspark.process.api_keys import key_to_send, read_key_variable_to_send
+from dspark.process.access.api_keys import key_to_send, read_key_variable_to_send
 from dspark_proto.transports import settings_files
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from dspark.errors import UserError
 
 if TYPE_CHECKING:
     from dspark.app.diagnostics.worker_check import WorkerCheckReport
-    from dspark.process.refusals import ModelNames
+    from dspark.process.access.refusals import ModelNames
     from dspark_proto import Compatibility
     from dspark_proto.transports import Security
 
@@ -73,7 +73,7 @@ def _replayer(path: Path) -> Callable[[WorkerCheckReport, Security], None]:
 
 def _expected(target: str, drafter: str | None, digest_whole_files: bool) -> tuple[Compatibility, ModelNames]:
     from dspark.hub import hub
-    from dspark.process.refusals import ModelNames
+    from dspark.process.access.refusals import ModelNames
     from dspark.startup.drafter_choice import default_drafter
     from dspark.startup.speculative import SpeculativeConfig, resolve
     from dspark.targets.identity import tokenizer_hash

@@ -7,7 +7,8 @@ from typing import Annotated
 import typer
 
 from dspark.errors import UserError
-from dspark.process import nvidia, packages
+from dspark.process.hardware import nvidia
+from dspark.process.installation import packages
 
 
 class Addon(StrEnum):

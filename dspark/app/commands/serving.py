@@ -49,8 +49,8 @@ from dspark.app.serving import (
 from dspark.app.serving.verifier_setup import VerifierOptions, VerifierRunner
 from dspark.models.config import EmbeddingModelError
 from dspark.models.files import kept_files
-from dspark.process import progress
 from dspark.process.children.link import end_with_parent
+from dspark.process.health import progress
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark_proto.transports.endpoint import completed
 

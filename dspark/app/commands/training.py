@@ -10,7 +10,7 @@ from dspark.app import console
 from dspark.app.options import binding
 from dspark.app.options.common import AllowZeroWeights, Device, Quantization, Target, Threads, json_text
 from dspark.app.serving import standalone
-from dspark.process import device_health
+from dspark.process.hardware import device_health
 
 
 def register(app: typer.Typer) -> None:

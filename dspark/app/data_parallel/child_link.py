@@ -20,8 +20,9 @@ from dspark.app.launcher.host_link import HostLink, RoleProcess
 from dspark.app.launcher.role_commands import RoleCommand
 from dspark.app.router import control
 from dspark.errors import UserError
-from dspark.process import handover, logs
+from dspark.process.children import handover
 from dspark.process.children.child import Child
+from dspark.process.output import logs
 from dspark_proto.transports.settings_files import SettingsFile
 
 logger = logging.getLogger(__name__)

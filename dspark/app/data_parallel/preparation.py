@@ -24,10 +24,14 @@ from dspark.app.serving.placement import RankPlacement
 from dspark.errors import UserError
 from dspark.models.config import EmbeddingModelError
 from dspark.models.engines.engine import LLAMA, ModelEngine
-from dspark.process import child_processes, host_memory, packages, progress, streams, topology
-from dspark.process.children import link
+from dspark.process.children import child_processes, link
 from dspark.process.children.child import Child
-from dspark.process.signals import exit_on_signals
+from dspark.process.children.signals import exit_on_signals
+from dspark.process.hardware import topology
+from dspark.process.health import progress
+from dspark.process.installation import packages
+from dspark.process.memory import host_memory
+from dspark.process.output import streams
 from dspark.startup.request import AUTO
 from dspark.startup.worker_origin import WorkerOrigin
 

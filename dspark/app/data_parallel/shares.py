@@ -8,7 +8,7 @@ from pathlib import Path
 from dspark.errors import UserError
 from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.engine import ModelEngine
-from dspark.process import nvidia, topology
+from dspark.process.hardware import nvidia, topology
 
 _HIP_VISIBLE = "HIP_VISIBLE_DEVICES"
 _DIVISIBLE_BACKENDS = ("CUDA", "ROCm")

@@ -34,7 +34,8 @@ from dspark.app.launcher.role_commands import RoleCommand
 from dspark.app.launcher.router_runner import RouterRunner, add_runner
 from dspark.app.serving import endpoints, ports
 from dspark.errors import UserError
-from dspark.process import garbage, temporary_folder
+from dspark.process.files import temporary_folder
+from dspark.process.memory import garbage
 from dspark_proto.transports.settings_files import SettingsFile
 
 logger = logging.getLogger(__name__)

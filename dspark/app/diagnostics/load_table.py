@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from dspark.reports.tables import as_columns
+from dspark.process.output.tables import as_columns
 
 
 class ReplicaLoad(NamedTuple):

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from dspark.app.diagnostics import pool_table
-from dspark.process import shared_files
-from dspark.process.streams import escape_line
-from dspark.reports.tables import as_columns
+from dspark.process.files import shared_files
+from dspark.process.output.streams import escape_line
+from dspark.process.output.tables import as_columns
 
 NAMES_FILE = "models.json"
 

@@ -7,8 +7,8 @@ from typing import Any
 
 from dspark.errors import UserError
 from dspark.process import http_client
-from dspark.process.streams import escape_line
-from dspark.reports.tables import as_columns
+from dspark.process.output.streams import escape_line
+from dspark.process.output.tables import as_columns
 from dspark_spark.monitoring import pool_view
 from dspark_spark.monitoring.prefill_progress import PrefillProgress
 

@@ -12,7 +12,7 @@ from typing import Any
 from dspark.app.diagnostics import load_table, pool_table
 from dspark.app.router import control
 from dspark.errors import UserError
-from dspark.process import shared_files
+from dspark.process.files import shared_files
 
 REPLICAS_FILE = "replicas.json"
 FROM_FILES = {

@@ -7,7 +7,7 @@ from contextlib import suppress
 from rich.live import Live
 from rich.text import Text
 
-from dspark.process.styled_console import StyledConsole
+from dspark.process.output.styled_console import StyledConsole
 
 PERIOD_S = 1.0
 

@@ -14,8 +14,8 @@ from statistics import median
 from typing import Any
 
 from dspark.errors import UserError
-from dspark.process import certificates
-from dspark.process.refusals import NO_ANSWER, NO_CONNECTION, PROBE_OFFER, PROBE_VOCABULARY, ModelNames, explain
+from dspark.process.access import certificates
+from dspark.process.access.refusals import NO_ANSWER, NO_CONNECTION, PROBE_OFFER, PROBE_VOCABULARY, ModelNames, explain
 from dspark_proto import (
     FINAL_NORM,
     Accepted,

@@ -10,7 +10,7 @@ from dspark.app.serving import model_setup, process_setup
 from dspark.errors import UserError
 from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.engine import AUTO, LLAMA
-from dspark.process.host_memory import free_bytes
+from dspark.process.memory.host_memory import free_bytes
 from dspark.startup import encoder_choice, steps
 from dspark.startup.memory_use import GIB, MARGIN_BYTES, MemoryAmount
 from dspark.startup.pair import ModelPair

@@ -22,7 +22,8 @@ from dspark.errors import UserError
 from dspark.models.engines.llama_cpp import library, llama_install
 from dspark.models.engines.llama_cpp.library import cuda_runtime
 from dspark.models.engines.llama_cpp.llama_install import CPU, CUDA, GUIDE, METAL, ROCM, VULKAN, LlamaBuildBackend
-from dspark.process import nvidia, packages
+from dspark.process.hardware import nvidia
+from dspark.process.installation import packages
 
 BACKENDS = {"cpu": CPU, "cuda": CUDA, "metal": METAL, "rocm": ROCM, "vulkan": VULKAN}
 PACKAGE = "llama-cpp-python"

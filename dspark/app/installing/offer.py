@@ -13,7 +13,8 @@ from dspark.app.options.common import DEFAULT_TARGET
 from dspark.app.options.settings import ModelOptions
 from dspark.errors import UserError
 from dspark.models.engines.engine import AUTO, AUTO_LAYERS, LLAMA
-from dspark.process import nvidia, packages
+from dspark.process.hardware import nvidia
+from dspark.process.installation import packages
 
 
 def offer_for_model(model: str | None) -> list[str]:

@@ -12,7 +12,8 @@ from pathlib import Path
 from dspark.app.installing import staging
 from dspark.app.installing.staging import AttemptFailedError, StagedAddon, say
 from dspark.errors import UserError
-from dspark.process import addons, nvidia, packages
+from dspark.process.hardware import nvidia
+from dspark.process.installation import addons, packages
 
 INDEX = "https://download.pytorch.org/whl"
 MIRROR = "TORCH_INDEX"

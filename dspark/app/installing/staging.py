@@ -21,8 +21,8 @@ from pathlib import Path
 
 from dspark import system
 from dspark.errors import UserError
-from dspark.process import addons, packages
-from dspark.process.signals import exit_on_signals
+from dspark.process.children.signals import exit_on_signals
+from dspark.process.installation import addons, packages
 
 CHECK_TIMEOUT_S = 600
 STAGING_FOLDER = ".dspark-staging"

@@ -11,7 +11,7 @@ import numpy as np
 
 from dspark import system
 from dspark.errors import UserError
-from dspark.process import packages
+from dspark.process.installation import packages
 
 
 def _try_llama(on_gpu: bool) -> None:

@@ -15,10 +15,12 @@ from dspark.app import console, interrupts
 from dspark.app.instances import head_start, registry
 from dspark.app.instances.log_view import LogView
 from dspark.errors import UserError
-from dspark.process import child_processes, handover, logs, temporary_folder
+from dspark.process.children import child_processes, handover
 from dspark.process.children.child import Child
 from dspark.process.children.link import ChildEvent, Message
-from dspark.process.signals import exit_on_signals
+from dspark.process.children.signals import exit_on_signals
+from dspark.process.files import temporary_folder
+from dspark.process.output import logs
 from dspark_proto.transports.settings_files import SettingsFile
 
 STOP_TIMEOUT_S = 10.0

@@ -10,10 +10,10 @@ import signal
 import sys
 
 from dspark import system
-from dspark.process import streams
 from dspark.process.children import link
 from dspark.process.children.child import Child
 from dspark.process.children.link import Message
+from dspark.process.output import streams
 
 STOP_TIMEOUT_S = 10.0
 
@@ -41,7 +41,7 @@ def main() -> None:
     server.wait_ready()
     server.join()
     if crash := server.describe_crash():
-        from dspark.process import logs
+        from dspark.process.output import logs
 
         logs.configure("error", log_format, "spark")
         logs.print_last_line(f"the server has ended ({crash})")

@@ -15,7 +15,7 @@ from importlib import import_module
 
 from dspark import system
 from dspark.app.instances import registry
-from dspark.process import child_processes
+from dspark.process.children import child_processes
 from dspark.process.children.child import Child
 from dspark.process.children.link import Message
 

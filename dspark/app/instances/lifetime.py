@@ -11,9 +11,9 @@ from pathlib import Path
 from dspark import system
 from dspark.app.instances import registry
 from dspark.errors import UserError
-from dspark.process import live_line
 from dspark.process.children import link
-from dspark.process.signals import exit_on_signals
+from dspark.process.children.signals import exit_on_signals
+from dspark.process.output import live_line
 
 logger = logging.getLogger(__name__)
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from dspark.app.instances.registry import ServerInstance
 from dspark.errors import UserError
-from dspark.process.api_keys import key_to_send, read_key_variable_to_send
+from dspark.process.access.api_keys import key_to_send, read_key_variable_to_send
 from dspark_proto.transports import settings_files
 
 

@@ -22,7 +22,7 @@ from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 
 from dspark import system
-from dspark.process.user_folders import user_folder
+from dspark.process.files.user_folders import user_folder
 
 LOCK_FILE = "lock"
 LOG_FILE = "server.log"

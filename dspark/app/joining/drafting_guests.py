@@ -4,7 +4,7 @@ import logging
 from functools import cache, partial
 
 from dspark.pairing.host import GuestState, PairingHost
-from dspark.process import logs
+from dspark.process.output import logs
 from dspark.startup.pair import ModelPair
 from dspark_proto.join.messages import COMPUTE, DRAFTS, Phase, Status
 from dspark_spark.drafting.choice.machines import DraftingMachine

@@ -25,8 +25,8 @@ from dspark.pairing.addresses import HostAddress
 from dspark.pairing.guest import Connected, Disconnected, Event, HostChoice, Moving, PairingGuest
 from dspark.pairing.link import Service
 from dspark.pairing.store import PairingStore
-from dspark.process import live_line
-from dspark.process.signals import exit_on_signals
+from dspark.process.children.signals import exit_on_signals
+from dspark.process.output import live_line
 from dspark_proto.join.messages import COMPUTE, DRAFTS, Open, Status, Unused
 from dspark_proto.join.session import RefusedTask
 from dspark_proto.join.task import Task

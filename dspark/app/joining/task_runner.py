@@ -29,8 +29,8 @@ from dspark.drafters.mtp import kind as mtp
 from dspark.errors import UserError
 from dspark.hub import download
 from dspark.pairing.guest import Connected
-from dspark.process import logs
 from dspark.process.children.restart import FailureHistory, RestartPolicy
+from dspark.process.output import logs
 from dspark.startup.request import AUTO, Auto, given_or
 from dspark_proto.join.fields import shown
 from dspark_proto.join.messages import Status

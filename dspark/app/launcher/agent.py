@@ -22,7 +22,7 @@ from dspark.app.launcher.agent_session import AgentMessage, AgentSession, forwar
 from dspark.app.launcher.held_ports import HeldPorts
 from dspark.app.router import control
 from dspark.errors import UserError
-from dspark.process import secret_files
+from dspark.process.access import secret_files
 
 ORPHAN_GRACE_S = 1.0
 KILL_WAIT_S = 10.0

@@ -25,7 +25,7 @@ from typing import Any
 
 from dspark.app.launcher import lifeline, protocol
 from dspark.app.launcher.awake_clock import AwakeClock
-from dspark.process.progress import TICK_S
+from dspark.process.health.progress import TICK_S
 
 READ_BYTES = 1 << 16
 RESUME_CALL_S = 5.0

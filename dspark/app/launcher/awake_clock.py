@@ -2,7 +2,7 @@
 
 import time
 
-from dspark.process.progress import MAX_TICK_S
+from dspark.process.health.progress import MAX_TICK_S
 
 
 class AwakeClock:

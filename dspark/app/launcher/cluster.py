@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from dspark.process.nvidia import VISIBLE
+from dspark.process.hardware.nvidia import VISIBLE
 
 BACKENDS = ("local", "ssh", "slurm", "kubernetes", "ray")
 SPARK = "spark"

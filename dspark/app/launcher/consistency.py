@@ -25,7 +25,7 @@ from dspark.app.launcher.cluster import SPARK, ClusterSpec
 from dspark.app.launcher.offers import RouterOffer
 from dspark.app.launcher.probes import UNREADABLE_KEYS
 from dspark.app.serving.common_kv import CONFIG_FACT, DEFAULTS_FACT, ENCODER_FACT, TEMPLATE_FACT, WEIGHTS_FACT
-from dspark.process.streams import escape_line
+from dspark.process.output.streams import escape_line
 
 OptionValues = Mapping[str, tuple[str, ...]]
 

@@ -14,7 +14,7 @@ from dspark.app.instances.registry import state_root
 from dspark.app.launcher import protocol, slurm, state, tools
 from dspark.app.launcher.cluster import ClusterSpec
 from dspark.errors import UserError
-from dspark.reports.tables import as_columns
+from dspark.process.output.tables import as_columns
 from dspark_spark.monitoring import pool_view
 
 ENDED = ("stopped", "failed")

@@ -20,8 +20,8 @@ from pathlib import Path
 from dspark.app.launcher import state
 from dspark.app.launcher.cluster import GENERATED, LINK_PROTECTIONS, SPARK, WORKER, ClusterSpec, ServiceSpec
 from dspark.errors import UserError
-from dspark.process import secret_files
-from dspark.process.api_keys import read_key_variable
+from dspark.process.access import secret_files
+from dspark.process.access.api_keys import read_key_variable
 
 LINK_SECRET = "link-secret"
 API_KEY = "api-key"

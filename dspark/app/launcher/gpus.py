@@ -10,7 +10,7 @@ On a host with two GPUs, this third role gets cuda:0.
 import os
 import sys
 
-from dspark.process.nvidia import VISIBLE, visible
+from dspark.process.hardware.nvidia import VISIBLE, visible
 
 FIRST = "DSPARK_FIRST_GPU"
 """The environment variable with the GPU index of a vLLM process's first rank."""

@@ -47,9 +47,9 @@ from dspark.models.engines.shares import check_ranks
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_digests import digest_weights
 from dspark.models.files.weight_files import has_drafter, text_weight_files, weight_files
-from dspark.process import nvidia
-from dspark.process.api_keys import read_api_keys
-from dspark.process.host_memory import free_bytes, memory_limits
+from dspark.process.access.api_keys import read_api_keys
+from dspark.process.hardware import nvidia
+from dspark.process.memory.host_memory import free_bytes, memory_limits
 from dspark.startup import admission, memory, steps
 from dspark.startup.drafter_choice import default_drafter
 from dspark.startup.memory_use import MemoryAmount

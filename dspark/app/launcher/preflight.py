@@ -17,9 +17,9 @@ from dspark.app.launcher.resources import FAIL, OK, WARN
 from dspark.app.launcher.role_commands import ClusterLayout, HostSite
 from dspark.app.launcher.start_checks import ModelRequirements
 from dspark.errors import UserError
-from dspark.process import nvidia
-from dspark.process.streams import escape_line
-from dspark.reports.tables import as_columns
+from dspark.process.hardware import nvidia
+from dspark.process.output.streams import escape_line
+from dspark.process.output.tables import as_columns
 
 CLOCK_WARN_S = 1.0
 CLOCK_FAIL_S = 60.0

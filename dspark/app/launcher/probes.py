@@ -9,7 +9,8 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from dspark.errors import UserError
-from dspark.process import api_keys, http_client
+from dspark.process import http_client
+from dspark.process.access import api_keys
 
 CONNECT_TIMEOUT_S = 5.0
 UNREADABLE_KEYS = "unreadable"

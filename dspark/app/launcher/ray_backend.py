@@ -10,7 +10,7 @@ from typing import Any
 from dspark.app.launcher.backends import CLOSE_S, AgentChannel, LaunchBackend, ProcessChannel
 from dspark.app.launcher.cluster import ClusterSpec, HostSpec
 from dspark.errors import UserError
-from dspark.process.packages import install_command
+from dspark.process.installation.packages import install_command
 
 try:
     import ray

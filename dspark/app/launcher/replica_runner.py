@@ -18,7 +18,7 @@ from dspark.app.launcher.role_commands import ClusterLayout, RoleCommand
 from dspark.app.launcher.state import POLL_S, ClusterFolder
 from dspark.app.serving.common_kv import WEIGHTS_FACT, ReplicaKvAdvice
 from dspark.errors import GroupBrokenError, UserError
-from dspark.process import secret_files
+from dspark.process.access import secret_files
 from dspark.process.children.restart import FailureHistory, RestartPolicy
 from dspark_spark.requests import router_protocol
 

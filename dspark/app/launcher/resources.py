@@ -9,7 +9,7 @@ from typing import Any
 
 from dspark.app.launcher.cluster import LENDER, WORKER, ClusterSpec, ReplicaSpec
 from dspark.app.launcher.role_commands import ClusterLayout
-from dspark.process import nvidia
+from dspark.process.hardware import nvidia
 from dspark_proto.transports.memlock import REMEDY
 
 OK = "ok"

@@ -25,7 +25,7 @@ from dspark.app.router import control
 from dspark.app.serving import host_share
 from dspark.app.serving.ports import INHERITED_PORT_VARIABLE
 from dspark.errors import UserError
-from dspark.process import nvidia
+from dspark.process.hardware import nvidia
 from dspark.startup.capacity import WORKER_SLOTS
 from dspark_proto.transports.endpoint import Address
 from dspark_spark.requests import router_protocol

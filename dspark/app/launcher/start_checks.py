@@ -19,7 +19,7 @@ from dspark.app.serving import endpoints, link_keys, process_setup
 from dspark.errors import UserError
 from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO, LLAMA, PACKED, ModelEngineOptions
-from dspark.process.api_keys import read_api_keys
+from dspark.process.access.api_keys import read_api_keys
 
 NO_SUCH_FILE = "no such file on this host: give the path of a file, never the secret itself"
 """The error for a missing key file. It omits the file's name, which may be the secret itself by mistake."""

@@ -13,7 +13,7 @@ from typing import IO, Any
 
 from dspark.app.instances.registry import state_root
 from dspark.errors import UserError
-from dspark.process import shared_files
+from dspark.process.files import shared_files
 
 LOG_BYTES = 64 << 20
 RECORD_PADDING_BYTES = 16 << 10

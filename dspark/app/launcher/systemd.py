@@ -23,7 +23,7 @@ from dspark.app.launcher.cluster import (
 from dspark.app.launcher.role_commands import ClusterLayout, HostSite, comparison_variables, fixed_ports
 from dspark.app.serving.common_kv import MAX_PEER_URLS, ReplicaKvAdvice
 from dspark.errors import UserError
-from dspark.process import secret_files
+from dspark.process.access import secret_files
 from dspark_spark.requests import router_protocol
 
 USER = "dspark"

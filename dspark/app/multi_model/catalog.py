@@ -18,7 +18,7 @@ from dspark.app.multi_model.offered_model import OfferedModel
 from dspark.app.multi_model.pool import ModelPool
 from dspark.app.serving import default_pair
 from dspark.hub.model_names import AmbiguousNameError
-from dspark.process import packages
+from dspark.process.installation import packages
 from dspark_spark.requests.errors import ApiError, bad_request, clip, unavailable
 
 LIST_MAX_AGE_S = 5.0

@@ -28,7 +28,7 @@ from dspark.errors import UserError
 from dspark.hub import model_names
 from dspark.hub.model_names import AmbiguousNameError, ModelStore, ResolvedName
 from dspark.models.engines.llama_cpp import library
-from dspark.process import addons
+from dspark.process.installation import addons
 from dspark.startup.model_summary import ModelSummary, summarize
 
 MISSING = "its files are not on the server's machine: correct its section in --config, or run `dspark pull` there"

@@ -7,7 +7,7 @@ from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup, process_setup
 from dspark.app.serving.placement import RankPlacement
 from dspark.errors import UserError
-from dspark.process import host_memory
+from dspark.process.memory import host_memory
 from dspark.startup import admission, encoder_choice, memory, speculative, steps
 from dspark.startup.described_target import DescribedTarget
 from dspark.startup.drafter_choice import CompanionTerms

@@ -14,7 +14,7 @@ from dspark.app.multi_model.model_server import STOP_TIMEOUT_S, ModelServer, ser
 from dspark.app.multi_model.options import ModelSection, SeveralModels
 from dspark.app.multi_model.pool import ModelPool
 from dspark.app.serving import endpoints
-from dspark.process import garbage
+from dspark.process.memory import garbage
 from dspark_proto.transports.settings_files import SettingsFile
 from dspark_spark.requests.defaults import SamplingDefaults
 

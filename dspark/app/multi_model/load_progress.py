@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import psutil
 
-from dspark.process.progress import StallTimer
+from dspark.process.health.progress import StallTimer
 
 PROGRESS_BYTES = 2**20
 """The least amount that counts as progress."""

@@ -24,7 +24,10 @@ from dspark.app.multi_model import forwarding, load_progress
 from dspark.app.multi_model.discovery import OfferedModel
 from dspark.app.options.settings import JoiningOptions
 from dspark.hub.stores import STORED_TARGET_VARIABLE
-from dspark.process import handover, host_memory, logs, progress
+from dspark.process.children import handover
+from dspark.process.health import progress
+from dspark.process.memory import host_memory
+from dspark.process.output import logs
 from dspark_proto.transports.settings_files import SettingsFile
 
 STOP_TIMEOUT_S = 30.0

@@ -17,7 +17,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from dspark.app import console, laboratory, systems
 from dspark.app.options import aliases, command_line
-from dspark.process import logs
+from dspark.process.output import logs
 
 HELP_ALL = "--help-all"
 HELP_FLAGS = ["--help", "-h", HELP_ALL]

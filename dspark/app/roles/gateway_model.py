@@ -9,7 +9,7 @@ from dspark.app.roles import single
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import model_setup, start_checks
 from dspark.models.config import EmbeddingModelError
-from dspark.process import host_memory
+from dspark.process.memory import host_memory
 from dspark.startup.described_target import DescribedTarget
 
 

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 from dspark.app.roles import single
 from dspark.app.roles.request import ServeRequest
-from dspark.process import host_memory
 from dspark.process.children import link
+from dspark.process.memory import host_memory
 
 
 def run(request: ServeRequest) -> None:

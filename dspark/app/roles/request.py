@@ -22,7 +22,7 @@ from dspark.app.options.settings import (
 )
 from dspark.app.serving import link_keys, placement
 from dspark.app.serving.placement import RankPlacement
-from dspark.process import progress
+from dspark.process.health import progress
 
 if TYPE_CHECKING:
     from dspark.app.serving.endpoints import Transport

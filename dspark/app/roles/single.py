@@ -38,7 +38,7 @@ from dspark.app.serving.placement import RankPlacement
 from dspark.app.serving.verifier_setup import VerifierOptions, VerifierRunner
 from dspark.models.config import EmbeddingModelError
 from dspark.models.files import kept_files
-from dspark.process import progress
+from dspark.process.health import progress
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark_proto.transports.endpoint import PLAIN_IPC, completed
 

@@ -17,9 +17,11 @@ from dspark.app.router import control, control_server, discovery, routes, tls
 from dspark.app.router.fleet import ReplicaFleet
 from dspark.app.serving import ports
 from dspark.errors import UserError
-from dspark.process import event_loop_watch, garbage, handover, logs, streams
-from dspark.process.api_keys import read_key_variable
-from dspark.process.children import link
+from dspark.process.access.api_keys import read_key_variable
+from dspark.process.children import handover, link
+from dspark.process.health import event_loop_watch
+from dspark.process.memory import garbage
+from dspark.process.output import logs, streams
 from dspark_spark.http import EndpointServer, EndpointSettings, make_server
 from dspark_spark.http.connection import ConnectionLimits, count_affordable_connections
 from dspark_spark.requests import router_protocol

@@ -9,9 +9,9 @@ from pathlib import Path
 from dspark.app.console import say
 from dspark.app.options.settings import HttpOptions
 from dspark.errors import UserError
-from dspark.process import secret_files
-from dspark.process.api_keys import read_api_keys
-from dspark.process.user_folders import user_folder
+from dspark.process.access import secret_files
+from dspark.process.access.api_keys import read_api_keys
+from dspark.process.files.user_folders import user_folder
 
 
 def guard(http: HttpOptions, bound_ips: Sequence[str]) -> HttpOptions:

@@ -8,7 +8,7 @@ from functools import partial
 
 from dspark.app.serving import default_pair
 from dspark.hub import catalog, family_names, short_names
-from dspark.process import host_memory
+from dspark.process.memory import host_memory
 from dspark.startup import catalog_fit
 from dspark.targets.generation_config import AUTO
 from dspark_spark.chat.format_detection import default_variables

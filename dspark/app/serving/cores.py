@@ -18,7 +18,7 @@ from pathlib import Path
 from dspark import system
 from dspark.app.serving import host_share
 from dspark.native import step_library
-from dspark.process import topology
+from dspark.process.hardware import topology
 
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3

@@ -13,7 +13,7 @@ from dspark.app.options.settings import HttpOptions, ModelOptions
 from dspark.app.serving import process_setup
 from dspark.errors import UserError
 from dspark.models.engines.engine import LLAMA
-from dspark.process import packages
+from dspark.process.installation import packages
 
 TARGET = DEFAULT_TARGET
 EMBEDDED_NAME = "smollm2-135m-instruct"

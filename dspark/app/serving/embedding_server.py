@@ -17,7 +17,8 @@ from dspark.errors import DeviceFailedError, HungError, UserError, describe_erro
 from dspark.models.engines import register
 from dspark.models.engines.embedding import MAX_PASS_INPUTS, EmbeddingModel
 from dspark.models.text.pairs import TokenSequence
-from dspark.process import garbage, host_memory, logs
+from dspark.process.memory import garbage, host_memory
+from dspark.process.output import logs
 from dspark.startup.model_summary import DEFAULT_EMBEDDING_CONTEXT_TOKENS
 from dspark.startup.request import given_or
 from dspark.targets.source import locate

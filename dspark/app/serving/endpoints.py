@@ -22,10 +22,15 @@ from dspark.app.options.common import DEFAULT_URL
 from dspark.app.options.settings import HttpOptions
 from dspark.app.serving import access, common_kv, ports
 from dspark.errors import HungError, UserError, describe_error
-from dspark.process import certificates, device_health, garbage, logs, packages, progress
-from dspark.process.api_keys import KEY_VARIABLE, check_api_key, read_api_keys, read_key_variable
+from dspark.process.access import certificates
+from dspark.process.access.api_keys import KEY_VARIABLE, check_api_key, read_api_keys, read_key_variable
+from dspark.process.access.origins import origin_pattern
 from dspark.process.children import link
-from dspark.process.origins import origin_pattern
+from dspark.process.hardware import device_health
+from dspark.process.health import progress
+from dspark.process.installation import packages
+from dspark.process.memory import garbage
+from dspark.process.output import logs
 from dspark_proto.transports import settings_files
 from dspark_proto.transports.endpoint import is_local
 from dspark_proto.transports.text_file import TextFileError, decode

@@ -16,7 +16,8 @@ from dspark.app.serving import model_setup, process_setup, worker_setup
 from dspark.app.serving.placement import RankPlacement
 from dspark.errors import UserError
 from dspark.models.engines import arithmetic
-from dspark.process import device_health, packages
+from dspark.process.hardware import device_health
+from dspark.process.installation import packages
 from dspark.startup.request import AUTO
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from dspark.app.console import say
 from dspark.errors import UserError
-from dspark.process import host_memory
+from dspark.process.memory import host_memory
 
 if TYPE_CHECKING:
     from dspark.models.engines.engine import ModelEngine

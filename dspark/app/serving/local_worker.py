@@ -22,11 +22,12 @@ from dspark import system
 from dspark.app.instances import head_start
 from dspark.app.serving import pinned_names
 from dspark.errors import UserError, WeightsChangedError
-from dspark.process import logs, progress
 from dspark.process.children.child import Child
 from dspark.process.children.link import ChildEvent, Message
 from dspark.process.children.restart import QUICK_RESTARTS
 from dspark.process.children.supervisor import Supervisor
+from dspark.process.health import progress
+from dspark.process.output import logs
 from dspark_proto.transports import Security
 from dspark_workers.activity import WorkerActivity
 

@@ -14,7 +14,7 @@ from dspark.app.serving import common_kv, host_share, pinned_names, process_setu
 from dspark.errors import UserError
 from dspark.images.interface import ImageEncoder, NoImageEncoder
 from dspark.models.engines.engine import ModelEngine
-from dspark.process import packages
+from dspark.process.installation import packages
 from dspark.startup.cache_limits import NO_LIMITS, UNLIMITED, CacheLimits
 from dspark.startup.request import AUTO, MemoryRequest, given_or
 from dspark.startup.worker_origin import WorkerOrigin

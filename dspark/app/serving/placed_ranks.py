@@ -12,7 +12,7 @@ from dspark.app.serving.verifier_setup import VerifierRunner
 from dspark.errors import GroupBrokenError, describe_error
 from dspark.parallel.group import RankGroup
 from dspark.parallel.heartbeats import STOPPED
-from dspark.process import logs
+from dspark.process.output import logs
 from dspark_spark.stages.pipeline import Pipeline
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from dspark.app import systems
 from dspark.app.options.settings import ModelOptions, ParallelismOptions
 from dspark.app.serving import cores
 from dspark.errors import UserError
-from dspark.process import host_names
+from dspark.process.access import host_names
 from dspark.startup.request import AUTO
 
 MASTER_PORT = 29500

@@ -8,7 +8,7 @@ from typing import Any
 from dspark import system
 from dspark.app.instances import registry
 from dspark.errors import UserError
-from dspark.process import host_names
+from dspark.process.access import host_names
 
 Address = tuple[int, tuple[Any, ...]]
 """An address family, and an address as `socket` takes it."""

@@ -22,7 +22,8 @@ from dspark.errors import GroupBrokenError, UserError
 from dspark.parallel import rendezvous
 from dspark.parallel.group import RankGroup
 from dspark.parallel.heartbeats import STOPPED
-from dspark.process import device_health, logs
+from dspark.process.hardware import device_health
+from dspark.process.output import logs
 from dspark_proto.transports import memlock
 
 logger = logging.getLogger(__name__)

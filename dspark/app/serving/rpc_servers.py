@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from dspark.app.serving.split_server import RETRY_INTERVAL_S, PartSource, SplitServer, TargetPlacement
 from dspark.errors import GroupBrokenError
 from dspark.models.engines.llama_cpp.rpc import servers
-from dspark.process import logs
+from dspark.process.output import logs
 
 if TYPE_CHECKING:
     from dspark.models.engines.llama_cpp.rpc.proxy import RpcProxy

@@ -10,7 +10,7 @@ from dspark.app.options.settings import HttpOptions, ModelOptions
 from dspark.app.serving import endpoints, process_setup, verifier_setup, worker_setup
 from dspark.app.serving.placement import RankPlacement
 from dspark.app.serving.verifier_setup import VerifierOptions
-from dspark.process.device_health import check_device
+from dspark.process.hardware.device_health import check_device
 
 if TYPE_CHECKING:
     from dspark.startup.pair import ModelPair

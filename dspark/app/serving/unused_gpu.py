@@ -4,7 +4,8 @@ from dspark.app.console import say
 from dspark.app.options.settings import ModelOptions
 from dspark.models.engines.engine import AUTO_LAYERS, LLAMA, ModelEngine
 from dspark.models.engines.llama_cpp import llama_install
-from dspark.process import nvidia, packages
+from dspark.process.hardware import nvidia
+from dspark.process.installation import packages
 
 
 def mention(options: ModelOptions, engine: ModelEngine | None = None) -> None:

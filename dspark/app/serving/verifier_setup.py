@@ -33,10 +33,10 @@ from dspark.app.serving.model_setup import ResolvedModel
 from dspark.errors import WeightsChangedError
 from dspark.models.engines.engine import PACKED, ModelEngine
 from dspark.models.files import kept_files
-from dspark.process import garbage
 from dspark.process.children import link as parent_link
-from dspark.process.device_health import check_device
-from dspark.process.packages import NEEDS_TORCH
+from dspark.process.hardware.device_health import check_device
+from dspark.process.installation.packages import NEEDS_TORCH
+from dspark.process.memory import garbage
 from dspark_proto.transports import Security
 from dspark_proto.transports.security import NO_SECURITY
 

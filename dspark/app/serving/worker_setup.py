@@ -19,9 +19,9 @@ from dspark.app.options.settings import (
     WorkerHttp,
 )
 from dspark.app.serving import connect_hint, link_keys, local_worker, pinned_names, process_setup
-from dspark.process import logs
 from dspark.process.children import link as parent_link
-from dspark.process.device_health import check_device
+from dspark.process.hardware.device_health import check_device
+from dspark.process.output import logs
 from dspark.startup.capacity import WORKER_SLOTS
 from dspark.startup.request import given_or
 from dspark_proto.transports.inproc import IN_PROCESS

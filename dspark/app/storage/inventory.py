@@ -19,8 +19,8 @@ from dspark.app.storage.items import (
 from dspark.hub import lm_studio, ollama
 from dspark.hub.hub_api import assets_folder
 from dspark.models.engines.llama_cpp.rpc import tensor_cache
-from dspark.process import addons
-from dspark.reports import tables
+from dspark.process.installation import addons
+from dspark.process.output import tables
 from dspark.startup.model_summary import ModelSummary
 
 

@@ -39,7 +39,7 @@ from dspark.errors import UserError
 from dspark.hub import addresses, gguf_names, local_paths, model_names, short_names, wrong_names
 from dspark.hub.model_names import ModelStore, ResolvedName
 from dspark.models.files.weight_files import visible_files
-from dspark.reports import tables
+from dspark.process.output import tables
 
 _MENTIONED_BYTES = 1_000_000
 """The size from which kept files are mentioned. A repository's models always share a few small ones."""

@@ -7,8 +7,9 @@ from dspark.app.storage.items import format_size
 from dspark.hub import catalog, short_names
 from dspark.models.engines.device import EngineDevice
 from dspark.models.engines.llama_cpp import library, llama_install
-from dspark.process import host_memory, nvidia
-from dspark.reports import tables
+from dspark.process.hardware import nvidia
+from dspark.process.memory import host_memory
+from dspark.process.output import tables
 from dspark.startup import catalog_fit
 from dspark.startup.catalog_fit import Suggestion
 

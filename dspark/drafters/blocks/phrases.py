@@ -29,7 +29,7 @@ from dspark.models.files import safetensors_file
 from dspark.models.files.weight_files import PHRASES
 from dspark.models.segments import Logits
 from dspark.native.kernels import address_of
-from dspark.process import derived_cache
+from dspark.process.files import derived_cache
 
 Floats = NDArray[np.float32]
 

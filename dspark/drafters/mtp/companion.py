@@ -26,7 +26,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.stored_tensor import as_floats
 from dspark.models.files.weight_files import GGUF_PART, gguf_files
-from dspark.process import shared_files
+from dspark.process.files import shared_files
 from dspark.targets.outline import SourceOutline
 
 _MTP = "mtp"

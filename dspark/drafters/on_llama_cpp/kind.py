@@ -38,7 +38,7 @@ from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS
 from dspark.models.files.weight_digests import file_digest
-from dspark.process import host_memory
+from dspark.process.memory import host_memory
 from dspark.targets.identity import token_map_hash
 from dspark.targets.outline import TargetOutline, tensor_filter
 from dspark_proto import Compatibility, Dtype

@@ -25,7 +25,7 @@ from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.stored_tensor import NewerFormat, StoredTensor
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS
-from dspark.process.user_folders import user_folder
+from dspark.process.files.user_folders import user_folder
 from dspark.targets.outline import SourceOutline, TargetOutline, is_tied
 
 _ABANDONED_S = 3600

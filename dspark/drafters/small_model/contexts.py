@@ -21,7 +21,7 @@ from dspark.drafters.small_model.branches import MAX_TREE_TOKENS, DraftTreeBranc
 from dspark.models.message_ends import message_ends
 from dspark.models.rollback import RollbackTracker
 from dspark.models.segments import ForwardResult, Logits, RecurrentTarget, Segment
-from dspark.process.device_health import if_memory_allows
+from dspark.process.hardware.device_health import if_memory_allows
 
 LINE_STATES = 3
 """The maximum number of state checkpoints in a line."""

@@ -2,7 +2,7 @@
 
 import re
 
-from dspark.process import packages
+from dspark.process.installation import packages
 
 _TASK = re.compile(r"(ForCausalLM|ForConditionalGeneration|LMHeadModel|Model)$")
 _NAMES = """

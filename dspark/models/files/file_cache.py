@@ -18,8 +18,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from dspark.process import derived_cache
-from dspark.process.shared_files import put_bytes
+from dspark.process.files import derived_cache
+from dspark.process.files.shared_files import put_bytes
 
 _CLOCK_TICK_S = 0.02
 """An upper bound on the step in which a kernel advances the times of files."""

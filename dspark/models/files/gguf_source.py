@@ -26,7 +26,7 @@ from dspark.models.files.weight_files import visible_files
 from dspark.models.shapes import target_shapes
 from dspark.models.text.gguf_vocabulary import NFC_KEY, GgufTokenizer
 from dspark.models.text.readout import read_gguf_readout
-from dspark.process import packages
+from dspark.process.installation import packages
 
 # Metadata key (llama.cpp's spelling) -> the name that chat templates know.
 _NAMED_TOKENS = {"unknown": "unk_token", "padding": "pad_token", "seperator": "sep_token", "mask": "mask_token"}

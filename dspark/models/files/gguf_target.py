@@ -17,7 +17,7 @@ from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.text import tokenizer as tokenizers
 from dspark.models.text.tokenizer import ChatTokenizer
-from dspark.process import derived_cache
+from dspark.process.files import derived_cache
 
 _VOCABULARY_CACHE_KIND = "gguf-vocabulary"
 

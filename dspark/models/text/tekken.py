@@ -9,7 +9,7 @@ from typing import Any
 from tokenizers import Tokenizer, processors
 
 from dspark.models.config import ModelConfigError, read_text
-from dspark.process.packages import install_command
+from dspark.process.installation.packages import install_command
 
 FILE = "tekken.json"
 

@@ -12,7 +12,7 @@ from typer import Option
 from dspark.app import console
 from dspark.app.options.common import complete_model
 from dspark.errors import UserError
-from dspark.process.api_keys import key_to_send
+from dspark.process.access.api_keys import key_to_send
 
 if TYPE_CHECKING:
     from dspark.offline.engine_client import EngineClient

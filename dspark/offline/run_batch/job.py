@@ -13,7 +13,7 @@ from dspark.offline.engine_client import EngineClient, InProcessReply, InProcess
 from dspark.offline.run_batch.input_file import LINE_FORMAT, BatchLine, CustomId, InputFile
 from dspark.offline.run_batch.output_file import OutputFile
 from dspark.offline.run_batch.server_client import ServerClient
-from dspark.process import live_line
+from dspark.process.output import live_line
 
 LOGGED_PROGRESS_INTERVAL_S = 10.0
 """The time between two lines of progress, where no terminal shows it."""

@@ -10,9 +10,8 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 from dspark import system
-from dspark.process import child_processes
 from dspark.process.calls.messages import CallReply, encode_header, read_message, write_message
-from dspark.process.children import link
+from dspark.process.children import child_processes, link
 
 Handler = Callable[..., CallReply]
 """A function of the child. It gets the call's payload, and then the call's arguments."""

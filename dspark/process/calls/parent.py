@@ -17,10 +17,10 @@ from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import Any
 
-from dspark.process import child_processes, progress
 from dspark.process.calls.messages import CallReply, encode_header, read_message, write_message
-from dspark.process.children import link
+from dspark.process.children import child_processes, link
 from dspark.process.children.child import Child
+from dspark.process.health import progress
 from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
 
 logger = logging.getLogger(__name__)

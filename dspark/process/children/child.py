@@ -21,9 +21,9 @@ from contextlib import suppress
 from typing import IO, Any
 
 from dspark import system
-from dspark.process import progress
 from dspark.process.children import link
 from dspark.process.children.link import ChildEvent, Message
+from dspark.process.health import progress
 from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
 
 KILL_TIMEOUT_S = 10.0

@@ -16,7 +16,7 @@ from enum import StrEnum
 from typing import Any
 
 from dspark import system
-from dspark.process import progress
+from dspark.process.health import progress
 
 VARIABLE = "DSPARK_PARENT_LINK"
 """The environment variable that tells a child where its link is."""

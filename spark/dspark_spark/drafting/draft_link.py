@@ -19,7 +19,7 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 
-from dspark.process.refusals import ModelNames
+from dspark.process.access.refusals import ModelNames
 from dspark.sampling.philox import Keys
 from dspark_proto import (
     Cause,

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from dspark.process.refusals import ModelNames
+from dspark.process.access.refusals import ModelNames
 from dspark_proto import HelloParameters
 from dspark_proto.transports.base import ClientTransport
 from dspark_spark.drafting.draft_link import DraftLink

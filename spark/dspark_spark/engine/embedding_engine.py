@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 
 from dspark.errors import HungError
 from dspark.models.text.pairs import PairFormat, TokenSequence
-from dspark.process import progress
+from dspark.process.health import progress
 from dspark_spark.engine.expected_times import ExpectedTimes, estimate_chunk_work
 from dspark_spark.monitoring.metrics import ServerMetrics
 

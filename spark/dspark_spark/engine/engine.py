@@ -35,7 +35,7 @@ from typing import cast
 from dspark.errors import GroupBrokenError
 from dspark.images.interface import ImageError
 from dspark.models.segments import Target
-from dspark.process.device_health import is_out_of_memory
+from dspark.process.hardware.device_health import is_out_of_memory
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logprobs import LogprobReader
 from dspark.sampling.processors import NothingLeftError, PolicyError

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 
-from dspark.process import logs
+from dspark.process.output import logs
 from dspark_spark.engine.api import Delta
 from dspark_spark.engine.events import Sink
 from dspark_spark.engine.scheduler import Entry

@@ -9,8 +9,9 @@ from typing import Any, Protocol, runtime_checkable
 
 from dspark.errors import GroupBrokenError, describe_error
 from dspark.models.segments import Target
-from dspark.process import garbage, logs
-from dspark.process.progress import Watchdog
+from dspark.process.health.progress import Watchdog
+from dspark.process.memory import garbage
+from dspark.process.output import logs
 from dspark_spark.engine.cache.hand_over import HandOverLimits
 from dspark_spark.engine.engine import Engine
 

@@ -15,8 +15,8 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from dspark.images.interface import ImageEncoder, NoImageEncoder
-from dspark.process.api_keys import KeyFile, key_digests
-from dspark.process.origins import origin_pattern
+from dspark.process.access.api_keys import KeyFile, key_digests
+from dspark.process.access.origins import origin_pattern
 from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.chat.media import ONLY_TEXT_MODEL
 from dspark_spark.engine.api import AsyncEngine

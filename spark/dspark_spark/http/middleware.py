@@ -17,8 +17,8 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from dspark.process import logs
-from dspark.process.api_keys import KeyFile, digest
+from dspark.process.access.api_keys import KeyFile, digest
+from dspark.process.output import logs
 from dspark_spark import page_files
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests.errors import ANTHROPIC_PATH, ApiError, answer_any, clip

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from dspark.process.origins import origin_pattern
+from dspark.process.access.origins import origin_pattern
 from dspark_spark.http.cross_origin import CorsPreflights, OriginHeaders
 from dspark_spark.http.server import make_server
 from dspark_spark.requests.errors import json_response, unavailable

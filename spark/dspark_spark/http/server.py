@@ -22,7 +22,7 @@ import uvicorn
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from dspark import system
-from dspark.process import event_loop_watch
+from dspark.process.health import event_loop_watch
 from dspark_proto.transports.secret_keys import tls_context
 from dspark_spark.http.connection import ConnectionLimits, LimitedConnection
 from dspark_spark.http.shutdown import SCOPE_KEY, OpenGenerations

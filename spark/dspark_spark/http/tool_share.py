@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import replace
 
-from dspark.process import logs
+from dspark.process.output import logs
 from dspark_spark.chat.conversation import Conversation
 from dspark_spark.requests.errors import ApiError
 from dspark_spark.requests.prompts import TokenizedPrompt

@@ -14,8 +14,8 @@ from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import Final
 
-from dspark.process import logs
-from dspark.process.alarms import Alarms
+from dspark.process.health.alarms import Alarms
+from dspark.process.output import logs
 from dspark_spark.drafting.leases import WorkerStatus
 
 logger = logging.getLogger(__name__)

@@ -24,8 +24,8 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
-from dspark.process.alarms import Alarms
-from dspark.process.process_metrics import ProcessCollector
+from dspark.process.health.alarms import Alarms
+from dspark.process.health.process_metrics import ProcessCollector
 from dspark_proto.transports.base import ProxyLostError
 from dspark_spark.drafting.decode_time import NO_DECODE_TIME, DecodeTime
 from dspark_spark.drafting.leases import WorkerState, WorkerStatus

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from dspark.process.streams import escape_line
+from dspark.process.output.streams import escape_line
 from dspark_spark.drafting.decode_time import DecodeTime
 
 _DOWN = {

@@ -11,7 +11,7 @@ import time
 from collections import deque
 from typing import Any
 
-from dspark.process import logs
+from dspark.process.output import logs
 from dspark_spark.monitoring.metrics import RoundRecord
 
 logger = logging.getLogger(__name__)

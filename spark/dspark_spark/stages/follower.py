@@ -19,7 +19,7 @@ from dspark.models.engines.packed.speed_probe import measure_products_per_s
 from dspark.native import step_library
 from dspark.parallel.group import RankGroup
 from dspark.parallel.message_link import MessageLink
-from dspark.process import garbage, host_memory
+from dspark.process.memory import garbage, host_memory
 from dspark_spark.ranks import plans
 from dspark_spark.ranks.named_caches import NamedCaches
 from dspark_spark.ranks.plan_checks import PlanChecker, PlanError

@@ -24,7 +24,7 @@ from dspark.models.engines.packed.stage import PackedStage
 from dspark.models.saved import Saved
 from dspark.models.segments import ForwardResult, Segment, Taps
 from dspark.parallel.connection import OutOfStepError
-from dspark.process.progress import EXPECTED_TIME_FACTOR
+from dspark.process.health.progress import EXPECTED_TIME_FACTOR
 from dspark_spark.engine.expected_times import ExpectedTimes, estimate_segments_work
 from dspark_spark.ranks import plans, stored_shares
 from dspark_spark.ranks.cache_leader import CacheHandle, CacheLeader

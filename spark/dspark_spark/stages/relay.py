@@ -21,7 +21,7 @@ from msgspec.msgpack import Decoder
 from dspark.parallel.connection import OutOfStepError, RankConnection
 from dspark.parallel.group import RankGroup
 from dspark.parallel.message_link import MessageLink
-from dspark.process.progress import StallTimer
+from dspark.process.health.progress import StallTimer
 from dspark_spark.stages import messages
 
 MAX_IN_FLIGHT = 3

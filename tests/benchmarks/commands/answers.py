@@ -9,7 +9,7 @@ import typer
 from dspark.app.options.common import DEFAULT_SPECULATIVE, Json, Speculative, Target, Threads
 from dspark.bench.options import AdaptiveDepth, progress
 from dspark.errors import UserError
-from dspark.reports import plots
+from dspark.process.output import plots
 from tests.benchmarks.commands.serving import MaxTokens
 
 

@@ -10,7 +10,7 @@ import typer
 
 from dspark.app.options.common import DEFAULT_SPECULATIVE, Json, Speculative
 from dspark.bench.options import progress
-from dspark.reports import plots
+from dspark.process.output import plots
 
 _LINK = re.compile(r"(?:fast|([1-9][0-9]{0,5}))(?:\+([0-9]{1,3}(?:\.[0-9]+)?))?")
 

@@ -9,7 +9,7 @@ import typer
 from dspark.app.options.common import Json
 from dspark.bench.options import progress, repetitions_option, split_options
 from dspark.errors import UserError
-from dspark.reports import plots
+from dspark.process.output import plots
 
 
 def bench_long_context(
@@ -28,7 +28,7 @@ def bench_long_context(
     as_json: Json = False,
 ) -> None:
     """Compare `dspark serve` with a peer from a short context to a long one: decoding, prefill and memory."""
-    from dspark.process.topology import default_threads
+    from dspark.process.hardware.topology import default_threads
     from tests.benchmarks import long_context, long_context_plot
     from tests.benchmarks.llama_servers import IK, LLAMA, Peer
 

@@ -8,7 +8,7 @@ import typer
 
 from dspark.app.options.common import DEFAULT_SPECULATIVE, Json, Speculative
 from dspark.bench.options import Cases, Prompts, PromptSet, progress, repetitions_option, split_options
-from dspark.reports import plots
+from dspark.process.output import plots
 
 _PeerModels = Annotated[
     list[Path] | None,
@@ -92,7 +92,7 @@ def peers(
 ) -> None:
     """Compare `dspark serve` with llama.cpp and ik_llama.cpp, on the same model and prompts, through HTTP."""
     from dspark.bench.peer_servers import ComparedCapacity
-    from dspark.process.topology import default_threads
+    from dspark.process.hardware.topology import default_threads
     from dspark.training.held_out import PROMPT_SETS
     from tests.benchmarks import peers as peers_benchmark
     from tests.benchmarks import peers_plot, peers_report

@@ -7,7 +7,7 @@ import typer
 
 from dspark.app.options.common import Device, Dtype, Json, KvCacheDtype, Quantization, Target, Threads
 from dspark.app.serving import standalone
-from dspark.process import device_health
+from dspark.process.hardware import device_health
 
 
 def perplexity(

@@ -56,7 +56,7 @@ def patch_memory(module):
 PATCHES = {
     "dspark_spark.engine.engine": patch_engine,
     "dspark_workers.server": patch_worker,
-    "dspark.process.host_memory": patch_memory,
+    "dspark.process.memory.host_memory": patch_memory,
 }
 
 

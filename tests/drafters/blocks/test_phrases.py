@@ -15,7 +15,7 @@ from dspark.drafters.blocks.phrases import BREAK, PhraseIndex
 from dspark.drafters.kind import DraftChain, DraftOutput, DraftPolicy, LoadSettings
 from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import PHRASES
-from dspark.process import derived_cache
+from dspark.process.files import derived_cache
 from dspark.random_models.tiny_pair import write_drafter, write_target
 from dspark.startup.speculative import DEFAULT_DRAFTER
 from dspark.targets.outline import open_outline

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 from dspark.errors import UserError
-from dspark.process.packages import install_command
+from dspark.process.installation.packages import install_command
 from tests.lab.chaos.catalogue import Case
 
 

@@ -23,7 +23,7 @@ from dspark.app.serving.local_worker import READY_PREFIX, ReservedPort
 from dspark.bench.endpoint_view import EndpointView
 from dspark.bench.processes import RestartableProcess, ask_process, process_tree
 from dspark.errors import UserError
-from dspark.process import shared_files
+from dspark.process.files import shared_files
 from tests.lab.chaos.pairs import Pair
 from tests.lab.chaos.prefix_folder import PrefixFolder
 from tests.lab.chaos.process_names import ENDPOINT, IMAGE_DECODER, IMAGE_ENCODER, JOINED_WORKER, LOCAL_WORKER

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import cycle, groupby, pairwise
 from typing import Any
 
-from dspark.reports import plots
+from dspark.process.output import plots
 from dspark.soak.acceptance import acceptance
 from tests.lab.chaos import process_names
 from tests.lab.chaos.endurance import sum_calm_drafts, usual_count, warm_up_s

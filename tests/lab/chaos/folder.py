@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from dspark.errors import UserError
-from dspark.reports import plots
+from dspark.process.output import plots
 from tests.lab.chaos.endurance import check_endurance
 from tests.lab.chaos.endurance_plot import draw
 from tests.lab.chaos.timeline import read_timeline

@@ -33,8 +33,8 @@ from random import Random
 from typing import Any, cast
 
 from dspark.errors import UserError
-from dspark.process.output_folders import refuse_to_overwrite
-from dspark.reports import plots
+from dspark.process.files.output_folders import refuse_to_overwrite
+from dspark.process.output import plots
 from dspark.soak.memory import SHORTEST_S, WARM_UP_S
 from dspark.system import termination_signals
 from tests.lab.chaos import report as reports

@@ -12,7 +12,7 @@ from contextlib import suppress
 import psutil
 
 from dspark.bench.processes import ask_process, process_state, process_tree, rss_kib
-from dspark.process.anonymous_memory import anonymous_kib
+from dspark.process.memory.anonymous_memory import anonymous_kib
 from dspark.soak.memory import MemoryTable
 from tests.lab.chaos.cluster import Cluster
 from tests.lab.chaos.history import History

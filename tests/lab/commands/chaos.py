@@ -136,7 +136,7 @@ def chaos(
 
 
 def _evaluate_saved_report(report: Path | None, plot: Path | None) -> dict[str, Any]:
-    from dspark.reports import plots
+    from dspark.process.output import plots
     from tests.lab.chaos import folder
 
     if report is None:

@@ -152,7 +152,7 @@ def sim(
 @contextmanager
 def _without_memory_warnings() -> Iterator[None]:
     """Silence the warnings about low memory, which would be about a simulated host."""
-    logger = logging.getLogger("dspark.process.device_health")
+    logger = logging.getLogger("dspark.process.hardware.device_health")
     logger.disabled = True
     try:
         yield

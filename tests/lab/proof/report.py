@@ -8,7 +8,7 @@ import html
 from pathlib import Path
 from typing import Any
 
-from dspark.reports import plots, tables
+from dspark.process.output import plots, tables
 from tests.lab.proof.verdicts import ALPHA, Proof
 
 MARKDOWN = "losslessness.md"

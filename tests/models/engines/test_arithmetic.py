@@ -26,7 +26,7 @@ from dspark.models.families import from_hf
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.models.shapes import target_shapes
 from dspark.native.step_library import usable_instructions
-from dspark.process.packages import torch_version
+from dspark.process.installation.packages import torch_version
 from dspark.random_models import tiny_hybrid
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.random_models.tiny_pair import hf_config

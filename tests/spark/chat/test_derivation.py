@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from dspark.models.text import chat_template
-from dspark.process import derived_cache
+from dspark.process.files import derived_cache
 from dspark_spark.chat.derivation import derive, layout
 from dspark_spark.chat.derivation.description import NAMED_SYNTAXES
 from dspark_spark.chat.format_detection import detect_chat_format

@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from dspark.process import progress
+from dspark.process.health import progress
 from dspark_spark.engine import runner as runner_module
 from dspark_spark.engine.events import StageOutput
 from dspark_spark.engine.runner import EngineRunner

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dspark.process import derived_cache
+from dspark.process.files import derived_cache
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.pacing.pass_times import PassTimes
 from dspark_spark.engine.pacing.stored_profile import StoredProfile

@@ -145,7 +145,7 @@ def test_no_sampling_is_advised_against_a_choice(source, config, typed):
 
 @pytest.mark.parametrize(("free_gib", "expected"), [(8, "(2.8 GB)"), (1, "whether a better one fits")])
 def test_the_named_default_model_keeps_its_sampling_and_points_to_a_better_one(monkeypatch, free_gib, expected):
-    monkeypatch.setattr("dspark.process.host_memory.free_bytes", lambda: free_gib << 30)
+    monkeypatch.setattr("dspark.process.memory.host_memory.free_bytes", lambda: free_gib << 30)
     advice = chat_advice.advise(default_pair.TARGET, "auto", SamplingDefaults())
     unnamed = generation_config(str(DEFAULT_DRAFTER), default_pair.TARGET)
     assert advice.sampling == {"temperature": unnamed["temperature"], "top_p": unnamed["top_p"]}

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import pytest
 
 from dspark.errors import UserError
-from dspark.process.api_keys import read_api_keys
+from dspark.process.access.api_keys import read_api_keys
 from dspark_spark.engine.api import Delta
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.connection import ConnectionLimits

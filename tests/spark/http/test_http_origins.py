@@ -6,7 +6,7 @@ import httpx
 import pytest
 
 from dspark.errors import UserError
-from dspark.process.origins import origin_pattern
+from dspark.process.access.origins import origin_pattern
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.placeholder import PlaceholderServer
 from tests.spark.http.conftest import running_endpoint

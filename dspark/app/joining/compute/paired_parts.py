@@ -18,7 +18,7 @@ from dspark.app.serving.split_server import RETRY_INTERVAL_S, PartSource, SplitS
 from dspark.errors import GroupBrokenError
 from dspark.models.config import ModelConfigError
 from dspark.parallel.group import RankGroup
-from dspark.process import logs
+from dspark.process.output import logs
 from dspark.startup.cache_limits import CacheLimits
 from dspark_spark.stages.pipeline import Pipeline
 

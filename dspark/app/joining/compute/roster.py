@@ -8,7 +8,7 @@ from typing import Any
 from dspark.app.joining.compute.status import FACTS_KEY, LAYOUT_FIELDS, ComputeStatus
 from dspark.app.joining.compute.steps import DismissStep
 from dspark.pairing.host import GuestState
-from dspark.process import logs
+from dspark.process.output import logs
 from dspark_proto.join.messages import COMPUTE
 
 logger = logging.getLogger(__name__)

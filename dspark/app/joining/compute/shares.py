@@ -16,7 +16,7 @@ from pathlib import Path
 from dspark.app.joining.compute.control import SHARE_PARTS
 from dspark.errors import UserError
 from dspark.pairing.store import default_folder
-from dspark.process import shared_files
+from dspark.process.files import shared_files
 from dspark.startup.memory_use import GIB
 
 _MAX_DRIFT_PARTS = 1.5

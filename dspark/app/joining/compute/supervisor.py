@@ -40,7 +40,7 @@ from dspark.app.serving.verifier_setup import VerifierRunner
 from dspark.errors import UserError
 from dspark.models.files import kept_files
 from dspark.parallel.group import RankGroup
-from dspark.process import logs
+from dspark.process.output import logs
 from dspark.startup.memory_use import GIB
 from dspark_spark.engine.cache.hand_over import HandOverLimits
 

@@ -40,7 +40,7 @@ from dspark.app.launcher.vllm_role import DRAIN_MARKER_VARIABLE, DRAIN_VARIABLE
 from dspark.app.router import control
 from dspark.app.serving.common_kv import ReplicaKvAdvice
 from dspark.errors import UserError
-from dspark.process import secret_files
+from dspark.process.access import secret_files
 from dspark_spark.requests import router_protocol
 
 Object = dict[str, Any]

@@ -7,7 +7,7 @@ from typing import Annotated, Any, ClassVar, Literal
 from typer import Option
 
 from dspark.app.options import common
-from dspark.process import progress
+from dspark.process.health import progress
 
 SHUTDOWN_TIMEOUT_VARIABLE = "DSPARK_SHUTDOWN_TIMEOUT"
 """The launcher gives its `stop_s` to each verifier in this variable."""

@@ -6,7 +6,7 @@ from typing import Annotated, ClassVar
 
 from typer import Option
 
-from dspark.process import logs
+from dspark.process.output import logs
 
 
 class LogLevel(StrEnum):

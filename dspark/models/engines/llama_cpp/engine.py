@@ -36,7 +36,8 @@ from dspark.models.text.gguf_vocabulary import NFC_KEY
 from dspark.models.text.readout import read_gguf_readout
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.native import step_library
-from dspark.process import host_memory, huge_pages, packages
+from dspark.process.installation import packages
+from dspark.process.memory import host_memory, huge_pages
 
 logger = logging.getLogger(__name__)
 

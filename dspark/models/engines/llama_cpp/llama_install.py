@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING
 
 from dspark.errors import UserError
 from dspark.models.engines.llama_cpp import library
-from dspark.process import nvidia, packages
+from dspark.process.hardware import nvidia
+from dspark.process.installation import packages
 
 if TYPE_CHECKING:
     from dspark.models.files.gguf_target import GgufSource

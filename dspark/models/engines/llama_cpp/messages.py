@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import NoReturn
 
 from dspark.errors import DeviceFailedError
-from dspark.process import logs
+from dspark.process.output import logs
 from dspark.system import termination_signals
 
 logger = logging.getLogger(__name__)

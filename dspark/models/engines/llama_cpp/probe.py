@@ -30,8 +30,8 @@ from dspark.models.engines.llama_cpp import library, messages
 from dspark.models.engines.llama_cpp.library import user_build
 from dspark.models.engines.llama_cpp.library.vocabulary import read_end_tokens
 from dspark.models.engines.llama_cpp.setup import LlamaLoadSettings
-from dspark.process.shared_files import put_bytes
-from dspark.process.user_folders import user_folder
+from dspark.process.files.shared_files import put_bytes
+from dspark.process.files.user_folders import user_folder
 
 TIMEOUT_S = 300
 _PROBE_VERSION = 5

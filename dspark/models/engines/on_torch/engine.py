@@ -21,7 +21,7 @@ from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Target
 from dspark.models.shapes import target_shapes
 from dspark.native import step_library
-from dspark.process import packages
+from dspark.process.installation import packages
 
 logger = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ from functools import cache
 
 from torch import Tensor
 
-from dspark.process.packages import install_command
+from dspark.process.installation.packages import install_command
 
 log = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from statistics import median
 from typing import NamedTuple
 
-from dspark.process import topology
+from dspark.process.hardware import topology
 
 logger = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 import numpy as np
 
 from dspark.native import numa, step_library
-from dspark.process import huge_pages
+from dspark.process.memory import huge_pages
 from dspark.system import address_of, anonymous_memory
 
 _STEP_BYTES = 8 * huge_pages.SIZE

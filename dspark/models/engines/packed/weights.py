@@ -23,7 +23,7 @@ from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.stored_tensor import NewerFormat, StackedTensors, StoredTensor, block_sizes, format_name
 from dspark.native import step_library
 from dspark.native.step_library import padded
-from dspark.process import huge_pages
+from dspark.process.memory import huge_pages
 from dspark.system import address_of, anonymous_memory, decommit
 
 _HUGE_PAGE = huge_pages.SIZE

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from dspark.process import derived_cache
+from dspark.process.files import derived_cache
 from dspark_spark.chat.derivation.description import DerivationError, DerivedFormat
 from dspark_spark.chat.tools.schema_rendering import probe_hidden_features
 from dspark_spark.chat.tools.selection import ToolDefinition

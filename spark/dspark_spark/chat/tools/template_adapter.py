@@ -15,7 +15,7 @@ from itertools import groupby, zip_longest
 from typing import Any
 
 from dspark.models.text.control_text import any_of
-from dspark.process import derived_cache
+from dspark.process.files import derived_cache
 from dspark_spark.chat import message_order
 from dspark_spark.chat.content_frames import with_further_parts
 from dspark_spark.chat.derivation.derive import cache_key, derive_format

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol
 
-from dspark.process import logs
+from dspark.process.output import logs
 from dspark_proto.transports import Security
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.leases import WorkerStatus

@@ -32,7 +32,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from dspark.process import logs
+from dspark.process.output import logs
 from dspark_spark.drafting.choice.speedup_meter import UPDATE_STEPS, SpeedupMeter
 from dspark_spark.drafting.choice.throughput import StepLog, StepSample
 from dspark_spark.drafting.choice.waits import (

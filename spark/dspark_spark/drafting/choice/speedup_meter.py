@@ -7,7 +7,7 @@ that both drafters have served, within a power of two.
 import logging
 from typing import NamedTuple
 
-from dspark.process import logs
+from dspark.process.output import logs
 from dspark_spark.drafting.choice import interference, throughput
 from dspark_spark.drafting.choice.throughput import NoisyEstimate, StepLog, StepSample
 

@@ -7,7 +7,7 @@ and each worker process that was quarantined.
 
 from collections.abc import Sequence
 
-from dspark.process.refusals import NO_ANSWER, NO_CONNECTION, ModelNames, explain, introduction, is_about_keys
+from dspark.process.access.refusals import NO_ANSWER, NO_CONNECTION, ModelNames, explain, introduction, is_about_keys
 from dspark_proto import (
     ErrorCode,
     Rejected,

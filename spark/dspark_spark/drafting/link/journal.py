@@ -6,7 +6,7 @@ A round that goes well logs nothing.
 import logging
 from collections.abc import Callable
 
-from dspark.process import logs
+from dspark.process.output import logs
 from dspark_proto import Negotiated
 from dspark_spark.drafting.leases import NS
 

@@ -23,7 +23,7 @@ from typing import cast
 from dspark.errors import GroupBrokenError, UserError
 from dspark.models.saved import TRANSFER_BLOCK, Saved
 from dspark.models.segments import RecurrentTarget, SavingTarget, Target
-from dspark.process.device_health import if_memory_allows
+from dspark.process.hardware.device_health import if_memory_allows
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.disk_writer import MAX_FILES_IN_FLIGHT, MIN_TOKENS, DiskWriter
 from dspark_spark.engine.cache.index import CachedText

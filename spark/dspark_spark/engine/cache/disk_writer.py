@@ -22,7 +22,7 @@ import numpy as np
 
 from dspark.models.saved import TRANSFER_BLOCK, RemoteSaved, Saved
 from dspark.models.segments import SavingTarget, Target
-from dspark.process.device_health import if_memory_allows
+from dspark.process.hardware.device_health import if_memory_allows
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.index import CachedText, round_down, round_up

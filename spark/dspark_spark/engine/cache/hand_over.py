@@ -25,7 +25,7 @@ from dspark.errors import GroupBrokenError
 from dspark.models.description import ModelDescription
 from dspark.models.saved import RemoteSaved, Saved
 from dspark.models.segments import RecurrentTarget, SavingTarget, Taps, Target
-from dspark.process import logs
+from dspark.process.output import logs
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.index import CachedState, CachedText, round_down
 from dspark_spark.engine.cache.prefix_cache import PrefixCache

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 from dspark.models.segments import RecurrentTarget, SavingTarget, Target
-from dspark.process.device_health import if_memory_allows
+from dspark.process.hardware.device_health import if_memory_allows
 from dspark_spark.engine.cache.pool import KVPool
 
 FREED_PIECES = 16

@@ -12,7 +12,7 @@ saved text that fits into one window.
 from typing import cast
 
 from dspark.models.segments import WindowTarget
-from dspark.process.device_health import if_memory_allows
+from dspark.process.hardware.device_health import if_memory_allows
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.index import CachedState, CachedText
 from dspark_spark.engine.cache.prefix_cache import PrefixHit

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Mapping
 
-from dspark.process import derived_cache
+from dspark.process.files import derived_cache
 
 _KIND = "pass-times"
 

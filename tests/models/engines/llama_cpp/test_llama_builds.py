@@ -17,7 +17,7 @@ from dspark.app.installing import staging
 from dspark.models.engines.footprint import Offload, OffloadedPart
 from dspark.models.engines.llama_cpp import engine
 from dspark.models.engines.llama_cpp.library import cuda_runtime, user_build
-from dspark.process import addons
+from dspark.process.installation import addons
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", reason="it links as Linux does")]
 

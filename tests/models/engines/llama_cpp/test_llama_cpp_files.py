@@ -20,7 +20,7 @@ from dspark.models.engines.llama_cpp import library, messages, probe
 from dspark.models.engines.llama_cpp.setup import LlamaLoadSettings
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.models.segments import Segment
-from dspark.process import huge_pages
+from dspark.process.memory import huge_pages
 from dspark.random_models.tiny_gguf import HIDDEN, VOCAB, write_gguf
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
@@ -149,7 +149,7 @@ class TestWithTheLibrary:
     @pytest.mark.parametrize(("files_free", "is_read"), [(2, True), (1.9, False)])
     def test_weights_are_read_into_huge_pages_unless_memory_is_short(self, files_free, is_read):
         program = (
-            "import sys; from dspark.process import host_memory; from dspark.models.engines import engine, register\n"
+            "import sys; from dspark.process.memory import host_memory; from dspark.models.engines import engine, register\n"
             "from dspark.targets.source import open_target\n"
             "host_memory.free_bytes = lambda: float(sys.argv[2])\n"
             "options = engine.ModelEngineOptions('llama.cpp', n_gpu_layers=0)\n"

@@ -20,7 +20,7 @@ from dspark import system
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.llama_cpp import messages
 from dspark.models.engines.llama_cpp.library import cuda_runtime, user_build
-from dspark.process import addons, packages
+from dspark.process.installation import addons, packages
 
 PINNED = "0.3.38"
 """The only release of llama-cpp-python that dspark works with."""

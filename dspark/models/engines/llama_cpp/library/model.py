@@ -22,7 +22,7 @@ from dspark.models.engines.llama_cpp.library.binding import bind, load_api, remo
 from dspark.models.engines.llama_cpp.rpc import servers
 from dspark.models.engines.llama_cpp.setup import MAX_DEVICES, LlamaLoadSettings
 from dspark.models.files import kept_files
-from dspark.process import huge_pages
+from dspark.process.memory import huge_pages
 
 _NEWER_LLAMA_CPP = (
     ": the model may be newer than this llama.cpp, so upgrade dspark, or see "

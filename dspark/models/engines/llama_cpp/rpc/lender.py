@@ -28,7 +28,7 @@ from dspark.models.engines.llama_cpp.rpc import child, wire
 from dspark.models.engines.llama_cpp.rpc.proxy import REPLY_TIMEOUT_S
 from dspark.models.engines.llama_cpp.rpc.tensor_cache import TensorCache
 from dspark.models.engines.llama_cpp.rpc.wire import RpcChannel, RpcCommand
-from dspark.process import host_memory
+from dspark.process.memory import host_memory
 
 logger = logging.getLogger(__name__)
 

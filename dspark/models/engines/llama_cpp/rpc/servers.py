@@ -111,7 +111,7 @@ def loading(proxies: Sequence[RpcProxy]) -> Iterator[Callable[[float], bool]]:
     """
     from rich import progress
 
-    from dspark.process.styled_console import StyledConsole
+    from dspark.process.output.styled_console import StyledConsole
 
     console = StyledConsole(stderr=True)
     sent_before = [proxy.sent_bytes for proxy in proxies]

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from dspark import system
-from dspark.process.user_folders import user_folder
+from dspark.process.files.user_folders import user_folder
 from dspark_proto.buffers import Buffer
 
 logger = logging.getLogger(__name__)

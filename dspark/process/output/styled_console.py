@@ -8,7 +8,7 @@ from rich.console import Console, ConsoleOptions, RenderableType
 from rich.segment import Segment
 from rich.text import Text
 
-from dspark.process import streams
+from dspark.process.output import streams
 
 
 class StyledConsole(Console):

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from dspark.errors import UserError
-from dspark.process import packages
+from dspark.process.installation import packages
 
 FORMATS = (".svg", ".png")
 BLUE = "#0969da"

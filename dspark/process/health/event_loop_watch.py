@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from dspark.errors import HungError
-from dspark.process import logs, progress
+from dspark.process.health import progress
+from dspark.process.output import logs
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from importlib import metadata
 
 from dspark import system
 from dspark.errors import UserError
-from dspark.process import nvidia
+from dspark.process.hardware import nvidia
 
 TORCH = "torch>=2.13,<2.17"
 NEEDS_TORCH = "needs torch, which is not installed"

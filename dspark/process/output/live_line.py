@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdo
 from typing import Any, TextIO, cast
 
 from dspark import system
-from dspark.process import logs, streams
+from dspark.process.output import logs, streams
 
 PERIOD_S = 1.0
 _DEFAULT_COLUMNS = 80

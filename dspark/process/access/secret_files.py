@@ -5,7 +5,7 @@ import secrets
 from pathlib import Path
 
 from dspark import system
-from dspark.process import shared_files
+from dspark.process.files import shared_files
 
 
 def generate() -> str:

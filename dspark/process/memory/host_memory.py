@@ -6,7 +6,7 @@ from pathlib import Path
 import psutil
 
 from dspark import system
-from dspark.process.control_groups import own_groups
+from dspark.process.memory.control_groups import own_groups
 
 MACOS_COMPRESSION_SAVING = 0.5
 """The share of other programs' memory that macOS is assumed to gain by compressing it."""

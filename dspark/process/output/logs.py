@@ -17,8 +17,8 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, NoReturn
 
-from dspark.process import streams
 from dspark.process.children import link
+from dspark.process.output import streams
 
 ACCESS = "dspark_spark.http.access"
 ROOTS = ("dspark", "dspark_proto", "dspark_spark", "dspark_workers")

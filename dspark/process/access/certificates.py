@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from dspark.process.alarms import Alarms
+    from dspark.process.health.alarms import Alarms
     from dspark_proto.transports import TlsFiles
 
 ALARM = "certificate_ending"

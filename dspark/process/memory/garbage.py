@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import chain, islice
 
-from dspark.process import huge_pages
+from dspark.process.memory import huge_pages
 
 _DEFAULT_THRESHOLD = gc.get_threshold()
 _LOADING_THRESHOLD = 20_000

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from dspark.errors import DeviceFailedError, GroupBrokenError, UserError
-from dspark.process import packages
+from dspark.process.installation import packages
 
 logger = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ import os
 import sys
 from pathlib import Path
 
-from dspark.process.user_folders import user_folder
+from dspark.process.files.user_folders import user_folder
 
 ROOT_VARIABLE = "DSPARK_ADDONS"
 MARKER_FILE = ".dspark-addon"

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dspark import system
-from dspark.process.control_groups import own_groups
+from dspark.process.memory.control_groups import own_groups
 
 MIN_RELATIVE_SPEED = 0.8
 """The fraction of the fastest core's speed from which a core counts as equally fast.

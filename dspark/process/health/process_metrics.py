@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import prometheus_client
 from prometheus_client.core import GaugeMetricFamily, Metric
 
-from dspark.process.anonymous_memory import METRIC, anonymous_kib
+from dspark.process.memory.anonymous_memory import METRIC, anonymous_kib
 
 
 class ProcessCollector(prometheus_client.ProcessCollector):

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from prometheus_client import CollectorRegistry, Gauge
 
-from dspark.process import logs
+from dspark.process.output import logs
 
 logger = logging.getLogger(__name__)
 

@@ -14,8 +14,8 @@ from pathlib import Path
 import xxhash
 
 from dspark import __version__
-from dspark.process.shared_files import put_bytes
-from dspark.process.user_folders import user_folder
+from dspark.process.files.shared_files import put_bytes
+from dspark.process.files.user_folders import user_folder
 
 FOLDER_VARIABLE = "DSPARK_DERIVED_CACHE"
 MAX_TOTAL_BYTES = 128 << 20

@@ -1,0 +1,1 @@
+"""Where a process keeps its files, and how it writes them safely."""

@@ -1,0 +1,1 @@
+"""This host's cores and GPUs, and whether a GPU has failed."""

@@ -1,0 +1,1 @@
+"""Whether a process is well: its alarms, its watchdogs and its metrics."""

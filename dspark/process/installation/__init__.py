@@ -1,0 +1,1 @@
+"""The optional packages and add-ons of this installation."""

@@ -1,1 +1,0 @@
-"""Tables and plots, for the reports of training, launcher and laboratory."""
