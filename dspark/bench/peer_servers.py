@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
+from dspark.app.pairing.network.store import FOLDER_VARIABLE as PAIRINGS
 from dspark.bench.endpoint_view import EndpointView
 from dspark.bench.processes import RestartableProcess, cpu_seconds, peak_rss_kib, process_tree, rss_kib
 from dspark.bench.streamed_completions import Body, RequestFailed, TimedCompletion, ask, ask_together, call
 from dspark.errors import UserError
-from dspark.pairing.store import FOLDER_VARIABLE as PAIRINGS
 from dspark.training.held_out import chat
 
 if TYPE_CHECKING:

@@ -197,7 +197,7 @@ def test_a_long_log_is_rotated_and_can_still_be_followed(monkeypatch, capsys):
 
 
 def test_a_public_server_gives_its_address_and_warns_without_a_key(monkeypatch):
-    monkeypatch.setattr("dspark.pairing.discovery.local_addresses", lambda: ["192.0.2.7"])
+    monkeypatch.setattr("dspark.app.pairing.network.discovery.local_addresses", lambda: ["192.0.2.7"])
     address, warning = endpoints.network_lines(HttpOptions(), ["0.0.0.0"])
     assert address.endswith(" http://192.0.2.7:8000")
     assert "--api-key-file" in warning

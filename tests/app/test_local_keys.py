@@ -5,8 +5,8 @@ import pytest
 from dspark.app.instances import registry
 from dspark.app.instances.children import ServerAccess
 from dspark.app.launcher import local_keys
+from dspark.app.pairing.network import discovery
 from dspark.app.serving.endpoints import local_url
-from dspark.pairing import discovery
 
 
 @pytest.mark.parametrize(

@@ -149,4 +149,4 @@ def test_plain_serving_imports_neither_the_launcher_nor_joining(packed_pair):
     output = subprocess.run([sys.executable, "-c", LIST_MODULES, *words], capture_output=True, text=True, check=True)
     modules = output.stdout.partition("modules:")[2].split()
     assert "dspark_spark.build" in modules
-    assert [name for name in modules if name.startswith(("dspark.app.launcher", "dspark.app.joining"))] == []
+    assert [name for name in modules if name.startswith(("dspark.app.launcher", "dspark.app.pairing"))] == []

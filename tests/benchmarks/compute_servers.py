@@ -31,13 +31,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from dspark.app.joining.compute.status import FACTS_KEY
+from dspark.app.pairing.compute.status import FACTS_KEY
+from dspark.app.pairing.network.store import FOLDER_VARIABLE
 from dspark.bench.peer_servers import START_TIMEOUT_S, ComparedCapacity, DsparkServer, dspark_child
 from dspark.bench.processes import RestartableProcess, bound_to, cpu_seconds, process_tree, rss_kib
 from dspark.bench.remote_pair import RoleCpus
 from dspark.bench.streamed_completions import Body, TimedCompletion, ask
 from dspark.errors import UserError
-from dspark.pairing.store import FOLDER_VARIABLE
 from dspark.process.access import secret_files
 from dspark_proto.join.messages import COMPUTE
 from tests.benchmarks.llama_servers import NEVER, LlamaServer, Peer

@@ -30,6 +30,7 @@ from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Any
 
+from dspark.app.pairing.network.store import FOLDER_VARIABLE
 from dspark.app.serving.local_worker import free_port
 from dspark.bench.against import THIS, compared
 from dspark.bench.cases import BenchCase, BenchPrompts
@@ -42,7 +43,6 @@ from dspark.bench.runner import BenchArm, BenchRunner
 from dspark.bench.serial_time import pass_logs
 from dspark.bench.speculation import BenchOptions
 from dspark.errors import UserError
-from dspark.pairing.store import FOLDER_VARIABLE
 from dspark.process.output import tables
 from tests.benchmarks import round_timeline
 from tests.benchmarks.round_timeline import TracedStep

@@ -71,7 +71,7 @@ class Nodes(SplitModel):
 
 class PairedRank(SplitModel):
     options = ("--compute=ranks",)
-    part_word = "dspark.app.joining.compute.rank_main"
+    part_word = "dspark.app.pairing.compute.rank_main"
 
     def start(self):
         self.start_pair(self.pair.target)

@@ -17,10 +17,10 @@ import httpx
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
-from dspark.app.joining.compute.layer_files import LayerFiles
+from dspark.app.pairing.compute.layer_files import LayerFiles
+from dspark.app.pairing.network.store import PairingStore
 from dspark.drafters.answers.folder import AnswerFile
 from dspark.drafters.answers.memory import AnswerMemory
-from dspark.pairing.store import PairingStore
 from dspark.targets.source import open_target
 from tests.compatibility.record_wire import ROOT, environment_for, started
 from tests.pairing.conftest import free_place

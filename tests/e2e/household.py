@@ -7,8 +7,8 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import httpx
 
+from dspark.app.pairing.network.store import PairingStore
 from dspark.bench.processes import RestartableProcess, process_tree
-from dspark.pairing.store import PairingStore
 from tests.support.processes import wait_until
 
 DEADLINE_S = 180
@@ -29,7 +29,7 @@ main()
 """Runs dspark with a limit of memory. While a file exists, streams last long enough for a fault to hit them."""
 HOLDING_LOADS = """
 import os, sys, time
-if "dspark.app.joining.compute.rank_main" in sys.orig_argv:
+if "dspark.app.pairing.compute.rank_main" in sys.orig_argv:
     from dspark.models.engines.packed.engine import PackedEngine
     load_stage = PackedEngine.load_stage
     def load_stage_once_released(*arguments):

@@ -11,10 +11,10 @@ import httpx
 import pytest
 
 from dspark.app.diagnostics import pool_table
+from dspark.app.pairing.network.store import PairingStore
 from dspark.bench.processes import RestartableProcess, process_tree
 from dspark.bench.serial_time import pass_logs
 from dspark.bench.streamed_completions import ask
-from dspark.pairing.store import PairingStore
 from tests.benchmarks import round_timeline
 from tests.lab.chaos.compute_cluster import GreedyReference
 from tests.lab.two_hosts import Cable, Machine, NoNamespacesError, TwoHosts
@@ -32,7 +32,7 @@ from dspark.app.cli import main
 main()
 """
 IGNORE_TIMINGS = """
-from dspark.app.joining.compute import layouts
+from dspark.app.pairing.compute import layouts
 from dspark_spark.drafting.choice import rules
 layouts.MIN_TURN_SPEEDUP = rules.MAX_HIDDEN_WAIT_SHARE = 1e9
 rules.MIN_TRIAL_SPEEDUP = rules.MIN_KEPT_SPEEDUP = rules.MIN_COMPUTE_GUEST_SPEEDUP = 0

@@ -15,8 +15,8 @@ from contextlib import ExitStack, closing
 import httpx
 import pytest
 
-from dspark.pairing.addresses import DEFAULT_PORT
-from dspark.pairing.store import PairingStore, fingerprint
+from dspark.app.pairing.network.addresses import DEFAULT_PORT
+from dspark.app.pairing.network.store import PairingStore, fingerprint
 from tests.launcher.hosts import Network
 from tests.manual.blocks import commands_in
 from tests.pairing.relays import spoil_pairing
@@ -28,7 +28,7 @@ PAGE = (ROOT / "docs/guides/machines-at-home.md").read_text("utf-8")
 SERVE, JOIN, CHAT, STATUS, *_, PAIRINGS, REVOKE = commands_in(PAGE)
 CODE = JOIN.split()[-1]
 UNHURRIED = """
-from dspark.pairing import dialing
+from dspark.app.pairing.network import dialing
 from dspark_proto.join import session
 from dspark_spark.drafting.choice import rules
 dialing.SEARCH_TIMEOUT_S, session.SILENCE_S = 60, 4
@@ -37,7 +37,7 @@ rules.MIN_TRIAL_SPEEDUP = rules.MIN_KEPT_SPEEDUP = 0
 """No measured time may decide who drafts, or whether a machine is found. A lost one is missed sooner."""
 IMPOSTOR = """
 import sys, time
-from dspark.pairing import addresses, codes, host, store
+from dspark.app.pairing.network import addresses, codes, host, store
 codes.new_code = lambda: codes.Code(int(sys.argv[1]), ("no", "guess"))
 host.fingerprint = lambda key: sys.argv[2]
 store.PairingStore().add("guest", bytes(32), "earlier")  # for which a host announces its fingerprint

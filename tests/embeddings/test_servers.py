@@ -14,7 +14,7 @@ import pytest
 from dspark.app.chat.client import ChatClient, ChatError
 from dspark.app.commands import chatting
 from dspark.app.instances import children, registry, served_models
-from dspark.pairing.store import PairingStore
+from dspark.app.pairing.network.store import PairingStore
 from tests.embeddings import models
 from tests.embeddings.models import compute_bert, token_ids, write_bert
 from tests.hub.other_programs import OWN_HOST, put

@@ -14,7 +14,7 @@ from unittest.mock import patch
 from msgspec import msgpack
 
 from dspark import system
-from dspark.app.joining.compute import control, probes, tls
+from dspark.app.pairing.compute import control, probes, tls
 from dspark.errors import GroupBrokenError, UserError
 from dspark.models.engines.packed import rows
 from dspark.parallel import encryption, rendezvous

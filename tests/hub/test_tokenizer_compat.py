@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from dspark.app.joining import task_files
+from dspark.app.pairing import task_files
 from dspark.models.text.tokenizer_files import tokenizer_file
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target

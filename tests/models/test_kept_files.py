@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 
 from dspark import system
-from dspark.app.joining import task_files
+from dspark.app.pairing import task_files
 from dspark.app.serving import pinned_names, verifier_setup
 from dspark.app.serving.local_worker import LocalWorker
 from dspark.errors import WeightsChangedError

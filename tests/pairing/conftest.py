@@ -11,11 +11,11 @@ import zmq
 from typer.testing import CliRunner
 
 from dspark.app import cli
-from dspark.pairing import sockets
-from dspark.pairing.addresses import HostAddress
-from dspark.pairing.guest import Connected, PairingGuest
-from dspark.pairing.host import PairingHost
-from dspark.pairing.store import PairingStore
+from dspark.app.pairing.network import sockets
+from dspark.app.pairing.network.addresses import HostAddress
+from dspark.app.pairing.network.guest import Connected, PairingGuest
+from dspark.app.pairing.network.host import PairingHost
+from dspark.app.pairing.network.store import PairingStore
 from dspark_proto.join.messages import DRAFTS
 from tests.support.processes import wait_until
 

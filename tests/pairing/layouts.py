@@ -2,13 +2,13 @@
 
 from dataclasses import replace
 
-from dspark.app.joining.compute.layouts import LayoutPlanner, MeasuredGuest
-from dspark.app.joining.compute.model_sizes import LayoutObstacles, ModelSizes
-from dspark.app.joining.compute.pass_log import PassLog, TimedPass
-from dspark.app.joining.compute.probes import LinkSpeed, ProbedPassTimes
-from dspark.app.joining.compute.speedups import HostBaseline, PassWork
+from dspark.app.pairing.compute.layouts import LayoutPlanner, MeasuredGuest
+from dspark.app.pairing.compute.model_sizes import LayoutObstacles, ModelSizes
+from dspark.app.pairing.compute.pass_log import PassLog, TimedPass
+from dspark.app.pairing.compute.probes import LinkSpeed, ProbedPassTimes
+from dspark.app.pairing.compute.speedups import HostBaseline, PassWork
+from dspark.app.pairing.network.host import GuestState
 from dspark.models.engines.layer_ranges import LayerCost, ModelCosts
-from dspark.pairing.host import GuestState
 from dspark.startup.memory_use import CacheShape
 from dspark.startup.stage_caches import CacheSizes
 from dspark_proto.join.messages import COMPUTE

@@ -6,14 +6,14 @@ from functools import partial
 
 import pytest
 
-from dspark.app.joining import borrowing, lending, paired_machines
 from dspark.app.options.settings import JoiningOptions, LendOptions, ModelOptions, ParallelismOptions
+from dspark.app.pairing import borrowing, lending, paired_machines
+from dspark.app.pairing.network.guest import Connected
+from dspark.app.pairing.network.store import PairingStore
 from dspark.app.serving import placement
 from dspark.errors import UserError
 from dspark.models.engines.engine import AUTO_LAYERS
 from dspark.models.engines.llama_cpp.rpc import servers, wire
-from dspark.pairing.guest import Connected
-from dspark.pairing.store import PairingStore
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.startup import memory, spread
 from dspark.startup.memory_use import GIB

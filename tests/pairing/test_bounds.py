@@ -8,8 +8,8 @@ from contextlib import ExitStack
 import pytest
 import zmq
 
-from dspark.pairing import incoming, link, listening
-from dspark.pairing.guest import Connected
+from dspark.app.pairing.network import incoming, link, listening
+from dspark.app.pairing.network.guest import Connected
 from dspark_proto.join import messages as m
 from dspark_proto.join import session
 from dspark_proto.join.session import JoinSession
@@ -20,7 +20,7 @@ from tests.support.processes import wait_until
 @pytest.mark.parametrize("port_offset", [0, 1])
 def test_silent_connections_are_bounded_and_keep_nobody_from_pairing(machines, monkeypatch, port_offset):
     monkeypatch.setattr(incoming, "HELLO_TIMEOUT_S", 600)
-    monkeypatch.setattr("dspark.pairing.invitation.EXCHANGE_TIMEOUT_S", 600)
+    monkeypatch.setattr("dspark.app.pairing.network.invitation.EXCHANGE_TIMEOUT_S", 600)
     host = machines.host(invite=True)
     address = machines.place.host, machines.place.port + port_offset
     closed = select.poll()

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.app.joining.compute import planning
-from dspark.app.joining.compute.model_sizes import LayoutObstacles
 from dspark.app.options.settings import ModelOptions, ParallelismOptions
+from dspark.app.pairing.compute import planning
+from dspark.app.pairing.compute.model_sizes import LayoutObstacles
 from dspark.app.serving import common_kv, model_setup, placement
 from dspark.models.engines.layer_ranges import LayerCost, ModelCosts
 from dspark.process.memory import host_memory

@@ -9,12 +9,12 @@ from unittest import mock
 
 import pytest
 
-from dspark.app.joining import joined
-from dspark.app.joining.compute import control, probes, service, shares, tls
-from dspark.app.joining.compute.refusing import refuse_offers
-from dspark.app.joining.compute.roster import GuestRoster
+from dspark.app.pairing import joined
+from dspark.app.pairing.compute import control, probes, service, shares, tls
+from dspark.app.pairing.compute.refusing import refuse_offers
+from dspark.app.pairing.compute.roster import GuestRoster
+from dspark.app.pairing.network.addresses import HostAddress
 from dspark.errors import UserError
-from dspark.pairing.addresses import HostAddress
 from dspark.process.health import progress
 from dspark_proto.join.task import Task
 from dspark_proto.transports.tls_identity import TlsIdentity

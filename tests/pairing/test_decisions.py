@@ -5,11 +5,11 @@ from dataclasses import replace
 
 import pytest
 
-from dspark.app.joining.compute import decisions, steps
-from dspark.app.joining.compute.layouts import RankLayout, StageLayout
-from dspark.app.joining.compute.model_sizes import LayoutObstacles
-from dspark.app.joining.compute.probes import LinkSpeed
-from dspark.app.joining.compute.speedups import LayoutSpeedup
+from dspark.app.pairing.compute import decisions, steps
+from dspark.app.pairing.compute.layouts import RankLayout, StageLayout
+from dspark.app.pairing.compute.model_sizes import LayoutObstacles
+from dspark.app.pairing.compute.probes import LinkSpeed
+from dspark.app.pairing.compute.speedups import LayoutSpeedup
 from tests.pairing.layouts import ANY_LAYOUT, GIB, MODEM, WIFI, make_machine, make_planner
 
 ONLY_RANKS = LayoutObstacles(None, "it cannot be cut")

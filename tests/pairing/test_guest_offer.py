@@ -9,12 +9,12 @@ from unittest import mock
 
 import pytest
 
-from dspark.app.joining import joined, task_cache
-from dspark.app.joining.compute import control, offers, probes, service
-from dspark.app.joining.compute.negotiation import GuestNegotiation
-from dspark.app.joining.task_cache import GIB, TaskCache
 from dspark.app.options.settings import ModelOptions
-from dspark.pairing.addresses import HostAddress
+from dspark.app.pairing import joined, task_cache
+from dspark.app.pairing.compute import control, offers, probes, service
+from dspark.app.pairing.compute.negotiation import GuestNegotiation
+from dspark.app.pairing.network.addresses import HostAddress
+from dspark.app.pairing.task_cache import GIB, TaskCache
 from tests.support.processes import wait_until
 
 
@@ -69,7 +69,7 @@ def test_the_offer_has_the_memory_limit_and_the_disk_space(negotiate, memory_gib
 @pytest.mark.parametrize("is_in_group", [True, False])
 def test_the_link_outlasts_an_outage_during_a_download_only_while_the_guest_computes(monkeypatch, is_in_group):
     monkeypatch.setattr(control, "ControlChannel", mock.Mock())
-    monkeypatch.setattr("dspark.app.joining.compute.negotiation.encode", lambda task: b"")
+    monkeypatch.setattr("dspark.app.pairing.compute.negotiation.encode", lambda task: b"")
     monkeypatch.setattr(GuestNegotiation, "_listen", mock.MagicMock())
     guests = mock.Mock()
     negotiation = GuestNegotiation(guests, mock.Mock(key=b"laptop"), stops_drafting=False)

@@ -12,12 +12,12 @@ from unittest import mock
 import pytest
 
 from dspark import __version__
-from dspark.app.joining import joined, task_cache, task_runner
-from dspark.app.joining.compute import control, service
-from dspark.app.joining.task_cache import GIB
 from dspark.app.options.settings import ModelOptions
-from dspark.pairing.addresses import HostAddress
-from dspark.pairing.guest import Connected, Disconnected
+from dspark.app.pairing import joined, task_cache, task_runner
+from dspark.app.pairing.compute import control, service
+from dspark.app.pairing.network.addresses import HostAddress
+from dspark.app.pairing.network.guest import Connected, Disconnected
+from dspark.app.pairing.task_cache import GIB
 from dspark_proto.join.messages import COMPUTE, Status
 from tests.proto.join_tasks import file, heard
 

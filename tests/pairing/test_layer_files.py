@@ -8,11 +8,11 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from dspark.app.joining import fetching, task_cache, task_files
-from dspark.app.joining.compute import control, service
-from dspark.app.joining.compute.layer_files import LayerFiles
-from dspark.app.joining.offering import TaskPublisher
-from dspark.app.joining.task_runner import model_path
+from dspark.app.pairing import fetching, task_cache, task_files
+from dspark.app.pairing.compute import control, service
+from dspark.app.pairing.compute.layer_files import LayerFiles
+from dspark.app.pairing.offering import TaskPublisher
+from dspark.app.pairing.task_runner import model_path
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.segments import Segment

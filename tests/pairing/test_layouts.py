@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.app.joining.compute.layouts import RankLayout, StageLayout
-from dspark.app.joining.compute.model_sizes import LayoutObstacles, find_obstacles
-from dspark.app.joining.compute.pass_log import PassLog, TimedPass
-from dspark.app.joining.compute.probes import LinkSpeed, ProbedPassTimes
-from dspark.app.joining.compute.speedups import NO_SPEEDUP, HostBaseline
 from dspark.app.options.settings import ComputeMode
+from dspark.app.pairing.compute.layouts import RankLayout, StageLayout
+from dspark.app.pairing.compute.model_sizes import LayoutObstacles, find_obstacles
+from dspark.app.pairing.compute.pass_log import PassLog, TimedPass
+from dspark.app.pairing.compute.probes import LinkSpeed, ProbedPassTimes
+from dspark.app.pairing.compute.speedups import NO_SPEEDUP, HostBaseline
 from dspark.startup.cache_limits import CacheLimits
 from dspark.startup.memory_use import CacheShape
 from dspark.startup.stage_caches import CacheSizes

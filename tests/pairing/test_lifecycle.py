@@ -9,14 +9,14 @@ import pytest
 
 from dspark import __version__
 from dspark.app.commands.pairing import _choose_host
-from dspark.app.joining.joined import JoinClient
-from dspark.app.joining.task_cache import TaskCache
 from dspark.app.options.settings import ModelOptions
+from dspark.app.pairing.joined import JoinClient
+from dspark.app.pairing.network import codes, guest, invitation_requests, ports
+from dspark.app.pairing.network.guest import Connected, Disconnected
+from dspark.app.pairing.network.host import PairingHost
+from dspark.app.pairing.network.store import PairingStore, fingerprint
+from dspark.app.pairing.task_cache import TaskCache
 from dspark.errors import UserError
-from dspark.pairing import codes, guest, invitation_requests, ports
-from dspark.pairing.guest import Connected, Disconnected
-from dspark.pairing.host import PairingHost
-from dspark.pairing.store import PairingStore, fingerprint
 from dspark_proto.join import pairing
 from dspark_proto.join.messages import MEMORY
 from dspark_proto.join.task import Task, TaskFile
@@ -26,7 +26,7 @@ from tests.support.processes import wait_until
 
 @pytest.fixture(autouse=True)
 def quick_polls(monkeypatch):
-    monkeypatch.setattr("dspark.pairing.host.POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr("dspark.app.pairing.network.host.POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(guest, "POLL_INTERVAL_S", 0.05)
 
 
@@ -41,7 +41,7 @@ def test_a_host_that_stops_does_not_say_that_its_guest_did(machines, caplog):
 def test_a_guest_before_0_9_is_refused_with_the_remedy(machines, monkeypatch):
     host, joiner = machines.paired()
     joiner.guest.close()
-    monkeypatch.setattr("dspark.pairing.link.__version__", "0.8.0")
+    monkeypatch.setattr("dspark.app.pairing.network.link.__version__", "0.8.0")
     machines.join()
     wait_until(lambda: host.guests[0].disconnect_reason == "it has dspark 0.8.0: install 0.9 or later there")
     assert host.guests[0].address is None

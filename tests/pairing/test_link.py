@@ -11,8 +11,8 @@ from contextlib import suppress
 
 import pytest
 
-from dspark.pairing.addresses import HostAddress
-from dspark.pairing.guest import Connected, Disconnected
+from dspark.app.pairing.network.addresses import HostAddress
+from dspark.app.pairing.network.guest import Connected, Disconnected
 from dspark_proto.join.messages import DRAFTS, PIECE, WINDOW_BYTES, Status
 from dspark_proto.join.task import Task
 from tests.pairing.conftest import dial, echo, says_back

@@ -6,9 +6,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from dspark.app.pairing.network import dialing, invitation, networks
+from dspark.app.pairing.network.addresses import HostAddress
 from dspark.errors import UserError
-from dspark.pairing import dialing, invitation, networks
-from dspark.pairing.addresses import HostAddress
 
 HARDWARE_PORTS = """
 Hardware Port: USB 10/100/1G/2.5G LAN

@@ -14,12 +14,12 @@ import pytest
 import zmq
 
 from dspark import __version__
+from dspark.app.pairing.network import discovery, guest, host, invitation, sockets
+from dspark.app.pairing.network.addresses import HostAddress
+from dspark.app.pairing.network.guest import Connected
+from dspark.app.pairing.network.link import PairedLink
+from dspark.app.pairing.network.store import PairingStore
 from dspark.errors import UserError
-from dspark.pairing import discovery, guest, host, invitation, sockets
-from dspark.pairing.addresses import HostAddress
-from dspark.pairing.guest import Connected
-from dspark.pairing.link import PairedLink
-from dspark.pairing.store import PairingStore
 from dspark.process.output.logs import RepeatedLineFilter
 from dspark_proto.join import messages as m
 from dspark_proto.join import pairing

@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
-from dspark.app.joining.compute import oversized
 from dspark.app.options.settings import ComputeMode, JoiningOptions
+from dspark.app.pairing.compute import oversized
 from dspark.parallel import paired
 from dspark.process.health import progress
 from dspark.process.memory import host_memory

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dspark.pairing.pacing import MAX_QUEUEING_DELAY_S, TransferPacer
+from dspark.app.pairing.network.pacing import MAX_QUEUEING_DELAY_S, TransferPacer
 from dspark_proto.join.messages import DRAFTS, WINDOW_BYTES
 from dspark_proto.join.session import JoinSession
 

@@ -4,9 +4,9 @@ from unittest import mock
 
 import pytest
 
-from dspark.app.joining.compute.negotiations import GuestNegotiations
-from dspark.app.joining.compute.steps import DismissStep
-from dspark.pairing.guest import Connected
+from dspark.app.pairing.compute.negotiations import GuestNegotiations
+from dspark.app.pairing.compute.steps import DismissStep
+from dspark.app.pairing.network.guest import Connected
 from dspark_proto.join.messages import COMPUTE, DRAFTS, MEMORY
 from dspark_proto.join.task import Task
 from tests.pairing.conftest import echo, run_pairings, says_back

@@ -2,7 +2,7 @@
 
 import tracemalloc
 
-from dspark.app.joining.compute import probes
+from dspark.app.pairing.compute import probes
 
 MAX_HEAP_BYTES = 1 << 20
 """Less than the smaller of the probes' two matrices."""

@@ -7,13 +7,13 @@ from contextlib import closing
 import pytest
 import zeroconf
 
-from dspark.app.joining import inviting
 from dspark.app.options.settings import JoiningOptions
-from dspark.pairing import dialing, discovery, guest, networks
-from dspark.pairing.addresses import HostAddress
-from dspark.pairing.guest import Connected, Disconnected
-from dspark.pairing.host import PairingHost
-from dspark.pairing.store import FOLDER_VARIABLE
+from dspark.app.pairing import inviting
+from dspark.app.pairing.network import dialing, discovery, guest, networks
+from dspark.app.pairing.network.addresses import HostAddress
+from dspark.app.pairing.network.guest import Connected, Disconnected
+from dspark.app.pairing.network.host import PairingHost
+from dspark.app.pairing.network.store import FOLDER_VARIABLE
 from dspark_proto.join.messages import COMPUTE, MEMORY
 from tests.launcher import hosts
 from tests.pairing.conftest import Joiner, echo, says_back
@@ -217,7 +217,7 @@ def test_dead_addresses_do_not_hold_up_the_pairing(two, monkeypatch):
         candidates |= {HostAddress("10.1.0.9"): False, CABLE: False}
 
     monkeypatch.setattr(discovery, "search", search)
-    monkeypatch.setattr("dspark.pairing.invitation.CONNECT_TIMEOUT_S", 600)
+    monkeypatch.setattr("dspark.app.pairing.network.invitation.CONNECT_TIMEOUT_S", 600)
     two.laptop.sh("ip neigh add 10.1.0.9 lladdr 02:00:00:00:00:09 dev eth0")
     assert two.join(two.serve(invite=True).code).next(Connected).address == CABLE
 

@@ -13,18 +13,18 @@ import numpy as np
 import pytest
 from huggingface_hub import constants
 
-from dspark.app.joining import fetching, task_files, task_runner
-from dspark.app.joining.drafting_guests import DraftingGuests
-from dspark.app.joining.joined import JoinClient
-from dspark.app.joining.offering import TaskPublisher
-from dspark.app.joining.task_cache import TaskCache
 from dspark.app.options.settings import AnswerMemoryOptions, DraftingOptions, ModelOptions
+from dspark.app.pairing import fetching, task_files, task_runner
+from dspark.app.pairing.drafting_guests import DraftingGuests
+from dspark.app.pairing.joined import JoinClient
+from dspark.app.pairing.network.host import GuestState
+from dspark.app.pairing.offering import TaskPublisher
+from dspark.app.pairing.task_cache import TaskCache
 from dspark.app.serving import standalone
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.mtp.stored import head_of, with_shared_matrices
 from dspark.hub import hub_api
 from dspark.models.files.weight_digests import END_BYTES
-from dspark.pairing.host import GuestState
 from dspark.process.children.restart import RestartPolicy
 from dspark.random_models import tiny_hybrid
 from dspark.targets.identity import tokenizer_hash
@@ -266,7 +266,7 @@ def test_nothing_is_digested_before_a_guest_is_there_nor_again_after_a_restart(t
         file.chmod(file.stat().st_mode)  # gives it a version that no earlier test has digested
     digested, hash_range = [], task_files.hash_range
     monkeypatch.setattr(task_files, "hash_range", lambda *piece: digested.append(piece) or hash_range(*piece))
-    monkeypatch.setattr("dspark.app.joining.offering.POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr("dspark.app.pairing.offering.POLL_INTERVAL_S", 0.001)
     two.serve(packed_pair.target, {"model": str(packed_pair.drafter)})
     looks, guests = [], type(two.host).guests
     monkeypatch.setattr(type(two.host), "guests", property(lambda host: looks.append(1) or guests.fget(host)))
@@ -426,7 +426,7 @@ def test_the_host_gives_no_byte_beyond_its_pieces(two, workers, packed_pair):
 
 
 def test_a_worker_that_does_not_load_in_time_fails(two, sibling_pair, monkeypatch):
-    monkeypatch.setattr("dspark.app.joining.task_runner.LOAD_TIMEOUT_S", 0)
+    monkeypatch.setattr("dspark.app.pairing.task_runner.LOAD_TIMEOUT_S", 0)
     two.serve(sibling_pair.target, {"method": "draft_model", "model": str(sibling_pair.drafter)})
     two.join()
     two.wait_for_phase("failed")
@@ -448,7 +448,7 @@ def test_a_guest_says_why_it_is_not_used(two, workers, sibling_pair, monkeypatch
     guests = DraftingGuests(two.host, two.pair)
     two.until(lambda: guests()[0].endpoint)
     lines = []
-    monkeypatch.setattr("dspark.app.joining.joined.say", lines.append)
+    monkeypatch.setattr("dspark.app.pairing.joined.say", lines.append)
     report_until(two, guests, "it is slow", lambda machine: lines)
     report_until(two, guests, None, lambda machine: len(lines) > 1)
     assert lines == ["this drafter is not used, because it is slow", "this drafter is in use"]

@@ -4,10 +4,10 @@ from unittest import mock
 
 import pytest
 
-from dspark.app.joining.compute import negotiations, probes
-from dspark.app.joining.compute.pass_log import PassLog
-from dspark.app.joining.compute.probes import MachineSpeed, ProbedPassTimes
-from dspark.app.joining.compute.trials import LayoutTrials
+from dspark.app.pairing.compute import negotiations, probes
+from dspark.app.pairing.compute.pass_log import PassLog
+from dspark.app.pairing.compute.probes import MachineSpeed, ProbedPassTimes
+from dspark.app.pairing.compute.trials import LayoutTrials
 from dspark.errors import UserError
 from tests.pairing.layouts import SIZES, WHOLE_TIMES, make_machine, make_planner, willing_guest
 

@@ -44,7 +44,7 @@ ALLOWED_BYPASSES = {
 INSTALLS_WRITER = re.compile(r"streams\.prepare\(\)|cli\.main\(|from dspark\.app\.cli import main")
 PROGRAMS_WITHOUT_WRITER = {
     "dspark/app/installing/trial.py": "its parent reads its output",
-    "dspark/app/joining/compute/rank_main.py": "its parent reads its output",
+    "dspark/app/pairing/compute/rank_main.py": "its parent reads its output",
     "dspark/app/launcher/agent.py": "the launcher reads its output",
     "dspark/app/launcher/inspection.py": "the launcher reads its output",
     "dspark/app/launcher/lifeline.py": "an agent reads its output",

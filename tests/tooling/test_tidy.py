@@ -222,7 +222,7 @@ def imported(path: Path) -> Iterator[str]:
     [
         ("dspark.app.cli", "dspark.bench.runner"),
         ("dspark.app.serving.unused_gpu", "dspark.app.launcher.gpus"),
-        ("dspark.app.serving.model_setup", "dspark.app.joining.borrowing"),
+        ("dspark.app.serving.model_setup", "dspark.app.pairing.borrowing"),
         ("dspark_workers.server", "dspark_spark.build"),
         ("dspark.models.files.gguf_source", "dspark.models.engines.register"),
         ("dspark.models.engines.packed.target", "dspark.models.engines.on_torch.decoder"),

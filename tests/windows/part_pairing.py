@@ -5,7 +5,7 @@ from contextlib import contextmanager
 import httpx
 import pytest
 
-from dspark.pairing.store import FOLDER_VARIABLE
+from dspark.app.pairing.network.store import FOLDER_VARIABLE
 from tests.e2e import roles
 from tests.pairing.conftest import free_place
 from tests.support.processes import child

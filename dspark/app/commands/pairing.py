@@ -14,9 +14,9 @@ from dspark.app.options.settings import LendOptions, LogOptions, ModelOptions
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
-    from dspark.pairing.addresses import HostAddress
-    from dspark.pairing.guest import HostChoice
-    from dspark.pairing.store import PairingStore
+    from dspark.app.pairing.network.addresses import HostAddress
+    from dspark.app.pairing.network.guest import HostChoice
+    from dspark.app.pairing.network.store import PairingStore
 
 
 def register(app: typer.Typer) -> None:
@@ -67,8 +67,8 @@ def join(
 
     The two find each other by themselves, and their link is encrypted. This machine loads what the other one asks for.
     """
-    from dspark.app.joining import joined, lending
-    from dspark.pairing.store import PairingStore
+    from dspark.app.pairing import joined, lending
+    from dspark.app.pairing.network.store import PairingStore
 
     if memory_gib is not None and not compute:
         raise UserError("--memory-gib limits what --compute offers: give both, or neither")
@@ -93,8 +93,8 @@ def _choose_host(store: PairingStore, arguments: str, *, lends: bool) -> tuple[H
     Raises UserError if the arguments are malformed. A machine that `lends` must select exactly one host, since that
     host can run any code on it.
     """
-    from dspark.pairing import codes
-    from dspark.pairing.addresses import parse_address
+    from dspark.app.pairing.network import codes
+    from dspark.app.pairing.network.addresses import parse_address
 
     name_or_address, code = codes.parse_host_and_code(arguments)
     if code is not None:
@@ -142,9 +142,9 @@ def pairings(
     as_json: Json = False,
 ) -> None:
     """List the machines that this one is paired with, change what they may do, invite another, or revoke a pairing."""
-    from dspark.app.joining import inviting, pairing_list
-    from dspark.pairing import invitation_requests
-    from dspark.pairing.store import PairingStore
+    from dspark.app.pairing import inviting, pairing_list
+    from dspark.app.pairing.network import invitation_requests
+    from dspark.app.pairing.network.store import PairingStore
     from dspark_proto.join.messages import COMPUTE, MEMORY
 
     store = PairingStore()

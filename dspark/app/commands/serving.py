@@ -132,7 +132,7 @@ def spark(
 
     lenders = None
     if joining.lenders:
-        from dspark.app.joining import paired_machines
+        from dspark.app.pairing import paired_machines
 
         lenders = context.with_resource(paired_machines.listen_with_secret(joining, link.secret_file))
     if lenders or target is None:

@@ -32,7 +32,7 @@ def _listens_at(record: registry.InstanceRecord, base_url: str) -> bool:
         return True
     if not record.listens_on_all_ipv4:
         return False
-    from dspark.pairing.discovery import local_addresses
+    from dspark.app.pairing.network.discovery import local_addresses
 
     return base_url in [f"http://{ip}:{record.port}" for ip in ("0.0.0.0", *local_addresses())]
 

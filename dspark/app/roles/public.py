@@ -40,7 +40,7 @@ def register(request: ServeRequest, endpoint: endpoints.BoundEndpoint, target: s
 
 def has_pairings() -> bool:
     """Return whether any machine is paired with this one as its guest."""
-    from dspark.pairing.store import PairingStore
+    from dspark.app.pairing.network.store import PairingStore
 
     try:
         return bool(PairingStore().pairings("guest"))

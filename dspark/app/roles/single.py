@@ -43,7 +43,7 @@ from dspark.startup.worker_origin import WorkerOrigin
 from dspark_proto.transports.endpoint import PLAIN_IPC, completed
 
 if TYPE_CHECKING:
-    from dspark.app.joining.paired_machines import PairedMachines
+    from dspark.app.pairing.paired_machines import PairedMachines
     from dspark.app.serving.embedding_server import EmbeddingServer
     from dspark.app.serving.split_server import PartSource
     from dspark.startup.described_target import DescribedTarget
@@ -213,7 +213,7 @@ def _listen_for_paired_machines(request: ServeRequest, resources: ExitStack) -> 
     has_default_options = joining == JoiningOptions()
     if joining == JoiningOptions(join_listen=JoiningOptions.OFF) or (has_default_options and not public.has_pairings()):
         return None
-    from dspark.app.joining import paired_machines
+    from dspark.app.pairing import paired_machines
 
     return resources.enter_context(paired_machines.listen(joining))
 

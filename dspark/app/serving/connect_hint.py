@@ -22,7 +22,7 @@ def lines(settings: WorkerSettings, endpoint: str) -> list[str]:
     hosts = [bound.host]
     remarks = []
     if bound.host in _EVERYWHERE:
-        from dspark.pairing.discovery import local_addresses
+        from dspark.app.pairing.network.discovery import local_addresses
 
         # Containers and virtual machines have their bridges in 172.16/12, which no other machine reaches.
         hosts = [*sorted(local_addresses(), key=lambda host: host.startswith("172.")), socket.gethostname()]

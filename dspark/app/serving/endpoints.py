@@ -500,7 +500,7 @@ def network_lines(http: HttpOptions, bound_ips: Sequence[str]) -> list[str]:
         return []
     lines = []
     if "0.0.0.0" in bound_ips:
-        from dspark.pairing.discovery import local_addresses
+        from dspark.app.pairing.network.discovery import local_addresses
 
         if urls := [f"http://{ip}:{http.port}" for ip in local_addresses()]:
             lines.append(f"  other devices:   {' or '.join(urls)}")

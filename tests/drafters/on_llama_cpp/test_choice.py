@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dspark.app.joining import task_files
+from dspark.app.pairing import task_files
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.on_llama_cpp import kind
 from dspark.errors import UserError
@@ -129,7 +129,7 @@ def test_a_companion_on_the_hub_is_planned_from_its_header_and_then_drafts(name,
 @pytest.mark.parametrize("name", ["glm", "step", "dspark"])
 @pytest.mark.usefixtures("unprobed")
 def test_a_joined_machine_drafts_alike_from_the_bytes_that_it_is_given(name, files, tmp_path, monkeypatch):
-    for module in ("dspark.app.joining.task_files", "dspark.models.files.weight_digests"):
+    for module in ("dspark.app.pairing.task_files", "dspark.models.files.weight_digests"):
         monkeypatch.setattr(f"{module}.END_BYTES", 4096)
     target, own = files(name)[0], []
     needs = started(target).pair.drafter.config.needs(open_outline(str(target)))

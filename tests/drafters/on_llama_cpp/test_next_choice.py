@@ -8,8 +8,9 @@ import gguf
 import numpy as np
 import pytest
 
-from dspark.app.joining.drafting_guests import DraftingGuests
 from dspark.app.options.settings import ModelOptions
+from dspark.app.pairing.drafting_guests import DraftingGuests
+from dspark.app.pairing.network.host import GuestState
 from dspark.app.serving import common_kv, model_setup, pinned_names
 from dspark.app.storage import pulling
 from dspark.drafters.on_llama_cpp import kind, weight_check
@@ -18,7 +19,6 @@ from dspark.models.engines.engine import ModelEngineOptions
 from dspark.models.engines.llama_cpp import llama_install, probe
 from dspark.models.files import kept_files
 from dspark.models.files.gguf_container import GgufContainer
-from dspark.pairing.host import GuestState
 from dspark.startup import drafter_choice, siblings, steps
 from dspark.startup.drafter_choice import CompanionTerms
 from dspark.startup.memory_use import MemoryAmount

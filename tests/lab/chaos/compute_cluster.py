@@ -28,12 +28,12 @@ from typing import ClassVar
 import numpy as np
 import psutil
 
-from dspark.app.joining.compute.status import FACTS_KEY
+from dspark.app.pairing.compute.status import FACTS_KEY
+from dspark.app.pairing.network.store import FOLDER_VARIABLE
 from dspark.app.serving.local_worker import ReservedPort
 from dspark.bench.endpoint_view import EndpointView
 from dspark.bench.processes import RestartableProcess, process_state, process_tree
 from dspark.models.segments import Segment
-from dspark.pairing.store import FOLDER_VARIABLE
 from dspark_proto.join.messages import COMPUTE
 from tests.lab.chaos.catalogue import LONG_PROMPT, Case, Lane
 from tests.lab.chaos.cluster import Cluster, command_of, common_options, start_endpoint

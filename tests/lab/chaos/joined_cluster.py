@@ -44,11 +44,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from dspark.app.pairing.network.store import FOLDER_VARIABLE, PairingStore
 from dspark.app.serving.local_worker import ReservedPort
 from dspark.bench.endpoint_view import EndpointView
 from dspark.bench.processes import RestartableProcess
 from dspark.bench.relay import RelayThread
-from dspark.pairing.store import FOLDER_VARIABLE, PairingStore
 from tests.lab.chaos.cluster import Cluster, command_of, common_options, start_endpoint
 from tests.lab.chaos.pairs import Pair
 from tests.lab.chaos.prefix_folder import PrefixFolder

@@ -4,9 +4,9 @@ from collections import Counter
 
 import pytest
 
-from dspark.app.joining.compute import backoffs
-from dspark.app.joining.compute.decisions import LayoutPolicy
-from dspark.app.joining.compute.layouts import LayoutPlanner
+from dspark.app.pairing.compute import backoffs
+from dspark.app.pairing.compute.decisions import LayoutPolicy
+from dspark.app.pairing.compute.layouts import LayoutPlanner
 from dspark.startup.stage_caches import CacheSizes
 from tests.lab.sim.households.drawing import draw_household
 from tests.lab.sim.households.evening import Evening

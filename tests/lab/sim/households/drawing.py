@@ -5,10 +5,10 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from random import Random
 
-from dspark.app.joining.compute.layouts import LayoutPlanner
-from dspark.app.joining.compute.model_sizes import LayoutObstacles, ModelSizes
-from dspark.app.joining.compute.probes import LinkSpeed, MachineSpeed
-from dspark.app.joining.compute.speedups import PassWork, estimate_baseline
+from dspark.app.pairing.compute.layouts import LayoutPlanner
+from dspark.app.pairing.compute.model_sizes import LayoutObstacles, ModelSizes
+from dspark.app.pairing.compute.probes import LinkSpeed, MachineSpeed
+from dspark.app.pairing.compute.speedups import PassWork, estimate_baseline
 from dspark.models.engines.layer_ranges import LayerCost, ModelCosts
 from dspark.startup.cache_limits import CacheLimits
 from dspark.startup.memory_use import GIB, CacheShape

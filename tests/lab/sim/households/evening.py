@@ -3,9 +3,9 @@
 from collections import Counter, deque
 from dataclasses import dataclass
 
-from dspark.app.joining.compute import control, offers, steps
-from dspark.app.joining.compute.decisions import ComputeOffer, LayoutPolicy
-from dspark.app.joining.compute.layouts import Layout, MeasuredGuest, RankLayout
+from dspark.app.pairing.compute import control, offers, steps
+from dspark.app.pairing.compute.decisions import ComputeOffer, LayoutPolicy
+from dspark.app.pairing.compute.layouts import Layout, MeasuredGuest, RankLayout
 from tests.lab.sim.households import rules
 from tests.lab.sim.households.drawing import EVENTFUL_S, Event, Guest, Happening, Household
 from tests.lab.sim.households.rules import BrokenRuleError

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from itertools import combinations, pairwise
 
-from dspark.app.joining.compute.layouts import Layout, LayoutPlanner, RankLayout
+from dspark.app.pairing.compute.layouts import Layout, LayoutPlanner, RankLayout
 from dspark.startup.cache_limits import CacheLimits
 from tests.lab.sim.households.drawing import HEADER_BYTES, Guest
 

@@ -1,0 +1,108 @@
+"""Waits at start-up for the guests without which the target does not fit, because the memory plan depends on them."""
+
+import math
+import time
+from collections.abc import Callable, Collection
+from contextlib import closing, suppress
+
+from dspark.app.console import say
+from dspark.app.pairing.compute import steps
+from dspark.app.pairing.compute.decisions import LayoutPolicy
+from dspark.app.pairing.compute.layouts import Layout, LayoutPlanner, MeasuredGuest
+from dspark.app.pairing.compute.negotiation import PairedGuests
+from dspark.app.pairing.compute.negotiations import GuestNegotiations
+from dspark.app.pairing.compute.probes import MachineSpeed
+from dspark.app.pairing.network.host import PairingHost
+from dspark.app.pairing.network.ports import FIRST_CONNECT_TIMEOUT_S, PortError
+from dspark.models.engines.engine import ModelEngine
+from dspark_proto.join.messages import COMPUTE, MEMORY
+
+POLL_INTERVAL_S = 0.2
+
+
+class StartupGuestSearch:
+    """Waits for enough guests to hold the target.
+
+    With `invites`, a new pairing code is printed after each new guest that is not enough. `report_wait` gets the reason
+    why the server cannot answer yet.
+    """
+
+    def __init__(
+        self, guests: PairedGuests, planner: LayoutPlanner, report_wait: Callable[[str], None], *, invites: bool
+    ) -> None:
+        self._guests = guests
+        self._host = guests.host
+        self._planner = planner
+        self._report_wait = report_wait
+        self._invites = invites
+        self._introduced_keys: set[bytes] = set()
+        self._has_newcomers = False
+        self._shortage: str | None = None
+        self._arrival_deadline_s = 0.0
+
+    def find_layout(self, engine: ModelEngine, host_speed: MachineSpeed, patience_s: float = math.inf) -> Layout | None:
+        """Return the first layout that holds the target, or None if no guest can come, or a lender comes first.
+
+        It also gives up once no pairing code has been open for `patience_s`.
+        """
+        give_up_at_s = time.monotonic() + patience_s
+        decisions = LayoutPolicy(lambda: self._planner, is_forced=self._planner.is_forced, fits_alone=False)
+        negotiations = GuestNegotiations(self._guests, engine, decisions, stops_drafting=False)
+        with closing(negotiations):
+            while True:
+                negotiations.watch()
+                awaits = any(COMPUTE in guest.last_services and guest.address is None for guest in self._host.guests)
+                match step := decisions.decide(time.monotonic(), negotiations.list_offers(), awaits=awaits):
+                    case steps.FetchStep(layout):
+                        negotiations.close("the server is still preparing the model")
+                        return layout
+                    case steps.MeasureStep(key):
+                        negotiations.measure(key, lambda negotiation: (negotiation.measure_link(), host_speed))
+                        self._announce_new_guests(decisions.machines.values())
+                    case steps.DismissStep():
+                        negotiations.dismiss(step)
+                    case steps.WaitStep(shortage):
+                        if self._host.code:
+                            give_up_at_s = time.monotonic() + patience_s
+                        if shortage is not None:
+                            if not self._may_guest_come() or time.monotonic() >= give_up_at_s:
+                                return None
+                            self._report_shortage(shortage, has_guests=bool(decisions.machines))
+                        time.sleep(POLL_INTERVAL_S)
+
+    def _may_guest_come(self) -> bool:
+        """Return whether a machine may still come to compute, and no lender has come instead."""
+        guests = self._host.guests
+        if self._host.code:  # a machine that has just used the code appears among the guests a little later
+            self._arrival_deadline_s = time.monotonic() + FIRST_CONNECT_TIMEOUT_S
+        may_come = time.monotonic() < self._arrival_deadline_s or any(COMPUTE in guest.allowed for guest in guests)
+        return may_come and not any(MEMORY in guest.services for guest in guests)
+
+    def _announce_new_guests(self, machines: Collection[MeasuredGuest]) -> None:
+        """Print the speed and link of each guest that is new."""
+        for machine in machines:
+            if machine.key not in self._introduced_keys:
+                self._introduced_keys.add(machine.key)
+                self._has_newcomers = True
+                say(f"{machine.name} has {machine.decode_speed:.0%} of this machine's speed, with {machine.link}")
+
+    def _report_shortage(self, shortage: str, *, has_guests: bool) -> None:
+        """Pass the reason to clients, and print it whenever the connected guests change it."""
+        self._report_wait(shortage)
+        if has_guests and (self._has_newcomers or shortage != self._shortage):
+            say(f"the model does not fit yet: {shortage}{self._ask_for_more()}")
+        self._has_newcomers = False
+        self._shortage = shortage
+
+    def _ask_for_more(self) -> str:
+        if self._planner.obstacles.stages:
+            return f". It can take only one machine, because {self._planner.obstacles.stages}"
+        if self._invites and self._has_newcomers and not self._host.code:
+            with suppress(PortError):
+                self._host.invite()
+        remedy = "" if self._host.code else ", with a code from `dspark pairings --invite` if it is not paired"
+        return f". On a further machine, run:  {format_join(self._host)}{remedy}"
+
+
+def format_join(host: PairingHost) -> str:
+    return f"dspark join {host.code} --compute" if host.code else "dspark join --compute"

@@ -1,0 +1,98 @@
+"""Lists the files that a guest downloads: all of the target for a rank, and only its layers for a pipeline stage.
+
+The pieces are cut wherever a file passes from one layer to another, whatever layers a guest is to get. So the host
+hashes the target once, and a guest whose range moves finds the pieces of its earlier layers on its disk.
+"""
+
+from collections.abc import Iterator
+from itertools import groupby
+from pathlib import Path
+from typing import NamedTuple
+
+from dspark.app.pairing import task_files
+from dspark.errors import UserError
+from dspark.hub.partial_model import places_in
+from dspark.models.config import DecoderConfig
+from dspark.models.engines.layer_ranges import find_layer
+from dspark.models.files import tensor_names
+from dspark.models.files.gguf_config import ROPE_TENSORS
+from dspark.models.files.gguf_source import find_block
+from dspark.models.files.ngram_table import GGUF_SCALE, GGUF_TABLE
+from dspark.models.files.target_source import TargetSource
+from dspark_proto.join.fields import shown
+from dspark_proto.join.task import BLOCK_BYTES, WEIGHTS, Task, TaskFile
+
+_TOO_LARGE = "the model's files exceed what a link can transfer: use --nnodes instead"
+_EVERY_STAGE = -1
+_NO_GUEST = -2
+"""Pseudo layer numbers: for the header and the rotary tables, and for the tensors that only the host reads."""
+
+
+class _Span(NamedTuple):
+    """A byte range of a file that belongs to a single layer."""
+
+    layer: int
+    start: int
+    stop: int
+
+
+class LayerFiles:
+    """The hashed files of a target. The constructor may read all of them. The methods raise UserError or OSError."""
+
+    def __init__(self, source: TargetSource) -> None:
+        self._name = shown(source.name)
+        self._config = source.config
+        self._spans: dict[Path, list[_Span]] = {}
+        try:
+            self.sources = task_files.describe_model(
+                source.path, lambda tensor: True, False, is_outline=False, list_cuts=self._list_cuts
+            )
+        except ValueError:
+            raise UserError(_TOO_LARGE) from None
+
+    def build_task(self, layers: range | None) -> Task:
+        """Return the task of a pipeline stage with these layers, or for None the task of a rank, which reads all."""
+        files = [self._select(file, layers) if layers else file for file in self.sources]
+        try:
+            return Task(number=0, target=self._name, target_files=tuple(files)).numbered()
+        except ValueError:
+            raise UserError(_TOO_LARGE) from None
+
+    def _select(self, file: TaskFile, layers: range) -> TaskFile:
+        path = self.sources[file]
+        if not WEIGHTS.fullmatch(file.name) or not isinstance(path, Path):
+            return file
+        spans = [span for span in self._spans[path] if span.layer in layers or span.layer == _EVERY_STAGE]
+        pieces = [
+            piece
+            for piece in file.pieces
+            if any(piece.offset < span.stop and span.start < piece.offset + piece.size for span in spans)
+        ]
+        return file.model_copy(update={"pieces": tuple(pieces)})
+
+    def _list_cuts(self, path: Path) -> set[int]:
+        """Return the block boundaries around each change of layer.
+
+        A block that two layers share is a separate piece.
+        """
+        spans = self._spans[path] = list(_find_spans(path, self._config))
+        edges = {edge for span in spans for edge in (span.start, span.stop)}
+        return {cut for edge in edges for cut in (edge - edge % BLOCK_BYTES, edge + -edge % BLOCK_BYTES)}
+
+
+def _find_spans(path: Path, config: DecoderConfig) -> Iterator[_Span]:
+    tensors = sorted((offset, size, _find_owner(name, config)) for name, (offset, size) in places_in(path).items())
+    yield _Span(_EVERY_STAGE, 0, tensors[0][0] if tensors else path.stat().st_size)
+    for layer, group in groupby(tensors, key=lambda tensor: tensor[2]):
+        places = [(offset, offset + size) for offset, size, _ in group]
+        yield _Span(layer, places[0][0], max(stop for _, stop in places))
+
+
+def _find_owner(name: str, config: DecoderConfig) -> int:
+    """Return the layer of a tensor, by its name in a GGUF or in a safetensors file."""
+    if name in ROPE_TENSORS:
+        return _EVERY_STAGE
+    if config.ngrams and name in (GGUF_TABLE, GGUF_SCALE):
+        return config.ngrams.layer
+    layers = (find_block(name), find_layer(tensor_names.unwrapped(name) or name))
+    return next((layer for layer in layers if layer is not None), _NO_GUEST)

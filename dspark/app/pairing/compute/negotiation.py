@@ -1,0 +1,210 @@
+"""The host's side of the negotiation with a guest, from the first measurement until the guest is dismissed."""
+
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+
+from dspark.app.options.settings import ParallelismOptions
+from dspark.app.pairing.compute import control, probes, tls
+from dspark.app.pairing.network.host import GuestState, PairingHost
+from dspark.app.pairing.offering import TaskPublisher
+from dspark.errors import UserError
+from dspark_proto.join.fields import shown
+from dspark_proto.join.messages import COMPUTE, encode
+from dspark_proto.join.task import Task
+from dspark_proto.transports.tls_identity import TlsIdentity
+
+NO_DRAFTING = "the plan is to compute with this one"
+
+
+@dataclass(frozen=True, slots=True)
+class PairedGuests:
+    """A server's paired machines, and the options with which they become its ranks."""
+
+    host: PairingHost
+    publisher: TaskPublisher
+    ranks: ParallelismOptions
+
+
+class TaskRefusedError(UserError):
+    """The guest cannot download its part. The negotiation stays open."""
+
+
+class GuestNegotiation:
+    """The control session with a guest that may compute a part of the target. Call `connect` and `measure_link` first.
+
+    The methods raise UserError or OSError. With `stops_drafting`, the guest does not draft between `connect` and
+    `close`: its drafter would disturb the measurements, and the host's cores are free between two passes anyway.
+    """
+
+    offer: control.Offer
+
+    def __init__(self, guests: PairedGuests, guest: GuestState, *, stops_drafting: bool) -> None:
+        self.guest = guest
+        self.is_connected = False
+        self.fetched_bytes = 0
+        """The bytes of the latest task that the guest has downloaded."""
+        self.leaves_at_s: float | None = None
+        """The monotonic deadline by which the guest leaves, once it has announced its departure."""
+        self._guests = guests
+        self._stops_drafting = stops_drafting
+        self._task_number: int | None = None
+        self._fetched_task_number: int | None = None
+        self._refusal: control.Refused | None = None
+        self._progress_at_s = 0.0
+        self._has_started = False
+        self._is_in_group = False
+        """Whether the guest computed in the current group when it was last assigned a task."""
+        self._stop_reason: str | None = None
+        self._on_stop: Callable[[str], None] = lambda reason: None
+        self._on_leave: Callable[[], None] | None = None
+        self._leave_lock = threading.Lock()
+        self._stack = ExitStack()
+        self._channel = self._stack.enter_context(closing(control.ControlChannel(guests.host.open(guest.key, COMPUTE))))
+        self._set_waiting(True)
+
+    def close(self, reason: str) -> None:
+        """Tell the guest why it does not compute, release everything, and let it draft again."""
+        with self._stack:
+            self.stop(reason)
+
+    def stop(self, reason: str) -> None:
+        """End the negotiation, and any group with this guest. Any thread may call this, and the first reason stands."""
+        self._channel.stop(reason)
+
+    def check(self) -> None:
+        """Raise StoppedError if the negotiation has ended."""
+        if not self._channel.has_reader:
+            self._channel.check()
+        elif self._stop_reason is not None:
+            raise control.StoppedError(self._stop_reason)
+
+    def call_on_stop(self, listener: Callable[[str], None]) -> None:
+        """Call `listener` with the reason when the negotiation ends. It replaces any earlier listener."""
+        self._on_stop = listener
+        if self._stop_reason is not None:
+            listener(self._stop_reason)
+
+    def call_on_leave(self, listener: Callable[[], None] | None) -> None:
+        """Call `listener` when the guest announces its departure. It replaces any earlier listener.
+
+        The guest then keeps computing until `close`, or until `leaves_at_s`. Without a listener nobody wants its KV
+        cache, so the announcement ends the negotiation.
+        """
+        with self._leave_lock:
+            self._on_leave = listener
+            is_leaving = self.leaves_at_s is not None
+        if is_leaving:
+            self._report_departure(listener)
+
+    def connect(self) -> None:
+        """Receive the guest's `offer`, and accept a TLS connection on the group's port for the link probe."""
+        self._channel.compare_releases()
+        if self._stops_drafting:
+            host = self._guests.host
+            host.exclude_from_drafting(self.guest.key, NO_DRAFTING)
+            self._stack.callback(host.exclude_from_drafting, self.guest.key, None)
+        identity = TlsIdentity.generate()
+        with self._listen() as listener:
+            self._port = listener.port
+            self._channel.send(control.Invite(identity.certificate, listener.port))
+            self.offer = self._channel.receive(control.Offer)
+            self._tls_context = tls.create_context(identity, self.offer.certificate, is_host=True)
+            self._probe_connection = self._stack.enter_context(listener.accept(self._tls_context, self.check))
+        self.is_connected = True
+
+        self._channel.has_reader = True
+        reader = threading.Thread(target=self._read_messages, name="partner", daemon=True)
+        reader.start()
+        self._stack.callback(reader.join)
+
+    def measure_link(self) -> probes.LinkSpeed:
+        with self._probe_connection:
+            return probes.measure_link(self._probe_connection)
+
+    def assign(self, task: Task, *, is_in_group: bool = False) -> None:
+        """Ask the guest to download a task, and return at once.
+
+        With `is_in_group`, the guest holds cached prefixes meanwhile, so its link must still survive an outage.
+        """
+        self._is_in_group = is_in_group
+        if task.number != self._task_number:
+            self._task_number = task.number
+            self._fetched_task_number = None
+            self._refusal = None
+            self.fetched_bytes = 0
+            self._set_waiting(not is_in_group)  # the sending may block
+            self._channel.send(control.Assign(encode(task)))
+        self._set_waiting(not is_in_group and self._fetched_task_number != task.number)
+        self._progress_at_s = time.monotonic()
+
+    def has_fetched(self) -> bool:
+        """Return whether the guest has the latest task. Raises TaskRefusedError or StoppedError."""
+        self.check()
+        if self._refusal is not None and self._refusal.task_number == self._task_number:
+            self._task_number = None
+            raise TaskRefusedError(shown(self._refusal.reason))
+        if self._fetched_task_number == self._task_number:
+            return True
+        deadline_s = self._guests.ranks.load_deadline_s
+        if time.monotonic() - self._progress_at_s > deadline_s:
+            raise control.StoppedError(f"its download has made no progress for {deadline_s:g} s")
+        return False
+
+    def start(self, settings: control.RankSettings | control.StageSettings) -> tuple[socket.socket, socket.socket]:
+        """Ask the guest to start a process on the latest task, and return its work and heartbeat connections."""
+        self._set_waiting(True)
+        with self._listen(self._port) as listener, ExitStack() as on_failure:
+            self._channel.send(control.Start(settings))
+            work = on_failure.enter_context(listener.accept(self._tls_context, self.check))
+            heartbeats = listener.accept(self._tls_context, self.check)
+            on_failure.pop_all()
+        self._has_started = True
+        self._set_waiting(False)
+        return work, heartbeats
+
+    def _set_waiting(self, is_waiting: bool) -> None:
+        """Let the link survive an outage only while the guest has a process, and the host awaits no reply from it."""
+        self._guests.host.set_computing(self.guest.key, self._has_started and not is_waiting)
+
+    def _listen(self, port: int | None = None) -> closing[tls.RankListener]:
+        """Open the group's port. It is closed between its uses, since other guests need it too."""
+        assert self.guest.address is not None
+        return closing(tls.RankListener(self._guests.host.address, self.guest.address, port))
+
+    def _read_messages(self) -> None:
+        try:
+            while True:
+                self._channel.wait(None)
+                message = self._channel.receive(control.Progress, control.Fetched, control.Refused, control.Leaving)
+                if isinstance(message, control.Fetched):
+                    self._set_waiting(not self._is_in_group and message.task_number != self._task_number)
+                    self._fetched_task_number = message.task_number
+                elif isinstance(message, control.Refused):
+                    self._set_waiting(not self._is_in_group and message.task_number != self._task_number)
+                    self._refusal = message
+                elif isinstance(message, control.Leaving):
+                    self._note_departure(message)
+                elif isinstance(message, control.Progress) and message.done_bytes != self.fetched_bytes:
+                    self.fetched_bytes = message.done_bytes
+                    self._progress_at_s = time.monotonic()
+        except control.StoppedError as error:
+            self._stop_reason = str(error)
+            self._on_stop(self._stop_reason)
+
+    def _note_departure(self, message: control.Leaving) -> None:
+        with self._leave_lock:
+            if self.leaves_at_s is not None:
+                return
+            self.leaves_at_s = time.monotonic() + message.within_s
+            listener = self._on_leave
+        self._report_departure(listener)
+
+    def _report_departure(self, listener: Callable[[], None] | None) -> None:
+        if listener is None:
+            self.stop(control.GUEST_LEAVES)
+        else:
+            listener()

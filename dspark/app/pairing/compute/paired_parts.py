@@ -1,0 +1,165 @@
+"""Passes the rank groups that the supervisor forms to the thread that loads the target.
+
+That is the main thread until there is an engine, and then the engine thread. Neither negotiates or decides anything.
+"""
+
+import logging
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from dspark.app.pairing.compute.engine_access import EngineAccess
+from dspark.app.pairing.compute.layouts import Layout, StageLayout
+from dspark.app.pairing.compute.roster import GuestRoster
+from dspark.app.serving.split_server import RETRY_INTERVAL_S, PartSource, SplitServer, TargetPlacement
+from dspark.errors import GroupBrokenError
+from dspark.models.config import ModelConfigError
+from dspark.parallel.group import RankGroup
+from dspark.process.output import logs
+from dspark.startup.cache_limits import CacheLimits
+from dspark_spark.stages.pipeline import Pipeline
+
+if TYPE_CHECKING:
+    from dspark_spark.build import LoadedVerifier
+    from dspark_spark.engine.cache.hand_over import HandOverLimits
+
+logger = logging.getLogger(__name__)
+
+POLL_INTERVAL_S = 0.2
+
+
+@dataclass(slots=True)
+class GroupDelivery:
+    """A group on its way to the loading thread. Without a `layout`, the current group only has to end."""
+
+    layout: Layout | None
+    group: RankGroup | None
+    limits: CacheLimits
+    failure: Future[str | None] = field(default_factory=Future)
+    """Resolves to the reason why the load has failed, or to None once it has succeeded."""
+    replacement: Future[None] | None = None
+    """The engine's task that would fetch this delivery, unless a load that is under way does so first."""
+    _abort_reason: str | None = None
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def abandon(self, reason: str, rank_at_fault: int | None = None) -> None:
+        """Make the load fail as soon as it can, unless it has ended. Any thread may call this."""
+        with self._lock:
+            if self.group is not None and not self.failure.done():
+                self._abort_reason = reason
+                self.group.heartbeats.end(reason, rank_at_fault)
+
+    def confirm(self) -> None:
+        """Report a successful load. After `abandon` it raises GroupBrokenError, so the engine keeps its prefixes."""
+        with self._lock:
+            self.report(self._abort_reason)
+        if self._abort_reason is not None:
+            raise GroupBrokenError(self._abort_reason)
+
+    def report(self, failure: str | None) -> None:
+        if not self.failure.done():
+            self.failure.set_result(failure)
+
+
+class PairedParts(PartSource):
+    """Supplies a `SplitServer` with groups of guests.
+
+    `whole_limits` are the unsplit target's cache limits, if it fits.
+    """
+
+    def __init__(self, roster: GuestRoster, whole_limits: CacheLimits | None, load_deadline_s: float) -> None:
+        self.can_serve_alone = whole_limits is not None
+        self.max_wait_s = load_deadline_s
+        self._roster = roster
+        self.access: EngineAccess | None = None
+        """Access to the running engine, or None while there is no engine."""
+        self.shortage: str | None = None
+        """Why no group can be formed, or None."""
+        self.progress = "its machines are being measured"
+        """What a target that is down waits for, if there is no `shortage`."""
+        self.load_count = 0
+        """The number of loads that have begun, including reloads of the unsplit target after a lost guest."""
+        self.settled_load_count: int | None = None
+        """The `load_count` at which the supervisor found the layout settled, or None if it may still change."""
+        self._whole_limits = whole_limits
+        self._delivery: GroupDelivery | None = None
+        self._delivered = threading.Condition()
+
+    def deliver(self, delivery: GroupDelivery, server: SplitServer, hand_over: HandOverLimits | None) -> None:
+        """Ask the loading thread to load the target in the delivery's layout, and to take over its group."""
+        with self._delivered:
+            self._delivery = delivery
+            delivery.replacement = server.replace_target(hand_over)
+            self._delivered.notify()
+
+    @contextmanager
+    def form_group(self, server: SplitServer) -> Iterator[TargetPlacement]:
+        delivery = self._await_delivery(server)
+        self.load_count += 1
+        layout = delivery.layout
+        group = delivery.group
+        if self.access is not None:
+            self.access.begin_log(layout)
+        try:
+            if group is not None and isinstance(layout, StageLayout):
+                yield TargetPlacement(Pipeline(group), layout.layers, delivery.limits, delivery.confirm)
+            else:
+                yield TargetPlacement(group, (), delivery.limits, delivery.confirm)
+        except Exception as error:
+            is_loading = not delivery.failure.done()
+            delivery.report(str(error) or type(error).__name__)
+            # after any error, fall back to the unsplit target
+            if is_loading and group is not None and self.can_serve_alone:
+                raise GroupBrokenError(str(error)) from None
+            raise
+        finally:
+            if group is not None:
+                group.close()
+
+    def _await_delivery(self, server: SplitServer) -> GroupDelivery:
+        while True:
+            with self._delivered:
+                if self._delivery is None and self._whole_limits is not None:
+                    return GroupDelivery(None, None, self._whole_limits)
+                if self._delivery is None:
+                    server.report_wait(self.shortage or self.progress, refuses_requests=self.shortage is not None)
+                    self._delivered.wait(POLL_INTERVAL_S)
+                    continue
+                delivery = self._delivery
+                self._delivery = None
+            if delivery.replacement is not None:
+                delivery.replacement.cancel()
+            if delivery.layout is None and not self.can_serve_alone:
+                delivery.report(None)
+                continue
+            if not self.can_serve_alone:
+                server.report_loading(f"it is being loaded as {delivery.layout}")
+            return delivery
+
+    @contextmanager
+    def watch(self, server: SplitServer, spark: LoadedVerifier) -> Iterator[None]:
+        self._roster.publish_in(spark.group_facts)
+        overlong = spark.engine.core.overlong
+        overlong.max_wait_s = self.max_wait_s
+        overlong.expects_other_target = lambda: self.settled_load_count != self.load_count and not server.is_draining
+        self.access = EngineAccess(spark)
+        try:
+            yield
+        finally:
+            overlong.expects_other_target = lambda: False
+            self.access.close()
+            self.access = None
+
+    def explain_failure(self, error: Exception) -> str | None:
+        return str(error) if isinstance(error, GroupBrokenError) and not self.can_serve_alone else None
+
+    def report_retry(self, reason: str) -> None:
+        logger.error("%s; the model is loaded again as soon as it can be", reason, extra=logs.event("compute_lost"))
+
+    def find_retry_pause_s(self, error: Exception) -> float | None:
+        if isinstance(error, ModelConfigError):
+            return None
+        return 0.0 if isinstance(error, GroupBrokenError) else RETRY_INTERVAL_S

@@ -1,0 +1,85 @@
+"""Gives the layout planner its inputs: the served model with its memory plan."""
+
+import math
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from dspark.app.pairing.compute import probes
+from dspark.app.pairing.compute.layouts import LayoutPlanner
+from dspark.app.pairing.compute.model_sizes import LayoutObstacles, ModelSizes
+from dspark.app.pairing.compute.speedups import estimate_baseline
+from dspark.app.serving import process_setup
+from dspark.startup.memory_use import CacheShape
+from dspark.startup.stage_cuts import count_layer_bytes
+
+if TYPE_CHECKING:
+    from dspark.app.pairing.compute.oversized import FixedSplit
+    from dspark.app.serving.verifier_setup import VerifierRunner
+
+_NOMINAL_SPEED = probes.MachineSpeed(weights_per_s=1e10, products_per_s=1e11)
+_TAP_BYTES = 4
+"""The bytes per value of a token's taps: two while its request runs, and two in the prefix cache."""
+
+
+def make_planner(
+    verifier: VerifierRunner, start: FixedSplit | None, obstacles: LayoutObstacles, *, is_forced: bool
+) -> LayoutPlanner:
+    """Return the planner of a server's target. `start` is given if the target does not fit this machine.
+
+    Otherwise the caller replaces the planner's baseline with a fit to real passes.
+    """
+    model = verifier.model
+    caches = model.cache_sizes
+    if start is None:
+        # The planned context must fit every layout. Within that limit, layers are divided by the machines' speeds.
+        one_context = CacheShape(model.planned.slots, model.planned.max_context, model.planned.max_context)
+        caches = replace(caches, smallest=one_context, preferred=one_context)
+    else:
+        offloaded_tokens = int(caches.planned.offload_bytes / max(1, start.planner.sizes.position_bytes))
+        preferred = caches.preferred._replace(kv_cache_tokens=caches.planned.kv_cache_tokens + offloaded_tokens)
+        caches = replace(caches, smallest=start.planner.sizes.caches.smallest, preferred=preferred)
+    sizes = ModelSizes.of(model.pair.engine, caches)
+    model.pair.engine.source.close()  # the sizes have read a GGUF's large header again
+    drafter_bytes, drafter_position_bytes = _count_drafter_bytes(verifier)
+    ends = sizes.costs.ends._replace(position_bytes=drafter_position_bytes)
+    sizes = replace(sizes, costs=sizes.costs._replace(ends=ends))
+
+    if start is None:
+        return LayoutPlanner(
+            sizes=sizes,
+            baseline=estimate_baseline(sizes.work, sizes.costs, _NOMINAL_SPEED),
+            obstacles=obstacles,
+            is_forced=is_forced,
+            host_bytes=math.inf if caches.largest == caches.planned else _count_planned_bytes(sizes),
+            fits_host=True,
+        )
+    # The server must not wait for more guests than it has asked for. So the drafter's smallest KV cache comes from the
+    # safety margin, and so do its weights if the first guests leave no room for them.
+    host_bytes = start.planner.host_bytes + drafter_position_bytes * caches.smallest.kv_cache_tokens
+    planner = replace(start.planner, sizes=sizes, obstacles=obstacles, host_bytes=host_bytes, is_starting=False)
+    beside_drafter = replace(planner, host_bytes=host_bytes - drafter_bytes)
+    return beside_drafter if beside_drafter.choose(start.layout.guests) else planner
+
+
+def _count_drafter_bytes(verifier: VerifierRunner) -> tuple[float, int]:
+    """Return the memory that drafting takes on this machine: for weights, and for each token of the KV pool."""
+    model = verifier.model
+    if model.pair.drafter is None:
+        return 0, 0
+    spec = model.pair.drafter.config
+    weight_bytes: float = 0
+    position_bytes = _TAP_BYTES * spec.tap_width
+    if verifier.drafts_locally:
+        footprint = spec.footprint(process_setup.draft_engine_options(model.requested))
+        weight_bytes = footprint.weight_bytes
+        position_bytes += int(footprint.position_bytes)
+    # a draft window keeps both within the safety margin
+    return weight_bytes, 0 if spec.draft_window else position_bytes
+
+
+def _count_planned_bytes(sizes: ModelSizes) -> float:
+    """Return the memory that the plan has given to the whole target and its caches."""
+    planned = sizes.caches.planned
+    shape = CacheShape(planned.slots, planned.max_context, planned.kv_cache_tokens)
+    parts = (*sizes.costs.layers, sizes.costs.ends)
+    return sum(count_layer_bytes(part, shape) for part in parts) + planned.offload_bytes

@@ -1,0 +1,78 @@
+"""The steps that `LayoutPolicy.decide` returns. Each docstring names the methods that take the step's outcome."""
+
+from dataclasses import dataclass
+from typing import Literal
+
+from dspark.app.pairing.compute.layouts import Layout
+
+
+@dataclass(frozen=True, slots=True)
+class WaitStep:
+    """Do nothing for a moment. `shortage` says why the target is down, if the guests cannot hold it."""
+
+    shortage: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class MeasureStep:
+    """Open a negotiation with a guest, and measure it. Report `on_measured` or `on_failed`."""
+
+    key: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class DismissStep:
+    """End the negotiation with a guest, and say why on both machines. Nothing is reported."""
+
+    key: bytes
+    state: Literal["standby", "declined", "lost"]
+    reason: str
+    is_news: bool = True
+    """Whether to warn the user. An announced departure and a repeated refusal are not news."""
+
+
+@dataclass(frozen=True, slots=True)
+class FetchStep:
+    """Have the guests download their parts, while any current layout computes. This step repeats until they finish.
+
+    Report `on_fetched` once all have them, or else `on_refused`, `on_failed` or `on_host_failed`.
+    """
+
+    layout: Layout
+
+
+@dataclass(frozen=True, slots=True)
+class LoadStep:
+    """Hand the cached prefixes over, end the current group, and load the target in `layout`.
+
+    Without a layout, the host loads the target unsplit if it fits, and otherwise leaves it down. Report `on_loaded` or
+    `on_load_failed`. If the current target is still there, report `on_failed`, `on_leaving` or `on_host_failed`.
+    """
+
+    layout: Layout | None
+
+
+@dataclass(frozen=True, slots=True)
+class MeasureRealSpeedsStep:
+    """Find the guests' speeds relative to the host in real passes. Report `on_real_speeds` or `on_lost`."""
+
+    layout: Layout
+
+
+@dataclass(frozen=True, slots=True)
+class TimePassesStep:
+    """Time the passes of the split target. Report `on_timed` or `on_lost`."""
+
+    layout: Layout
+
+
+@dataclass(frozen=True, slots=True)
+class AnnounceStep:
+    """Say that the guests compute in this layout, which has passed its trials. Nothing is reported."""
+
+    layout: Layout
+
+
+LayoutStep = (
+    WaitStep | MeasureStep | DismissStep | FetchStep | LoadStep | MeasureRealSpeedsStep | TimePassesStep | AnnounceStep
+)

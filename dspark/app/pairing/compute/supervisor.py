@@ -1,0 +1,328 @@
+"""The thread that splits a server's target with its guests: it executes the steps that `decisions` returns.
+
+Invariants:
+
+- A guest that cannot connect to the group's port never pauses the server.
+- The server answers while guests download. Requests wait only while something is timed and while a target loads.
+- The host of a target that does not fit it never packs more than its part.
+- Whatever ends a group, running requests continue from their committed tokens: on the unsplit target if that fits the
+  host, and otherwise on the next group.
+- A request that the current target's KV pool cannot hold waits until the layout has settled.
+- No download and no new group begins while a guest of the current group is silent, since that would cost its caches.
+- Requests do not wait for the load of a layout with a guest that has announced its departure, or is known to be frozen.
+- A server that drains changes nothing more, so its group lasts even if the guests were told to stop too.
+"""
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import wait
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property
+
+from dspark import system
+from dspark.app.pairing.compute import planning, steps
+from dspark.app.pairing.compute.decisions import LayoutPolicy
+from dspark.app.pairing.compute.layouts import Layout, LayoutPlanner, RankLayout
+from dspark.app.pairing.compute.model_sizes import LayoutObstacles
+from dspark.app.pairing.compute.negotiation import GuestNegotiation, PairedGuests
+from dspark.app.pairing.compute.negotiations import STOPPED, GuestFailedError, GuestNegotiations, describe
+from dspark.app.pairing.compute.oversized import FixedSplit
+from dspark.app.pairing.compute.paired_parts import GroupDelivery, PairedParts
+from dspark.app.pairing.compute.probes import LinkSpeed, MachineSpeed
+from dspark.app.pairing.compute.trials import LayoutTrials
+from dspark.app.serving.endpoints import BoundEndpoint
+from dspark.app.serving.split_server import SplitServer
+from dspark.app.serving.verifier_setup import VerifierRunner
+from dspark.errors import UserError
+from dspark.models.files import kept_files
+from dspark.parallel.group import RankGroup
+from dspark.process.output import logs
+from dspark.startup.memory_use import GIB
+from dspark_spark.engine.cache.hand_over import HandOverLimits
+
+logger = logging.getLogger(__name__)
+
+POLL_INTERVAL_S = 0.2
+_HAND_OVER_MARGIN_S = 2.0
+"""The part of a departing guest's remaining time that a hand-over leaves unused, as a safety margin."""
+
+
+class ComputeSupervisor:
+    """Serves `verifier`'s target with the guests. With `is_forced`, it splits the target even if that is slower.
+
+    `start` has what was found at start-up about a target that does not fit this machine.
+    """
+
+    def __init__(
+        self,
+        guests: PairedGuests,
+        verifier: VerifierRunner,
+        obstacles: LayoutObstacles,
+        start: FixedSplit | None,
+        *,
+        is_forced: bool,
+    ) -> None:
+        self._verifier = verifier
+        self._obstacles = obstacles
+        self._start = start
+        self._is_forced = is_forced
+        self._decisions = LayoutPolicy(self._make_planner, is_forced=is_forced, fits_alone=start is None)
+        # The memory of an oversized target's guests was planned for their parts alone.
+        stops_drafting = verifier.drafts_locally or start is not None
+        self._negotiations = GuestNegotiations(
+            guests, verifier.model.pair.engine, self._decisions, stops_drafting=stops_drafting
+        )
+        whole_limits = None if start else verifier.model.planned
+        self._parts = PairedParts(self._negotiations.roster, whole_limits, guests.ranks.load_deadline_s)
+        self._loaded: tuple[Layout, RankGroup] | None = None
+        self._stop = threading.Event()
+
+    def serve(self, endpoint: BoundEndpoint, on_taking_port: Callable[[], None]) -> None:
+        """Serve until a signal. Raises UserError if the target itself cannot be loaded."""
+        self._server = SplitServer(self._parts, self._verifier, endpoint, on_taking_port)
+        thread = threading.Thread(target=self._supervise, name="compute", daemon=True)
+        thread.start()
+        try:
+            self._server.run()
+        finally:
+            self._stop.set()
+            self._negotiations.stop()
+            thread.join(timeout=2.0)  # it may be hashing a large file
+
+    def _supervise(self) -> None:
+        while self._start is None and self._parts.access is None and not self._stop.wait(POLL_INTERVAL_S):
+            pass  # a target that fits is served alone first
+        while not (self._stop.is_set() or self._server.is_draining):
+            try:
+                is_waiting = self._take_step()
+            except Exception as error:  # the model's files may be gone, for example
+                if not (self._stop.is_set() or self._report_lost_group()):
+                    self._decisions.on_host_failed(time.monotonic(), describe(error))
+                is_waiting = True
+            if is_waiting:
+                self._stop.wait(POLL_INTERVAL_S)
+        self._stop.wait()
+        self._negotiations.close()
+
+    def _take_step(self) -> bool:
+        """Execute the next step, and return whether there is nothing more to do for the moment."""
+        negotiations = self._negotiations
+        load_count = self._parts.load_count  # read first, so that a loss that has caused a load is not overlooked below
+        self._report_lost_group()
+        negotiations.watch()
+        self._end_abandoned_group()
+        access = self._parts.access
+        running = access.list_requests() if access else ()
+        step = self._decisions.decide(time.monotonic(), negotiations.list_offers(), running)
+        is_settled = isinstance(step, steps.WaitStep) and self._decisions.is_settled
+        self._parts.settled_load_count = load_count if is_settled else None
+        if isinstance(step, steps.FetchStep | steps.LoadStep) and step.layout is not None and self._is_a_guest_silent():
+            return True  # until it answers, or its group gives it up
+        match step:
+            case steps.WaitStep(shortage):
+                self._report_shortage(shortage)
+                self._report_speedup()
+                return True
+            case steps.MeasureStep(key):
+                negotiations.measure(key, self._measure_here)
+                system.trim_heap()  # the probes leave freed buffers behind
+            case steps.DismissStep():
+                negotiations.dismiss(step)
+            case steps.FetchStep(layout):
+                self._parts.shortage = None
+                note = negotiations.fetch(layout)
+                self._parts.progress = note or "its machines are starting"
+                return note is not None
+            case steps.LoadStep(layout):
+                self._load(layout)
+            case steps.MeasureRealSpeedsStep() | steps.TimePassesStep():
+                if self._is_a_guest_silent():  # the wait for it would distort the trial
+                    return True
+                self._run_trial(step)
+            case steps.AnnounceStep(layout):
+                self._announce(layout)
+        return False
+
+    def _is_a_guest_silent(self) -> bool:
+        if self._loaded is None:
+            return False
+        _, group = self._loaded
+        return any(group.heartbeats.is_silent(rank) for rank in range(1, group.size))
+
+    def _run_trial(self, step: steps.MeasureRealSpeedsStep | steps.TimePassesStep) -> None:
+        """Time the group. After a lost guest the result is discarded, since the fallback may have been timed."""
+        try:
+            if isinstance(step, steps.MeasureRealSpeedsStep):
+                speeds = self._trials.measure_real_speeds(step.layout)
+                if not self._report_lost_group() and self._decisions.on_real_speeds(speeds):
+                    message = "the model is being divided anew, to suit the machines' speeds in real passes"
+                    logger.info(message, extra=logs.event("compute_measuring"))
+            else:
+                speedup = self._trials.time_passes(step.layout)
+                if not self._report_lost_group():
+                    self._decisions.on_timed(time.monotonic(), speedup)
+        except Exception as error:
+            if not (self._stop.is_set() or self._report_lost_group()):
+                self._decisions.on_lost(time.monotonic(), None, describe(error))
+
+    # Measuring and planning.
+
+    @cached_property
+    def _planner(self) -> LayoutPlanner:
+        return planning.make_planner(self._verifier, self._start, self._obstacles, is_forced=self._is_forced)
+
+    @cached_property
+    def _trials(self) -> LayoutTrials:
+        """The trials of a target that fits the host. Its engine lasts as long as the server."""
+        assert self._parts.access is not None
+        return LayoutTrials(self._parts.access, self._verifier.model, self._planner.sizes.work)
+
+    def _make_planner(self) -> LayoutPlanner:
+        return self._planner if self._start else replace(self._planner, baseline=self._trials.fit_baseline())
+
+    def _measure_here(self, negotiation: GuestNegotiation) -> tuple[LinkSpeed, MachineSpeed]:
+        if self._start is not None:
+            return negotiation.measure_link(), self._start.host_speed
+        # The host is measured again unless other guests' speeds are relative to it, since its load may have changed.
+        return self._trials.measure_here(negotiation, is_first=not self._decisions.machines)
+
+    # Changing the layout.
+
+    def _load(self, layout: Layout | None) -> None:
+        """Execute a `LoadStep`."""
+        if layout is not None:  # keep a working target if its weights can no longer be loaded
+            kept_files.check(self._verifier.model.pair.engine.source.path)
+        limits = self._planner.limit_caches(layout)
+        hand_over = self._limit_hand_over(layout)
+        try:
+            group = self._negotiations.start(layout) if layout else None
+        except GuestFailedError as error:
+            self._decisions.on_failed(time.monotonic(), error.key, str(error))
+            return
+        if layout and group and self._negotiations.find_departing_guest(layout):
+            group.close()
+            self._negotiations.watch()  # reports the departure; the current layout computes until the next is ready
+            return
+        delivery = GroupDelivery(layout, group, limits)
+        self._parts.deliver(delivery, self._server, hand_over)
+        while not wait([delivery.failure], POLL_INTERVAL_S).done:
+            if self._stop.is_set():
+                raise UserError(STOPPED)
+            self._abort_load_if_unneeded(delivery)
+        self._forget_group()
+        failure = delivery.failure.result()
+        if layout is None or group is None:
+            self._decisions.on_loaded(time.monotonic(), None)
+        elif failure is None:
+            self._loaded = (layout, group)
+            self._decisions.on_loaded(time.monotonic(), layout)
+        else:
+            key = _find_fault(layout, group)
+            departing = self._negotiations.find_departing_guest(layout)
+            is_leaving = departing is not None and departing.key == key
+            self._decisions.on_load_failed(time.monotonic(), layout, key, failure, is_leaving=is_leaving)
+            self._report_ended(layout)
+
+    def _abort_load_if_unneeded(self, delivery: GroupDelivery) -> None:
+        """Abort a load if nobody will use its result. It could otherwise wait for minutes."""
+        access = self._parts.access
+        if access is None:  # no request waits
+            return
+        if self._server.is_draining and access.is_stopping:
+            delivery.abandon(STOPPED)
+            if self._loaded is not None:
+                _, previous_group = self._loaded
+                previous_group.heartbeats.end(STOPPED)
+            return
+        layout = delivery.layout
+        group = delivery.group
+        if layout is None or group is None:
+            return
+        departing = self._negotiations.find_departing_guest(layout)
+        lost_key = _find_fault(*self._loaded) if self._loaded else None
+        for rank, guest in enumerate(layout.guests, 1):
+            if guest is departing:
+                delivery.abandon(f"{guest.name} is leaving", rank)
+            elif guest.key == lost_key and group.heartbeats.is_silent(rank):
+                delivery.abandon(f"{guest.name} has fallen silent during the hand-over", rank)
+
+    def _limit_hand_over(self, layout: Layout | None) -> HandOverLimits | None:
+        """Return the budget for moving cached prefixes into `layout`, or None if they cannot be reused there."""
+        if isinstance(layout, RankLayout):  # tensor parallelism computes different bits
+            return None
+        current = self._decisions.layout
+        guests = [guest for split in (current, layout) if split for guest in split.guests]
+        times_left_s = [
+            time_s - time.monotonic() - _HAND_OVER_MARGIN_S for time_s in self._negotiations.list_departure_times_s()
+        ]
+        return HandOverLimits(
+            time_s=min([HandOverLimits().time_s, *times_left_s]),
+            host_bytes=min(self._planner.count_host_cache_bytes(split) for split in (current, layout)),
+            link_bytes_per_s=min((guest.link.bytes_per_s for guest in guests), default=math.inf),
+        )
+
+    def _report_lost_group(self) -> bool:
+        """Tell the policy if the group has ended by itself, and return whether it has."""
+        if self._loaded is None:
+            return False
+        layout, group = self._loaded
+        if (reason := group.heartbeats.reason) is None:
+            return False
+        self._decisions.on_lost(time.monotonic(), _find_fault(layout, group), reason)
+        self._end_abandoned_group()
+        return True
+
+    def _end_abandoned_group(self) -> None:
+        """End the group if the policy counts it as lost, and make sure that the engine knows."""
+        if self._loaded is None or self._decisions.layout is not None:
+            return
+        _, group = self._loaded
+        group.heartbeats.end("one of its machines has left")
+        self._forget_group()
+        if self._start is None and self._parts.access is not None:
+            with suppress(UserError):  # the server is stopping
+                self._parts.access.drop_lost_target()
+
+    def _forget_group(self) -> None:
+        if self._loaded is not None and self._decisions.layout is None:
+            self._report_ended(self._loaded[0])
+        self._loaded = None
+
+    # Statuses.
+
+    def _report_ended(self, layout: Layout) -> None:
+        for machine in layout.guests:
+            self._negotiations.report_waiting(machine, "waits until the model is split again")
+
+    def _announce(self, layout: Layout) -> None:
+        self._negotiations.remember(layout)
+        event = logs.event("compute_started", guest=",".join(machine.name for machine in layout.guests))
+        if self._start is not None:
+            self._negotiations.report_computing(layout, ", since the model fits no single machine")
+            logger.info("the model fits no single machine, and is split into %s", layout, extra=event)
+            return
+        self._trials.report_speedup(layout, self._negotiations, is_due=True)
+        message = "the model is split into %s, which makes %s. Whoever computes can read and change the texts"
+        logger.info(message, layout, self._trials.expected_speedup, extra=event)
+
+    def _report_speedup(self) -> None:
+        if self._start is None and (layout := self._decisions.announced_layout):
+            self._trials.report_speedup(layout, self._negotiations, is_due=False)
+
+    def _report_shortage(self, shortage: str | None) -> None:
+        if shortage is not None and shortage != self._parts.shortage:
+            logger.warning("%s; new requests get 503", shortage, extra=logs.event("compute_waiting"))
+            for machine in self._decisions.machines.values():
+                remark = f"can give {machine.usable_bytes / GIB:.1f} GiB, and waits for further machines"
+                self._negotiations.report_waiting(machine, remark)
+        self._parts.shortage = shortage
+
+
+def _find_fault(layout: Layout, group: RankGroup) -> bytes | None:
+    """Return the key of the guest that has ended the group, or None if none has."""
+    rank = group.heartbeats.rank_at_fault
+    return layout.guests[rank - 1].key if rank else None

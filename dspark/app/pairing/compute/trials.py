@@ -1,0 +1,124 @@
+"""Times the passes of a target that fits its host, unsplit and split, and reports the speedup."""
+
+import logging
+import math
+import time
+from dataclasses import dataclass, field
+
+from dspark import system
+from dspark.app.pairing.compute import probes
+from dspark.app.pairing.compute.control import SHARE_PARTS
+from dspark.app.pairing.compute.engine_access import EngineAccess
+from dspark.app.pairing.compute.layouts import Layout, RankLayout
+from dspark.app.pairing.compute.negotiation import GuestNegotiation
+from dspark.app.pairing.compute.negotiations import GuestNegotiations
+from dspark.app.pairing.compute.pass_log import PassLog, TimedPass
+from dspark.app.pairing.compute.speedups import NO_SPEEDUP, HostBaseline, LayoutSpeedup, PassWork
+from dspark.app.serving.model_setup import ResolvedModel
+
+logger = logging.getLogger(__name__)
+
+BUSY_REPORT_INTERVAL_S = 10.0
+"""The time between two updates of the guests' statuses while requests run."""
+_TRIAL_DECODE_TOKENS = (1, 2, 3, 4, 6)
+"""The decode pass sizes that are timed for the baseline, if the server has decoded nothing before the split."""
+
+
+@dataclass(slots=True)
+class _SpeedupReportState:
+    """What was last reported about a pass log, and when the next report is due."""
+
+    log: PassLog
+    next_at_s: float = 0.0
+    is_due: bool = True
+    passes: list[TimedPass] = field(default_factory=list)
+    """The latest pass of each kind at the time of the last report."""
+    has_logged_chats: bool = False
+
+
+class LayoutTrials:
+    """Times an engine's passes. Its methods pause the engine, and raise GroupBrokenError if its group is lost."""
+
+    def __init__(self, access: EngineAccess, model: ResolvedModel, work: PassWork) -> None:
+        self.expected_speedup = NO_SPEEDUP
+        """The speedup by the prediction and the latest trial, which applies until real requests have measured it."""
+        self._access = access
+        self._work = work
+        self._threads = model.pair.engine.options.threads or 1
+        self._has_drafter = model.pair.drafter is not None
+        self._decode_tokens = probes.VERIFIED_TOKENS if self._has_drafter else 1
+        self._host_speed: probes.MachineSpeed | None = None
+        self._whole_times: probes.ProbedPassTimes | None = None
+        self._report = _SpeedupReportState(access.log)
+
+    def measure_here(
+        self, negotiation: GuestNegotiation, *, is_first: bool
+    ) -> tuple[probes.LinkSpeed, probes.MachineSpeed]:
+        """Return the speeds of a guest's link and of the host. For the first guest, also time the unsplit target."""
+        access = self._access
+        link = access.call(lambda target: negotiation.measure_link())
+        if is_first or self._host_speed is None:
+            log = access.whole_log
+            self._whole_times = access.time_passes(self._decode_tokens, self._threads)
+            log.prefill_passes.append(TimedPass(probes.PREFILL_TOKENS, 0, self._whole_times.prefill_s))
+            if not log.knows_chats:
+                trials = access.time_decode_passes(_TRIAL_DECODE_TOKENS)
+                log.decode_passes.extend(TimedPass(tokens, 0, pass_s) for tokens, pass_s in trials)
+            self._host_speed = access.call(lambda target: probes.measure_speed(self._threads))
+        return link, self._host_speed
+
+    def fit_baseline(self) -> HostBaseline:
+        return HostBaseline.fit(self._work, self._access.whole_log, has_drafter=self._has_drafter)
+
+    def measure_real_speeds(self, layout: Layout) -> list[float] | None:
+        """Return each guest's speed relative to the host in real passes, or None if that cannot be measured."""
+        if not isinstance(layout, RankLayout):
+            return self._access.measure_stage_speeds()
+        imbalance = self._access.measure_imbalance(self._decode_tokens)
+        return None if imbalance is None else [layout.guest_parts / (SHARE_PARTS - layout.guest_parts) / imbalance]
+
+    def time_passes(self, layout: Layout) -> LayoutSpeedup:
+        """Time the passes of the split target, and return the expected speedup."""
+        assert self._whole_times is not None
+        predicted = layout.speedup
+        times = self._access.time_passes(self._decode_tokens, self._threads)
+        whole = self._whole_times.at_speed_of(times)
+        prefill_speedup = predicted.prefill * whole.prefill_s / times.prefill_s / layout.trial_prefill_speedup
+        # A short trial is noisy, and the prediction is optimistic, so take the lower of the two.
+        decode_speedup = min(predicted.decode, whole.decode_s / times.decode_s)
+        self.expected_speedup = self.fit_baseline().combine_speedups(
+            decode_speedup, min(predicted.prefill, prefill_speedup)
+        )
+        system.trim_heap()  # the probes and the transfer leave freed buffers behind
+        return self.expected_speedup
+
+    def report_speedup(self, layout: Layout, negotiations: GuestNegotiations, *, is_due: bool) -> None:
+        """Update the speedups in the guests' statuses: if `is_due`, after requests, and periodically during them."""
+        access = self._access
+        log = access.log
+        if self._report.log is not log:
+            self._report = _SpeedupReportState(log)
+        report = self._report
+        report.is_due |= access.is_busy
+        latest_passes = [passes[-1] for passes in (log.decode_passes, log.prefill_passes) if passes]
+        can_wait = access.is_busy and time.monotonic() < report.next_at_s
+        if not is_due and (can_wait or (latest_passes == report.passes and not report.is_due)):
+            return
+        report.passes = latest_passes
+        report.is_due = access.is_busy
+        report.next_at_s = time.monotonic() + BUSY_REPORT_INTERVAL_S
+        # Pipeline stages run a decode pass in sequence, so their speeds bound its speedup.
+        max_decode_speedup = math.inf if isinstance(layout, RankLayout) else layout.speedup.decode
+        speedup = self.fit_baseline().compare(log, self.expected_speedup, max_decode_speedup)
+        negotiations.report_computing(
+            layout,
+            f", which makes {speedup}",
+            decode_gain=round(speedup.decode, 2),
+            prefill_gain=round(speedup.prefill, 2),
+            chat_gain=round(speedup.chat, 2) if log.knows_chats else None,
+            turn_gain=round(speedup.turn, 2),
+            exchange_seconds=access.gather_exchange_times() if isinstance(layout, RankLayout) else None,
+        )
+        if log.knows_chats and not report.has_logged_chats:
+            logger.info("by the first answers, %s make %s", layout, speedup)
+            report.has_logged_chats = True

@@ -1,0 +1,101 @@
+"""Opens the server's port for paired machines, and prints the invitation for a new machine.
+
+The port stays closed unless a machine is paired or invited.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from dspark.app import interrupts
+from dspark.app.console import say
+from dspark.app.options.settings import JoiningOptions
+from dspark.errors import UserError
+
+if TYPE_CHECKING:
+    from dspark.app.pairing.network.addresses import HostAddress
+    from dspark.app.pairing.network.host import PairingHost
+    from dspark.app.pairing.network.link import Service
+    from dspark_proto.join.pairing import PairingCode
+
+
+@contextmanager
+def hosting(
+    joining: JoiningOptions, services: Mapping[str, Service], on_change: Callable[[], None] = lambda: None
+) -> Iterator[PairingHost | None]:
+    """Listen during the block, or yield None if no machine can join. Raises UserError for unusable options."""
+    host = _open_host(joining, services, on_change)
+    try:
+        yield host
+    finally:
+        if host is not None:
+            with interrupts.ignored():
+                host.close()
+
+
+def _open_host(
+    joining: JoiningOptions, services: Mapping[str, Service], on_change: Callable[[], None]
+) -> PairingHost | None:
+    from dspark.app.pairing.network.addresses import parse_address
+    from dspark.app.pairing.network.store import PairingStore
+
+    if joining.join_listen == JoiningOptions.OFF:
+        return None
+    try:
+        listening = parse_address(joining.join_listen)
+    except UserError as error:
+        raise UserError(f"--join-listen {error}") from None
+    try:
+        store = PairingStore()
+        guests = store.pairings("guest")
+        if not guests and not joining.invite:
+            return None
+        from dspark.app.pairing.network.host import PairingHost
+        from dspark.app.pairing.network.ports import PortError
+
+        try:
+            host = PairingHost(store, listening, services, on_change, invite=joining.invite)
+        except PortError as error:
+            if joining.invite or joining.lenders or (error.is_in_use and joining != JoiningOptions()):
+                raise
+            # The usual causes are a second server on this machine, and a laptop that is away from that network.
+            say(f"warning: paired machines cannot join this server until it gets its port: {error}")
+            return PairingHost(store, listening, services, on_change, waits_for_port=True)
+    except UserError as error:
+        if joining.invite or joining != JoiningOptions():
+            raise
+        # Nobody asked for pairing, so the server starts anyway.
+        say(f"warning: paired machines cannot join this server: {error}")
+        return None
+    if guests:
+        say(f"paired machines may join at {listening}: {', '.join(guest.name for guest in guests)}")
+    say(*invitation_lines(host))
+    return host
+
+
+def invitation_lines(host: PairingHost) -> list[str]:
+    """Return the lines that tell the user how to join. There are none once the code is used or has expired."""
+    code = host.code
+    return [] if code is None else format_invitation(host.address, code)
+
+
+def format_invitation(listening: HostAddress, code: PairingCode) -> list[str]:
+    from dspark.app.pairing.network.addresses import ALL_INTERFACES, DEFAULT_PORT, HostAddress
+    from dspark.app.pairing.network.discovery import local_addresses
+
+    addresses = local_addresses() if listening.host in (ALL_INTERFACES, "::") else [listening.host]
+    hosts = [
+        address if listening.port == DEFAULT_PORT else str(HostAddress(address, listening.port))
+        for address in addresses
+    ]
+    if listening.is_local:
+        return [f"On the other machine, run:  dspark join {hosts[0]} {code}"]
+    if len(hosts) == 1:
+        arguments = f"{hosts[0]} {code}"
+    else:
+        arguments = f"HOST {code}, where HOST is {' or '.join(hosts) or 'this one'}"
+    return [
+        f"On the other machine, run:  dspark join {code}",
+        f"  The code is good once, for ten minutes. If that finds no machine, run: dspark join {arguments}",
+        "  Whoever has the code can read requests, and can change answers by adding --lend or --compute.",
+    ]

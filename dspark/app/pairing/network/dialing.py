@@ -1,0 +1,207 @@
+"""Finds a guest's host: the one that has a code, or the best route to a paired one.
+
+A guest dials all candidate addresses at once: the one that the user gave, the one that worked last, and those from
+mDNS. Only the owner of the host's key can complete the CURVE handshake, so a wrong address costs just one connection.
+
+All servers of one user on a machine have the same key, and only their ports differ. So a guest keeps to one port.
+"""
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import dataclass
+
+import zmq
+
+from dspark.app.pairing.network import discovery, networks
+from dspark.app.pairing.network.addresses import HostAddress, parse_address
+from dspark.app.pairing.network.connection import PairingConnection
+from dspark.app.pairing.network.discovery import Candidates
+from dspark.app.pairing.network.invitation import PairingClient
+from dspark.app.pairing.network.networks import RouteMedium, RouteRank
+from dspark.app.pairing.network.store import Pairing
+from dspark.errors import UserError
+from dspark_proto.join.pairing import PairingCode, Party
+
+SEARCH_TIMEOUT_S = 10.0
+"""How long the guest searches for the host that has a code."""
+SEARCH_AFTER_REFUSAL_S = 2.0
+"""How long the search continues after a machine has refused the code, in case that machine was an impostor."""
+ATTEMPT_INTERVAL_S = 0.25
+"""The time after which the code is tried at the next address, without waiting for the earlier ones (RFC 8305)."""
+HANDSHAKE_TIMEOUT_S = 3.0
+BETTER_ROUTE_WAIT_S = 1.5
+"""How long a connection waits for one over a better route, which mDNS may have to find first."""
+
+
+async def redeem_code(code: PairingCode, identity: Party, given: HostAddress | None) -> DialedHost:
+    """Return the host that knows `code`, or raise UserError. `given` is its address, if the user gave one."""
+    client = PairingClient(code, identity)
+    if given is None:
+        if destination := await _search_for_code(client, code):
+            return destination
+    elif host := await client.try_address(given):
+        return DialedHost(host, given, given)
+    not_found = (
+        f"no machine nearby has a code that begins with {code.number}. A code is good once, and for ten minutes. "
+        f"If this one is fresh, the network blocks mDNS: run `dspark join HOST {code}`"
+    )
+    raise UserError(client.failure or not_found + networks.local_network_hint())
+
+
+async def _search_for_code(client: PairingClient, code: PairingCode) -> DialedHost | None:
+    deadline_s = time.monotonic() + SEARCH_TIMEOUT_S
+    running: dict[HostAddress, asyncio.Task[Party | None]] = {}
+    attempt_counts: Counter[HostAddress] = Counter()
+    try:
+        async with discovery.searching(discovery.select_invitation(code.number), enabled=True) as discovered:
+            while running or time.monotonic() < deadline_s:
+                idle = [address for address in discovered if address not in running]
+                if idle and time.monotonic() < deadline_s:
+                    address = min(idle, key=attempt_counts.__getitem__)
+                    attempt_counts[address] += 1
+                    running[address] = asyncio.create_task(client.try_address(address))
+                await asyncio.sleep(ATTEMPT_INTERVAL_S)
+                for address in [address for address, attempt in running.items() if attempt.done()]:
+                    if host := running.pop(address).result():
+                        return DialedHost(host, None, address)
+                if client.has_connected and not running and all(address in attempt_counts for address in discovered):
+                    deadline_s = min(deadline_s, time.monotonic() + SEARCH_AFTER_REFUSAL_S)
+    finally:
+        for attempt in running.values():
+            attempt.cancel()
+    return None
+
+
+@dataclass(slots=True)
+class DialedHost:
+    """A host, with the address that the user has `given` and the one that worked `last`."""
+
+    host: Party
+    given: HostAddress | None
+    last: HostAddress | None
+    pairing: Pairing | None = None
+    """The stored pairing. When joining with a code, it is None until the first link is up."""
+    is_refused: bool = False
+    """Whether the latest attempt met a peer that rejected this machine's key."""
+
+    @classmethod
+    def of(cls, pairing: Pairing, given: HostAddress | None = None) -> DialedHost:
+        typed = parse_address(pairing.typed) if pairing.typed else None
+        last = parse_address(pairing.reached) if pairing.reached else None
+        return cls(Party(pairing.public_key, pairing.name), given or typed, last, pairing)
+
+    @property
+    def name(self) -> str:
+        return self.pairing.name if self.pairing else self.host.name
+
+    def search(self) -> AbstractAsyncContextManager[Candidates]:
+        """Search for the host by mDNS during the block, unless it is on loopback."""
+        known = self.given or self.last
+        return discovery.searching(discovery.select_host(self.host.key), enabled=not (known and known.is_local))
+
+    def list_candidates(self, discovered: Candidates) -> list[HostAddress]:
+        """Return the addresses to dial, which all have the port of the server that was chosen."""
+        known = [address for address in (self.given, self.last) if address is not None]
+        addresses = dict.fromkeys([*known, *discovered])
+        return [address for address in addresses if not known or address.port == known[0].port]
+
+    def rank(self, address: HostAddress, source_ip: str | None, discovered: Candidates) -> RouteRank:
+        """Rank the route from this machine's `source_ip` to the host's `address`."""
+        if address == self.given:
+            return RouteRank(RouteMedium.GIVEN)
+        own_end = networks.rank_route(address.host, networks.list_interfaces(), source_ip)
+        return own_end._replace(ends_on_wifi=discovered.get(address, False))
+
+    def may_have_better_route(self, current: PairingConnection) -> bool:
+        """Return whether `current` is not to the given address, or does not use this machine's best interface."""
+        if self.given is not None:
+            return current.address != self.given
+        rank = self.rank(current.address, current.source_ip, {})
+        return not current.address.is_local and any(interface.rank < rank for interface in networks.list_interfaces())
+
+    def may_end_on_wifi(self, current: PairingConnection, discovered: Candidates) -> bool:
+        """Return whether a new cable of the host could improve on `current`. Only an announcement rules that out."""
+        return self.given is None and not current.address.is_local and discovered.get(current.address, True)
+
+
+class PairingDialer:
+    """Makes the connections of the machine that has these public and secret `keys`. `close` ends all of them."""
+
+    def __init__(self, keys: tuple[bytes, bytes]) -> None:
+        self._keys = keys
+        self._context = zmq.Context()
+        self._connections: list[PairingConnection] = []
+
+    async def dial(self, destination: DialedHost, discovered: Candidates) -> PairingConnection | None:
+        """Return a connection over the best route that works, or None. mDNS may add to `discovered` meanwhile."""
+        best = await self._dial_first(destination, destination.list_candidates(discovered), HANDSHAKE_TIMEOUT_S)
+        deadline_s = time.monotonic() + BETTER_ROUTE_WAIT_S
+        while best is not None and time.monotonic() < deadline_s:
+            if better := await self.dial_better(destination, discovered, best):
+                best.close()
+                best = better
+            elif destination.may_have_better_route(best):
+                await asyncio.sleep(ATTEMPT_INTERVAL_S)
+            else:
+                break
+        return best
+
+    async def dial_better(
+        self, destination: DialedHost, discovered: Candidates, current: PairingConnection
+    ) -> PairingConnection | None:
+        """Return a connection over a better route than that of `current`, or None. It may be to the same address."""
+        current_rank = destination.rank(current.address, current.source_ip, discovered)
+        better = [
+            address
+            for address in destination.list_candidates(discovered)
+            if destination.rank(address, networks.find_source_ip(address.host), discovered) < current_rank
+        ]
+        return await self._dial_first(destination, better, BETTER_ROUTE_WAIT_S)
+
+    async def dial_detour(
+        self, destination: DialedHost, discovered: Candidates, current: PairingConnection
+    ) -> PairingConnection | None:
+        """Return a connection over another route than that of the silent `current`, unless its own route works again.
+
+        After an outage, `current` stays silent until TCP's next retransmission, and is still worth waiting for.
+        """
+        has_same_source = networks.find_source_ip(current.address.host) == current.source_ip
+        own_route = [current.address] if has_same_source else []
+        others = [address for address in destination.list_candidates(discovered) if address not in own_route]
+        detour = await self._dial_first(destination, others, HANDSHAKE_TIMEOUT_S)
+        if detour is not None and (again := await self._dial_first(destination, own_route, HANDSHAKE_TIMEOUT_S)):
+            again.close()
+            detour.close()
+            return None
+        return detour
+
+    async def _dial_first(
+        self, destination: DialedHost, addresses: Sequence[HostAddress], timeout_s: float
+    ) -> PairingConnection | None:
+        """Dial all `addresses` at once, and return the first connection whose peer proves to have the host's key."""
+        self._connections = [connection for connection in self._connections if not connection.dealer.socket.closed]
+        attempts: list[PairingConnection] = []
+        winner = None
+        try:
+            for address in addresses:
+                attempts.append(PairingConnection(self._context, self._keys, destination.host.key, address))
+            with suppress(TimeoutError):
+                for handshake in asyncio.as_completed([one.handshake for one in attempts], timeout=timeout_s):
+                    winner = await handshake
+                    if winner is not None:
+                        self._connections.append(winner)
+                        break
+        finally:
+            for connection in attempts:
+                if connection is not winner:
+                    connection.close()
+        destination.is_refused = any(connection.is_refused for connection in attempts)
+        return winner
+
+    def close(self) -> None:
+        for connection in self._connections:
+            connection.close()
+        self._context.destroy()  # `term` would wait forever for the socket of a half-constructed connection

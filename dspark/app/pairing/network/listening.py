@@ -1,0 +1,123 @@
+"""Accepts TCP connections on a host's ports, and bounds those whose peers have not proved anything yet.
+
+The ports share the process's file descriptors with the HTTP endpoint, and any machine on the network can reach them.
+"""
+
+import asyncio
+import ipaddress
+import logging
+import secrets
+import socket
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from dspark import system
+from dspark.app.pairing.network.addresses import ALL_INTERFACES
+from dspark.process.output import logs
+
+logger = logging.getLogger(__name__)
+
+MAX_PENDING = 24
+"""The number of unauthenticated connections that a port keeps open."""
+_RETRY_INTERVAL_S = 0.5
+
+
+def _bind(host: str, port: int) -> list[socket.socket]:
+    """Return listening sockets for an address, or raise OSError. Either wildcard address covers both IP versions."""
+    if host not in (ALL_INTERFACES, "::"):
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        *_, address = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM)[0]
+        return [socket.create_server(address, family=family)]
+    listeners = [socket.create_server((ALL_INTERFACES, port))]
+    with suppress(OSError):  # IPv6 may be switched off
+        listeners.append(socket.create_server(("::", port), family=socket.AF_INET6))
+    return listeners
+
+
+def is_admitted(listening_host: str, peer_ip: str) -> bool:
+    """Return False for a public IPv6 peer, unless the user has asked for IPv6. No NAT hides those addresses."""
+    return ":" in listening_host or ":" not in peer_ip or not ipaddress.ip_address(peer_ip).is_global
+
+
+def listen(host: str, port: int, on_connection: Callable[[socket.socket, str], None]) -> Acceptor:
+    """Listen for other machines, or raise OSError."""
+
+    def admit(connected: socket.socket, ip: str) -> None:
+        if is_admitted(host, ip):
+            on_connection(connected, ip)
+        else:
+            connected.close()
+
+    return Acceptor(_bind(host, port), admit)
+
+
+class Acceptor:
+    """Passes each connection to `on_connection` with its peer's IP address, or "" for a Unix socket.
+
+    It owns the `listeners`. Unlike asyncio's server, it accepts only one connection per iteration of the event loop, so
+    that a burst cannot outrun the closing of earlier ones.
+    """
+
+    def __init__(self, listeners: Sequence[socket.socket], on_connection: Callable[[socket.socket, str], None]) -> None:
+        self._listeners = list(listeners)
+        self._on_connection = on_connection
+        self._loop = asyncio.get_running_loop()
+        for listener in listeners:
+            listener.setblocking(False)
+            self._watch(listener)
+
+    def _watch(self, listener: socket.socket) -> None:
+        if listener in self._listeners:
+            system.watch_readable(self._loop, listener.fileno(), lambda: self._accept(listener))
+
+    def _accept(self, listener: socket.socket) -> None:
+        try:
+            connection, peer = listener.accept()
+        except BlockingIOError, ConnectionError:
+            return
+        except OSError:  # such as too many open files
+            self._loop.remove_reader(listener.fileno())
+            self._loop.call_later(_RETRY_INTERVAL_S, self._watch, listener)
+        else:
+            self._on_connection(connection, peer[0] if isinstance(peer, tuple) else "")
+
+    def close(self) -> None:
+        for listener in self._listeners:
+            self._loop.remove_reader(listener.fileno())
+            listener.close()
+        self._listeners.clear()
+
+
+class PendingConnections:
+    """The unauthenticated connections of one port, each represented by the task that serves it.
+
+    Beyond `MAX_PENDING`, the IP address with the most connections loses its oldest. So one machine cannot keep the
+    others out, as it could if new connections were refused.
+    """
+
+    def __init__(self) -> None:
+        self._ips: dict[asyncio.Task[None], str] = {}
+
+    def add(self, task: asyncio.Task[None], ip: str) -> None:
+        self._ips[task] = ip
+        task.add_done_callback(self.discard)
+        if len(self._ips) <= MAX_PENDING:
+            return
+        counts = Counter(self._ips.values())
+        evicted = max(self._ips, key=lambda candidate: counts[self._ips[candidate]])
+        extra = logs.event("refused", cause="pending")
+        logger.warning("%s has too many unauthenticated connections: closing one", self._ips.pop(evicted), extra=extra)
+        evicted.cancel()
+
+    def discard(self, task: asyncio.Task[None]) -> None:
+        self._ips.pop(task, None)
+
+
+def bind_local() -> tuple[socket.socket, str]:
+    """Return a new socket that listens for this machine only, and its endpoint as ZeroMQ writes it."""
+    if system.IS_LINUX:
+        name = f"dspark-{secrets.token_hex(6)}"
+        return socket.create_server(f"\0{name}", family=system.UNIX), f"ipc://@{name}"  # an abstract Unix socket
+    listener = socket.create_server(("127.0.0.1", 0))
+    return listener, f"tcp://127.0.0.1:{listener.getsockname()[1]}"

@@ -1,0 +1,130 @@
+"""Opens and closes the two ports of a host: the link's, which it announces, and that of an invitation."""
+
+import asyncio
+import errno
+import logging
+import math
+import socket
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any
+
+from dspark.app.pairing.network import codes, invitation, listening
+from dspark.app.pairing.network.addresses import HostAddress
+from dspark.errors import UserError
+from dspark_proto.join.pairing import Invitation, PairingCode, Party
+
+logger = logging.getLogger(__name__)
+
+FIRST_CONNECT_TIMEOUT_S = 30.0
+"""The time within which a guest must connect to the link's port, after it has proved that it knows the code."""
+TAKEOVER_DELAY_S = 60.0
+"""How long another server's port must be free before it is taken, so that a restart does not cost it its guests."""
+
+
+class PortError(UserError):
+    """A port cannot be bound. `is_in_use` says that another program has it; otherwise the address is the cause."""
+
+    def __init__(self, address: HostAddress, error: OSError) -> None:
+        self.is_in_use = error.errno == errno.EADDRINUSE
+        cause = str(error.strerror).partition(" (while")[0]
+        remedy = "end the program that has it or the next port" if self.is_in_use else "give an address of this machine"
+        super().__init__(f"--join-listen {address}: {cause}: {remedy}, or give another")
+
+
+class LinkPort:
+    """The port at which guests connect. `announce` runs while it is open, unless it is on loopback."""
+
+    def __init__(
+        self,
+        address: HostAddress,
+        on_connection: Callable[[socket.socket, str], None],
+        announce: Callable[[], Coroutine[Any, Any, None]],
+    ) -> None:
+        self._address = address
+        self._on_connection = on_connection
+        self._announce = announce
+        self._acceptor: listening.Acceptor | None = None
+        self._announcer: asyncio.Task[None] | None = None
+        self._in_use_at_s = -math.inf
+
+    @property
+    def is_open(self) -> bool:
+        return self._acceptor is not None
+
+    def open(self) -> None:
+        """Open the port unless it is open. Raises PortError."""
+        if self.is_open:
+            return
+        self._acceptor = self._listen()
+        if not self._address.is_local:
+            self._announcer = asyncio.create_task(self._announce())
+
+    def retry(self) -> None:
+        """Open the port if it has become available."""
+        with suppress(PortError):
+            if time.monotonic() - self._in_use_at_s < TAKEOVER_DELAY_S:
+                self._listen().close()
+            else:
+                self.open()
+                logger.info("paired machines may now join at %s", self._address)
+
+    def _listen(self) -> listening.Acceptor:
+        try:
+            return listening.listen(self._address.host, self._address.port, self._on_connection)
+        except OSError as error:
+            failure = PortError(self._address, error)
+        if failure.is_in_use:
+            self._in_use_at_s = time.monotonic()
+        raise failure
+
+    def close(self) -> None:
+        if self._announcer is not None:
+            self._announcer.cancel()
+        if self._acceptor is not None:
+            self._acceptor.close()
+        self._acceptor = None
+
+
+class InvitationPort:
+    """One invitation with its port, from the new code until its guest has connected. Raises PortError."""
+
+    def __init__(self, address: HostAddress, identity: Party) -> None:
+        self._address = address
+        self._invitation = Invitation(codes.new_code(), identity, time.time())
+        self._redeemed_at_s = -math.inf
+        try:
+            self._acceptor = invitation.listen(self._invitation, address, self._on_guess)
+        except OSError as error:
+            raise PortError(address, error) from None
+
+    @property
+    def code(self) -> PairingCode | None:
+        """The code, for as long as it is valid."""
+        return self._invitation.code if self._invitation.is_open(time.time()) else None
+
+    @property
+    def pending_guest(self) -> Party | None:
+        """The guest that has proved that it knows the code."""
+        return self._invitation.guest
+
+    def _on_guess(self, ip: str) -> None:
+        if self.pending_guest is None:
+            logger.warning("%s gave a wrong code (tries left: %d)", ip, self._invitation.tries)
+        else:
+            self._redeemed_at_s = time.monotonic()
+        if self.code is None:
+            self._acceptor.close()
+
+    def explain_expiry(self) -> str | None:
+        """Return why no pairing can come of this invitation any more, or None while one can."""
+        if self.code is not None or time.monotonic() - self._redeemed_at_s < FIRST_CONNECT_TIMEOUT_S:
+            return None
+        if self.pending_guest is not None:
+            return f"{self.pending_guest.name} has used it, and has not reached port {self._address.port}"
+        return "its tries are used up" if self._invitation.is_worn else "it is ten minutes old"
+
+    def close(self) -> None:
+        self._invitation.tries = 0  # for the exchanges that are under way
+        self._acceptor.close()
