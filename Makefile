@@ -84,7 +84,7 @@ $(VENV)/.browser: pyproject.toml | $(READY)
 # The chat page in Chromium, which gets no network but loopback. Needs Linux, and `chromium` on the PATH.
 test-page: JOBS ?= 2
 test-page: $(VENV)/.browser
-	unshare --net --map-root-user sh -c 'ip link set lo up && $(PYTEST) -m slow tests/page'
+	unshare --net --map-root-user sh -c 'ip link set lo up && $(PYTEST) -m slow tests/e2e/page'
 
 # The repeats, which CI leaves out.
 test-expensive: setup
@@ -99,13 +99,13 @@ check: lint types layout
 lint: setup
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check --quiet .
-	$(BIN)/clang-format --dry-run -Werror $(C_SOURCES) $(wildcard tests/native/*.[ch])
+	$(BIN)/clang-format --dry-run -Werror $(C_SOURCES) $(wildcard tests/dspark/native/*.[ch])
 
 types: setup
-	$(BIN)/mypy -p dspark_proto -p dspark -p dspark_workers -p dspark_spark -p dspark_vllm -p tests.release \
+	$(BIN)/mypy -p dspark_proto -p dspark -p dspark_workers -p dspark_spark -p dspark_vllm -p tests.tooling.release \
 		-p tests.lab -p tests.benchmarks
 
-LAYOUT_TESTS = $(addprefix tests/tooling/test_,tidy.py import_circles.py no_weights.py setup.py systems.py) tests/manual/test_pages.py
+LAYOUT_TESTS = $(addprefix tests/tooling/test_,tidy.py import_circles.py no_weights.py setup.py systems.py) tests/e2e/manual/test_pages.py
 
 # The tests of the tree itself: its layers, its house rules, its list of packages, and the paths that the manual names.
 layout: setup
@@ -114,7 +114,7 @@ layout: setup
 format: setup
 	$(BIN)/ruff check --fix-only --quiet .
 	$(BIN)/ruff format --quiet .
-	$(BIN)/clang-format -i $(C_SOURCES) $(wildcard tests/native/*.[ch])
+	$(BIN)/clang-format -i $(C_SOURCES) $(wildcard tests/dspark/native/*.[ch])
 
 # After a change to a command or an option.
 reference: setup
@@ -173,15 +173,15 @@ test-slow: setup
 # The UCX transport on real verbs, in an emulated machine with Soft-RoCE. Needs Debian 12 on x86-64, and `make optional`.
 #   make test-rdma [PARTS="rounds serving faults conformance transport proxy"]
 test-rdma: setup
-	tests/rdma/install.sh "$(GUEST)"
-	$(BIN)/python -m tests.rdma "$(GUEST)" $(PARTS)
+	tests/platforms/rdma/install.sh "$(GUEST)"
+	$(BIN)/python -m tests.platforms.rdma "$(GUEST)" $(PARTS)
 
 # The Windows wheel under Wine, by itself and beside Linux. Wine gets no network but loopback. Needs Debian on x86-64.
 test-windows: setup
 	$(MAKE) wheels PLATFORMS=win_amd64
-	tests/windows/install.sh "$(WINE_FOLDER)" $(WHEEL_TOOLS)/bin/python
+	tests/platforms/windows/install.sh "$(WINE_FOLDER)" $(WHEEL_TOOLS)/bin/python
 	WINE_FOLDER="$(WINE_FOLDER)" WINDOWS_WHEEL="$$(ls -t dist/*-win_amd64.whl | head -n 1)" unshare --net --map-root-user \
-		sh -c 'ip link set lo up && $(BIN)/python -m pytest -ra --tb=short tests/windows/part_*.py'
+		sh -c 'ip link set lo up && $(BIN)/python -m pytest -ra --tb=short tests/platforms/windows/part_*.py'
 
 prove: setup
 	$(BIN)/dspark prove
@@ -189,7 +189,7 @@ prove: setup
 # Every check that `make ci` leaves out. It takes hours, and goes on where an earlier run on this product has stopped.
 #   make release-check [CHECKS="prove slow-*"]
 release-check: optional
-	set -f; exec $(BIN)/python -m tests.release $(CHECKS)
+	set -f; exec $(BIN)/python -m tests.tooling.release $(CHECKS)
 
 # VENV may come from the shell's environment, and name a folder that has nothing to do with dspark.
 clean:

@@ -42,7 +42,7 @@ jobs:
             ~/.cache/dspark/wheels
             ~/.cache/dspark/arm-python
             ~/.cache/dspark/mypy
-          key: ci-${{ runner.arch }}-${{ hashFiles('pyproject.toml', 'deploy/setup.sh', '.ci/llama*', 'tests/native/install_arm_python.sh', '.github/workflows/ci.yml') }}
+          key: ci-${{ runner.arch }}-${{ hashFiles('pyproject.toml', 'deploy/setup.sh', '.ci/llama*', 'tests/dspark/native/install_arm_python.sh', '.github/workflows/ci.yml') }}
           restore-keys: ci-${{ runner.arch }}-
       - uses: mamba-org/setup-micromamba@v2
       - uses: actions/setup-node@v6

@@ -29,7 +29,7 @@ import httpx
 import numpy as np
 import psutil
 
-from tests.router.routers import private_network
+from tests.dspark.app.router.routers import private_network
 from tests.support.processes import child, wait_until
 
 MIN_COSINE = 0.999

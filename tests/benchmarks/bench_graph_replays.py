@@ -20,7 +20,7 @@ from dspark.startup.speculative import PromptLookupSettings
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark.training.held_out import PROMPT_SETS
-from tests.drafters.mtp.heads import parts_of
+from tests.dspark.drafters.mtp.heads import parts_of
 from tests.support.rig import Parts, build_rig, plain_settings, with_draft_model
 
 STEP_S = 0.02

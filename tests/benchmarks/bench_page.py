@@ -11,8 +11,8 @@ import statistics
 from playwright.sync_api import sync_playwright
 
 from dspark_spark.page_files import FILES, FOLDER
-from tests.page.browsing import launch_chromium
-from tests.page.streams import Streams
+from tests.e2e.page.browsing import launch_chromium
+from tests.e2e.page.streams import Streams
 from tests.support.markdown_texts import TOUR
 
 ORIGIN = "http://127.0.0.1:1"  # never contacted: `serve` answers every request

@@ -27,11 +27,11 @@ from dspark import system
 from dspark_proto.transports.secret_keys import tls_context
 from dspark_spark.requests.router_protocol import END, JOURNAL_HEADER, TLS_ANSWER, format_entry
 from tests.benchmarks import earlier_router
-from tests.launcher.conftest import PATIENCE_S
-from tests.router.real_replicas import RealReplicas
-from tests.router.routers import SECRET, router_command
-from tests.router.scenario import TOPICS, report, time_first_token, user_message
-from tests.router.traffic import APIS, repeating, stream_chat
+from tests.dspark.app.launcher.conftest import PATIENCE_S
+from tests.dspark.app.router.real_replicas import RealReplicas
+from tests.dspark.app.router.routers import SECRET, router_command
+from tests.dspark.app.router.scenario import TOPICS, report, time_first_token, user_message
+from tests.dspark.app.router.traffic import APIS, repeating, stream_chat
 from tests.support.processes import wait_until
 
 FAULTS = ("killed",) * 14 + ("frozen", "cut off") * 3

@@ -33,7 +33,7 @@ from dspark.app.router import control
 from dspark.random_models.tiny_pair import write_target
 from dspark_spark.requests.router_protocol import SECRET_VARIABLE
 from tests.benchmarks import earlier_router, sleeping_replica
-from tests.router.routers import free_port, private_network, router_command
+from tests.dspark.app.router.routers import free_port, private_network, router_command
 from tests.support.processes import wait_until
 
 NOW = "this checkout"

@@ -29,8 +29,8 @@ from statistics import median, quantiles
 import httpx
 import psutil
 
-from tests.multi_model.families import list_survivors
-from tests.multi_model.stores import cache_files, gguf_header
+from tests.dspark.app.multi_model.families import list_survivors
+from tests.dspark.app.multi_model.stores import cache_files, gguf_header
 from tests.support.processes import child, wait_until
 
 MODELS = [f"HuggingFaceTB/SmolLM2-{size}-Instruct" for size in ("360M", "135M", "1.7B")]

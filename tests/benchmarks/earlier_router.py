@@ -3,7 +3,7 @@
 import subprocess
 
 from dspark.app.router import control
-from tests.router.routers import router_command
+from tests.dspark.app.router.routers import router_command
 
 
 def command_of(python):

@@ -21,8 +21,8 @@ from dspark.random_models.published_sizes import MODELS
 from dspark.targets.source import open_target
 from dspark.training.request_file import read_request_file
 from tests.benchmarks import bench_engines, wire
-from tests.embeddings.models import compute_bert, token_ids, write_bert
-from tests.router.routers import private_network
+from tests.dspark.app.router.routers import private_network
+from tests.e2e.embeddings.models import compute_bert, token_ids, write_bert
 from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.system

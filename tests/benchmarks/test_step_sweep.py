@@ -17,7 +17,7 @@ from dspark.native import step_library
 from dspark.random_models.tiny_pair import write_target
 from tests.benchmarks import step_sweep
 from tests.benchmarks.timed_passes import COMPUTED_TOKENS, Pass, PassTimer, Setup, fill_slot
-from tests.models.random_sources import source_of
+from tests.dspark.models.random_sources import source_of
 
 pytestmark = [
     pytest.mark.system,

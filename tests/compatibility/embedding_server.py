@@ -8,7 +8,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from tests.compatibility.record_wire import ROOT, started
-from tests.embeddings.models import write_bert
+from tests.e2e.embeddings.models import write_bert
 
 STATE_FOLDER = "embedding-server"
 """The folder of a recording that has the server's own folder, as it is while the server runs."""

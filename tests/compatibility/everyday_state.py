@@ -18,7 +18,7 @@ from dspark.app.installing import staging
 from dspark.hub import resumable
 from dspark.hub.hub import locate
 from dspark.models.config import ModelConfigError
-from tests.hub import local_hub
+from tests.dspark.hub import local_hub
 
 ARCHIVE = "everyday.tar.gz"
 ADDONS = {

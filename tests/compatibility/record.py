@@ -33,7 +33,6 @@ from dspark.startup import speculative
 from dspark.targets.source import open_target
 from dspark.training import phrase_fitting
 from dspark.training.run import TrainOptions, train
-from tests.app.offered import offered
 from tests.compatibility import (
     embedding_server,
     everyday_state,
@@ -48,11 +47,12 @@ from tests.compatibility import (
 )
 from tests.compatibility.record_wire import RELEASES_FILE, ROOT, started
 from tests.conftest import TinyPair
+from tests.dspark.app.offered import offered
+from tests.dspark.app.router.routers import private_network
 from tests.lab.command_reference import VARIABLES
-from tests.release.results import Checkout
-from tests.router.routers import private_network
 from tests.support.drafts import compatibility
 from tests.support.processes import wait_until
+from tests.tooling.release.results import Checkout
 
 HERE = ROOT / "tests" / "compatibility"
 TARGETS = {"target": "4975fc1/target", "small-target": "0.1.0/target"}

@@ -23,7 +23,7 @@ from dspark.drafters.answers.folder import AnswerFile
 from dspark.drafters.answers.memory import AnswerMemory
 from dspark.targets.source import open_target
 from tests.compatibility.record_wire import ROOT, environment_for, started
-from tests.pairing.conftest import free_place
+from tests.dspark.app.pairing.conftest import free_place
 from tests.support.processes import child
 
 SERVER_OPTIONS = ("--port", "0", "--threads", "1", "--fixed-depth", "--draft-deadline-ms", "60000")

@@ -15,7 +15,7 @@ from dspark.hub.hub import locate
 from dspark.process.installation import addons
 from tests.compatibility import everyday_state, record_wire
 from tests.compatibility.everyday_state import WEIGHTS, WEIGHTS_FILE
-from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
+from tests.dspark.hub.local_hub import hub  # noqa: F401 (a fixture)
 
 pytestmark = pytest.mark.system
 

@@ -11,8 +11,8 @@ from dspark.app.options.settings import DecodingOptions, ModelOptions
 from dspark.app.serving import model_setup, verifier_setup
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from tests.compatibility.record_wire import started, unpack_release
-from tests.differential.models import MODELS
-from tests.differential.traffic import LETTER_IDS
+from tests.lab.differential.models import MODELS
+from tests.lab.differential.traffic import LETTER_IDS
 from tests.support.processes import wait_until
 from tests.support.rig import Reader
 from tests.support.scripted_images import ScriptedEncoder, assemble

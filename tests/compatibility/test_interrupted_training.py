@@ -15,7 +15,7 @@ from dspark.training.corpus import read_progress
 from dspark.training.dataset import Corpus
 from dspark.training.trainer import read_state
 from tests.compatibility.record_wire import ROOT, environment_for, unpack_release
-from tests.training.conftest import no_head
+from tests.dspark.training.conftest import no_head
 
 pytestmark = pytest.mark.slow
 

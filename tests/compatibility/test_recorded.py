@@ -34,7 +34,6 @@ from dspark.training.dataset import Corpus
 from dspark_proto import Lane
 from dspark_proto.codec_pipe.runner import run_vectors
 from dspark_proto.conformance import facts_from_file, facts_to_json
-from tests.app.offered import offered
 from tests.compatibility import (
     embedding_server,
     everyday_state,
@@ -50,9 +49,10 @@ from tests.compatibility.added_fields import known_part
 from tests.compatibility.record_wire import RELEASES, ROOT, TRIAL_VARIABLE, started
 from tests.compatibility.resuming import check_resumes
 from tests.conftest import TinyPair
-from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
+from tests.dspark.app.offered import offered
+from tests.dspark.app.router.routers import private_network
+from tests.dspark.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.lab.command_reference import VARIABLES
-from tests.router.routers import private_network
 from tests.support.drafts import compatibility
 
 pytestmark = pytest.mark.system
@@ -76,7 +76,7 @@ REMOVED_FIELDS = {".engine.workers[].draft_model"}
 """Each removed command and field has its upgrade step in the changelog."""
 MACHINE = ("--threads", "1", "--max-context", "128")
 NOT_FROM_THE_RECORDER = {"serving.dspcap", "browser.json", "prefixes-by-set.zip"}
-"""`record_wire.py` writes the first. The second has a browser's storage, and `tests/page/test_saving.py` writes it.
+"""`record_wire.py` writes the first. The second has a browser's storage, and `tests/e2e/page/test_saving.py` writes it.
 
 Only 0.8.0 needs the third, because its prefix files depended on the instruction set.
 """

@@ -8,7 +8,7 @@ import pytest
 from dspark.random_models.tiny_pair import drafter_config, write_target
 from dspark.targets.source import open_target
 from dspark.training.corpus_plan import MAX_WINDOW_TOKENS, plan_corpus
-from tests.training.tiny_run import options_for
+from tests.dspark.training.tiny_run import options_for
 
 pytestmark = pytest.mark.system
 

@@ -14,7 +14,7 @@ from dspark.app.chat.history import ChatHistory, HistoryTurn, UserQuestion
 from dspark.hub.hub import locate
 from tests.compatibility import meanings
 from tests.compatibility.record_wire import ROOT, started
-from tests.hub import local_hub
+from tests.dspark.hub import local_hub
 
 ARCHIVE = "user-data.tar.gz"
 CONVERSATION_NAME = "trip-2"

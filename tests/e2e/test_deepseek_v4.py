@@ -17,7 +17,7 @@ from dspark.drafters.deepseek_v4 import config, tensors
 from dspark.models.families import from_hf
 from dspark.random_models.tiny_pair import byte_tokenizer, hf_config, target_weights
 from tests.compatibility.record_wire import ROOT, started
-from tests.drafters.deepseek_v4.checkpoints import CODED, as_published, by_stage, raw, write_shards
+from tests.dspark.drafters.deepseek_v4.checkpoints import CODED, as_published, by_stage, raw, write_shards
 
 pytestmark = pytest.mark.system
 

@@ -11,7 +11,7 @@ import pytest
 
 from dspark.app.serving.local_worker import free_port
 from dspark.bench.processes import RestartableProcess
-from tests.parallel.threads import needs_native
+from tests.dspark.parallel.threads import needs_native
 from tests.support.changed_weights import change_one_weight, write_model
 
 pytestmark = [pytest.mark.system, needs_native]

@@ -18,8 +18,8 @@ from dspark.models.files.weight_files import PHRASES
 from dspark.startup.speculative import DEFAULT_DRAFTER
 from dspark.targets.outline import open_outline
 from dspark.targets.source import locate
-from tests.drafters.on_llama_cpp import tiny
-from tests.drafters.on_llama_cpp.served import letters
+from tests.dspark.drafters.on_llama_cpp import tiny
+from tests.dspark.drafters.on_llama_cpp.served import letters
 from tests.e2e.roles import await_workers
 from tests.support.processes import child
 from tests.support.without_torch import children_lack_torch  # noqa: F401 (a fixture)

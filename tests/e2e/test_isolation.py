@@ -11,7 +11,7 @@ import pytest
 
 from dspark import system
 from dspark_spark.requests import preparation
-from tests.embeddings.models import write_bert
+from tests.e2e.embeddings.models import write_bert
 from tests.support import hostile_bodies
 from tests.support.hostile_bodies import Client, EndlessStream
 from tests.support.processes import child, wait_until

@@ -14,7 +14,7 @@ import pytest
 
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.startup.memory_use import MARGIN_BYTES
-from tests.launcher.hosts import Network
+from tests.dspark.app.launcher.hosts import Network
 from tests.support.processes import ROOT, WatchedProcess, wait_until
 from tests.support.rpc_servers import rpc_children
 

@@ -17,9 +17,9 @@ from dspark.random_models.tiny_gguf import UNROUNDED, write_gguf
 from dspark.sampling.processors import SamplingPolicy
 from dspark.targets.source import open_target
 from tests.compatibility.record_wire import ROOT, started
+from tests.dspark.models.gguf_files import write_granite
 from tests.lab.proof.chi_square import chi_square, merged_cells
 from tests.lab.proof.target_distribution import Sampling, target_distribution
-from tests.models.gguf_files import write_granite
 from tests.support.llama_cpp_models import write_qwen
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]

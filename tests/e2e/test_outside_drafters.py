@@ -8,7 +8,7 @@ from transformers import AutoModelForCausalLM
 
 from dspark.random_models.tiny_pair import LETTERS, write_drafter, write_packable_target
 from tests.conftest import TinyPair
-from tests.drafters.blocks.outside_drafters import SECOND, DFlash, Gemma4, rewrite
+from tests.dspark.drafters.blocks.outside_drafters import SECOND, DFlash, Gemma4, rewrite
 from tests.e2e.roles import await_workers, drafted, verifier, worker
 
 pytestmark = pytest.mark.system

@@ -13,7 +13,7 @@ import pytest
 from dspark.app.serving.local_worker import READY_PREFIX, free_port
 from dspark_proto.transports.endpoint import parse_address
 from tests.conftest import worker_arguments
-from tests.parallel.threads import needs_native
+from tests.dspark.parallel.threads import needs_native
 from tests.support.forwarder import Forwarder
 from tests.support.processes import child
 from tests.support.proxy_faults import write_secret

@@ -8,7 +8,7 @@ import pytest
 from dspark.app.options.settings import DecodingOptions, ModelOptions
 from dspark.app.serving import model_setup, verifier_setup, worker_setup
 from dspark_spark.requests.defaults import SamplingDefaults
-from tests.drafters.on_llama_cpp.served import Served
+from tests.dspark.drafters.on_llama_cpp.served import Served
 from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system

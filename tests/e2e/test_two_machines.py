@@ -17,9 +17,9 @@ import pytest
 
 from dspark.app.pairing.network.addresses import DEFAULT_PORT
 from dspark.app.pairing.network.store import PairingStore, fingerprint
-from tests.launcher.hosts import Network
-from tests.manual.blocks import commands_in
-from tests.pairing.relays import spoil_pairing
+from tests.dspark.app.launcher.hosts import Network
+from tests.dspark.app.pairing.relays import spoil_pairing
+from tests.e2e.manual.blocks import commands_in
 from tests.support.processes import ROOT, WatchedProcess, wait_until
 
 pytestmark = pytest.mark.system

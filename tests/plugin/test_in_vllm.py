@@ -22,7 +22,7 @@ from dspark.targets.source import open_target
 from dspark.training import portable
 from dspark_workers.server import WorkerSettings, build
 from tests.conftest import TinyPair
-from tests.drafters.deepseek_v4.checkpoints import CODED, write_model
+from tests.dspark.drafters.deepseek_v4.checkpoints import CODED, write_model
 from tests.lab.proof.chi_square import chi_square
 from tests.plugin.real_vllm import (
     ACCEPTED,

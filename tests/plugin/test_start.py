@@ -15,7 +15,7 @@ from dspark_spark.drafting.connect import connect
 from dspark_vllm import versions
 from dspark_vllm.options import PluginOptions, field_names, parse
 from dspark_vllm.pair import find_pair
-from tests.drafters.blocks.outside_drafters import SECOND, DFlash
+from tests.dspark.drafters.blocks.outside_drafters import SECOND, DFlash
 
 pytestmark = pytest.mark.system
 

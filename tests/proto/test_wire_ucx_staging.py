@@ -94,7 +94,7 @@ def mapped(library, monkeypatch):
 
 
 def test_rounds_use_only_memory_that_was_mapped_before(mapped, monkeypatch):
-    """What UCX registers by itself shows only on verbs: tests/rdma/ counts that."""
+    """What UCX registers by itself shows only on verbs: tests/platforms/rdma/ counts that."""
     from dspark_proto.transports import ucx_link
 
     used = []

@@ -38,8 +38,8 @@ def write_hybrid(folder, **changed_sizes):
     Its three input widths differ, and that of the FFN is more than one task of the pass's rotation stage.
     """
     from dspark.random_models.tiny_pair import write_target_with_head
-    from tests.models.gguf_files import vocabulary_with
-    from tests.models.hybrid_files import write_gguf
+    from tests.dspark.models.gguf_files import vocabulary_with
+    from tests.dspark.models.hybrid_files import write_gguf
 
     sizes = {"hidden_size": 128, "intermediate_size": 320, "linear_num_value_heads": 6} | changed_sizes
     directory = write_target_with_head(folder / "qwen", **sizes)

@@ -1,6 +1,6 @@
 """Which compiler a build takes, and what its failure means.
 
-zig is a script here, and tests/installation/test_installed.py has the real one.
+zig is a script here, and tests/platforms/installation/test_installed.py has the real one.
 """
 
 import os

@@ -12,12 +12,12 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.release import __main__ as command_line
-from tests.release import checks, needs, product, proof_report, pytest_output, runner, table
-from tests.release.check import EVERY_TEST, MARKED_TESTS, PYTHON, Check, make_checks
-from tests.release.results import RESULTS_DATA, RESULTS_PAGE, Checkout, Status
 from tests.support.installations import ROOT, call, commit_all
 from tests.support.processes import wait_until
+from tests.tooling.release import __main__ as command_line
+from tests.tooling.release import checks, needs, product, proof_report, pytest_output, runner, table
+from tests.tooling.release.check import EVERY_TEST, MARKED_TESTS, PYTHON, Check, make_checks
+from tests.tooling.release.results import RESULTS_DATA, RESULTS_PAGE, Checkout, Status
 
 PAGE = f"# Status\n\n{table.BEGIN_MARKER}\n{table.END_MARKER}\n\nLimits\n"
 

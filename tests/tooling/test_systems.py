@@ -10,7 +10,7 @@ from dspark.app import cli, systems
 from dspark.app.options.settings import ParallelismOptions
 from dspark.app.serving.placement import place
 from dspark.errors import UserError
-from tests.windows.sources import EVERYWHERE, ROOT
+from tests.platforms.windows.sources import EVERYWHERE, ROOT
 
 OF_ONE_SYSTEM = re.compile(
     r"""\bsys\.platform\b | \bos\.name\b | (hasattr|getattr)\((os|signal|select|mmap|sys)\b

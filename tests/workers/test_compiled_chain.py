@@ -25,7 +25,7 @@ from dspark_proto import Lane
 from dspark_workers.chain import ChainSampler, ProposalBuilder
 from dspark_workers.compiled_chain import CompiledSampler
 from dspark_workers.samplers import sampler_for
-from tests.models.stored import from_tensor
+from tests.dspark.models.stored import from_tensor
 
 pytestmark = pytest.mark.skipif(bool(obstacle()) or not step_library.library(), reason="it needs both libraries")
 VOCAB, END = 3600, 20

@@ -26,8 +26,8 @@ from dspark.targets.source import open_target
 from dspark_workers.chain import WorkerProposal
 from dspark_workers.device_chain import DeviceSampler
 from dspark_workers.samplers import sampler_for
+from tests.dspark.parallel.threads import groups_of, on_all
 from tests.lab.fake_cuda import FakeCuda
-from tests.parallel.threads import groups_of, on_all
 from tests.support.failing_cuda import out_of_memory
 
 pytestmark = pytest.mark.system

@@ -1,7 +1,7 @@
 """Checks that the packed engine computes the same bits here as on every other processor.
 
 A few tiny networks run a prefill and some short passes. Their logits, taps, KV entries and states must have known
-digests. `tests/native/bit_matrix.py` does the same for all families and formats. This needs no torch.
+digests. `tests/dspark/native/bit_matrix.py` does the same for all families and formats. This needs no torch.
 """
 
 import hashlib
@@ -51,7 +51,7 @@ KNOWN_DIGESTS = {
     KnownBitsCase("Gemma4", Kind.Q4_K): "1e275f4586644256",
     KnownBitsCase("Qwen4Moe", Kind.BF16, "fp32"): "af0b7b1a52c63be4",
 }
-"""`python -m tests.native.bit_matrix --record` prints these. Change them only with `engines/arithmetic.py`."""
+"""`python -m tests.dspark.native.bit_matrix --record` prints these. Change them only with `engines/arithmetic.py`."""
 
 
 def list_differences(instructions: str) -> list[KnownBitsCase]:

@@ -11,5 +11,5 @@ It is one process with one queue, one table of conversations, and the journals o
 `program.py` is the process, and `control.py` is how its supervisor talks to it.
 
 It is our own code because other routers cannot move a stream, and parse bodies with schemas that refuse dspark's
-fields (see `tests/router/in_front.py`).
+fields (see `tests/dspark/app/router/in_front.py`).
 """

@@ -6,8 +6,8 @@ package's, so that an upgrade keeps the files unless it really computes somethin
 The packed engine has one arithmetic on all processors, so its files are not bound to an instruction set.
 
 Raise `VERSION` with any change to the bits or the byte layout of saved KV entries, states or taps, in any engine.
-`tests/models/engines/test_arithmetic.py` has the known bits of the current version. A new release of llama.cpp or torch
-needs no new version, because the key covers theirs too.
+`tests/dspark/models/engines/test_arithmetic.py` has the known bits of the current version. A new release of llama.cpp
+or torch needs no new version, because the key covers theirs too.
 """
 
 VERSION = 1

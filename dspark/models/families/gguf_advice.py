@@ -28,7 +28,7 @@ _NAMES = """
 CONVERTIBLE = frozenset(_NAMES.split())
 """The text generators that the pinned llama.cpp converts, by their classes' names without the task.
 
-`tests/models/test_beside_llama_cpp.py` compares them with its converter.
+`tests/dspark/models/test_beside_llama_cpp.py` compares them with its converter.
 """
 _EMBEDDING_NAMES = """
     DistilBertForMaskedLM DistilBertModel EmbeddingGemma2Model EuroBertModel Gemma3TextModel JinaBertForMaskedLM

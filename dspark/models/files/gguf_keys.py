@@ -2,7 +2,7 @@
 
 A key is applied, harmless or checked. A checked key has values that would change the arithmetic in a way that these
 engines lack. They decline such a file by the key's name, so that it goes to llama.cpp instead of being computed
-wrongly. `tests/models/test_gguf_keys.py` fails if llama.cpp reads a key that is in none of the three groups.
+wrongly. `tests/dspark/models/test_gguf_keys.py` fails if llama.cpp reads a key that is in none of the three groups.
 
 The tokenizer's keys are not listed, because `dspark.targets.ignored_keys` reports every one that is not applied.
 """

@@ -4,7 +4,7 @@
  * A *row* is one token of the batch. A *slot* is one request's part of the KV cache. A *tap* is a hidden state that the
  * pass exports for a speculative drafter.
  *
- * dspark/native/step_library.py mirrors these structures with ctypes, and tests/native/test_structure_layouts.py
+ * dspark/native/step_library.py mirrors these structures with ctypes, and tests/dspark/native/test_structure_layouts.py
  * compares the two. Every mirrored field is a pointer, a 64-bit integer or a double, so there is no padding. Flags are
  * 0 or 1.
  */

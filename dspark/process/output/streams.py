@@ -3,7 +3,7 @@
 Output quotes file names, models, clients and other machines, none of which may steer the user's terminal. So `prepare`
 puts an `EscapingWriter` in the place of `sys.stdout` and `sys.stderr`, and every `print`, usage error and traceback
 passes it. Only code that draws on the terminal gets around it, through `unescaped`, and must `escape` its own text.
-`tests/process/test_terminal_output.py` lists that code.
+`tests/dspark/process/test_terminal_output.py` lists that code.
 
 The process also keeps working whatever its streams are: closed, never read, or in a legacy encoding.
 """

@@ -77,10 +77,10 @@ REASONS: Final[dict[str, str]] = {
     "REQ-SEC-7": _SECURITY,
     "REQ-SEC-8": "of the process, not of frames; tests/proto/test_wire_unix.py",
     "REQ-VER-2": "needs a peer of two versions; tests/proto/test_wire_v1.py",
-    "REQ-JOI-2": "of the process, not of frames; tests/pairing/test_pairing.py",
-    "REQ-PAI-3": f"{_INSIDE}: what an end computes and stores; tests/pairing/test_mishaps.py",
-    "REQ-LNK-1": "of the transport, not of frames; tests/pairing/test_pairing.py",
-    "REQ-TSK-3": f"{_INSIDE}: what a guest writes to its disk; tests/pairing/test_hostile_tasks.py",
+    "REQ-JOI-2": "of the process, not of frames; tests/dspark/app/pairing/test_pairing.py",
+    "REQ-PAI-3": f"{_INSIDE}: what an end computes and stores; tests/dspark/app/pairing/test_mishaps.py",
+    "REQ-LNK-1": "of the transport, not of frames; tests/dspark/app/pairing/test_pairing.py",
+    "REQ-TSK-3": f"{_INSIDE}: what a guest writes to its disk; tests/dspark/app/pairing/test_hostile_tasks.py",
 }
 
 

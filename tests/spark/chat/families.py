@@ -9,7 +9,7 @@ from functools import cache
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.random_models import tiny_hybrid
 from dspark.sampling.guidance import GrammarCompiler
-from tests.models.conversations import tokenizer_with_control_tokens
+from tests.dspark.models.conversations import tokenizer_with_control_tokens
 
 QUOTE = '<|"|>'
 NEXT = "<|end|><|start|>assistant"

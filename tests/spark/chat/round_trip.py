@@ -17,7 +17,7 @@ from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.chat.messages import plain_call
 from dspark_spark.http import EndpointSettings
 from dspark_spark.requests.tokenizer import spelled
-from tests.models.conversations import tokenizer_with_control_tokens
+from tests.dspark.models.conversations import tokenizer_with_control_tokens
 from tests.spark.chat import families
 from tests.spark.chat.scripted import Model, from_chat
 from tests.spark.http.conftest import running_endpoint

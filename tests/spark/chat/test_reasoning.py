@@ -15,7 +15,7 @@ from dspark_spark.http import EndpointSettings
 from dspark_spark.http.anthropic.request import CountRequest
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.requests.schema import ChatRequest
-from tests.models.conversations import tokenizer_with_control_tokens
+from tests.dspark.models.conversations import tokenizer_with_control_tokens
 from tests.spark.http.answers import CITY, USER, allows, call, rounds
 from tests.spark.http.conftest import running_endpoint
 

@@ -10,7 +10,7 @@ from dspark_spark.chat.output_parser import OutputParser, OutputSpec
 from dspark_spark.chat.reasoning import RequestReasoning
 from dspark_spark.chat.reasoning_detection import detect_reasoning_parser
 from dspark_spark.http import EndpointSettings
-from tests.models.conversations import tokenizer_with_control_tokens
+from tests.dspark.models.conversations import tokenizer_with_control_tokens
 from tests.spark.chat import families
 from tests.spark.http.answers import CITY, USER, call
 from tests.spark.http.conftest import running_endpoint

@@ -19,7 +19,7 @@ from dspark_spark.requests.errors import ApiError
 from dspark_spark.requests.schema import ChatRequest
 from dspark_spark.requests.structured import constraint_of
 from dspark_spark.requests.tokenizer import spelled
-from tests.models.conversations import TEMPLATES, tokenizer_with_control_tokens
+from tests.dspark.models.conversations import TEMPLATES, tokenizer_with_control_tokens
 
 # What stands before the calls, one call, what stands between two, and behind the last.
 WRITTEN = {

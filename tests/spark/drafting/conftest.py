@@ -9,7 +9,7 @@ from dspark.drafters.kind import LoadSettings
 from dspark.random_models.tiny_pair import write_target_with_head
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
-from tests.drafters.mtp.heads import parts_of
+from tests.dspark.drafters.mtp.heads import parts_of
 from tests.support.rig import load_parts, with_draft_model
 
 

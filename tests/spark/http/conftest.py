@@ -162,7 +162,7 @@ class Endpoint:
 
 
 def open_client(url: str) -> httpx.Client:
-    """Return the client of a server. `tests/router/in_front.py` replaces it by one that goes through a router."""
+    """Return the client of a server. `tests/dspark/app/router/in_front.py` puts a router in front."""
     return httpx.Client(base_url=url, timeout=10)
 
 
@@ -184,7 +184,7 @@ def serve_in_thread(app, limits=None, router_secret=None) -> Iterator[tuple[int,
 
 
 def start_server(build_model_app, settings: EndpointSettings, limits):
-    """Return the block in which a model is served. `tests/differential/gateway_in_front.py` adds a gateway."""
+    """Return the block in which a model is served. `tests/lab/differential/gateway_in_front.py` adds a gateway."""
     return serve_in_thread(build_model_app(settings), limits)
 
 

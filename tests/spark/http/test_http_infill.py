@@ -8,7 +8,7 @@ from dspark.models.text.tokenizer import ChatTokenizer
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.infill.fim_tokens import find_fim_tokens
 from dspark_spark.requests.tokenizer import spelled
-from tests.models.conversations import tokenizer_with_control_tokens
+from tests.dspark.models.conversations import tokenizer_with_control_tokens
 from tests.spark.http.answers import IGNORED
 from tests.spark.http.conftest import running_endpoint
 

@@ -75,7 +75,7 @@
  *   - SMMLA multiplies eight inputs of two columns. So in each four columns, every two groups g and h are zipped before
  *     they are packed into words:   g0 g1 g2 g3, h0 h1 h2 h3   become   g0 h0 g1 h1, g2 h2 g3 h3.
  *
- * tests/native/test_weight_layouts.py decodes packed matrices by these diagrams.
+ * tests/dspark/native/test_weight_layouts.py decodes packed matrices by these diagrams.
  */
 #ifndef DSPARK_STEP_MATMUL_WEIGHT_LAYOUT_H
 #define DSPARK_STEP_MATMUL_WEIGHT_LAYOUT_H

@@ -17,7 +17,7 @@ from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.monitoring.metrics import ServerMetrics
-from tests.drafters.mtp.heads import parts_of
+from tests.dspark.drafters.mtp.heads import parts_of
 from tests.lab.sim.toy_states import StrictStates
 from tests.support.rig import LENGTH, Rig, build_rig, plain_settings, with_draft_model
 from tests.support.state_models import count_rows

@@ -19,8 +19,8 @@ from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.ranks import group_target
-from tests.models.random_sources import source_of
-from tests.parallel.threads import leading, needs_native, own_library
+from tests.dspark.models.random_sources import source_of
+from tests.dspark.parallel.threads import leading, needs_native, own_library
 from tests.support.rig import Rig, plain_settings
 from tests.support.state_models import Tokens, spoiled
 

@@ -1,0 +1,4 @@
+"""The hub on loopback."""
+
+from tests.dspark.hub.local_hub import hub  # noqa: F401 (a fixture)
+from tests.dspark.hub.other_programs import home  # noqa: F401 (a fixture)

@@ -1,0 +1,305 @@
+"""`dspark run-batch` answers each id once, whatever its lines are like, and however often it is stopped."""
+
+import json
+import os
+import subprocess
+import sys
+import threading
+import tracemalloc
+from contextlib import closing
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+from typer.testing import CliRunner
+
+from dspark import LLM
+from dspark.app.cli import app
+from dspark.errors import UserError
+from dspark.offline.run_batch import output_file, server_client
+from dspark.offline.run_batch.input_file import open_input
+from dspark.offline.run_batch.job import BatchFileJob
+from dspark.offline.run_batch.output_file import OutputFile
+from tests.e2e.embeddings.models import write_bert
+from tests.support.processes import wait_until
+
+
+class EchoHandler(BaseHTTPRequestHandler):
+    """Answers with the request's body, after the statuses that the server has queued. None drops the connection."""
+
+    def do_GET(self):
+        self._answer(self.server.health_status if self.path == "/health" else 200, {"data": []})
+
+    def do_POST(self):
+        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        self.server.received.append(body)
+        status = self.server.statuses.pop(0) if self.server.statuses else body.get("status", 200)
+        if status is not None:
+            self._answer(status, body if status == 200 else {"error": {"message": "refused", "code": "no"}})
+
+    def _answer(self, status, body):
+        is_allowed = self.headers.get("Authorization") == self.server.authorization
+        self.send_response(status if is_allowed else 401)
+        self.end_headers()
+        self.wfile.write(json.dumps(body).encode())
+
+    def log_message(self, *arguments):
+        pass
+
+
+@pytest.fixture
+def server(monkeypatch):
+    monkeypatch.setattr(server_client, "FIRST_RETRY_DELAY_S", 0.001)
+    with ThreadingHTTPServer(("127.0.0.1", 0), EchoHandler) as echo:
+        echo.received = []
+        echo.statuses = []
+        echo.health_status = 200
+        echo.authorization = None
+        threading.Thread(target=echo.serve_forever, args=(0.01,), daemon=True).start()
+        yield echo
+        echo.shutdown()
+
+
+@pytest.fixture
+def output(tmp_path):
+    return tmp_path / "out.jsonl"
+
+
+@pytest.fixture
+def run(server, tmp_path, output):
+    def run_batch(*lines, encoding="utf-8", line_end="\n", **environment):
+        source = tmp_path / "in.jsonl"
+        source.write_bytes(line_end.join(lines).encode(encoding, "surrogateescape"))
+        arguments = ["-i", str(source), "-o", str(output), "--url", f"127.0.0.1:{server.server_port}"]
+        return CliRunner().invoke(app, ["run-batch", *arguments], env=environment, catch_exceptions=False).exit_code
+
+    return run_batch
+
+
+def make_line(custom_id, url="/v1/completions", **body):
+    return json.dumps({"custom_id": custom_id, "method": "POST", "url": url, "body": body}, ensure_ascii=False)
+
+
+def read_replies(path):
+    return [json.loads(line) for line in path.read_bytes().splitlines()]
+
+
+def read_ids(path):
+    return sorted(reply["custom_id"] for reply in read_replies(path))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r", "\n\n"])
+def test_a_file_is_read_as_any_editor_saves_it(run, output, encoding, line_end):
+    lines = [make_line(number, prompt="é\u2028", stream=True) for number in range(2)]
+    assert run(*lines, encoding=encoding, line_end=line_end) == 0
+    assert [reply["response"]["body"] for reply in read_replies(output)] == 2 * [{"prompt": "é\u2028"}]
+
+
+@pytest.mark.parametrize(
+    ("bad_line", "custom_id", "message"),
+    [
+        ('{"custom_id": "b", ', None, "line 2: it is not valid JSON"),
+        ("[" * 200_000, None, "line 2: it is n"),
+        ("[1]", None, "line 2: it is not a JSON object"),
+        ('{"url": "/tokenize", "body": {}}', None, "line 2: custom_id: give"),
+        (make_line("a"), None, "line 2: custom_id: an earlier line has 'a'"),
+        (make_line("b", url="v1/completions"), "b", "line 2: url:"),
+        (make_line("b").replace("POST", "GET"), "b", "line 2: method:"),
+        (make_line("b").replace("{}", '"hello"'), "b", "line 2: body:"),
+        (make_line("b", prompt="caf\udce9"), "b", "line 2: it has bytes that are not UTF-8"),
+        (make_line("b", status=400), "b", "refused"),
+    ],
+    ids=range(10),
+)
+def test_a_bad_line_gets_one_error_and_the_others_go_on(run, server, output, bad_line, custom_id, message):
+    for _ in range(2):
+        assert run(make_line("a"), bad_line, make_line("c")) == 1
+        (failed,) = [reply for reply in read_replies(output) if reply["error"]]
+        assert failed["custom_id"] == custom_id
+        assert failed["error"]["message"].startswith(message)
+    assert run(make_line("a"), make_line("b"), make_line("c")) == 0
+    assert read_ids(output) == ["a", "b", "c"]
+    assert server.received.count({}) == 3
+
+
+@pytest.mark.parametrize("kept_bytes", [1, 20, 90, -1])
+def test_half_a_last_line_is_answered_again(run, server, output, kept_bytes):
+    lines = [make_line(name) for name in "abc"]
+    run(*lines)
+    first, second, _ = output.read_bytes().splitlines(keepends=True)
+    output.write_bytes(first + second[:kept_bytes])
+    assert run(*lines) == 0
+    assert read_ids(output) == ["a", "b", "c"]
+    assert len(server.received) == (4 if kept_bytes == -1 else 5)
+
+
+@pytest.mark.parametrize(
+    "content", ["my notes", make_line("a") + "\n", '{"id": 1}', '{"custom_id": "a", "response": null}']
+)
+def test_a_file_that_is_no_output_stays_as_it_is(run, output, content):
+    output.write_text(content)
+    with pytest.raises(UserError, match="line 1 is no reply"):
+        run(make_line("a"))
+    assert output.read_text() == content
+
+
+def test_the_reply_to_another_request_of_the_same_id_is_not_taken(run):
+    run(make_line("a", prompt="one"))
+    with pytest.raises(UserError, match="another request with the custom_id 'a'"):
+        run(make_line("a", prompt="two"))
+
+
+def test_the_errors_of_another_input_stay(run, output):
+    run(make_line("a", status=400))
+    assert run(make_line("b")) == 0
+    assert read_ids(output) == ["a", "b"]
+
+
+def test_a_second_run_on_the_same_output_is_refused(run, output):
+    with closing(OutputFile(output)), pytest.raises(UserError, match="another `dspark run-batch`"):
+        run(make_line("a"))
+
+
+def test_a_file_without_any_request_is_refused(run, output):
+    with pytest.raises(UserError, match="Write each request on one line"):
+        run(json.dumps([json.loads(make_line("a"))], indent=2))
+    assert not output.exists()
+
+
+def test_a_busy_server_is_asked_again_for_a_while(run, server, output, monkeypatch):
+    server.statuses += [503, 429, 502]
+    assert run(make_line("a")) == 0
+    monkeypatch.setattr(server_client, "MAX_OUTAGE_S", 0.0)
+    with pytest.raises(UserError, match="has answered no request"):
+        run(make_line("a"), make_line("b", status=503))
+    assert read_ids(output) == ["a"]
+
+
+@pytest.mark.parametrize("status", [502, 504, None])
+def test_a_line_that_always_fails_on_a_healthy_server_gets_its_error(run, server, output, monkeypatch, status):
+    monkeypatch.setattr(server_client, "MAX_OUTAGE_S", 20.0)
+    assert run(make_line("a", status=status), make_line("b")) == 1
+    assert {reply["custom_id"]: bool(reply["error"]) for reply in read_replies(output)} == {"a": True, "b": False}
+    assert len(server.received) == 4
+
+
+def test_an_outage_fails_no_line(run, server):
+    server.health_status = 502
+    server.statuses += [502, None, 504, None, 502]
+    assert run(make_line("a")) == 0
+
+
+def test_the_input_is_refused_as_the_output(run, tmp_path, output):
+    output.symlink_to(tmp_path / "in.jsonl")
+    line = json.dumps(json.loads(make_line("a")) | {"response": None, "error": None})
+    with pytest.raises(UserError, match="is the input"):
+        run(line)
+    assert output.read_text() == line
+
+
+def test_a_second_run_is_refused_while_the_first_replaces_the_output(run, output, monkeypatch):
+    def replace(*names, real_replace=os.replace):
+        with pytest.raises(UserError, match="another `dspark run-batch`"):
+            OutputFile(output)
+        real_replace(*names)
+
+    run(make_line("a", status=400))
+    monkeypatch.setattr(os, "replace", replace)
+    assert run(make_line("a")) == 0
+
+
+def test_a_file_that_was_replaced_before_its_lock_is_not_written(output, monkeypatch):
+    def lock_after_replacement(descriptor):
+        output.with_name("new").touch()
+        output.with_name("new").replace(output)
+        return True
+
+    monkeypatch.setattr(output_file, "try_lock", lock_after_replacement)
+    with pytest.raises(UserError, match="another `dspark run-batch`"):
+        OutputFile(output)
+
+
+def test_replies_survive_in_an_output_that_is_named_by_its_descriptor(run, server, tmp_path, output):
+    run(make_line("a", status=400))
+    source = tmp_path / "in.jsonl"
+    source.write_text(make_line("a"))
+    with output.open("ab") as redirected:
+        arguments = [
+            "-i",
+            str(source),
+            "-o",
+            f"/dev/fd/{redirected.fileno()}",
+            "--url",
+            f"127.0.0.1:{server.server_port}",
+        ]
+        assert CliRunner().invoke(app, ["run-batch", *arguments]).exit_code == 0
+    assert read_ids(output) == ["a"]
+
+
+def test_a_wrong_key_fails_no_line(run, server, output):
+    server.authorization = "Bearer right"
+    with pytest.raises(UserError, match="does not know this API key"):
+        run(make_line("a"), DSPARK_API_KEY="wrong")
+    assert read_replies(output) == []
+    assert run(make_line("a"), DSPARK_API_KEY="right") == 0
+
+
+def test_only_the_ids_of_a_batch_take_memory(tmp_path):
+    class InstantClient:
+        def exchange(self, requests, on_reply):
+            for key, _ in requests:
+                on_reply(key, server_client.InProcessReply(200, {"text": "x" * 2000}, ""))
+
+    def measure_peak_bytes(line_count):
+        source = tmp_path / "in.jsonl"
+        source.write_text("\n".join(make_line(f"id-{number}", prompt="x" * 2000) for number in range(line_count)))
+        tracemalloc.start()
+        for _ in range(2):
+            with open_input(source) as lines, closing(OutputFile(tmp_path / f"{line_count}.jsonl")) as replies:
+                BatchFileJob(lines, replies).run(InstantClient())
+        _, peak_bytes = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+        return peak_bytes
+
+    assert measure_peak_bytes(1000) - measure_peak_bytes(100) < 900 * 600
+
+
+@pytest.mark.system
+def test_a_batch_that_is_killed_twice_ends_with_each_id_once(packed_pair, tmp_path, output):
+    messages = [{"role": "user", "content": "hello"}]
+    routes = [
+        ("/v1/completions", {"prompt": "hello", "max_tokens": 4}),
+        ("/v1/chat/completions", {"messages": messages, "max_tokens": 4, "stream": True}),
+        ("/v1/messages", {"messages": messages, "max_tokens": 4}),
+        ("/v1/responses", {"input": "hello", "max_output_tokens": 4}),
+        ("/tokenize", {"prompt": "hello"}),
+        ("/v1/decisions", {"input": "hello", "questions": [{"name": "a", "type": "predicate", "instructions": "Hi?"}]}),
+        ("/v1/systemone", {"state": "hello", "questions": {"a": {"type": "noul", "instructions": "Hi?"}}}),
+    ]
+    source = tmp_path / "in.jsonl"
+    source.write_text("\n".join(make_line(number, url, **body) for number, (url, body) in enumerate(80 * routes)))
+    config = tmp_path / "config.yaml"
+    config.write_text("threads: 1\nnum-speculative-tokens: 0\n")
+    command = [sys.executable, "-P", "-m", "dspark.cli", "run-batch", "-i", source, "-o", output]
+    command += ["--model", packed_pair.target, "--config", config]
+    output.touch()
+    for line_count in (50, 250):
+        with subprocess.Popen(command) as process:
+            wait_until(lambda count=line_count: output.read_bytes().count(b"\n") >= count)
+            process.kill()
+    saved = output.read_bytes().rpartition(b"\n")[0]
+    subprocess.run(command, check=True)
+    assert output.read_bytes().startswith(saved)
+    assert read_ids(output) == list(range(560))
+
+
+@pytest.mark.system
+def test_an_embedding_model_answers_a_batch_but_is_no_llm(tmp_path, output):
+    model = write_bert(tmp_path / "bert.gguf")
+    source = tmp_path / "in.jsonl"
+    source.write_text(make_line("a", "/v1/embeddings", input=["a", "b"]))
+    result = CliRunner().invoke(app, ["run-batch", "-i", str(source), "-o", str(output), "--model", str(model)])
+    assert result.exit_code == 0, result.output
+    assert len(read_replies(output)[0]["response"]["body"]["data"]) == 2
+    with pytest.raises(ValueError, match="generates no text"):
+        LLM(model)

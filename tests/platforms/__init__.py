@@ -1,0 +1,1 @@
+"""The tests on other platforms: a mock GPU, RDMA, Windows, and installations outside the checkout."""
