@@ -1,6 +1,6 @@
 """Remote drafting, layer offload, tensor parallelism and pipeline stages between paired machines.
 
-`dspark.app.pairing.network` provides an encrypted link between a *host*, which runs `dspark serve`, and each *guest*,
+The package `network` provides an encrypted link between a *host*, which runs `dspark serve`, and each *guest*,
 which runs `dspark join`. This package decides what travels over that link.
 
 The host sends a *task*: the model files and the options of a drafter worker. Files are described as *pieces*, which

@@ -10,7 +10,6 @@ Invariants:
 import json
 import os
 import shutil
-import sys
 import tempfile
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
@@ -22,6 +21,7 @@ from typing import IO, Any
 from dspark.errors import UserError
 from dspark.offline.engine_client import InProcessReply
 from dspark.offline.run_batch.input_file import BatchLine, CustomId
+from dspark.system import IS_POSIX
 from dspark.system.files import try_lock
 
 ID_PREFIX = "batch_req_dspark_"
@@ -135,7 +135,8 @@ class OutputFile:
                 new_file.flush()
                 os.fsync(descriptor)
             shutil.copymode(real_path, new_name)
-            if sys.platform == "win32":  # it replaces no open file; elsewhere the lock must last until the file is gone
+            # Windows replaces no open file. Elsewhere the lock must last until the file is gone.
+            if not IS_POSIX:
                 self._file.close()
             os.replace(new_name, real_path)
             self._file.close()

@@ -149,7 +149,8 @@ class TestWithTheLibrary:
     @pytest.mark.parametrize(("files_free", "is_read"), [(2, True), (1.9, False)])
     def test_weights_are_read_into_huge_pages_unless_memory_is_short(self, files_free, is_read):
         program = (
-            "import sys; from dspark.process.memory import host_memory; from dspark.models.engines import engine, register\n"
+            "import sys; from dspark.process.memory import host_memory\n"
+            "from dspark.models.engines import engine, register\n"
             "from dspark.targets.source import open_target\n"
             "host_memory.free_bytes = lambda: float(sys.argv[2])\n"
             "options = engine.ModelEngineOptions('llama.cpp', n_gpu_layers=0)\n"
