@@ -1,11 +1,12 @@
-"""`dspark bench random-model`: a GGUF with the sizes and formats of a published model, and random weights.
+"""Implements `dspark bench random-model`: writes a GGUF with a published model's shapes, and random weights.
 
-Its answers mean nothing, but a pass does the work of the real one. The embedding stays the largest part of the residual
-stream, so that each token chooses its own experts: layers of full size would make all rows alike.
+Its answers mean nothing, but a forward pass costs as much as the real model's. The layers' outputs are scaled down, so
+that the embedding dominates the residual stream. Otherwise all hidden states would be alike, and a MoE router would
+send every token to the same experts.
 
-`dspark bench random-model` gives each tensor the format that `llama-quantize` would give it. The tokenizer and the chat
-template are those of the embedded target, and made-up words fill the vocabulary to its real size. Qwen3-30B-A3B takes
-18.6 GB in Q4_K_M, and 32.5 GB in Q8_0.
+Each tensor gets the format that `llama-quantize` would give it. The tokenizer and the chat template come from the model
+`embedded` (SmolLM2-135M), and made-up words fill the vocabulary to its real size. Qwen3-30B-A3B takes 18.6 GB in
+Q4_K_M, and 32.5 GB in Q8_0.
 
 The name `qwen3.5-4b` gives the sizes of Qwen3.5-4B with its MTP head: 2.8 GB in Q4_K_M, and 4.6 GB in Q8_0. Its
 template opens a reasoning block as Qwen's does. The random head's drafts show what a round costs, and are hardly ever
@@ -41,14 +42,17 @@ from dspark.random_models.random_blocks import RandomBlocks
 
 MIXES = {"Q4_K_M": gguf.LlamaFileType.MOSTLY_Q4_K_M, "Q8_0": gguf.LlamaFileType.MOSTLY_Q8_0}
 _INTO_THE_STREAM = (".attn_output", ".ssm_out", ".ffn_down", ".ple_value")
+"""The matrices whose outputs are added to the residual stream."""
 _IN_FLOATS = ("ffn_gate_inp", "ssm_conv1d", ".bias")
+"""The tensors that stay in fp32, besides all vectors."""
 _IN_HALVES = {"indexer.q_proj": Format.BF16, "indexer.k_proj": Format.BF16, "ple_conv1d": Format.F16}
 """The matrices that keep the checkpoint's 16 bits, or whose rows are too short for any block."""
 _IN_SMALL_BLOCKS = {Format.Q4_K: Format.Q5_0, Format.Q6_K: Format.Q8_0}
 """The fallback formats for matrices whose row length is not a multiple of 256."""
 _BEFORE_THE_HEAD = ("output_norm.weight", "shared_head_norm.weight")
 _RARE = 0.25
-"""The size of the rows of tokens that are no plain text, so that no greedy answer has one: servers differ on them."""
+"""The factor on the embedding and LM head rows of special and non-ASCII tokens. It keeps them out of greedy answers,
+because servers treat them differently."""
 _REPORT_EVERY = 1e9
 
 
@@ -87,7 +91,7 @@ def _is_by_layer(key: str, value: object) -> bool:
 
 
 def formats(model: PublishedModelSizes, mix: str) -> dict[str, Format]:
-    """What `llama-quantize` chooses for each tensor. Raises UserError."""
+    """Return the format that `llama-quantize` chooses for each tensor. Raises UserError."""
     if mix not in MIXES:
         raise UserError(f"--mix {mix}: use {' or '.join(MIXES)}")
     shapes = model.shapes()
@@ -109,7 +113,7 @@ def _has(name: str, parts: tuple[str, ...]) -> bool:
 
 
 def _finer(names: list[str]) -> list[str]:
-    """The first and the last eighth of the layers, and every third between them."""
+    """Return the tensors that get Q6_K: the first and last eighth of the layers, and every third between them."""
     first = len(names) // 8
     last = 7 * len(names) // 8
     return names[:first] + names[first + 2 : last : 3] + names[last:]
@@ -168,7 +172,11 @@ def random_tensor(
     model: PublishedModelSizes,
     tokenizer: GgufTokenizer,
 ) -> Iterator[NDArray[np.generic]]:
-    """A matrix keeps the size of what it multiplies, but all layers together add only as much as the embedding."""
+    """Return a tensor's random data, in pieces.
+
+    A matrix preserves the magnitude of its input. Those that write to the residual stream are scaled down, so that all
+    layers together add only as much as the embedding.
+    """
     if len(shape) == 1:
         return iter([_vector(name, shape[0], model).astype(np.float32)])
     size = 1.0 if name in ("token_embd.weight", NGRAM_TABLE) else 1 / math.sqrt(shape[-1])

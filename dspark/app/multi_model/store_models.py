@@ -1,4 +1,7 @@
-"""Finds the models of the hub's cache, of Ollama and of LM Studio, under their names in `dspark ls`."""
+"""Finds the downloaded models that `dspark serve --all-models` can offer, under their names in `dspark ls`.
+
+A *store* is the Hugging Face cache, or the model folder of Ollama or LM Studio. Models of the last two are *foreign*.
+"""
 
 import os
 from collections.abc import Iterator
@@ -15,7 +18,7 @@ _LIST_MODELS_OF = {ModelStore.OLLAMA: ollama.list_models, ModelStore.LM_STUDIO: 
 
 
 class StoreModels:
-    """The complete models of all stores. A repository is read again only when it has changed."""
+    """The fully downloaded models of all stores. A repository is read again only when it has changed."""
 
     def __init__(self) -> None:
         self._repositories: ScanCache[list[OfferedModel]] = ScanCache()
@@ -42,13 +45,13 @@ class StoreModels:
         models = self._list_repository(repository) if os.path.isdir(hub_api.folder_of(repository)) else []
         if same_name := [model for model in models if model.name == resolved.name]:
             return same_name[0]
-        # The links of a snapshot are not followed, since two of its files may have the same contents.
+        # Resolve only the folder. Two files of a snapshot with equal contents are symlinks to the same blob.
         path = resolved.find_path()
         real_path = path and Path(os.path.realpath(path.parent), path.name)
         return next((model for model in models if model.path in (path, real_path)), None)
 
     def forget(self) -> None:
-        """Have each model inspected again."""
+        """Clear the caches, so that each model is inspected again."""
         self._repositories.clear()
         self._foreign_models.clear()
 
@@ -59,7 +62,7 @@ class StoreModels:
         def read() -> tuple[OfferedModel, list[Path]]:
             summary = stored_models.inspect_foreign_model(name, file, owner).summary
             manifests = [ollama.find_manifest_file(name)] if owner is ModelStore.OLLAMA else []
-            # A download of the repository with the same name takes the name over.
+            # Watch the hub's cache too, because a repository of the same name takes precedence once it is downloaded.
             hub_snapshots = hub_api.folder_of(name.partition(":")[0]) / "snapshots"
             return OfferedModel(name, name, file, summary=summary), [file, hub_snapshots, *filter(None, manifests)]
 
@@ -67,12 +70,12 @@ class StoreModels:
 
 
 def _read_repository(repository: str) -> tuple[list[OfferedModel], set[Path]]:
-    """Return a repository's models, and the paths of which one changes whenever they do."""
+    """Return a repository's models, and the paths that `ScanCache` must watch to notice a change in them."""
     folder = hub_api.folder_of(repository)
     models = []
     watched = {folder}
     for item in hub_items.list_repository(repository):
-        # Other programs write a reference in place, which does not change its folder.
+        # Other programs overwrite the files in `refs` in place, which does not change that folder's mtime.
         watched |= {path for path, entry in item.entries.items() if is_folder(entry) or path.parent.name == "refs"}
         if stored := stored_models.inspect_item(item):
             models.append(OfferedModel(item.name, item.name, stored.path, summary=stored.summary))

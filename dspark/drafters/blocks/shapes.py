@@ -1,4 +1,7 @@
-"""Which tensors a DSpark or DFlash checkpoint must have, and their shapes."""
+"""Lists the tensors that a DSpark or DFlash checkpoint must have, and checks their shapes.
+
+`on_torch/drafter.py` has the network's formulas, including those of the Markov head and the confidence head.
+"""
 
 from collections.abc import Iterable, Mapping
 
@@ -12,7 +15,7 @@ MARKOV_MIXERS = {"gated": "markov_head.gate_proj", "rnn": "markov_head.joint_pro
 _STRICT_PREFIXES = ("layers.", "markov_head.", "fc.", "candidate_selector.")
 """The prefixes under which an unexpected tensor is an error, because it belongs to a part of the network."""
 _TRAINING_PREFIXES = ("verifier_lm_head.", "verifier_norm.")
-"""The prefixes of Speculators' copies of the target's tensors, which only its loss reads."""
+"""The prefixes of the target's tensors that the Speculators library copies into a checkpoint, only for its loss."""
 
 
 def _draft_layer_shapes(c: DrafterConfig) -> dict[str, tuple[int, ...]]:
@@ -37,7 +40,7 @@ def _draft_layer_shapes(c: DrafterConfig) -> dict[str, tuple[int, ...]]:
     if c.gemma:
         shapes |= {f"{place}_feedforward_layernorm.weight": (d,) for place in ("pre", "post")} | {"layer_scalar": (1,)}
     if c.convolution:
-        rows, group = c.convolution
+        rows, group = c.convolution  # DFlash 2's kernel size, and the features that share a dynamic weight
         for part in ("attention_conv", "mlp_conv"):
             shapes[f"{part}.base_kernel"] = (2, rows, d)
             shapes[f"{part}.kernel_projection.weight"] = (2 * rows * d // group, d)
@@ -62,6 +65,8 @@ def drafter_shapes(config: DrafterConfig) -> dict[str, tuple[int, ...]]:
         for book in ("predecessor", "successor"):
             shapes[f"candidate_selector.{book}_codebook"] = (c.vocab_size, c.selector.rank)
     if mixer := MARKOV_MIXERS.get(c.markov_head):
+        # Sizes are multiples of `markov_rank`. An RNN reads its state and the previous token's embedding, and
+        # computes a gate, a candidate state and an output. A gated head computes one gate from that embedding.
         outputs, inputs = (ranks * c.markov_rank for ranks in ((3, 2) if c.markov_head == "rnn" else (1, 1)))
         shapes |= {f"{mixer}.weight": (outputs, inputs + c.hidden_size), f"{mixer}.bias": (outputs,)}
     return shapes | _confidence_shapes(c) if c.confidence_head else shapes
@@ -75,7 +80,7 @@ def _confidence_shapes(c: DrafterConfig) -> dict[str, tuple[int, ...]]:
 def check_drafter(config: DrafterConfig, weights: Mapping[str, Shaped], *, embedding: bool) -> None:
     """Raise ModelConfigError naming the first tensor that is missing or has another shape than the config says."""
     shapes = drafter_shapes(config)
-    # The networks use a confidence head that is there, also where the config has none.
+    # A confidence head in the checkpoint is used even if the config does not declare it.
     shapes |= {name: shape for name, shape in _confidence_shapes(config).items() if name in weights}
     if embedding:
         shapes[EMBED] = (config.vocab_size, config.hidden_size)
@@ -92,14 +97,17 @@ def check_drafter(config: DrafterConfig, weights: Mapping[str, Shaped], *, embed
 
 
 def unused_tensors(config: DrafterConfig, names: Iterable[str]) -> list[str]:
-    """Return the tensors that the network does not use, but that `check_drafter` lets pass and that may matter."""
+    """Return the unknown tensors that `check_drafter` tolerates. The network ignores them, though they may matter."""
     used = {EMBED, *drafter_shapes(config), *_confidence_shapes(config)}
     unused = (name for name in names if name not in used and "rotary_emb" not in name)
     return [name for name in unused if not name.startswith(_STRICT_PREFIXES + _TRAINING_PREFIXES)]
 
 
 def draft_ids(config: DrafterConfig, offsets: np.ndarray | None) -> np.ndarray:
-    """Return the target's id of every draft id, in increasing order. `offsets` is `d2t`, which is their difference."""
+    """Return the target's token id for each id of the draft vocabulary, in increasing order.
+
+    `offsets` is the checkpoint's tensor `d2t`, which holds each target id minus its draft id.
+    """
     identity = np.arange(config.draft_vocab_size, dtype=np.int64)
     if offsets is None:
         if config.draft_vocab_size != config.vocab_size:

@@ -1,11 +1,15 @@
-"""A `HostDrafter` that is a language model: the logits after a chain are a function of the text alone.
+"""Drafts with a small language model, as vLLM's `draft_model` method does.
 
-That is why it can work ahead: what it predicts after a text that was only guessed still holds once that is committed.
+`dspark.drafters.kind` documents the methods, under `HostDrafter`. A *chain* is one request's last committed token and
+the drafts after it in the current round.
 
-If a text outgrows its slot, the drafter reads the opening, which says what the text is about, and the end.
+The draft model reads only tokens, and no hidden states of the target. So it can *work ahead*: while the target
+verifies a round, it drafts the next round for the likely outcomes (see `dspark_workers.ahead`).
 
-A prompt is prefilled in chunks between the worker's steps. A round never waits for a long prefill: that request simply
-gets no drafts.
+If a text outgrows its slot, the drafter drops the middle. It keeps the opening, which says what the text is about.
+
+A prompt is prefilled in chunks between the worker's steps. A slot's *backlog* is the tokens that are not yet in its
+KV cache. A round never waits for a long backlog: that request gets no drafts.
 """
 
 from collections.abc import Hashable, Iterator, Sequence
@@ -27,12 +31,12 @@ GPU_SLICE = 512
 """`slice_tokens` on a GPU."""
 GREEDY_CALIBRATION = (0.35, 1.35)
 SAMPLED_CALIBRATION = (0.25, 0.76)
-"""Offset and slope from the log-odds of the likeliest token to those of acceptance: a logistic fit for SmolLM2-135M
-drafting for the 1.7B, on prompts of no benchmark."""
+"""The offset and slope that map the top token's log-odds to the log-odds of its acceptance. They are a logistic fit
+for SmolLM2-135M drafting for SmolLM2-1.7B, on prompts that no benchmark uses."""
 MAX_LOG_ODDS = 8.0
-"""The limit to which log-odds are clamped. Larger ones say no more, and a confidence of 0 would denote a filler."""
+"""The limit to which log-odds are clamped. On the wire, a confidence of 0 would mark the draft as padding."""
 OPENING = 64
-"""The tokens at the start of a text that stay, if they take no more than an eighth of a slot."""
+"""The number of leading tokens that a slot keeps when it drops the middle of a text, up to an eighth of the slot."""
 BRANCHES_PER_PASS = 6
 """The tokens in a pass over a token tree. The matmul kernels take at least this many rows with one read of a weight."""
 
@@ -42,11 +46,11 @@ class ModelSlots:
 
     works_ahead = True
     guesses_drafts = False
-    """Whether a pass for a single request also computes the tokens that `lookup` guesses."""
+    """Whether a pass for a single request also scores the tokens that prompt lookup guesses, to save later passes."""
     ngram_guesser: NgramGuesser | None = None
     """A better source of those guesses, if dspark has a corpus in the draft model's vocabulary."""
     slice_tokens = 32
-    """The size of a prefill chunk: enough for the matmuls to run at full speed, but too small to hold up a STEP."""
+    """The size of a prefill chunk: enough for the matmuls to run at full speed, but too small to delay a round."""
 
     def __init__(self, contexts: ModelContexts) -> None:
         self._contexts = contexts
@@ -83,7 +87,8 @@ class ModelSlots:
             budget -= backlog
             if budget >= 0:
                 self._unready.discard(slot)
-                # The next pass prefills it. After a hit, a long backlog must not hold up the next STEP in that way.
+                # The next forward pass prefills the backlog. But a round that was drafted ahead may run no pass, so a
+                # long backlog stays queued, or it would delay the following round.
                 if backlog <= self.slice_tokens:
                     self._prefill_queue.pop(slot, None)
             else:
@@ -96,9 +101,10 @@ class ModelSlots:
 class ModelDrafter(ModelSlots):
     """A draft model with the target's tokenizer.
 
-    `vocab_size` is the draft model's, and it drafts only the first `drafted` ids. Without `shortlists`, a pass
-    computes all logits. `ngram_stop_below` replaces `stop_below` in a round whose drafts the `ngram_guesser` makes
-    cheaper. `DrafterSlots` explains the rest.
+    `vocab_size` is the draft model's, and it drafts only the first `drafted` ids. `shortlists` restrict the LM
+    head to likely tokens. A chain ends once the probability that all of it is accepted falls below `stop_below`.
+    `ngram_stop_below` replaces that threshold in a round whose drafts the `ngram_guesser` makes cheaper.
+    `even_passes` says that a forward pass takes the same time for any token.
     """
 
     def __init__(
@@ -134,6 +140,7 @@ class ModelDrafter(ModelSlots):
         self._prefill_queue[slot] = None
 
     def move(self, slot: int, start: int) -> None:
+        """Drop tokens after the opening, until the slot has dropped `start` tokens in all."""
         del self._contexts.text(slot)[self._opening : self._opening + start - self._dropped[slot]]
         self._dropped[slot] = start
         self._contexts.rewritten(slot)
@@ -168,7 +175,7 @@ class ModelDrafter(ModelSlots):
 
     def _compute_logits(self, chains: Sequence[DraftChain]) -> Logits:
         """Return one row of logits for each chain."""
-        # After a draw in `ratio` mode, a saved pass would reveal what was drawn.
+        # Once sampling has begun, skipping a pass would make the reply's timing depend on the drawn token.
         if self.guesses_drafts and len(chains) == 1 and not chains[0].work_is_fixed:
             return self._compute_with_guess(chains[0])[None]
         self._prepare_pass([chain.slot for chain in chains])

@@ -1,7 +1,7 @@
-"""The case record: one rule of SPEC.md, the bug that breaks it, and a script that tells the two apart.
+"""Defines a conformance case: a requirement of SPEC.md, a bug that violates it, and a script that detects the bug.
 
-A case is written once and runs on every transport, for it only sees a handle on the testee. Ids are never reused.
-It holds no protocol logic.
+The *testee* is the implementation under test. A script sees only a handle on the testee, so the same case runs on
+every transport. Case ids are never reused. This module holds no protocol logic.
 """
 
 import re
@@ -15,10 +15,10 @@ from .requirements import REQUIREMENTS
 _ID: Final = re.compile(r"DSP2-[A-Z]{3}-\d{3}")
 
 NO_TAPS: Final = "no-taps"
-"""Tag of the cases for peers that draft without taps."""
+"""The tag of the cases for peers that draft without taps, which are the target's hidden states."""
 
 WITH_FINAL_NORM: Final = "final-norm"
-"""Tag of the cases for peers that have the tap after the final norm."""
+"""The tag of the cases for peers that have the tap after the final norm."""
 
 
 class Level(StrEnum):
@@ -48,7 +48,7 @@ Script = Callable[[Any], None]
 
 @dataclass(frozen=True)
 class Case:
-    """One conformance case. ``bug`` is what it hunts; its id is for ever."""
+    """One conformance case. ``anchor`` names the requirement in SPEC.md, and ``bug`` the mistake that it catches."""
 
     id: str
     title: str
@@ -65,7 +65,7 @@ class Case:
 
     @property
     def requirement(self) -> str:
-        """The sentence of SPEC.md."""
+        """The requirement's text in SPEC.md."""
         return REQUIREMENTS[self.anchor]
 
     @property
@@ -85,12 +85,12 @@ class Case:
 
     @property
     def family(self) -> str:
-        """Three letters: PFX, CAN, ..."""
+        """The three letters in the id that name the group of cases, such as PFX or CAN."""
         return self.id.split("-")[1]
 
 
 class CaseFamily:
-    """Collects the cases of one family and role; numbers are given by hand, so that they never move."""
+    """Collects the cases of one family and role; numbers are explicit, so that ids stay stable."""
 
     def __init__(self, name: str, role: Role, tags: tuple[str, ...] = ()) -> None:
         self.name = name

@@ -1,14 +1,18 @@
-"""The thread that splits a server's target with its guests: it executes the steps that `decisions` returns.
+"""Splits a running server's target model across paired machines, by executing the steps that `LayoutPolicy` returns.
+
+The *host* is this server, and a *guest* is a machine that runs `dspark join --compute`. A *layout* divides the target
+into tensor-parallel ranks or pipeline stages, and a *group* is the `RankGroup` that runs a layout.
 
 Invariants:
 
 - A guest that cannot connect to the group's port never pauses the server.
 - The server answers while guests download. Requests wait only while something is timed and while a target loads.
-- The host of a target that does not fit it never packs more than its part.
+- If the target is too large for the host, the host never packs more weights than its own part.
 - Whatever ends a group, running requests continue from their committed tokens: on the unsplit target if that fits the
   host, and otherwise on the next group.
-- A request that the current target's KV pool cannot hold waits until the layout has settled.
-- No download and no new group begins while a guest of the current group is silent, since that would cost its caches.
+- A request that the current target's KV pool cannot hold waits until no change of layout is pending.
+- No download and no new group begins while a guest of the current group misses heartbeats, since that would
+  cost its caches.
 - Requests do not wait for the load of a layout with a guest that has announced its departure, or is known to be frozen.
 - A server that drains changes nothing more, so its group lasts even if the guests were told to stop too.
 """
@@ -54,7 +58,7 @@ _HAND_OVER_MARGIN_S = 2.0
 class ComputeSupervisor:
     """Serves `verifier`'s target with the guests. With `is_forced`, it splits the target even if that is slower.
 
-    `start` has what was found at start-up about a target that does not fit this machine.
+    `start` is the first layout of a target that is too large for this machine, or None if the target fits.
     """
 
     def __init__(
@@ -121,7 +125,7 @@ class ComputeSupervisor:
         is_settled = isinstance(step, steps.WaitStep) and self._decisions.is_settled
         self._parts.settled_load_count = load_count if is_settled else None
         if isinstance(step, steps.FetchStep | steps.LoadStep) and step.layout is not None and self._is_a_guest_silent():
-            return True  # until it answers, or its group gives it up
+            return True  # wait until the guest answers, or its group declares it lost
         match step:
             case steps.WaitStep(shortage):
                 self._report_shortage(shortage)
@@ -140,7 +144,7 @@ class ComputeSupervisor:
             case steps.LoadStep(layout):
                 self._load(layout)
             case steps.MeasureRealSpeedsStep() | steps.TimePassesStep():
-                if self._is_a_guest_silent():  # the wait for it would distort the trial
+                if self._is_a_guest_silent():  # waiting for the guest would distort the timing
                     return True
                 self._run_trial(step)
             case steps.AnnounceStep(layout):

@@ -1,6 +1,8 @@
-"""What torch's decoder keeps for the layers of a `DeltaNet`: one state a slot, and the inputs of its last tokens.
+"""Keeps the recurrent states of Gated DeltaNet layers on the torch engine, in a form that can drop rejected drafts.
 
-`rollback` says where each state stands. The inputs are results of the layer's matrices, so a replay reads no weights.
+A state cannot forget a token, so it lags behind its sequence, and a ring buffer keeps the inputs of the later tokens.
+The next forward pass *replays* the accepted tokens from that buffer. `dspark.models.rollback` tracks the positions.
+The inputs are stored after the layer's projections, so a replay repeats no matmul with the weights.
 """
 
 from collections.abc import Sequence
@@ -34,11 +36,14 @@ class RecurrentSegmentWork(NamedTuple):
 
 
 class RecurrentCache:
-    """states [layers, slots, value_heads, key_dim, value_dim] and inputs [layers, slots * ring, width], in fp32.
+    """The recurrent state and the ring buffer of every layer and slot, in fp32.
 
-    The inputs of a position lie in row `position % ring` of its slot: the convolution's channels, then b and a.
+    `states` is [layers, slots, value_heads, key_dim, value_dim], and `inputs` is [layers, slots * ring, width].
+    The inputs of a position lie in row `position % ring` of its slot: the convolution's channels, and then each value
+    head's b (for the update's strength) and a (for the decay).
 
-    A model with n-grams also keeps their last tokens, and their convolution's inputs [slots, ring_rows, width].
+    A model with n-gram embeddings, such as Qwen4, also keeps each slot's last tokens in `ngram_context`, and the
+    inputs of the n-gram convolution in `ngram_inputs` [slots, ring_rows, width].
     """
 
     def __init__(self, config: DecoderConfig, slots: int, device: torch.device) -> None:
