@@ -80,7 +80,7 @@ class DrafterSpec(Protocol):
 
     @property
     def draft_window(self) -> int | None:
-        """The size of the draft context `Window`, or None for the whole capacity of a worker's slot."""
+        """The size of the `SlidingDraftWindow`, or None for the whole capacity of a worker's slot."""
 
     @property
     def max_context(self) -> int: ...

@@ -277,7 +277,7 @@ class RankShare:
         for name, whole in stored.items():
             cut = self._cut(name)
             local[name] = (by_outputs if cut.columns and not self.compact else cut).of_stored(whole)
-            if name.endswith("mlp.router.weight"):  # the one format that `score_experts_portably` reads
+            if name.endswith("mlp.router.weight"):  # the one format that `moe_router_reproducibly` reads
                 local[name] = replace(whole, packed_kind=int(Kind.F32))
         return local
 

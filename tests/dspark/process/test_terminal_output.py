@@ -59,7 +59,6 @@ PROGRAMS_WITHOUT_WRITER = {
     "dspark/app/launcher/gpus.py": "it becomes another program",
     "dspark/app/launcher/vllm_role.py": "it becomes another program",
     "dspark/app/router/program.py": "it becomes another program",
-    "dspark/app/router/takeover.py": "it prints nothing",
 }
 
 

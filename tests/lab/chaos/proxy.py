@@ -4,7 +4,8 @@
 
 Reads commands from standard input and answers each on standard output, one JSON object a line; ends at the end of its
 input. Commands: ``rule`` (switch a rule on: `action` and the fields of `capture.faults.Rule`), ``clear`` (all rules
-off), ``cut`` (`how`: see `Relay`), ``ask`` (STATS of every connection), ``counts``. Every answer holds all counters.
+off), ``cut`` (`how`: see `BenchLinkRelay`), ``ask`` (STATS of every connection), ``counts``. Every answer holds all
+counters.
 
 Invariants: without a rule every frame passes unchanged and in order; what was done to how many frames is counted where
 it was done. After a cut the man in the middle is replaced, so that dead connections hold nothing.

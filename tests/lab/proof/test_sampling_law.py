@@ -1,6 +1,6 @@
 """Sampled distribution of the real numbers: Philox keys, packed and validated rows, serving constants.
 
-Exact enumeration (``tests/exact``) proves the rule; these tests show that the keyed draws feed it independent
+Exact enumeration (``tier0.py``) proves the rule; these tests show that the keyed draws feed it independent
 uniforms and that nothing is lost between the worker's arrays and the verifier's. Seeds are fixed, so every
 figure is a constant; the bars are quantiles at alpha = 1e-6.
 """

@@ -10,8 +10,8 @@ The simulator runs this production code:
   prompt lookup and all acceptance modes;
 - the pool, the links, and both ends of the protocol with their framing and staging;
 - `RankGroup`, with its heartbeats and the three ways to split sampling between ranks;
-- `Pipeline.load`, `PipelineTarget` with its micro-batches, `Relay`, `MessageLink` and the loop of the other pipeline
-  stages.
+- `Pipeline.load`, `PipelineTarget` with its micro-batches, `StageRelay`, `MessageLink` and the loop of the other
+  pipeline stages.
 
 The network, threads, clocks, users and the worker's loop are toys. The target and the drafter are tables of 64
 distributions over 8 to 64 tokens.

@@ -1,7 +1,7 @@
 """Simulates households of unequal machines that come and go, and runs a server's real decisions on them.
 
-The production code is `Decisions` with its `LayoutPlanner`, the cuts and the limits of the caches. Machines, downloads,
-loads and requests are toys that only take virtual time. A household follows from (seed, number) alone.
+The production code is `LayoutPolicy` with its `LayoutPlanner`, the cuts and the limits of the caches. Machines,
+downloads, loads and requests are toys that only take virtual time. A household follows from (seed, number) alone.
 
 - `drawing` draws the model, the machines and the events of an hour.
 - `evening` takes the steps that the decisions ask for, through that hour and some calm ones after it.

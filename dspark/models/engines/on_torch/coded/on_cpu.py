@@ -24,7 +24,7 @@ _MATRICES = "gate", "up", "down"
 
 
 def takes(inputs: int) -> bool:
-    """Whether `CodedCpuProduct` can have a matrix with so many inputs: see `stored_matrix` in step.h."""
+    """Whether `CodedCpuProduct` supports a matrix with so many inputs: see `row_major_matrix` in step.h."""
     return step_library.library() is not None and inputs % 128 == 0
 
 
