@@ -142,7 +142,7 @@ class OutputFile:
             self._file.close()
         finally:
             Path(new_name).unlink(missing_ok=True)
-        self._file = self._open(real_path)  # a name such as /dev/stdout still means the old file
+        self._file = self._open(real_path)  # the path of a redirected stream still means the old file
 
     @contextmanager
     def _explaining_errors(self) -> Iterator[None]:

@@ -202,17 +202,16 @@ def test_a_refusal_is_remembered_until(tiny_pair, gated, monkeypatch, change):
 
 def test_a_silent_hub_is_waited_for_once(tiny_pair, gated, monkeypatch):
     monkeypatch.setattr("dspark.hub.hub_api.TIMEOUT_S", 0.01)
-    waited = []
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        monkeypatch.setattr(socket, "create_connection", lambda *_, **__: waited.append(1) or connected(silent))
+        endpoint = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", endpoint)
+        template = endpoint + "/{repo_id}/resolve/{revision}/{filename}"
+        monkeypatch.setattr("huggingface_hub.constants.HUGGINGFACE_CO_URL_TEMPLATE", template)
         assert [chosen(tiny_pair.target)[0].method for _ in range(2)] == ["suffix"] * 2
-    assert waited == [1]
-
-
-def connected(server):
-    client = socket.socket()
-    client.connect(server.getsockname())
-    return client
+        silent.setblocking(False)
+        silent.accept()[0].close()
+        with pytest.raises(BlockingIOError):
+            silent.accept()
 
 
 def test_without_a_sibling_prompt_lookup_drafts(tiny_pair):
