@@ -1,6 +1,7 @@
-"""What a decoder is made of, whatever file it came from.
+"""The architecture of a decoder-only model, independent of its file format.
 
-`DecoderConfig` describes a Llama block and every departure from it that the networks compute; `families` fills it.
+`DecoderConfig` describes a Llama block, and every departure from it that dspark's packed (CPU) and torch engines
+compute. The package `families` fills it from a config.json or a GGUF. A *slot* is one request's part of the KV cache.
 """
 
 import dataclasses
@@ -32,13 +33,16 @@ _MAX_SIZE_BY_FIELD = {
     "indexer_head_dim": 1 << 14,
     "max_position_embeddings": 1 << 62,
 }
-"""Limits far above any real model's. Tables and loops of these sizes are made before the tensors are checked."""
+"""The limits of these config.json fields, far above any real model's.
+
+They keep a damaged config from exhausting memory, because some tables are allocated before the tensors are checked.
+"""
 
 _INDEXER_BLOCK_TOKENS = (2, 4, 8, 16)
-"""The sizes of an indexer's block that divide every unit in which KV entries are stored or copied."""
+"""The supported block sizes of `IndexerConfig`. Each divides every unit in which KV entries are stored or copied."""
 
 MAX_REPLAY_TOKENS = 24
-"""The maximum number of positions by which a recurrent state lags its sequence, so that they can be rolled back."""
+"""The maximum number of positions that a model with a recurrent state can roll back. `rollback.py` explains how."""
 RING_SPARE_TOKENS = 512
 """The positions that a ring buffer holds beyond its sliding window: one prefill chunk, which can be rolled back."""
 
@@ -48,7 +52,7 @@ class ModelConfigError(UserError):
 
 
 class UnsupportedError(ModelConfigError):
-    """A config is whole, but asks for something that dspark's own engines do not compute."""
+    """A config is valid, but asks for something that the packed and torch engines do not compute."""
 
 
 class UnsupportedQuantizationError(UnsupportedError):
@@ -65,7 +69,7 @@ class BrokenConversionError(ModelConfigError):
 
 @dataclass(frozen=True, slots=True)
 class RopeScaling:
-    """What each rotary frequency is divided by, and a factor of every cos and sin."""
+    """A RoPE scaling: a divisor for each frequency, and an amplitude by which cos and sin are multiplied."""
 
     divisors: tuple[float, ...]
     amplitude: float
@@ -73,14 +77,14 @@ class RopeScaling:
 
 @dataclass(frozen=True, slots=True)
 class TargetSizes:
-    """What a drafter must fit, in a target of any family."""
+    """The sizes of a target model that a drafter must match."""
 
     hidden_size: int
     vocab_size: int
     layers: int
     tied_embeddings: bool
     gemma: bool = False
-    """The files say that it is a Gemma, whose embedding module multiplies by the root of `hidden_size`."""
+    """Whether the model is a Gemma, whose embedding module multiplies by the square root of `hidden_size`."""
 
     def __post_init__(self) -> None:
         check_sizes(hidden_size=self.hidden_size, vocab_size=self.vocab_size, num_hidden_layers=self.layers)
@@ -90,9 +94,9 @@ class TargetSizes:
 class MoeConfig:
     """The configuration of the MoE layers.
 
-    Every layer has `count` small MLPs of `width`. A token goes through the `active` ones that the router scores
-    highest, and their outputs are weighted by the softmax of those scores. The layer's dense MLP, if any, is the shared
-    expert.
+    Every layer has `count` experts, which are MLPs with the intermediate size `width`. A token goes through the
+    `active` experts that the router scores highest, and their outputs are weighted by the softmax of the scores. The
+    layer's dense MLP, if any, is the shared expert.
     """
 
     count: int
@@ -103,12 +107,18 @@ class MoeConfig:
     biases: bool = False
     """Whether the router and all three matrices have biases."""
     limit: float = 0.0
-    """If set, an expert computes g * sigmoid(1.702 g) * (u + 1), with g clamped to at most this and u to ± this."""
+    """The clamp of gpt-oss's SwiGLU, or 0 for a plain activation.
+
+    An expert then computes gate * sigmoid(1.702 gate) * (up + 1), with gate <= limit and |up| <= limit.
+    """
     shared_gate: bool = False
     """The shared expert's output is weighted by the sigmoid of a score."""
     own_norms: bool = False
-    """Router and experts have input norms of their own, and the router's is scaled by hidden_size ** -0.5. Each expert
-    has a scale, and the experts' sum and the shared expert's output are each normed before they are added."""
+    """Whether the layer has Gemma 4's additional norms.
+
+    The router and the experts have separate input norms, and the router's is scaled by hidden_size ** -0.5. Each expert
+    has a scale, and the experts' sum and the shared expert's output are each normed before they are added.
+    """
 
     def __post_init__(self) -> None:
         check_sizes(num_experts=self.count, num_experts_per_tok=self.active, moe_intermediate_size=self.width)
@@ -118,11 +128,12 @@ class MoeConfig:
 
 @dataclass(frozen=True, slots=True)
 class DeltaNet:
-    """These `layers` have the gated delta rule in place of attention: each value head has a state [key_dim, value_dim].
+    """The configuration of the Gated DeltaNet `layers`, which use linear attention with a recurrent state.
 
-    A token's queries, keys and values pass a convolution over the last `convolution` positions and SiLU, and queries
-    and keys get length 1. The state decays, learns from the difference between the value and what it recalls for the
-    key, and is read with the query. The result is normed by heads and gated.
+    Each value head has a state of shape [key_dim, value_dim]. A token's queries, keys and values pass a convolution
+    over the last `convolution` positions and SiLU, and queries and keys are L2-normalised. The state decays, is updated
+    with the difference between the value and the state's prediction for the key, and is read with the query. The result
+    is normed per head, and gated.
     """
 
     layers: tuple[int, ...]
@@ -132,7 +143,7 @@ class DeltaNet:
     value_dim: int
     convolution: int
     tiled: bool = False
-    """Value head v belongs to key head v % key_heads, as in a GGUF; else those of one key head are neighbours."""
+    """Whether value head v belongs to key head v % key_heads, as in a GGUF. Otherwise a key head's are adjacent."""
     sigmoid_gate: bool = False
     """Whether the gate's activation is the sigmoid, and not SiLU."""
 
@@ -156,16 +167,16 @@ class DeltaNet:
 
     @property
     def slot_numbers(self) -> int:
-        """The number of floats in one slot, over all layers: the states, and the inputs they have yet to absorb."""
+        """The number of floats in one slot, over all layers: the states, and the inputs that are kept for rollback."""
         inputs = (MAX_REPLAY_TOKENS + self.convolution - 1) * (self.channels + 2 * self.value_heads)
         return len(self.layers) * (self.value_heads * self.key_dim * self.value_dim + inputs)
 
 
 @dataclass(frozen=True, slots=True)
 class HyperConnections:
-    """Several residual streams, which begin as copies of the embedding. *Mixers* replace all layer norms.
+    """The configuration of hyper-connections: several residual streams, which begin as copies of the embedding.
 
-    Each attention and MLP f has a mixer. With n as the streams R, each normed alone and then concatenated:
+    A *mixer* replaces the input norm of each attention and MLP f. Let n be the streams, each normed, concatenated:
 
     - The read gates are g = sigmoid(up(silu(down(n) / streams))), where `down` has `rank` outputs.
     - The input x of f is the mean over the streams of g * n.
@@ -201,7 +212,7 @@ class NgramConfig:
     head_dim: int
     convolution: int
     end_id: int
-    """The token before which no n-gram reaches. The convolution ignores it."""
+    """The end-of-sequence token, across which no n-gram reaches. The convolution does reach across it."""
     image_id: int
     """The token that is hashed in place of each token of an image."""
 
@@ -352,20 +363,20 @@ class DecoderConfig:
     value_norm: bool = False
     """Each head of values is normed, without weights."""
     values_from_keys: bool = False
-    """Layers without a window have no product for values: they take that of the keys, before its norm and rotation."""
+    """Whether full-attention layers lack a value projection, and use the keys before their norm and RoPE as values."""
     reusing_layers: int = 0
     """The number of final layers that reuse the keys and values of the last earlier layer with the same window."""
     reusing_mlp_factor: int = 1
-    """How many times wider their MLPs are."""
+    """The factor by which the MLPs of the `reusing_layers` are wider."""
     layer_input_size: int = 0
     """Where set, each layer ends by adding a gated input of this width, which is made from the token alone."""
     layer_scalars: bool = False
     """The residual stream is multiplied by a number after each layer."""
     delta_net: DeltaNet | None = None
     attention_gate: bool = False
-    """The attended values are multiplied by the sigmoid of a further product of the layer's input."""
+    """Whether attention's output is multiplied by the sigmoid of a gate projection of the layer's input."""
     rotary_dim: int = 0
-    """Where set, only so many first numbers of a head are rotated, as if they were a head of their own."""
+    """The number of leading dimensions of a head that RoPE rotates, or 0 for all."""
     mrope_section: tuple[int, ...] = ()
     """The number of M-RoPE's frequencies for an image's time, height and width. See `image_positions`."""
     image_attention: Literal["causal", "all_layers", "window_layers"] = "causal"

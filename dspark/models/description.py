@@ -2,6 +2,10 @@
 
 The scheduler, the prefix cache and the memory planner know a model through this description. An engine provides it
 before any weights are loaded.
+
+*Taps* are the hidden states of some layers, which a pass returns for drafters such as EAGLE and DSpark. A *slot* is one
+request's part of the KV cache, and a *segment* is its new tokens in one pass. To *save* is to offload to host memory.
+`segments.py` has the classes and methods that are named here.
 """
 
 import math
@@ -16,14 +20,15 @@ FINAL_NORM = 0xFFFF
 EMBEDDING_TAP = -1
 """The layer number that stands for the tap of the embedding, which is the input of the first layer."""
 STREAM_MEAN = 0x4000
-"""Added to a layer's number, this asks for the mean of the residual streams after that layer.
+"""An offset that is added to a layer's number to ask for the mean of the residual streams after that layer.
 
-The number alone asks for their mix that the next layer reads. Only a model with hyper-connections has both taps.
+The plain number asks for the mix of the streams that the next layer reads. Only a model with hyper-connections has both
+taps.
 """
 TapStreams = Literal["mixed", "mean"]
 """The two ways in which several residual streams become one tap."""
 PANEL = 32
-"""The maximum number of positions that an engine saves as one unit."""
+"""The largest block size, in positions, in which an engine saves KV entries."""
 MAX_WHOLE_SPAN_TOKENS = RING_SPARE_TOKENS
 """The longest image span that an engine computes in one pass, unless its options ask for more."""
 
@@ -35,7 +40,7 @@ def layer_of_tap(tap: int) -> int:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelDescription(TargetSizes):
-    """What a model needs and what it can do. Each default is the value that promises the least."""
+    """What a model needs and what it can do. By default, a capability is absent."""
 
     max_context: int
     even_passes: bool
@@ -92,9 +97,9 @@ class ModelDescription(TargetSizes):
     It is set only for a loaded target whose saved entries can be written to a file.
     """
     earlier_layout: str = ""
-    """The `layout` under which dspark 0.8.0 stored this target's prefixes, if it was another. Those still restore."""
+    """The `layout` under which dspark 0.8.0 stored this target's prefixes, if it differs. They still restore."""
     has_group_layout: bool = False
-    """Whether the `layout` is bound to how the model is divided, so that no other division can use its prefixes."""
+    """Whether the `layout` depends on how ranks divide the model, so that no other division can use its prefixes."""
     cuts_anywhere: bool = False
     """Whether prefill chunks and cached prefixes may end at any position.
 

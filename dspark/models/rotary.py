@@ -1,7 +1,7 @@
-"""The angles of rotary embedding, with the scalings that lengthen a context. Every network takes its tables from here.
+"""Computes the cos and sin tables of RoPE, and reads the RoPE scalings that lengthen a context from a config.json.
 
-Field names and formulas are those of transformers' `modeling_rope_utils`. The elementary functions are
-those of `portable_math`, so that all machines get the same tables.
+Field names and formulas follow transformers' `modeling_rope_utils`. Every engine uses these tables. They are computed
+with `portable_math`, whose results are the same on all machines.
 """
 
 import math
@@ -16,13 +16,13 @@ from dspark.native.portable_math import cos_and_sin, log, power
 
 _ORIGINAL = "original_max_position_embeddings"
 _ZERO_FREQUENCY_DIVISOR = 1e20
-"""The divisor from which a GGUF's frequency counts as zero. Its sines would give subnormal products, which are slow."""
+"""The divisor from which a frequency counts as zero, because its tiny sines would give slow subnormal products."""
 
 
 def tables(
     head_dim: int, theta: float, positions: int, scaling: RopeScaling | None, first: int = 0
 ) -> tuple[np.ndarray, np.ndarray]:
-    """cos and sin in float64, each [positions - first, head_dim / 2]."""
+    """Return cos and sin for the positions [first, positions), in float64, each with head_dim / 2 columns."""
     amplitude = scaling.amplitude if scaling else 1.0
     angles = np.arange(first, positions, dtype=np.float64)[:, None] * scaled_frequencies(head_dim, theta, scaling)
     cosines, sines = cos_and_sin(angles)
@@ -68,7 +68,7 @@ def configured(config: DecoderConfig, raw: Mapping[str, Any], *, partial: bool =
 
 
 def scaled(config: DecoderConfig, divisors: np.ndarray, amplitude: float = 1.0) -> DecoderConfig:
-    """`config` with one more scaling: a divisor for each frequency, and a factor of cos and sin."""
+    """Return `config` with a further scaling: a divisor for each frequency, and a factor for cos and sin."""
     if divisors.shape != (pairs := config.rotated_numbers // 2,):
         raise ModelConfigError(f"rope_scaling has {divisors.size} factors, head_dim needs {pairs}")
     divisors = np.where(divisors < _ZERO_FREQUENCY_DIVISOR, divisors, np.inf)
@@ -83,7 +83,7 @@ def _frequencies(head_dim: int, theta: float) -> np.ndarray:
 
 
 def _blend(kept: np.ndarray, factor: float) -> np.ndarray:
-    """Divisors from `factor`, where `kept` is 0 or less, to 1, where it is 1 or more."""
+    """Return divisors that go from `factor`, where `kept` is 0 or less, to 1, where `kept` is 1 or more."""
     share = kept.clip(0, 1)
     return np.asarray(1 / (share + (1 - share) / factor))
 

@@ -1,4 +1,4 @@
-"""The format in which every engine offloads KV entries and states to host memory.
+"""The format in which every engine offloads KV entries and recurrent states to host memory, for the prefix cache.
 
 The bytes may be written to disk and restored by another process, so each function that reads them checks their sizes.
 """
@@ -22,7 +22,7 @@ TRANSFER_BLOCK = 256
 
 
 class RemoteSaved(ABC):
-    """A handle to offloaded bytes that lie in other processes. Its target restores either the handle or those bytes."""
+    """A handle to offloaded bytes that other ranks hold. The target can restore from the handle or from the bytes."""
 
     @abstractmethod
     def collect(self) -> Saved:

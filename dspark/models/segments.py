@@ -4,6 +4,8 @@ A KV cache has a slot for each request. A forward pass takes a segment of new to
 no call for a rollback: a segment that starts before the end of its slot replaces the later positions.
 
 Every model is a `Target`. Its `ModelDescription` says which of the further protocols it implements.
+
+*Taps* are the hidden states of some layers, which a pass returns for drafters to read.
 """
 
 from abc import ABC, abstractmethod
@@ -72,7 +74,7 @@ class Segment:
     rollback_floor: int | None = None
     """The rollback floor: a promise that no later segment of this sequence starts before this position.
 
-    The default is `start + 1`, since the first token is usually an anchor, which is never rejected. A target with a
+    The default is `start + 1`, since the first token is usually committed already, and no draft. A target with a
     recurrent state keeps what it needs to roll back to the floor, but for at most `ModelDescription.rollback`
     positions.
     """

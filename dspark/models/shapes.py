@@ -1,4 +1,7 @@
-"""Which tensors a checkpoint must have, and their shapes: checked before anything computes with them."""
+"""Lists the tensors that a `DecoderConfig` implies, and checks a checkpoint against them before it is loaded.
+
+A *mixer* is the part of `HyperConnections` that replaces a layer norm. `config.py` has the formulas of all parts.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
@@ -21,7 +24,7 @@ class Shaped(Protocol):
 
 
 def target_shapes(config: DecoderConfig) -> dict[str, tuple[int, ...]]:
-    """Every tensor of a checkpoint (Hugging Face names, where families agree on them) and its shape."""
+    """Return the shape of every tensor of a checkpoint, by its Hugging Face name where families agree on that."""
     c = config
     d = config.hidden_size
     shapes = {f"model.layers.{i}.{name}": shape for i in range(c.layers) for name, shape in _layer_shapes(c, i).items()}
@@ -62,7 +65,7 @@ def _mixer_shapes(c: DecoderConfig, mixer: str, *, injects: bool = True) -> dict
 
 
 def _ngram_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
-    """The table itself is not among them, because it is never loaded. See `files.ngram_table`."""
+    """Return the shapes of a layer's n-gram embedding, without its table, which `files.ngram_table` reads from disk."""
     if c.ngrams is None or c.ngrams.layer != index:
         return {}
     shapes: dict[str, tuple[int, ...]] = {
@@ -112,7 +115,11 @@ def _attention_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]
 
 
 def _delta_net_shapes(net: DeltaNet, d: int) -> dict[str, tuple[int, ...]]:
-    """A state is multiplied by exp(decay * softplus(a + dt)) at each token, so `decay` is -exp(A_log)."""
+    """Return the shapes of a Gated DeltaNet layer, for the hidden size `d`.
+
+    `in_proj_z` gives the output gate, `in_proj_b` the update's strength, and `in_proj_a` the `a` in the state's decay
+    exp(decay * softplus(a + dt)). So `decay` is Hugging Face's -exp(A_log).
+    """
     values = net.value_heads * net.value_dim
     shapes: dict[str, tuple[int, ...]] = {
         "in_proj_qkv": (net.channels, d),
@@ -144,7 +151,7 @@ def _mlp_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
 
 
 def _expert_shapes(c: DecoderConfig) -> dict[str, tuple[int, ...]]:
-    """The matrices of all experts lie one below the other."""
+    """Return the shapes of a MoE layer. The matrices of all experts are stacked along their rows."""
     if (experts := c.experts) is None:
         return {}
     d = c.hidden_size
@@ -167,10 +174,10 @@ def _expert_shapes(c: DecoderConfig) -> dict[str, tuple[int, ...]]:
 
 
 def check_target(config: DecoderConfig, weights: Mapping[str, Shaped]) -> None:
-    """Raise ModelConfigError for the first tensor that is missing, misshapen, or left over.
+    """Raise ModelConfigError for the first tensor that is missing, misshapen, or unexpected.
 
-    A tensor that is left over (a bias, a further layer) would be left out of the arithmetic without a sign. A head
-    beside tied embeddings and stored rotary frequencies are copies.
+    An unexpected tensor, such as a bias or a further layer, would be ignored silently. Two redundant kinds are allowed:
+    an LM head beside tied embeddings, and stored RoPE frequencies.
     """
     _check(target_shapes(config), weights)
 

@@ -1,4 +1,8 @@
-"""What dspark's own two engines have in common: they compute the models that `DecoderConfig` describes."""
+"""The base class of the packed (CPU) and the torch engine, which compute the models that `DecoderConfig` describes.
+
+It has the checks of files and options that both engines make before they load weights. *Packed* weights stay in the
+number format of their file, and only the packed engine's CPU kernels compute with them.
+"""
 
 import logging
 from collections.abc import Mapping
@@ -24,7 +28,7 @@ logger = logging.getLogger(__name__)
 class DecoderEngine(ModelEngine):
     supports_tensor_parallel = True
     reads_ternary_formats = False
-    """An engine that would expand two bits to sixteen leaves these files to one that keeps them small."""
+    """Whether the engine takes ternary weights. An engine that would expand their two bits to sixteen does not."""
 
     def __init__(self, source: TargetSource, options: ModelEngineOptions) -> None:
         super().__init__(source, options)
@@ -34,7 +38,7 @@ class DecoderEngine(ModelEngine):
                 if name != GGUF_TABLE or not source.config.ngrams:
                     self._check_format(f"{source.path}: {name}", int(tensor.tensor_type))
             if source.config.ngrams:
-                source.ngram_table()  # it has more formats, and checks them itself
+                source.ngram_table()  # this checks the n-gram table, for which more formats are allowed
 
     def _check_format(self, name: str, kind: int) -> None:
         check_format(name, kind)
@@ -70,7 +74,7 @@ class DecoderEngine(ModelEngine):
             return super().load(positions, share)
 
     def _log_quantization(self) -> None:
-        """Say how a checkpoint in NVFP4 or FP8 is computed, which differs from what a GPU's engine does."""
+        """Log that a checkpoint in NVFP4 or FP8 is computed without the activation scales that GPU engines use."""
         if schemes := self._find_schemes():
             logger.info(
                 "%s is in %s: its scales for activations and for the KV cache are ignored",

@@ -1,4 +1,4 @@
-"""The interface of a model that reads each input whole: an embedding model, or a cross-encoder.
+"""The interface of an embedding model or a cross-encoder (reranker), which each engine implements.
 
 As with a `ModelEngine`, the constructor accepts or refuses the files, and only `load` reads the weights.
 """
@@ -31,7 +31,7 @@ class InputTokenizer(Protocol):
 
 
 class EmbeddingModel(ABC):
-    """A model whose weights are not loaded. Every method raises ModelConfigError."""
+    """An embedding model or a cross-encoder whose weights are not loaded yet. Every method raises ModelConfigError."""
 
     engine_name: str
     pooling: str
@@ -59,7 +59,7 @@ class EmbeddingModel(ABC):
     @property
     @abstractmethod
     def pass_tokens(self) -> int:
-        """The tokens up to which a pass is filled with several inputs. A longer input has a pass of its own."""
+        """The token budget of a pass with several inputs. A longer input gets a pass alone."""
 
     @property
     @abstractmethod

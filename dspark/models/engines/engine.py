@@ -1,4 +1,4 @@
-"""The interface of a model engine, which is a way to compute a model: packed, torch or llama.cpp.
+"""The interface of a model engine, which is a backend that computes a model: packed (CPU kernels), torch or llama.cpp.
 
 An engine is used in three stages. Its static checks refuse a machine or options without opening any file. Its
 constructor accepts or refuses a model's files, and describes the model. Only `load` loads the weights.
@@ -40,7 +40,7 @@ KvCacheDtypeName = Literal["auto", "f16", "int8"]
 DEFAULT_PREFILL_CHUNK_TOKENS = 256
 """The prompt tokens of one engine step. On a CPU, larger chunks are no faster, and delay other requests for longer."""
 _ACTIVATION_BYTES_PER_HIDDEN_UNIT = 90
-"""A token's compute buffers over the hidden size. llama.cpp reserves 56 to 88 bytes for Qwen's and Gemma's models."""
+"""The bytes of compute buffers per token and hidden unit. llama.cpp reserves 56 to 88 for Qwen and Gemma."""
 
 
 class OutOfScopeError(ModelConfigError):
@@ -65,14 +65,14 @@ class ModelEngineOptions:
     pipeline_stages: int = field(default=1, kw_only=True)
     """The number of pipeline stages among which the model's layers are divided."""
     role: Literal["verifier", "draft model"] | None = None
-    """What the model is loaded for.
+    """What the model is loaded for: as the target in the server (the verifier), or as a draft model.
 
     A verifier can work with `DeviceLogits`. A draft model may be less exact, because it cannot change the output.
     """
     draft_quantization: str = "int8"
     """The format that the packed engine gives a draft model which is stored in floats: `int8` or `int4`."""
     allows_zero_weights: bool = field(default=False, kw_only=True)
-    """Whether to load a target whose files have what looks like a hole."""
+    """Whether to load a target whose files have a *hole*: a run of zeros, as an incomplete download leaves it."""
     may_use_efficiency_cores: bool = False
     """Whether large batches may run on all physical cores, because `threads` is only the default."""
     max_num_batched_tokens: int | None = None

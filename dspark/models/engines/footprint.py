@@ -1,4 +1,8 @@
-"""The memory that a model needs. Every engine and drafter states a footprint, which is the memory planner's input."""
+"""The memory that a model needs. Every engine and drafter states a `Footprint`, which is the memory planner's input.
+
+To *offload* a layer is to put it on a GPU, as llama.cpp's `--n-gpu-layers` does. A *slot* is one request's part of the
+KV cache.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -18,7 +22,7 @@ class Planned(Enum):
 
 
 PLANNED: Final = Planned.PLANNED
-"""The number of GPU layers that is left to the planner."""
+"""The value of `Offload.layers` that lets the memory planner choose the number."""
 
 
 class OffloadedPart(NamedTuple):

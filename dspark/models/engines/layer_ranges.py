@@ -1,7 +1,7 @@
-"""A pipeline stage's part of a decoder: a range of consecutive layers, with their tensors and their taps.
+"""Cuts a decoder into pipeline stages, each a range of consecutive layers, and estimates what each layer costs.
 
-A pipeline stage is a decoder of its own, whose layers count from 0. The last one also has everything outside the
-layers: the embedding, the final norm and the LM head.
+A pipeline stage is itself a decoder, whose layers count from 0. The last stage also has everything outside the layers:
+the embedding, the final norm and the LM head. *Taps* are the layer outputs that a drafter reads.
 """
 
 import math
@@ -17,7 +17,11 @@ _LAYER_PREFIX = "model.layers."
 
 
 class LayerCost(NamedTuple):
-    """The time and the memory that one layer takes, or all that lies outside the layers."""
+    """The compute and the memory of one layer, or of everything outside the layers.
+
+    `position_bytes` is its KV cache for one token, and `slot_bytes` is its recurrent state or sliding window for one
+    request.
+    """
 
     products: float
     """The number of weights that one token is multiplied with."""
@@ -29,7 +33,7 @@ class LayerCost(NamedTuple):
 
 
 class ModelCosts(NamedTuple):
-    """The costs of a model's layers, and of the `ends` that only the last pipeline stage has."""
+    """The costs of a model's layers, and of its `ends`: the embedding, the final norm and the LM head."""
 
     layers: Sequence[LayerCost]
     ends: LayerCost
@@ -101,15 +105,15 @@ def slice_tensors[Tensor](config: DecoderConfig, layers: range, tensors: Mapping
 
 
 def select_taps(layer_count: int, layers: range, tap_layers: Iterable[int]) -> list[int]:
-    """Return those of `tap_layers` that the pipeline stage with these layers writes.
+    """Return the entries of `tap_layers` that the pipeline stage with these layers writes.
 
-    A layer's tap is the input of the next layer, and so arises in the pipeline stage of that one.
+    A layer's tap is taken at the input of the next layer, and so belongs to the next layer's pipeline stage.
     """
     return [tap for tap in tap_layers if min(layer_of_tap(tap) + 1, layer_count - 1) in layers]
 
 
 def count_products(config: DecoderConfig, *, all_experts: bool = False) -> list[float]:
-    """Return the number of weights that one token is multiplied with in each layer, or with `all_experts` all."""
+    """Return the number of weights that a token is multiplied with in each layer. `all_experts` counts idle experts."""
     products = [0.0] * config.layers
     for name, shape in target_shapes(config).items():
         if (layer := find_layer(name)) is None:

@@ -1,9 +1,9 @@
-"""Divides columns and attention heads among ranks, in proportion to each rank's weight.
+"""Divides a model's columns and attention heads among tensor-parallel ranks, in proportion to their speeds (weights).
 
 The results are *bounds*: rank r gets `range(bounds[r], bounds[r + 1])`. Only integers are used, so that every machine
 computes the same bounds.
 
-Each part is divided so that the last rank finishes soonest:
+Each part of a layer is divided so that the slowest rank finishes as early as possible:
 
 - Attention, with its gate, sinks and KV cache, goes by whole GQA groups. A KV head is copied where there are more ranks
   than KV heads.
@@ -11,9 +11,9 @@ Each part is divided so that the last rank finishes soonest:
 - The dense MLP, the shared expert and every routed expert go by inner columns, so that the work is divided alike
   whichever experts a token chooses.
 - The embedding and the LM head go by token ids, unless `--tp-sampler` says otherwise.
-- Routers and norms, and Qwen4's mixers, n-grams and indexer, are not divided.
+- Routers and norms, and Qwen4's hyper-connections, n-gram embeddings and sparse attention's indexer, are not divided.
 
-A rank packs only its share, and then releases the file's pages.
+A rank loads only its share, and then releases the file's pages.
 """
 
 from collections.abc import Sequence
@@ -31,7 +31,7 @@ def part_of(count: int, rank: int, size: int, unit: int = 1) -> range:
 
 
 def divide(count: int, weights: Sequence[int], units: Sequence[int] = ()) -> list[int]:
-    """Return the bounds with which the last rank to finish is soonest done, if `weights` are the ranks' speeds.
+    """Return the bounds that minimise the time of the slowest rank, if `weights` are the ranks' speeds.
 
     The parts are multiples of the first of `units` that divides `count` and leaves no rank empty.
     """

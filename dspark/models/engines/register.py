@@ -1,6 +1,10 @@
-"""The register of engines. A new one is a subclass of `ModelEngine`, and a line here.
+"""Chooses the engine (backend) that computes a model: packed (dspark's CPU kernels), torch or llama.cpp.
 
-An engine's module is imported when it is asked, so it imports its library only where it needs it.
+The engines are asked in turn, and each may refuse the machine, the options or the files. If all refuse, the user gets
+one error with their reasons. To add an engine, subclass `ModelEngine` and list the class in `ENGINES`.
+
+An engine's module is imported only when the engine is asked, because importing torch or llama.cpp is slow. The role
+"verifier" means that the model is the server's target.
 """
 
 import logging
@@ -42,7 +46,7 @@ def choose(source: TargetSource, options: ModelEngineOptions) -> ModelEngine:
             f"{source.path} {flaw}, so its text may be split otherwise than in its training: "
             f"take another GGUF of the model, or take that risk with --engine {LLAMA}"
         )
-    if options.role == "draft model" and source.path.is_dir():  # such as the sibling that dspark has chosen
+    if options.role == "draft model" and source.path.is_dir():  # a draft model that dspark chose may be a directory
         options = _without_llama(options, source.name)
     names = candidates(options)
     reasons = Reasons()
@@ -130,7 +134,7 @@ def _explain_lack_of_stages(options: ModelEngineOptions) -> str:
 
 
 def _forcing_option(options: ModelEngineOptions) -> str:
-    """The option that leaves only one engine, if any."""
+    """Return a phrase that names the option which forces one engine, or ""."""
     if options.engine != AUTO:
         return f"--engine {options.engine}"
     return f"{options.needs_llama} needs the engine {LLAMA}" if options.needs_llama else ""

@@ -1,12 +1,12 @@
 """A rank's share of a decoder under tensor parallelism: some heads, some of the MLP, some of the vocabulary.
 
-Every rank holds the whole residual stream. There are two ways to divide the matrices that write it:
+Every rank holds the whole residual stream. There are two ways to divide `o_proj` and `down_proj`, which write it:
 
 - By their inputs, after which the ranks add their outputs in two all-reduces per layer (Shoeybi et al., Megatron-LM,
-  1909.08053). Torch always does this, and the packed pass does in the *compact* exchange. It changes the order of sums,
-  and a packed pass turns a last bit into another 8-bit activation and soon another text than a single rank's.
+  1909.08053). This is the *compact* exchange, which the torch engine always uses. It changes the order of sums. In the
+  packed (CPU) engine, a changed last bit can change an 8-bit activation, so the text soon differs from one rank's.
 - By their outputs, like all other matrices. That takes four all-gathers per layer, and gives the bits of a single rank.
-  It is the packed pass's default for dense models with plain attention.
+  It is the packed engine's default for dense models with plain attention.
 
 Every expert is divided like a dense MLP, so that the ranks have equal work whichever experts a token chooses.
 """
@@ -34,13 +34,13 @@ _SCALE_BYTES = 2
 
 
 class NetworkRanks(Protocol):
-    """What a network needs of the ranks that share it."""
+    """The collective operations that a sharded network needs from its tensor-parallel group."""
 
     rank: int
     size: int
 
     def sum_tensor(self, part: Tensor) -> Tensor:
-        """The sum over all ranks; `part` may be overwritten."""
+        """Return the sum over all ranks. `part` may be overwritten."""
 
     def all_reduce(self, part: Tensor) -> Tensor:
         """Sum a layer's partial outputs as `sum_tensor` does, but in 16 bits if the group is compact."""
@@ -67,7 +67,7 @@ class Shareable(Protocol):
 
 @runtime_checkable
 class DrafterSizes(Shareable, Protocol):
-    """The sizes of a dense block drafter, which is a decoder's layers with a separate LM head."""
+    """The sizes of a DSpark or DFlash drafter, which has dense decoder layers and a separate LM head."""
 
     __dataclass_fields__: ClassVar[dict[str, Any]]
 
@@ -103,6 +103,7 @@ def check_ranks(config: Shareable, size: int) -> None:
 
 
 def _unshared(config: DecoderConfig, size: int) -> str:
+    """Return a phrase that lists the model's features which `size` ranks cannot share, or ""."""
     group_sizes = _group_sizes(config)
     found = {
         "layers that share keys and values": config.reusing_layers,
@@ -143,7 +144,7 @@ def compact_bytes_per_token(config: DecoderConfig, *, narrow: bool = True) -> in
 
 
 def in_blocks(config: DecoderConfig | DrafterSizes, size: int) -> bool:
-    """Return whether each of `size` ranks gets whole blocks of every matrix, which the compiled pass needs."""
+    """Return whether each of `size` ranks gets whole quantisation blocks of each matrix, as the packed engine needs."""
     widths = [config.hidden_size, config.intermediate_size]
     if isinstance(config, DecoderConfig) and config.experts:
         widths.append(config.experts.width)

@@ -1,4 +1,7 @@
-"""Takes some rows or columns out of a weight tensor, which may be on torch or still quantised in its file."""
+"""Cuts a tensor-parallel rank's rows or columns out of a weight tensor.
+
+The tensor is either a torch tensor, or a `StoredTensor`, which is still in its file and may be quantised.
+"""
 
 import math
 from collections.abc import Sequence
@@ -76,7 +79,10 @@ def _cut_rows(whole: StoredTensor, spans: Sequence[range]) -> StoredTensor:
 
 
 def _cut_columns(whole: StoredTensor, spans: Sequence[range]) -> StoredTensor:
-    """Keep the file's own blocks. If a span divides one, which only narrow matrices force, convert to fp32."""
+    """Cut out columns, in the file's format. If a span divides a quantisation block, convert to fp32 instead.
+
+    That happens only to narrow matrices.
+    """
     columns, block_bytes = block_sizes(whole.kind)
     keeps_blocks = not any(span.start % columns or span.stop % columns for span in spans)
     byte_spans = [range(span.start // columns * block_bytes, span.stop // columns * block_bytes) for span in spans]
@@ -94,7 +100,7 @@ def _cut_columns(whole: StoredTensor, spans: Sequence[range]) -> StoredTensor:
     part = replace(whole, storage=StackedTensors(rows // piece_rows, piece_rows, read_piece), shape=shape)
     if keeps_blocks:
         return part
-    # Q8_0 has small blocks, and loses little beside any format that has large ones.
+    # Requantise to Q8_0 at load: its blocks are small, and it is more precise than any format with large blocks.
     default_kind = Kind.F32 if whole.forbids_rounding else Kind.Q8_0
     packed_kind = int(default_kind) if whole.packed_kind is None else whole.packed_kind
     return replace(part, kind=int(Kind.F32), packed_kind=packed_kind, factors=None)

@@ -1,4 +1,11 @@
-"""The register of target families. To add one, write a module here that defines `FAMILY`, and name it below."""
+"""The registry of the model families that dspark's packed (CPU) and torch engines compute.
+
+A *family*, such as Llama or Qwen3, turns a config.json or a GGUF's metadata into a `DecoderConfig`. A *wrapper* is a
+multimodal architecture with a family's text model inside. `raw` is a parsed config.json. Models of other families need
+llama.cpp, so a refusal says whether a GGUF would run.
+
+To add a family, write a module here that defines `FAMILY`, and list it in `_MODULES`.
+"""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -42,7 +49,7 @@ def architecture_of(raw: Mapping[str, Any]) -> str:
 
 
 def of_directory(raw: Mapping[str, Any]) -> ModelFamily:
-    """The family that a config.json names. Raises ModelConfigError."""
+    """Return the family that a config.json names. Raises ModelConfigError."""
     architecture = architecture_of(raw)
     if architecture == "DeepseekV4ForCausalLM":
         raise ModelConfigError(
@@ -68,7 +75,7 @@ def _gguf_advice(raw: Mapping[str, Any], *, is_only_quantized: bool = False) -> 
 
 
 def defaults_of(raw: Mapping[str, Any]) -> Mapping[str, Any]:
-    """What a config.json leaves unsaid, if its family is known."""
+    """Return the family's defaults for the fields that a config.json omits, or none for an unknown family."""
     family = _IN_DIRECTORIES.get(architecture_of(raw))
     return family.defaults if family else {}
 
@@ -80,7 +87,7 @@ def is_wrapper(raw: Mapping[str, Any]) -> bool:
 
 
 def of_gguf(architecture: str) -> ModelFamily:
-    """The family that a GGUF names. Raises ModelConfigError."""
+    """Return the family of a GGUF's architecture. Raises ModelConfigError."""
     known = {name: family for family in FAMILIES for name in family.gguf_architectures}
     if architecture not in known:
         raise UnsupportedError(
@@ -90,7 +97,7 @@ def of_gguf(architecture: str) -> ModelFamily:
 
 
 def has_mtp(architecture: str) -> bool:
-    """Whether the MTP head that such a model may bring is one that dspark runs. Takes a GGUF's name for it too."""
+    """Return whether dspark runs the MTP head of this architecture, as config.json or a GGUF names it."""
     in_gguf = (one for one in FAMILIES if architecture in one.gguf_architectures)
     family = _IN_DIRECTORIES.get(architecture) or next(in_gguf, None)
     return family is not None and family.mtp

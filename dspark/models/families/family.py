@@ -1,4 +1,4 @@
-"""What a family states about itself, and the fields of a config.json that all families read alike.
+"""Defines a model *family*, such as Llama or Qwen3, and reads the fields of config.json that all families share.
 
 A field that would change the arithmetic and is not implemented is refused by name: a model that loads and computes
 something else is worse than one that does not load.
@@ -44,25 +44,25 @@ class ModelFamily:
     """How a family differs from a plain Llama."""
 
     architecture: str
-    """`architectures` in config.json."""
+    """The family's entry in config.json's `architectures`."""
     configure: Callable[[DecoderConfig, Fields], DecoderConfig]
-    """Adds the family's own fields to those that all have."""
+    """A function that adds the family's special fields to the config that was read as a Llama's."""
     aliases: tuple[str, ...] = ()
-    """Further architectures that it reads."""
+    """Further `architectures` of this family."""
     wrappers: Mapping[str, str] = field(default_factory=dict)
-    """Multimodal architectures that have it inside, each with the `model_type` of its `text_config`."""
+    """The multimodal architectures that contain this text model, each with the `model_type` of its `text_config`."""
     handled_fields: frozenset[str] = frozenset()
-    """Fields that other families refuse, and that its `configure` reads."""
+    """The fields that other families refuse, and that this family's `configure` reads."""
     defaults: Fields = field(default_factory=dict)
     """What transformers assumes for this family where config.json is silent."""
     activation: tuple[str, str] = ("hidden_act", "silu")
-    """The field that names it, and the one value that is computed."""
+    """The field that names the MLP's activation, and its only supported value."""
     renamed: Mapping[str, str] = field(default_factory=dict)
-    """A directory's tensors within a layer, and their names in `shapes`."""
+    """The name in `shapes.py` of each tensor that a Hugging Face checkpoint calls otherwise, within a layer."""
     norm_offset: float = 0.0
     """The number to add to the norm weights of a model directory. In a GGUF, the converter has already added it."""
     plain_norms: tuple[str, ...] = ("linear_attn.norm.weight",)
-    """The ends of the names of those norms that get no `norm_offset`. By default that is Gated DeltaNet's."""
+    """The name suffixes of the norms that get no `norm_offset`. By default that is Gated DeltaNet's norm."""
     inputs_first: bool = False
     """Whether a directory's experts in floats are [experts, inputs, outputs]."""
     partial_rotation: bool = False
@@ -70,18 +70,18 @@ class ModelFamily:
     mtp: bool = False
     """Whether its files may have an MTP head, in the layout that `mtp_tensors` reads."""
     gguf_architectures: tuple[str, ...] = ()
-    """`general.architecture`; none where the converter writes that of another family."""
+    """The values of a GGUF's `general.architecture`. It is empty if the converter writes another family's."""
     gguf_paired: bool = False
     """Whether the converter makes neighbours of the rows of q and k that are rotated together."""
     gguf_renamed: Mapping[str, str] = field(default_factory=dict)
-    """A GGUF's tensors within a layer that other families lack or use otherwise."""
+    """The name in `shapes.py` of each GGUF tensor that other families lack or use otherwise, within a layer."""
     gguf_fields: Mapping[str, str] = field(default_factory=dict)
-    """A GGUF's keys that other families lack, and their fields in config.json."""
+    """The config.json field for each GGUF key that other families lack."""
     gguf_implied: Callable[[Fields], Fields] | None = None
-    """Fields of config.json that llama.cpp derives from the others, and from the names of the `tensors`."""
+    """A function that returns the fields which llama.cpp derives from other fields and from the tensors' names."""
 
     def read(self, stated: Fields) -> DecoderConfig:
-        """The decoder that a config.json describes. Raises ModelConfigError that names the field."""
+        """Return the config that a config.json describes. Raises ModelConfigError that names the field."""
         raw = {**self.defaults, **stated}
         for name, remedy in _REFUSED.items():
             if raw.get(name) and name not in self.handled_fields:

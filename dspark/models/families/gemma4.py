@@ -1,5 +1,11 @@
-"""Gemma 4 for text. Its layers without a window have larger heads than the others. The small models reuse keys and
-values and have an input for each layer, the large ones take values from keys, and one has experts beside its MLP.
+"""Reads the configuration and tensor names of Gemma 4's text model, from a config.json or a GGUF.
+
+It differs from Gemma 3 in these ways:
+
+- Full-attention layers have larger heads than sliding-window layers.
+- The small models (E2B, E4B) share KV entries between layers, and have per-layer embeddings.
+- The large models use the key projection for values too.
+- The MoE model has experts in addition to its dense MLP.
 """
 
 from dataclasses import replace
@@ -50,7 +56,7 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
 def _full_heads(config: DecoderConfig, raw: Fields) -> tuple[int, int]:
     """Return `kv_heads` and `head_dim` of the layers with full attention.
 
-    Google's configs have two fields for them, and transformers writes a table.
+    Google's configs have two fields for them, whereas transformers saves the table `per_layer_config`.
     """
     heads: dict[str, Any] = {"num_key_value_heads": config.kv_heads, "head_dim": config.head_dim}
     if "per_layer_config" in raw:
@@ -71,7 +77,10 @@ def _full_heads(config: DecoderConfig, raw: Fields) -> tuple[int, int]:
 
 
 def _gguf_implied(raw: Fields) -> Fields:
-    """What differs by layer comes as lists. The last layer never has a window."""
+    """Derive config.json's fields from a GGUF, which has lists for what differs by layer.
+
+    The last layer always has full attention.
+    """
     slides = raw["sliding_window_pattern"]
     kv_heads, widths = (
         value if isinstance(value, list) else [value]

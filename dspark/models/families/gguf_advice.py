@@ -1,4 +1,8 @@
-"""Tells the user of a refused checkpoint whether a GGUF of that model would run, on the engine llama.cpp."""
+"""Tells the user of a refused checkpoint whether a GGUF of that model would run, on the engine llama.cpp.
+
+dspark reads safetensors only for a few model families, but llama.cpp knows hundreds. The lists here are the Hugging
+Face classes that llama.cpp's converter accepts.
+"""
 
 import re
 

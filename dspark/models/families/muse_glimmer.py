@@ -1,5 +1,6 @@
-"""Muse Glimmer for text: three of four layers have a sliding window and RoPE, and the fourth has neither.
+"""Reads the configuration and tensor names of Muse Glimmer's text model, from a config.json or a GGUF.
 
+Three of four layers have a sliding window and RoPE, and the fourth has neither.
 Like Gemma, it norms the outputs of attention and MLP, and caps its logits. Like Qwen3.5, it gates attention's output.
 It also norms its embeddings, queries and keys, all without weights.
 """
@@ -11,7 +12,7 @@ from dspark.models.families import gemma3
 from dspark.models.families.family import Fields, ModelFamily, windows
 
 _ARCHITECTURE = "MuseGlimmerForConditionalGeneration"
-"""The only one that is published. transformers has no class for the text model with its LM head."""
+"""The only published architecture. transformers has no class for the text model with its LM head."""
 _FULL_ATTENTION_INTERVAL = 4
 _LLAMA_CPP_LOGIT_CAP = 30.0
 """The cap that llama.cpp applies if a GGUF states none."""

@@ -1,4 +1,4 @@
-"""Checks how a checkpoint says that it is quantised, in the terms of ModelOpt, compressed-tensors or `fp8`.
+"""Checks a checkpoint's `quantization_config`, as NVIDIA's ModelOpt, compressed-tensors or the method `fp8` write it.
 
 This refuses a checkpoint by name before its weights are downloaded. How each matrix is stored is read from its own
 tensors (`files.quantized_tensors`), so the lists of quantised and ignored modules need not be matched here.

@@ -1,5 +1,8 @@
-"""Qwen3.5, 3.6 and 3.8 for text: three of four layers have the gated delta rule, and the fourth gated attention that
-rotates a quarter of each head. Their rotation has sections for the axes of an image, which all agree in a text.
+"""Reads the configuration and tensor names of the text models of Qwen3.5, 3.6 and 3.8, from a config.json or a GGUF.
+
+These are hybrid models. Three of four layers are Gated DeltaNet, which is linear attention with a recurrent state. The
+fourth has gated attention, with RoPE on a quarter of each head. That RoPE is M-RoPE: its frequencies are divided among
+an image's time, height and width, and for text all three axes have the same position.
 """
 
 from dataclasses import replace
@@ -63,7 +66,10 @@ def recurrent_layers(layers: int, raw: Fields) -> tuple[int, ...]:
 
 
 def gguf_implied(raw: Fields) -> Fields:
-    """The list of recurrent layers goes on over the MTP head's, and older files have only the interval."""
+    """Derive config.json's fields from a GGUF.
+
+    Its list of recurrent layers also covers the MTP head, and older files have only `full_attention_interval`.
+    """
     heads = integer(raw, "linear_num_value_heads")
     check_sizes(linear_num_value_heads=heads)
     found = {"linear_value_head_dim": integer(raw, "inner_size") // heads, "tiled_value_heads": True}

@@ -1,5 +1,10 @@
-"""Qwen4 for text, which adds three things to Qwen3.5: several residual streams, sparse attention, and usually a sigmoid
-as the gate of the Gated DeltaNet. This is the dense model, which llama.cpp does not convert.
+"""Reads the configuration and tensor names of Qwen4's dense text model, which llama.cpp does not convert.
+
+Qwen4 adds three things to Qwen3.5, and `config.py` has their formulas:
+
+- hyper-connections (`hc_*`): several residual streams, from which a *mixer* makes each sublayer's input
+- block-sparse attention, for which an *indexer* selects the blocks of positions
+- usually a sigmoid instead of SiLU as the output gate of Gated DeltaNet
 """
 
 from dataclasses import replace

@@ -1,4 +1,9 @@
-"""The MoE models of Qwen4, such as 35B-A3B, and their forerunner Qwen3.8-Flash-Next. Most have an n-gram table."""
+"""Reads the configuration and tensor names of Qwen4's MoE models, and of their forerunner Qwen3.8-Flash-Next.
+
+They add experts to `qwen4.py`, which explains hyper-connections (`hc`), mixers and the indexer. Most also have an
+*n-gram table*: embeddings that are looked up by a hash of the last few tokens (`config.NgramConfig`). Their files call
+it PLE, for per-layer embedding.
+"""
 
 from dataclasses import replace
 

@@ -67,7 +67,7 @@ class EncoderConfig:
     epsilon: float
     max_context: int
     padding_id: int | None = None
-    """The position of the padding token in RoBERTa's checkpoints. The other tokens count on from the next one."""
+    """The padding token's id, for a RoBERTa checkpoint. RoBERTa numbers its positions from `padding_id + 1`."""
     has_classifier: bool = False
 
 

@@ -22,7 +22,7 @@ UNIGRAM = "t5"
 _WORD_START = "\u2581"
 """A GGUF marks the tokens that begin a word with this, whereas BERT marks all others with `##`."""
 _WORD_PIECE_IDS = {"padding": 0, "unknown": 100, "bos": 101, "seperator": 102, "mask": 103}
-"""llama.cpp's ids for the special tokens that a file does not name. The names have the format's spelling."""
+"""llama.cpp's default ids of special tokens. The keys are GGUF's, including its misspelling "seperator"."""
 _UNIGRAM_IDS = {"bos": 0, "eos": 2, "unknown": 3}
 _NORMALIZED_BYTES = 4
 """The bytes of text that one byte of a token may stand for, since normalisation strips accents."""

@@ -1,5 +1,8 @@
 """Converts the many layouts of MoE weights in files to one matrix that holds all experts.
 
+Files store experts one by one, stacked, transposed or with gate and up fused. The engines read only one layout.
+`factors` are the per-row scales of a quantised `StoredTensor`.
+
 The intermediate form is a tensor [experts, outputs, inputs]. A tensor whose shape does not fit is passed on unchanged,
 so that the check against the config reports it.
 
@@ -90,7 +93,7 @@ def _stack(name: str, experts: Mapping[int, StoredTensor]) -> StoredTensor:
     count = len(experts)
     outputs, inputs = experts[0].shape
     factors = [factors for index in range(count) if (factors := experts[index].factors) is not None]
-    # Experts in FP8 are packed in one format, whose range must hold them all.
+    # FP8 experts are all converted to one 16-bit format, so if one needs bf16's range, all get it.
     needs_bf16 = any(expert.packed_kind == Kind.BF16 for expert in experts.values())
     return replace(
         experts[0],

@@ -1,4 +1,7 @@
-"""A GGUF's metadata as the fields of a config.json, so that one family reads both. Defaults are llama.cpp's."""
+"""Translates a GGUF's metadata into the fields of a config.json, so that one `ModelFamily` can read both formats.
+
+Missing keys get llama.cpp's defaults. The tables map a GGUF key, without its architecture prefix, to its field.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -14,7 +17,7 @@ from dspark.models.files import gguf_keys
 _FREQUENCIES = "rope_freqs.weight"
 _SHORT = "rope_factors_short.weight"
 ROPE_TENSORS = frozenset({_FREQUENCIES, _SHORT, "rope_factors_long.weight"})
-"""Tensors that belong to the configuration."""
+"""The tensors that hold RoPE's scaling factors, and so are configuration rather than weights."""
 
 _REQUIRED = {
     "embedding_length": "hidden_size",
@@ -64,7 +67,8 @@ def read(family: ModelFamily, prefix: str, metadata: Fields, tensors: Mapping[st
         raise ModelConfigError(f"{prefix}nextn_predict_layers is not supported in this architecture")
     rotated = metadata.get("rope.dimension_count", head_dim)
     if family.partial_rotation:
-        raw["partial_rotary_factor"] = 1 if rotated == head_dim else (rotated + 0.5) / head_dim  # it is rounded down
+        # The half keeps `head_dim * factor` from being rounded down to one less.
+        raw["partial_rotary_factor"] = 1 if rotated == head_dim else (rotated + 0.5) / head_dim
     elif rotated != head_dim:
         raise ModelConfigError(f"{prefix}rope.dimension_count is not {head_dim}: only whole heads are rotated")
     raw |= {

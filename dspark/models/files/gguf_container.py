@@ -1,6 +1,7 @@
 """Reads a GGUF file's metadata and memory-maps its tensors, for any architecture.
 
-The `gguf` library parses the header. Nothing in the file is executed.
+The `gguf` library parses the header, but trusts it. This module adds bounds checks, so that a damaged file gives a
+quick error, and the tensor formats that the library does not know yet. Nothing in the file is executed.
 """
 
 import math
@@ -46,7 +47,7 @@ _WORDS = {
     _Type.BOOL: "bool",
 }
 _FORK_FORMATS: dict[int, str] = {NewerFormat.PQ2_0: "PQ2_0 (Q2_0 with groups of 128)", NewerFormat.PTQ1_0: "PTQ1_0"}
-"""The formats of PrismML's fork of llama.cpp, which llama.cpp itself does not read."""
+"""The ternary formats of PrismML's fork of llama.cpp, which llama.cpp itself does not read."""
 
 
 class _CutOffError(ValueError):

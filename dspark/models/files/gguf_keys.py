@@ -1,10 +1,11 @@
-"""Says what dspark's own engines do with each GGUF metadata key that llama.cpp reads for their architectures.
+"""Lists what dspark's packed and torch engines do with each GGUF metadata key that llama.cpp reads for their models.
 
-A key is applied, harmless or checked. A checked key has values that would change the arithmetic in a way that these
-engines lack. They decline such a file by the key's name, so that it goes to llama.cpp instead of being computed
-wrongly. `tests/dspark/models/test_gguf_keys.py` fails if llama.cpp reads a key that is in none of the three groups.
+A key is *applied* (in `gguf_config.py`), *harmless* or *checked*. A checked key has values that would change the
+arithmetic in a way that these engines lack. They decline such a file by the key's name, so that it goes to llama.cpp
+instead of being computed wrongly. `tests/dspark/models/test_gguf_keys.py` fails if llama.cpp reads a key that is in
+none of the three groups.
 
-The tokenizer's keys are not listed, because `dspark.targets.ignored_keys` reports every one that is not applied.
+The tokenizer's keys are not listed, because `dspark.targets.ignored_keys` reports every key that is not applied.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,7 @@
-"""Recognises the GGUFs that generate no text, by their metadata. Of those, dspark serves the embedding models."""
+"""Recognises the GGUFs that generate no text: embedding models, rerankers, image encoders and LoRA adapters.
+
+dspark serves the embedding models. For the others, this module words an error that says what the file is.
+"""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any

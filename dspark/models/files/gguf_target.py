@@ -1,4 +1,9 @@
-"""A GGUF as a `TargetSource`."""
+"""A GGUF as a `TargetSource`, the interface through which engines read a model in any file format.
+
+`target_source.py` describes the methods. Every read goes through `kept_files`, so that a running server keeps the
+weights that it started with, even if the file is moved or replaced. A *hole* is a run of zeros that an incomplete
+download has left in the weights.
+"""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -83,7 +88,7 @@ class GgufSource:
         return file_cache.cached(holes.CACHE_KIND, files, lambda: holes.find_in_gguf(self.file.container))
 
     def close(self) -> None:
-        self.__dict__.pop("file", None)  # a vocabulary alone is a quarter of a million objects
+        self.__dict__.pop("file", None)  # this frees the parsed header
 
     def identity(self) -> str:
         return kept_files.read(self.path, lambda path: file_digest(gguf_paths(path), self.digest_whole_files))

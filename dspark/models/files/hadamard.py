@@ -1,11 +1,13 @@
-"""Reads which matrices of a GGUF have a `HadamardRotation` folded in, as those of Bonsai 2 have.
+"""Reads which matrices of a GGUF have a `HadamardRotation` folded in, as in PrismML's ternary model Bonsai 2.
 
-A wrong rotation gives no error in a forward pass, only nonsense. So whatever is unknown or inconsistent in these keys
-raises ModelConfigError, with the key's name.
+A quantiser can rotate a matrix's input dimension to spread outliers. The engine must then apply the same rotation to
+the activations. The keys `prism.hadamard.*` describe it.
 
-A MoE model, or one that rotates only some of the matrices after one norm, such as Q but not K, is left to llama.cpp.
-Invalid values of the keys `prism.hadamard.*` and an unknown version are refused. So is an unknown key, except with
-`--engine llama.cpp`, which ignores it.
+A wrong rotation gives no error in a forward pass, only nonsense. So an invalid value, an unknown version or an unknown
+key raises ModelConfigError with the key's name. Only `--engine llama.cpp` allows an unknown key, and ignores it.
+
+dspark's packed (CPU) engine leaves two cases to llama.cpp: MoE models, and models that rotate only some of the matrices
+after one norm, such as Q but not K.
 """
 
 import re
@@ -22,7 +24,7 @@ from dspark.models.files.stored_tensor import StoredTensor, as_floats
 
 PREFIX = "prism.hadamard."
 DESCRIPTION = f"a Hadamard rotation ({PREFIX}*)"
-"""What refusals call it."""
+"""The rotation's name in error messages."""
 _EMBEDDING = "token_embd.weight"
 _LM_HEAD = "output.weight"
 _SUPPORTED_VALUES: dict[str, tuple[object, ...]] = {

@@ -1,6 +1,6 @@
 """Keeps a server on the model files that it started with, whatever happens to their paths.
 
-A server reads its files again for every change of its ranks, for every worker that it restarts, and for every guest. By
+A server reads its files again when its ranks change, when it restarts a drafter, and for each paired machine. By
 then a file may have been moved, deleted or replaced, and reading the path would mix two models.
 
 So the server holds the files open, and whoever reads them asks `locate` for the path. That is the original one as long

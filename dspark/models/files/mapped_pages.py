@@ -1,4 +1,8 @@
-"""Hints for weights that are read once from a mapped file: what comes next, and what this process is done with."""
+"""Paging hints for weights that are read once from a mapped file while a model loads.
+
+Read-ahead keeps the disk busy while the previous tensor is converted. Releasing a tensor's pages afterwards keeps the
+file from counting towards this process's resident memory, next to the converted copy.
+"""
 
 import mmap
 from collections.abc import Iterator
@@ -10,9 +14,9 @@ import numpy as np
 from dspark import system
 
 _READ_AHEAD_BYTES = 1 << 24
-"""What follows a matrix in its file is wanted soon too, and the disk should not wait until it is asked for."""
+"""The bytes to prefetch after a matrix, since the next tensor in its file is needed soon."""
 _PAGE_TABLE_BYTES = mmap.PAGESIZE**2 // 8
-"""What one page table maps. Reading a byte may bring all its neighbours within that into the process."""
+"""The bytes that one page table maps. A page fault may map all of that range around the byte that is read."""
 _CHUNK_BYTES = 1 << 20
 _requested_chunks: WeakKeyDictionary[mmap.mmap, set[int]] = WeakKeyDictionary()
 """The offsets of each mapping's chunks that were read ahead. A request takes time even if its pages are cached."""
@@ -29,7 +33,7 @@ def read_once(*arrays: np.ndarray) -> Iterator[None]:
 
 
 def _read_ahead(data: np.ndarray, beyond: int) -> None:
-    """Have the disk read these bytes and so many after them, without waiting. Nothing, unless they are a file's."""
+    """Prefetch a mapped array and the `beyond` bytes after it, without waiting. Ignore an array that is not mapped."""
     if (found := _mapped(data, mmap.PAGESIZE)) is None:
         return
     memory, base, begin, end = found
@@ -41,14 +45,16 @@ def _read_ahead(data: np.ndarray, beyond: int) -> None:
 
 
 def _release(data: np.ndarray) -> None:
-    """Take these bytes and their neighbours out of the process, if they are a file's. They can still be read."""
+    """Unmap the pages around a mapped array from this process. A later read faults them in again."""
     if (found := _mapped(data, _PAGE_TABLE_BYTES)) is not None:
         system.release_pages(*found)
 
 
 def _mapped(data: np.ndarray, unit: int) -> tuple[mmap.mmap, int, int, int] | None:
-    """The mapping that an array lies in, its address, and from where to where, in whole units of addresses. One that
-    can be written does not count: it would lose its contents."""
+    """Return an array's read-only mapping, that mapping's address, and the array's offsets, widened to `unit` bytes.
+
+    Return None for other memory. Releasing the pages of a writable mapping would lose their contents.
+    """
     owner: object = data
     while isinstance(owner, np.ndarray | memoryview):
         owner = owner.base if isinstance(owner, np.ndarray) else owner.obj

@@ -1,4 +1,4 @@
-"""The table of hashed n-grams, which stays in its files. `config.NgramConfig` says how a model uses it.
+"""Looks up Qwen4's n-gram embeddings, in a table that stays on disk. `config.NgramConfig` says how a model uses them.
 
 The table may be larger than all other weights together, but a token reads only a few of its rows. So it is never
 loaded: it is not among a source's `stored` tensors, no engine converts it, and no memory plan counts it. The operating
@@ -29,10 +29,13 @@ _SHARD = re.compile(r"ngram_embedding\.shard_(\d{1,9})\.weight")
 
 @dataclass(frozen=True, slots=True)
 class NgramHash:
-    """The constants of the hash. They have up to 63 bits, so they must never pass through floats."""
+    """The constants that hash a token and its predecessors to one row for each *head*, a section of the table.
+
+    They have up to 63 bits, so they must never pass through floats.
+    """
 
     multipliers: Sequence[int]
-    """One for the token, and one for each of its predecessors."""
+    """One multiplier for the token, and one for each of its predecessors."""
     head_rows: Sequence[int]
     """The number of rows of each head, which is a prime."""
     head_offsets: Sequence[int]
@@ -58,7 +61,7 @@ class NgramTable:
         self._rows = ScatteredRows([shard.data for shard in shards])
 
     def row_indices(self, windows: NDArray[np.int64]) -> NDArray[np.int64]:
-        """Return the row of each head, as an array [tokens, heads]. `windows` are those of `NgramContext.windows`."""
+        """Return the row of each head, as [tokens, heads]. A row of `windows` is a token and its predecessors."""
         hashes = np.bitwise_xor.accumulate(windows * self._multipliers, axis=1)[:, 1:]
         indices: NDArray[np.int64] = hashes.repeat(self._ngrams.heads_per_size, axis=1) % self._head_rows
         return indices + self._head_offsets

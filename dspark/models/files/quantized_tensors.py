@@ -1,7 +1,8 @@
 """Reads the NVFP4 and FP8 matrices of a checkpoint in the layouts of ModelOpt, compressed-tensors and Qwen.
 
-Such a matrix is several tensors of one module: its codes, and one or two kinds of scales. They become one
-`StoredTensor` with the same values, in a format that the packed engine has.
+Such a matrix is several tensors of one module: its *codes* (the quantised values), and one or two kinds of scales. They
+become one `StoredTensor` with the same values, in a format that dspark's packed (CPU) engine has. A scale for the whole
+tensor is kept apart, as the rows' *factors*.
 
 Rows are converted and checked only when they are read. So no second copy of a model is held, and a file that so far
 has only its header, with zeros for all data, still gives the formats and shapes that a memory plan needs.

@@ -1,7 +1,9 @@
-"""Tensors of a safetensors file where they lie, without a copy and without torch.
+"""Memory-maps the tensors of a safetensors file, without a copy and without torch. It also writes such files.
 
-The `safetensors` library hands out bf16 as torch tensors only, and torch takes seconds and 200 MB of a process that
-computes nothing with it. The container is a header in JSON, after its length, and then the bytes.
+The `safetensors` library hands out bf16 only as torch tensors, and importing torch takes seconds and 200 MB. The format
+is simple: the length of a JSON header, the header, and then the tensors' bytes.
+
+A `RawTensor` has safetensors' dtype. A `StoredTensor` has a GGUF format instead, and is what the engines read.
 """
 
 import json
@@ -20,10 +22,10 @@ from dspark.models.files.stored_tensor import StoredTensor
 
 _KINDS = {"F32": Kind.F32, "F16": Kind.F16, "BF16": Kind.BF16}
 _CODED = {kind.name: kind for kind in (Kind.Q8_0, Kind.Q4_0)}
-"""A compact drafter keeps a matrix NAME as the bytes of GGUF's blocks, in a tensor NAME:Q8_0 or NAME:Q4_0."""
+"""The formats of dspark's quantised drafters, which store a matrix as GGUF blocks in NAME:Q8_0 or NAME:Q4_0."""
 _INTEGERS: dict[str, type[np.integer[Any]]] = {"I64": np.int64, "I32": np.int32}
 _MAX_HEADER_BYTES = 100_000_000
-"""The bound of the library."""
+"""The `safetensors` library's limit on a header."""
 FLOATS = frozenset(_KINDS)
 _ITEM_BYTES = {
     **dict.fromkeys(("BOOL", "I8", "U8", "F8_E4M3", "F8_E5M2", "F8_E8M0"), 1),
@@ -31,7 +33,7 @@ _ITEM_BYTES = {
     **dict.fromkeys(("I32", "U32", "F32"), 4),
     **dict.fromkeys(("I64", "U64", "F64"), 8),
 }
-"""A tensor of another type is handed on as bytes, and nothing computes with it."""
+"""The size of an element of each dtype. A tensor of another dtype is passed on as bytes."""
 _MAX_DIMENSIONS = 16
 
 
@@ -71,7 +73,7 @@ class RawTensor(NamedTuple):
 
 
 def raw(file: Path) -> dict[str, RawTensor]:
-    """Every tensor, whatever its type. Raises ModelConfigError that names the file, and the tensor that is damaged."""
+    """Map every tensor, of any dtype. Raises ModelConfigError that names the file and any damaged tensor."""
     try:
         content = np.memmap(str(file), np.uint8, "r") if file.stat().st_size else np.empty(0, np.uint8)
     except OSError as error:
@@ -83,7 +85,7 @@ def raw(file: Path) -> dict[str, RawTensor]:
 
 
 def stored(file: Path, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
-    """(name, tensor) of every tensor in floats, or of those named. Raises ModelConfigError for other types."""
+    """Yield every tensor, or those in `only`, with its name. Raises ModelConfigError as `as_stored` does."""
     tensors = raw(file)
     if lacking := sorted((only or set()) - tensors.keys()):
         raise ModelConfigError(f"{file} lacks the tensor {lacking[0]}: download it again")
@@ -129,12 +131,12 @@ def write(file: Path, tensors: Mapping[str, StoredTensor | RawTensor]) -> None:
 
 
 def names(file: Path) -> list[str]:
-    """Names of all tensors."""
+    """Return the names of all tensors."""
     return list(raw(file))
 
 
 def places(file: Path) -> dict[str, tuple[int, int]]:
-    """Offset and length of each tensor."""
+    """Return the offset and the length of each tensor in the file, in bytes."""
     tensors = raw(file)  # checks the header
     with file.open("rb") as stream:
         length = header_bytes(stream.read(8))
@@ -143,7 +145,7 @@ def places(file: Path) -> dict[str, tuple[int, int]]:
 
 
 def integers(file: Path, name: str) -> np.ndarray | None:
-    """A tensor of integers; None when the file has no such tensor."""
+    """Return a tensor of integers, or None if the file has no tensor of this name."""
     if (tensor := raw(file).get(name)) is None:
         return None
     return as_integers(file, name, tensor)
@@ -162,7 +164,7 @@ def header_bytes(start: bytes) -> int:
 
 
 def parsed(content: np.ndarray) -> dict[str, RawTensor]:
-    """The tensors of a file. Raises ValueError unless each has bytes of its own, as many as its shape needs."""
+    """Return the tensors in a file's bytes. Raises ValueError if a tensor overlaps another, or has the wrong size."""
     length = int.from_bytes(content[:8].tobytes(), "little")
     if length > min(len(content) - 8, _MAX_HEADER_BYTES):
         raise ValueError("its header is cut off")

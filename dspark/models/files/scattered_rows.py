@@ -1,4 +1,4 @@
-"""Reads a few rows at a time of a mapped matrix that may be larger than memory.
+"""Reads a few rows at a time of a mapped matrix that may be larger than memory, such as Qwen4's n-gram table.
 
 The mapping tells the system which pages are wanted, but the rows are copied with positioned reads. A page fault would
 map a row's whole neighbourhood, up to 2 MB, and that would soon make the whole matrix count as this process's memory.
@@ -21,7 +21,7 @@ from dspark.models.files import kept_files
 class _File:
     """A file that is both mapped and open. `mapping` must cover all of it.
 
-    It must have been made from a string. numpy resolves the links in a `Path`, and they may lead to a deleted file.
+    The mapping's path must be a string. numpy resolves the links in a `Path`, and they may lead to a deleted file.
     """
 
     def __init__(self, mapping: np.memmap) -> None:

@@ -1,4 +1,8 @@
-"""A tensor as its file has it: bytes, and the format that they are in."""
+"""A tensor that is still in the format of its file, which is how all readers hand weights to the engines.
+
+Its bytes are usually memory-mapped, and may be quantised in blocks. Each engine converts them as it needs, one tensor
+at a time. The packed (CPU) engine *packs* a matrix, which means that it reorders the blocks for its kernels.
+"""
 
 import math
 from collections.abc import Callable
@@ -37,7 +41,7 @@ _BLOCKS: dict[int, tuple[int, int]] = {
     NewerFormat.PTQ1_0: (128, 28),
 }
 _BLOCKS |= {int(kind): sizes for kind, sizes in gguf.GGML_QUANT_SIZES.items()}
-"""The numbers and the bytes of a block, by format."""
+"""The number of weights and of bytes in a quantisation block, by format."""
 _16_BIT_FLOATS = (gguf.GGMLQuantizationType.F16, gguf.GGMLQuantizationType.BF16)
 _MAX_PIECE_ROWS = 256
 """The most rows that a lazy matrix reads at a time."""
@@ -45,10 +49,10 @@ _MAX_PIECE_ROWS = 256
 
 @dataclass(frozen=True, slots=True)
 class StackedTensors:
-    """The rows of `count` matrices, one below the other, which their file has apart or in another order. They are put
-    together when they are read: all experts of a model at once would be a second copy of it.
+    """A lazy concatenation of `count` matrices of `rows` rows each, which their file has apart or in another order.
 
-    `matrix` returns one of them as uint8 [rows, bytes of a row].
+    Rows are assembled only when they are read, because joining all experts at once would be a second copy of the model.
+    `matrix` returns one of the matrices, as uint8 [rows, bytes of a row].
     """
 
     count: int
@@ -91,7 +95,7 @@ class StoredTensor:
     paired: bool = False
     """Whether the two rows of a head that RoPE rotates together are adjacent."""
     packed_kind: int | None = None
-    """The format to convert the matrix to when it is packed, if that is another one."""
+    """The format to convert the matrix to when it is packed, or None to keep `kind`."""
     factors: np.ndarray | None = None
     """The scale factor of each row of a matrix in NVFP4, or of one in FP8 that is widened to fp16.
 
@@ -100,10 +104,10 @@ class StoredTensor:
     rotation: HadamardRotation | None = None
     """The rotation that is folded into the matrix's rows. `as_floats` does not undo it."""
     forbids_rounding: bool = False
-    """Whether a rank whose share divides the matrix's blocks must keep it in fp32, instead of in Q8_0."""
+    """Whether a tensor-parallel cut through its blocks must give fp32, instead of being requantised to Q8_0."""
 
     def __post_init__(self) -> None:
-        if isinstance(data := self.storage, StackedTensors):  # what is read of it is checked as a tensor of its own
+        if isinstance(data := self.storage, StackedTensors):  # its rows are checked when they are read
             return
         in_rows = len(self.shape) != 2 or data.shape[:-1] == self.shape[:1]
         if data.dtype != np.uint8 or data.size != stored_bytes(self.kind, self.shape) or not in_rows:
@@ -118,11 +122,11 @@ class StoredTensor:
 
     @property
     def data(self) -> np.ndarray:
-        """The bytes; those of a stack are copied each time."""
+        """The bytes. For `StackedTensors`, each access reads and copies them."""
         return replace(self, storage=self.storage[:]).data if isinstance(self.storage, StackedTensors) else self.storage
 
     def rows(self, rows: slice) -> StoredTensor:
-        """Some rows of a matrix, without a copy unless it is a stack."""
+        """Return some rows of a matrix. They are a view, unless the storage is `StackedTensors`."""
         if len(self.shape) != 2 or rows == slice(None):
             return self
         data = self.storage[rows]
@@ -185,8 +189,8 @@ def _dequantize(data: np.ndarray, kind: int) -> np.ndarray:
 
 
 def as_floats(tensor: StoredTensor) -> np.ndarray:
-    """All of it in fp32: for norms, and for a few rows at a time."""
-    # Joined rows: gguf works on 16 at a time, and a norm can come as a thousand rows of one number.
+    """Dequantise the whole tensor to fp32. This is meant for norms, and for a few rows at a time."""
+    # Join up to 32 rows, because `gguf` loops over 16 rows at a time, and a norm may be 1,000 rows of one number.
     data = tensor.data
     joined = math.gcd(math.prod(data.shape[:-1]), 32) * data.shape[-1]
     values = _dequantize(data.reshape(-1, joined), tensor.kind)
@@ -195,5 +199,5 @@ def as_floats(tensor: StoredTensor) -> np.ndarray:
 
 
 def from_floats(values: np.ndarray) -> StoredTensor:
-    """An array in fp32, as if a file had it."""
+    """Wrap an fp32 array as a `StoredTensor`."""
     return StoredTensor(int(gguf.GGMLQuantizationType.F32), np.atleast_1d(values).view(np.uint8), values.shape)

@@ -1,4 +1,8 @@
-"""Maps a file's tensors to those that `shapes` defines, by renaming them and splitting fused matrices."""
+"""Maps the tensors of a checkpoint or a GGUF to the names that the engines use, which `shapes.py` lists.
+
+Families and converters name the same matrix differently, and fuse some, such as q, k and v. So one tensor of a file
+maps to one or more `Part`s. A *stem* is a tensor's name within its layer, without `.weight` or `.bias`.
+"""
 
 import re
 from collections.abc import Callable, Mapping
@@ -13,7 +17,7 @@ from dspark.models.files.stored_tensor import StackedTensors, StoredTensor, as_f
 from dspark.native import portable_math
 
 Part = Callable[[StoredTensor], StoredTensor]
-"""Takes one of the network's tensors out of a file's."""
+"""A function that cuts one of the engines' tensors out of a file's tensor."""
 
 _GGUF_LAYER = {
     "attn_norm": "input_layernorm",
@@ -40,14 +44,15 @@ OUTSIDE_LAYERS = {
 }
 _IN_LAYER = re.compile(r"(?:blk|model\.layers)\.(\d{1,9})\.(.+?)(?:\.(weight|bias))?")
 _IN_WRAPPER = re.compile(r"(?:language_model\.model|model\.language_model)\.(.+)|(?:language_model\.)?(lm_head\..+)")
-_KEPT = ("self_attn.k_proj", "self_attn.v_proj", "self_attn.k_norm")
+_KV_TENSORS = ("self_attn.k_proj", "self_attn.v_proj", "self_attn.k_norm")
+"""The tensors that a layer does not need if it reuses an earlier layer's keys and values."""
 _WITHOUT_GATE = "_without_gate"
 """A family with gated attention adds this to the name of its query projection if the gate is a tensor of its own."""
 _ALL = slice(None)
 
 
 def unwrapped(name: str) -> str | None:
-    """What the text model itself calls a tensor of a multimodal model; None for those of its other parts."""
+    """Return a multimodal model's tensor name without its prefix for the text model, or None for any other part."""
     match = _IN_WRAPPER.fullmatch(name)
     return match and (match[2] or f"model.{match[1]}")
 
@@ -67,13 +72,13 @@ def parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[
         stem, kind = stem.rsplit(".", 1)
     if stem == "linear_attn.dt":  # a GGUF calls it a bias
         kind = "weight"
-    if stem in _KEPT and config.layer(layer).kv_source_layer != layer:  # published, and never read
+    if stem in _KV_TENSORS and config.layer(layer).kv_source_layer != layer:  # published, and never read
         return {}
     return {f"model.layers.{layer}.{part_name}.{kind}": part for part_name, part in _split(stem, config, layer).items()}
 
 
 def gguf_parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[str, Part]:
-    """`parts` for a tensor of a GGUF."""
+    """Return what `parts` does, for a tensor of a GGUF."""
     found = parts(name, config, {**OUTSIDE_LAYERS, **_GGUF_LAYER, **renamed})
     if config.hyper_connections:
         return {part_name: _flatten if part_name.endswith("norm.weight") else part for part_name, part in found.items()}
@@ -163,7 +168,7 @@ def _of_delta_net(stem: str, net: DeltaNet) -> dict[str, Part]:
 
 
 def _of_qwen4(stem: str, config: DecoderConfig) -> dict[str, Part]:
-    """Split or convert a tensor of a mixer, an indexer or the n-grams. The result is empty if it needs no change."""
+    """Split or convert a tensor that only Qwen4 has. The result is empty if the tensor needs no change."""
     module, _, part = stem.rpartition(".")
     if config.hyper_connections and part == "down_inject":
         rank = config.hyper_connections.rank

@@ -1,4 +1,4 @@
-"""Digests of weight files.
+"""Computes digests of weight files, by which processes check that they have the same model.
 
 - `digest_weights` covers every byte. Whatever must compute the same logits compares it: ranks, stages and replicas.
 - `file_digest` names a model in the handshake with a drafter worker. By default it covers only the ends of each file,
@@ -34,9 +34,9 @@ def digest_weights(paths: Iterable[Path]) -> str:
 
 
 def file_digest(paths: list[Path], whole: bool = False) -> str:
-    """Return the identity of weights in HELLO. The prefix tells the reader of a mismatch which side has the option.
+    """Return the weights' identity for the handshake. With `whole`, a prefix shows that `--digest-whole-files` is set.
 
-    Outlines and prefix files store these values, so they must not change.
+    Model stubs for workers and prefix cache files store these values, so they must not change.
     """
     return f"digest-whole-files:{_digest_paths(paths)}" if whole else ends_digest(map(_ends, paths))
 
@@ -65,7 +65,7 @@ def _digest_paths(paths: Iterable[Path]) -> str:
 
 
 def ends_digest(files: Iterable[tuple[int, bytes, bytes]]) -> str:
-    """SHA-256 over the size and the first and last MiB of each file."""
+    """Return the SHA-256 of the size and the first and last MiB of each file."""
     digest = hashlib.sha256()
     for size, first, last in files:
         digest.update(size.to_bytes(8, "little") + first + last)

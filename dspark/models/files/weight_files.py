@@ -1,4 +1,7 @@
-"""Which files hold the weights of a model directory, or of a GGUF."""
+"""Finds the files that hold the weights of a model directory or of a split GGUF, as transformers would choose them.
+
+The shards of a vision tower count as optional, because a machine that only serves text does not download them.
+"""
 
 import re
 from collections.abc import Mapping
@@ -13,7 +16,7 @@ INDEX = "model.safetensors.index.json"
 MASK_EMBEDDING = "mask_embedding.pt"
 """Some DFlash checkpoints keep the mask token's embedding in this file, and draft badly without it."""
 PHRASES = "phrases.safetensors.xz"
-"""The name of the file of phrases next to a drafter's weights."""
+"""The file next to a drafter's weights with its *phrases*: a corpus of the target's answers, for n-gram lookup."""
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
 """The files of a LoRA adapter, as PEFT writes them."""
@@ -57,14 +60,14 @@ def is_gguf(path: Path) -> bool:
 
 
 def gguf_files(name: str) -> list[str]:
-    """All parts of a GGUF in their order, from the name of any of them."""
+    """Return the names of all parts of a GGUF in order, from the name of any part."""
     if (part := GGUF_PART.search(name)) is None:
         return [name]
     return [GGUF_PART.sub(f"-{number:05}-of-{part[1]}", name) for number in range(1, int(part[1]) + 1)]
 
 
 def shards(directory: Path) -> list[str]:
-    """The files that the index names, whether they are there or not. Raises ModelConfigError."""
+    """Return the files that the index names, even if they are missing. Raises ModelConfigError."""
     places = read_json(directory / INDEX).get("weight_map", {})
     if not isinstance(places, dict) or not all(map(_is_name, places.values())):
         raise ModelConfigError(f"{directory / INDEX}: weight_map does not name a file for each tensor: fetch it again")
@@ -84,7 +87,7 @@ def _is_name(name: object) -> bool:
 
 
 def listed_weights(directory: Path) -> list[str]:
-    """The names that transformers would load, whether the files are there or not."""
+    """Return the names of the files that transformers would load, even if they are missing."""
     if (directory / SINGLE).is_file() or not (directory / INDEX).is_file():
         return [SINGLE]
     return shards(directory) or [SINGLE]
@@ -124,5 +127,8 @@ def text_weight_files(directory: Path) -> list[Path]:
 
 
 def has_drafter(raw: Mapping[str, Any]) -> bool:
-    """Whether a model's config.json announces one. An `mtp.0` without these fields is the older MTP layer."""
+    """Return whether a config.json announces a DSpark drafter in the model's files.
+
+    Without that field, tensors under `mtp.0` are a plain MTP layer.
+    """
     return any(isinstance(part, dict) and part.get(V4_DRAFTER_MARK) for part in (raw, raw.get("text_config")))

@@ -1,4 +1,9 @@
-"""Turns a conversation into the text of its prompt. This needs no vocabulary, so a light child process can do it."""
+"""Turns a conversation into the text of its prompt. This needs no vocabulary, so a light child process can do it.
+
+A client must not be able to inject control tokens, such as `<|im_start|>`, by spelling them in a message. So
+`ControlText` *covers* them with placeholder characters before the template runs, and the tokenizer later encodes the
+covered text as plain text.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
@@ -62,7 +67,7 @@ class ChatRenderer:
 
 
 RenderHook = Callable[[ChatRenderer, ChatTemplateInput, Callable[[str], list[int]]], str]
-"""Takes the place of `ChatRenderer.render`. Its last argument tokenizes any piece of a rendered text."""
+"""A function that replaces `ChatRenderer.render`. Its last argument tokenizes any piece of a rendered text."""
 
 render_hook: ContextVar[RenderHook | None] = ContextVar("render_hook", default=None)
 """The hook by which a server chooses where a request's chats are rendered, and limits the text that is tokenized."""

@@ -1,6 +1,9 @@
-"""A model's chat template, rendered as transformers renders it.
+"""Renders a model's Jinja chat template as transformers does.
 
-Templates are foreign code: they run in jinja's immutable sandbox and see plain JSON values.
+Templates are untrusted code, so they run in Jinja's immutable sandbox, and see only plain JSON values.
+
+Control tokens that a client has spelled in a message arrive *covered*: `control_text.py` has replaced their characters
+with placeholders, so that they are not tokenized as control tokens. `uncover` restores the characters.
 """
 
 import json
@@ -40,12 +43,12 @@ class ChatTemplateError(UserError):
 
 
 class ChatTemplate:
-    """A template and what it sees besides the messages: the texts of the tokenizer's special tokens.
+    """A template, with the texts of the special tokens that it may use.
 
     `uncover` is the method of the `ControlText` which has covered the messages.
 
-    It is compiled only when it is used, since a server can replace it, and most workers need none: compiling computes
-    its constant expressions, and a joined machine has it from another.
+    The template is compiled only when it is used, because compiling evaluates its constant expressions. A server may
+    replace it, most drafter workers never need it, and on a paired machine it comes from another machine.
     """
 
     def __init__(self, source: str, special_tokens: Mapping[str, Any], uncover: Callable[[str], str] = str) -> None:
@@ -60,7 +63,7 @@ class ChatTemplate:
 
     @cached_property
     def fault(self) -> str:
-        """Why the source is no Jinja, or ""."""
+        """The template's syntax error, or "" if it has none."""
         try:
             _ = self._template
         except TemplateSyntaxError as error:
@@ -73,7 +76,7 @@ class ChatTemplate:
         return "functions" in self.source and re.search(r"\btools\b", self.source) is None
 
     def render(self, messages: list[dict[str, Any]], add_generation_prompt: bool, **more: Any) -> str:
-        """The prompt text. `tools` and `documents` are None unless `more` has them. Raises ChatTemplateError."""
+        """Return the prompt. `tools` and `documents` are None unless `more` has them. Raises ChatTemplateError."""
         if self.fault:
             raise ChatTemplateError(f"the model's chat template is {self.fault}")
         continued = more.pop("continue_final_message", False)
@@ -121,9 +124,10 @@ def _namespace(*args: Any, **values: Any) -> Namespace:
 
 
 class _Sandbox(ImmutableSandboxedEnvironment):
-    """Qwen's templates tell a question from a result that a client has wrapped itself by the markers at its ends.
+    """The sandbox, with exceptions that real templates need.
 
-    They get the true answer, although the markers are covered: it decides which reasoning stays in the prompt.
+    Qwen's templates check whether a user message is wrapped in `<tool_response>` tags, to decide which reasoning stays
+    in the prompt. `call` answers those checks for the uncovered text.
     """
 
     uncover: Callable[[str], str]
@@ -168,12 +172,13 @@ def _to_json(
     separators: tuple[str, str] | None = None,
     sort_keys: bool = False,
 ) -> str:
-    """jinja's own filter writes `<` as `\\u003c`, for web pages. Filters such as `map` give iterators."""
+    """Replace Jinja's `tojson`, which escapes `<` for web pages. It also takes the iterators that `map` gives."""
     value = list(value) if isinstance(value, Iterator) else value
     text = json.dumps(value, ensure_ascii=False, indent=indent, separators=separators, sort_keys=sort_keys)
 
     def escape(found: re.Match[str]) -> str:
-        # A cover must stay one, or its own escape would reach the prompt. An escaped character needs no cover.
+        # A placeholder must not be escaped, or its code would reach the prompt. If its original character needs an
+        # escape, that escape is safe without a placeholder.
         character = uncover(found[0])
         return json.dumps(character)[1:-1] if _ESCAPED_IN_ASCII_JSON.match(character) else found[0]
 

@@ -1,12 +1,12 @@
-"""Control tokens that a client spells out in its text, told apart from those that the chat template writes.
+"""Keeps clients from injecting control tokens, such as `<|im_start|>`, by spelling them in a message.
 
-Each character of such a token is covered by a lone surrogate before the template runs. The template sees a string of
-the same length that it can trim, cut, join and print like any other; no control token matches in it; and no client can
-send a surrogate, because JSON text cannot hold one. After rendering the characters are uncovered where the text is
-encoded without control tokens.
+Before the chat template runs, each character of such a token is *covered*: it is replaced by a lone Unicode surrogate.
+The template sees a string of the same length, which it can trim, cut, join and print as usual. No control token matches
+in that string, and no client can send a surrogate, because JSON text cannot hold one. After rendering, the tokenizer
+*uncovers* the characters, and encodes them as plain text.
 
-The tags of reasoning that an earlier answer mentions are hidden in a similar way, since templates would cut the answer
-there. They are revealed right after rendering, and so are encoded like the rest of the answer.
+A `</think>` that an earlier answer merely mentions is hidden in a similar way, since templates would cut the answer
+there. Such tags are revealed right after rendering, and so are encoded like the rest of the answer.
 """
 
 import re
@@ -22,7 +22,7 @@ _LAST_COVER = 0xDFFE
 _HIDDEN_BRACKET = "\udfff"
 _COVERS = re.compile("[\ud800-\udfff]")
 _ESCAPED_BACKSLASH_OR_COVER = re.compile(r"\\\\|\\u(d[89a-f][0-9a-f]{2})")
-# Roles whose text the operator or the model wrote: there a token that is plain text by its flag stays a token.
+# The operator or the model wrote these roles' text, so there a marker without the flag "special" stays a token.
 _TRUSTED_ROLES = frozenset({"system", "developer", "assistant"})
 _BRACKETED = re.compile(r"<.+>|\[.+\]")
 HTML_TAG = re.compile(
@@ -66,7 +66,8 @@ class ControlText:
         everything = always | set(self.flagless)
         self._special = re.compile(any_of(always))
         self._all = re.compile(any_of(everything))
-        # A token may also come about where two texts meet. Words are left out: any text may end with a letter.
+        # A token may also form where two texts are joined, so a token's beginning at the end of a text is covered too.
+        # Tokens that begin with a letter or digit are exempt, since any text may end with one.
         starts = [token for token in everything if not token[0].isalnum()]
         self._beginnings = {token[:length] for token in starts for length in range(1, len(token))}
         self._longest = max(map(len, self._beginnings), default=0)
@@ -76,7 +77,7 @@ class ControlText:
         self._uncover[ord(_HIDDEN_BRACKET)] = ord("<")
 
     def cover_message(self, message: Mapping[str, Any]) -> dict[str, Any]:
-        """The message as the template may see it. `role` is a word that templates compare, and stays."""
+        """Return the message with its control tokens covered. `role` stays as it is, because templates compare it."""
         pattern = self._special if message.get("role") in _TRUSTED_ROLES else self._all
         covered = {key: value if key == "role" else self._covered(value, pattern) for key, value in message.items()}
         if covered.get("role") == "assistant" and isinstance(covered.get("content"), str):
@@ -84,7 +85,7 @@ class ControlText:
         return covered
 
     def cover(self, value: Any) -> Any:
-        """Any other value of a client, such as tools and documents."""
+        """Cover all control tokens and markers in any other value from a client, such as tools and documents."""
         return self._covered(value, self._all)
 
     def uncover(self, text: str) -> str:
@@ -101,7 +102,7 @@ class ControlText:
         return value
 
     def _covered_end(self, text: str) -> str:
-        """The text with the beginning of a token covered that stands at its end, before white space or not."""
+        """Cover the beginning of a control token at the end of the text. Trailing whitespace is ignored."""
         end = len(text.rstrip())
         for length in range(min(end, self._longest), 0, -1):
             piece = text[end - length : end]
@@ -120,14 +121,14 @@ def has_covers(text: str) -> bool:
 
 
 def blank_covers(text: str) -> str:
-    """The text with a character for each cover that tokenizers take and that is part of no token's text."""
+    """Replace each cover with NUL, which tokenizers accept and which is in no control token."""
     return _COVERS.sub("\0", text)
 
 
 def any_of(tokens: Iterable[str]) -> str:
-    """A pattern for any of the tokens, a longer one before those that it begins with.
+    """Return a regular expression that matches the longest of these tokens.
 
-    It is a tree: Gemma has 6,000 markers, and a list of them would be tried one by one at every `<`.
+    It is a trie, because Gemma has 6,000 markers, and a flat list would be tried one by one at every `<`.
     """
     if not (texts := sorted(set(tokens))):
         return "(?!)"

@@ -1,4 +1,8 @@
-"""A tokenizer of the `tokenizers` library from a GGUF's vocabulary, by llama.cpp's rules."""
+"""Builds a tokenizer of the `tokenizers` library from a GGUF's vocabulary, by llama.cpp's rules.
+
+A GGUF has no tokenizer.json, only lists of tokens, merges and scores, and the name of a pre-tokenizer (`pre`). A
+*marker* is a token that structures a chat. Harmony is gpt-oss's chat format.
+"""
 
 from dataclasses import dataclass, field
 
@@ -15,7 +19,7 @@ NFC_KEY = "tokenizer.ggml.normalizer.nfc"
 """The key that asks for a text in Unicode's composed form (NFC). llama.cpp's converter sets it for Qwen's models."""
 
 TURN_ENDS = frozenset({"<end_of_turn>", "<turn|>", "<|tool_response>", "<|return|>", "<|call|>"})
-"""Gemma's and gpt-oss's ends of a turn and of its calls, which a model's files do not always name."""
+"""The tokens that end a turn or a tool call in Gemma and gpt-oss, which a model's files do not always name."""
 _USUAL_ENDS = TURN_ENDS | {
     "<|eot|>",
     "<|eot_id|>",
@@ -73,16 +77,16 @@ def build(meta: GgufTokenizer) -> Tokenizer:
     if meta.needs_nfc:
         later_steps = [] if tokenizer.normalizer is None else [tokenizer.normalizer]
         tokenizer.normalizer = normalizers.Sequence([normalizers.NFC(), *later_steps])
-    # Files for llama.cpp make the markers of Gemma 4 and gpt-oss visible for its parsers. Their makers publish them as
-    # special tokens, which no message can spell.
+    # GGUFs make the markers of Gemma 4 and gpt-oss ordinary text, for llama.cpp's parsers. The original tokenizers have
+    # them as special tokens, which a message cannot inject.
     visible = _added(meta, TokenType.USER_DEFINED)
     markers = {token.content for token in visible} if meta.model == "gemma4" else _HARMONY
     tokenizer.add_special_tokens(_added(meta, TokenType.CONTROL, TokenType.UNKNOWN))
     tokenizer.add_special_tokens([token for token in visible if token.content in markers])
-    # One token each, but visible text, for example the markers around a model's reasoning.
+    # These stay visible in the output, as the markers around a model's reasoning do.
     tokenizer.add_tokens([token for token in visible if token.content not in markers])
     add_bos = (meta.model != "gpt2" or split_of(meta.pre).adds_bos) if meta.add_bos is None else meta.add_bos
-    add_bos = add_bos or meta.model == "gemma4"  # its early files say no, which llama.cpp overrules too
+    add_bos = add_bos or meta.model == "gemma4"  # its early GGUFs wrongly say no, and llama.cpp overrules them too
     before = [("bos", meta.bos_id)] if add_bos and meta.bos_id is not None else []
     after = [("eos", meta.eos_id)] if meta.add_eos else []
     if before or after:
@@ -101,10 +105,10 @@ def _check(meta: GgufTokenizer) -> None:
 
 
 def end_ids(meta: GgufTokenizer) -> tuple[int, ...]:
-    """The ends that the file names, then the usual ones: a GGUF has no generation_config.json, which would list them.
+    """Return the tokens that end generation: those that the file names, and then the well-known ones.
 
-    A usual end that serves as the token for unknown text is none. gpt-oss's `<|end|>` ends only one message of a turn,
-    and so does Solar's.
+    A GGUF has no generation_config.json, which would list them all. The unknown token never counts. Neither does
+    `<|end|>` in gpt-oss and Solar, where it ends only one message of a turn.
     """
     unknown = meta.other_tokens.get("unk_token")
     texts = set(meta.tokens)
@@ -134,7 +138,7 @@ def _byte_level(meta: GgufTokenizer) -> Tokenizer:
 
 
 def _gemma4(meta: GgufTokenizer) -> Tokenizer:
-    """SentencePiece's alphabet with stated merges, and no split."""
+    """Build Gemma 4's tokenizer, which is BPE on SentencePiece's alphabet, without a pre-tokenizer."""
     tokenizer = _merging(meta, byte_fallback=True)
     tokenizer.normalizer = normalizers.Replace(" ", SPACE)
     return tokenizer
@@ -164,7 +168,7 @@ def _check_merges(merges: list[tuple[str, str]], vocabulary: dict[str, int]) -> 
 
 
 def _sentencepiece(meta: GgufTokenizer) -> Tokenizer:
-    """SentencePiece joins first the neighbours whose union scores best: every cut of a piece into two is a merge."""
+    """Build SentencePiece as BPE. Every split of a token into two tokens is a merge, ranked by the token's score."""
     pieces = zip(meta.tokens, meta.scores, meta.token_types, strict=True)
     scores = {text: score for text, score, kind in pieces if kind == TokenType.NORMAL}
     merges = [

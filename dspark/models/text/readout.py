@@ -1,4 +1,8 @@
-"""What a language model's files say about reading scores from it, for reranking and decisions."""
+"""Reads from a language model's files how to get scores from it, for reranking and multiple-choice decisions.
+
+A reranker such as Qwen3-Reranker is a language model whose score is the probability of a token such as "yes" against
+"no". A `Readout` names those tokens, or says why a model's scores cannot be read in this way.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -25,7 +29,7 @@ class Readout:
     template_variables: Mapping[str, Any] = field(default_factory=dict)
     """What a reranker's chat template gets besides the messages, such as `add_generation_prompt`."""
     refusal: str | None = None
-    """What the model is, if its scores cannot be read from the probabilities of tokens."""
+    """The description of the model for an error message, if its scores are not probabilities of tokens."""
 
 
 CHAT_READOUT = Readout()

@@ -1,4 +1,7 @@
-"""How byte-level vocabularies split a text before merging, by the name that a GGUF gives in `tokenizer.ggml.pre`."""
+"""The pre-tokenizers of byte-level BPE vocabularies, which split a text into pieces before tokens are merged.
+
+A GGUF only names its pre-tokenizer, in `tokenizer.ggml.pre`, so the regular expressions are repeated here.
+"""
 
 from dataclasses import dataclass
 

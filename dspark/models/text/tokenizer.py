@@ -1,8 +1,10 @@
-"""Text to target token ids and back, and conversations to token ids.
+"""The tokenizer of a model: it encodes texts and conversations to token ids, and decodes ids to bytes.
 
-Built over the `tokenizers` library from GGUF metadata or from a Hugging Face directory. Byte-exact decoding
-(`decode_bytes`) is what streaming needs, because one character can span tokens and one speculative step commits several
-tokens.
+It wraps the `tokenizers` library, and is built from GGUF metadata or from a Hugging Face directory. A token's *piece*
+is its bytes. Streaming needs those (`decode_bytes`), because one character can span several tokens.
+
+A client must not inject control tokens by spelling them in a message. `ControlText` therefore *covers* them with
+placeholder characters before the chat template runs, and covered text is encoded as plain text.
 """
 
 import hashlib
@@ -27,7 +29,7 @@ from dspark.models.text.tokenizer_files import chat_template, special_tokens, st
 __all__ = ["ChatTemplateError", "ChatTokenizer", "from_directory", "from_gguf"]
 
 _BYTE_PIECES = {f"<0x{byte:02X}>": bytes([byte]) for byte in range(256)}
-# Unicode's composed forms (NFC, NFKC) take at most so many times fewer bytes than the text that they are made of.
+# Unicode normalisation (NFC, NFKC) shrinks a text's bytes by at most this factor.
 _NORMALIZED_BYTES = 4
 _PROBE = "Hello w\u00f6rld,\n  2024 \u4f60\u597d"
 
@@ -46,10 +48,10 @@ _BYTES = _byte_alphabet()
 
 
 class ChatTokenizer:
-    """A byte-level BPE or SentencePiece tokenizer with a chat template. Immutable; safe to share between threads.
+    """A byte-level BPE or SentencePiece tokenizer with a chat template. It is immutable and thread-safe.
 
-    `file_digest` stands for the vocabulary in HELLO where peers know that only by its file. `pieces` are those of an
-    earlier tokenizer of the same vocabulary, which need not be computed again.
+    `file_digest` identifies the vocabulary in the handshake with a drafter worker, for formats that peers know only by
+    their file. `pieces` may come from an earlier tokenizer of the same vocabulary, which saves computing them.
     """
 
     default_system_prompt = ""
@@ -91,7 +93,7 @@ class ChatTokenizer:
         return hashlib.sha256(b"".join([len(piece).to_bytes(4, "little") + piece for piece in self.pieces])).digest()
 
     def ending_at(self, eos_ids: Sequence[int]) -> ChatTokenizer:
-        """The same tokenizer, whose texts end at these tokens too."""
+        """Return a copy with these additional end-of-sequence tokens."""
         other = copy(self)
         other.eos_ids = tuple(dict.fromkeys((*self.eos_ids, *eos_ids)))
         return other
@@ -103,7 +105,7 @@ class ChatTokenizer:
         return other
 
     def with_template(self, template: str) -> ChatTokenizer:
-        """The same vocabulary under another chat template. Raises ModelConfigError."""
+        """Return a tokenizer with the same vocabulary and another chat template. Raises ModelConfigError."""
         ends = (*self.eos_ids, *_turn_ends(self._tokenizer, template))
         named = self.named_tokens
         digest = self.file_digest
@@ -129,11 +131,11 @@ class ChatTokenizer:
         return longest * (1 if self._tokenizer.normalizer is None else _NORMALIZED_BYTES)
 
     def encode(self, text: str, add_special: bool = False) -> list[int]:
-        """Ids of the text, in which control tokens count as such."""
+        """Encode a trusted text, in which spelled-out control tokens become control tokens."""
         return _encode(self._tokenizer, text, add_special)
 
     def encode_after(self, mark: str, text: str) -> list[int]:
-        """Ids of a control token and of a text that others wrote, in which control tokens are text."""
+        """Encode the control token `mark`, and then an untrusted text, in which control tokens are plain text."""
         return self._encode_rendered(mark + self._control.cover(text))
 
     def word_splitter_json(self) -> str | None:
@@ -145,7 +147,7 @@ class ChatTokenizer:
         return str(splitter.to_str())
 
     def decode_bytes(self, ids: Sequence[int]) -> bytes:
-        """The raw bytes of `ids`; special tokens give none, nor do the ids that pad the model's vocabulary."""
+        """Return the bytes of `ids`. Special tokens give none, nor do the ids that pad the model's vocabulary."""
         return b"".join([self.pieces[i] for i in ids if i < self.vocab_size])
 
     def decode(self, ids: Sequence[int]) -> str:
@@ -170,7 +172,7 @@ class ChatTokenizer:
         add_special: bool = False,
         **kwargs: Any,
     ) -> list[int]:
-        """Ids of the conversation. Only the template writes control tokens: spelled out in a message they are text.
+        """Encode a conversation. Only the template can write control tokens, and in a message they are plain text.
 
         For a template that leaves some out, a message may have `appended`: texts and ids that follow its content.
         With `has_null_content`, the template sees None in place of the content.
@@ -221,7 +223,7 @@ class ChatTokenizer:
         return self._encode_covered(text) if has_covers(text) else self.encode(text)
 
     def _encode_covered(self, text: str) -> list[int]:
-        """Ids of a text with covered control tokens: the stretches between the others are encoded without any."""
+        """Encode a text with covered control tokens. Each stretch between real control tokens is encoded as plain."""
         found = self._tokenizer.encode_batch([blank_covers(text)], add_special_tokens=False)[0]
         tokens = found.ids  # each access copies
         ids: list[int] = []
@@ -239,20 +241,20 @@ class ChatTokenizer:
         return _encode(self._plain[at_start], self._control.uncover(text), False) if has_covers(text) else ids
 
     def _with_special(self, ids: list[int]) -> list[int]:
-        """The ids between those that the tokenizer puts around a text."""
+        """Add the tokens that the tokenizer puts around a text, such as BOS."""
         sample = self._tokenizer.encode("a", add_special_tokens=True)
         inner = sample.special_tokens_mask.index(0)
         return [*sample.ids[:inner], *ids, *sample.ids[inner + sample.special_tokens_mask.count(0) :]]
 
 
 def _encode(tokenizer: Tokenizer, text: str, add_special: bool) -> list[int]:
-    """Ids of one text, by the library's call for batches: unlike the one for a text, it releases the GIL."""
+    """Encode one text with the library's call for batches, which alone releases the GIL."""
     ids: list[int] = tokenizer.encode_batch_fast([text], add_special_tokens=add_special)[0].ids
     return ids
 
 
 def _without_added_tokens(tokenizer: Tokenizer, at_start: bool) -> Tokenizer:
-    """The same vocabulary and merges (shared, not copied), where no text is a control token."""
+    """Return a tokenizer that shares the vocabulary and merges, but recognises no control token."""
     plain = Tokenizer(tokenizer.model)
     if tokenizer.normalizer is not None:
         plain.normalizer = tokenizer.normalizer
@@ -266,7 +268,7 @@ def _without_added_tokens(tokenizer: Tokenizer, at_start: bool) -> Tokenizer:
 
 
 def _turn_ends(tokenizer: Tokenizer, template: str, *named: str) -> list[int]:
-    """The ids of the named tokens, and of the usual ends that the template writes."""
+    """Return the ids of the `named` tokens, and of the well-known end-of-turn tokens that the template writes."""
     texts = (*named, *sorted(end for end in gguf_vocabulary.TURN_ENDS if end in template))
     return [token for token in map(tokenizer.token_to_id, texts) if token is not None]
 
@@ -286,7 +288,7 @@ def from_gguf(meta: GgufTokenizer, pieces: list[bytes] | None = None) -> ChatTok
 
 
 def from_directory(path: Path, eos_ids: Sequence[int]) -> ChatTokenizer:
-    """A Hugging Face directory. `eos_ids` are those of the model's configuration; the tokenizer's own are added."""
+    """Load a Hugging Face directory's tokenizer. Its end-of-turn tokens are added to the model's `eos_ids`."""
     config = tokenizer_config(path)
     file = path / "tokenizer.json"
     digest = None

@@ -9,7 +9,7 @@ from dspark.models.config import ModelConfigError, read_json, read_text
 
 _DEFAULT = "default"
 COMPAT_FOLDER = "tokenizer-compat"
-"""Where a checkpoint whose own tokenizer is Python code, such as Qwen4's, keeps a fast tokenizer and a template."""
+"""The subfolder with a tokenizer.json and a template, in checkpoints whose tokenizer is Python code (Qwen4)."""
 COMPAT_TOKENIZER = f"{COMPAT_FOLDER}/tokenizer.json"
 _SLOW_TOKENIZER_FILES = ("tokenizer.model", "spiece.model", "vocab.json", "vocab.txt", "*.tiktoken", "tiktoken.model")
 """The patterns of the files in which other formats keep a vocabulary."""
@@ -26,7 +26,7 @@ def tokenizer_file(directory: Path, name: str) -> Path:
 
 
 def stored_tokenizer(directory: Path) -> Tokenizer:
-    """`tokenizer.json`, which must encode a text whole, whatever length its training used."""
+    """Load tokenizer.json, without the truncation and padding that its training may have set."""
     file = tokenizer_file(directory, "tokenizer.json")
     if not file.is_file():
         raise ModelConfigError(_explain_missing_tokenizer(directory))
@@ -55,7 +55,7 @@ def _explain_missing_tokenizer(directory: Path) -> str:
 
 
 def tokenizer_config(directory: Path) -> dict[str, Any]:
-    """`tokenizer_config.json`; older models name their special tokens in a file of their own."""
+    """Read tokenizer_config.json, and for an older model also special_tokens_map.json."""
     config = _optional_json(tokenizer_file(directory, "tokenizer_config.json"))
     if "added_tokens_decoder" not in config:
         config |= _optional_json(tokenizer_file(directory, "special_tokens_map.json"))
@@ -67,7 +67,7 @@ def _optional_json(file: Path) -> dict[str, Any]:
 
 
 def chat_template(directory: Path, config: dict[str, Any]) -> str:
-    """The default template, or "" if there is none. A file of its own wins over the configuration's entry."""
+    """Return the default template, or "" if there is none. A template file overrides the config's entry."""
     for name in (f"additional_chat_templates/{_DEFAULT}.jinja", "chat_template.jinja"):
         if (file := tokenizer_file(directory, name)).is_file():
             return read_text(file, verbatim=False)
@@ -86,7 +86,7 @@ def chat_template(directory: Path, config: dict[str, Any]) -> str:
 
 
 def special_tokens(config: dict[str, Any]) -> dict[str, Any]:
-    """What templates know by name: `bos_token`, `eos_token` and the like, and the list of additional ones."""
+    """Return the special tokens that templates use by name, such as `bos_token`, and the additional ones."""
     extra = config.get("extra_special_tokens")
     named = {**config, **extra} if isinstance(extra, dict) else config
     found: dict[str, Any] = {
@@ -99,7 +99,7 @@ def special_tokens(config: dict[str, Any]) -> dict[str, Any]:
 
 
 def token_text(value: Any) -> str:
-    """A token is stored as its text or as an object; flags such as `add_bos_token` are neither."""
+    """Return a token's text, which is stored as a string or in an object. Return "" for any other value."""
     if isinstance(value, dict):
         value = value.get("content")
     return value if isinstance(value, str) else ""

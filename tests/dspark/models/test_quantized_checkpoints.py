@@ -190,7 +190,7 @@ def test_a_matrix_is_widened_once_and_in_small_pieces(tmp_path, monkeypatch, nam
         return expand(grid, rows, columns)
 
     monkeypatch.setattr(ScaleGrid, "expand", count_and_expand)
-    monkeypatch.setattr("dspark.models.engines.packed.weights._PIECE", 1)
+    monkeypatch.setattr("dspark.models.engines.packed.weights._PIECE_BYTES", 1)
     monkeypatch.setattr(StackedTensors, "__getitem__", refuse_large_reads(StackedTensors.__getitem__))
     Panels({name: part}).matrix(name)
     assert part.shape[0] <= sum(widened_rows) <= whole.shape[0]

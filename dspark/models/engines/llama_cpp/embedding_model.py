@@ -1,4 +1,4 @@
-"""Sizes an embedding model from its GGUF's header, and loads it into llama.cpp."""
+"""Runs an embedding model on llama.cpp, and estimates its memory from the GGUF's header before it is loaded."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -26,6 +26,8 @@ _FP16_BYTES = 2
 
 
 class LlamaEmbeddingModel(EmbeddingModel):
+    """An `EmbeddingModel` in a GGUF, which llama.cpp computes on the CPU or on GPUs."""
+
     engine_name = LLAMA
 
     def __init__(self, source: GgufSource, options: ModelEngineOptions, context_limit: int) -> None:
@@ -117,7 +119,7 @@ class LlamaEmbeddingModel(EmbeddingModel):
         hidden_size = self._read_size("embedding_length")
         heads = self._read_size("attention.head_count", 1)
         feed_forward_size = self._read_size("feed_forward_length", 4 * hidden_size)
-        # Layers reuse each other's buffers. The second term holds the outputs.
+        # Layers reuse each other's buffers, so one layer's count. The next line adds the outputs.
         activations = self._micro_batch_tokens * (6 * hidden_size + 3 * feed_forward_size)
         activations += self._max_pass_tokens * hidden_size
         if self._setup.flash_attention == "off":

@@ -1,10 +1,13 @@
 """The engine `llama.cpp`, which serves any GGUF that llama.cpp knows, on CPUs and on all GPUs that it supports.
 
-The constructor reads only the GGUF's header and the answers of `probe`, so memory can be planned before the weights are
-downloaded or loaded.
+The constructor reads only the GGUF's header, and what `probe` has found out about it in a child process. So memory can
+be planned before the weights are downloaded or loaded.
 
 Before anything is loaded, the host's part of the KV cache, and of a local draft model's, is compared with the free
 memory beside the weights. The weights count for at most half of the free memory, since larger ones can be paged out.
+
+A *tap* is a hidden state that a drafter reads. A *snapshot* is llama.cpp's copy of a recurrent state after one token,
+with which a rejected draft is rolled back. A *slot* is one request's part of the KV cache.
 """
 
 import logging
@@ -57,9 +60,12 @@ MAX_SNAPSHOTS = 16
 SNAPSHOT_BUDGET_BYTES = 256 << 20
 """The memory for each slot's snapshots, unless `MIN_SNAPSHOTS` need more. Each draft of a round needs a snapshot."""
 MOE_SNAPSHOT_BUDGET_BYTES = 128 << 20
-"""The same in VRAM that could hold MoE experts. It limits only prompt lookup, since a drafter keeps its depth."""
+"""The same budget, if the VRAM could hold MoE experts instead. A drafter still gets a snapshot for each draft."""
 WINDOW_ROLLBACK = 32
-"""The rollback of a sliding window, which is the maximum draft depth. A draft model that works ahead needs twice it."""
+"""The positions by which a sliding window can be rolled back, which is the most drafts of a round.
+
+A draft model needs twice as many, because it may draft the next round before the last is verified.
+"""
 _FP32_BYTES = 4
 _MASK_BYTES = 2
 """The size of one entry of the attention mask, which is in fp16."""

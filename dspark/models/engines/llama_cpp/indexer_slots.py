@@ -1,7 +1,12 @@
 """The KV cache slots of models that have both a recurrent state and an indexer for sparse attention.
 
-llama.cpp copies only whole sequences of these caches, and aborts if it is asked for a range. Models with an indexer but
+The prefix cache shares and offloads ranges of positions. But llama.cpp copies only whole sequences of these caches, and
+aborts if it is asked for a range, so this module copies a whole sequence and trims the copy. Models with an indexer but
 no state, such as DeepSeek-V3.2, have no such limit, and use plain `LlamaKvSlots`.
+
+A *slot* holds one request, as one llama.cpp *sequence*. A *cell* is the KV entry of one position. The *scratch*
+sequence is a spare for such copies. An *undeclared* sequence has an id of `n_seq_max` or above: it can share cells, but
+has no state and runs no pass.
 """
 
 from collections.abc import Sequence

@@ -1,6 +1,9 @@
 """Chooses the build of llama.cpp for this machine, says how to install it, and inspects the installed one.
 
 Nothing here loads the library.
+
+llama.cpp is optional, and has a separate build for each kind of GPU. An *obstacle* is the reason why a feature cannot
+be used here, as text for an error message. `library.SWITCH` is the environment variable that disables llama.cpp.
 """
 
 import importlib.util
@@ -24,7 +27,7 @@ GUIDE = "docs/guides/mac-or-pc.md"
 DRM = Path("/sys/class/drm")
 DXG = Path("/dev/dxg")
 """The GPU's device file under WSL 2. It names no vendor, and Vulkan normally has only a software device there."""
-_AMD = "0x1002"
+_AMD = "0x1002"  # PCI vendor ids
 _INTEL = "0x8086"
 _NVIDIA = "0x10de"
 GPU_LIBRARIES = ("metal", "cuda", "hip", "vulkan", "sycl", "musa", "opencl", "cann")

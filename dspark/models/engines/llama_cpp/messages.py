@@ -19,8 +19,8 @@ _GGML_LOG_LEVEL_CONT = 5
 _HARMLESS = (
     "possible training context overflow",  # it mistakes the KV cache of all slots for one sequence's
     "using full-size SWA cache",  # windows are kept whole on purpose
-    "model has unused tensor",  # an MTP head that does not draft here
-    "to match the shared source cache",  # an assistant's KV cache is its target's
+    "model has unused tensor",  # an MTP head that is not used
+    "to match the shared source cache",  # Gemma 4's drafter shares its target's KV cache
     ": sharing with layer",
     "special_eos_id is not in special_eog_ids",  # it adds the token itself, and an embedding model generates none
     "dummy tokens",  # a worker's copy of a drafter has no tokenizer

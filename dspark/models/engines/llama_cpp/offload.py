@@ -1,4 +1,8 @@
-"""Layer offload: when a GPU makes llama.cpp the preferred engine, and where it puts each of a GGUF's tensors."""
+"""Plans llama.cpp's layer offload: how many bytes of a GGUF lie on the GPUs for each value of `--n-gpu-layers`.
+
+The memory planner chooses a value from these figures, without loading the model. The module also decides when a GPU
+makes llama.cpp the preferred engine. The devices of llama.cpp's RPC servers count as GPUs, even if they offer RAM.
+"""
 
 import re
 from collections.abc import Iterator
@@ -19,8 +23,8 @@ MOE_MICRO_BATCH_TOKENS = 2048
 CPU_BYTES_PER_S = 20e9
 """An estimate of the rate at which a desktop's CPU multiplies by weights."""
 _LOGITS_BYTES_PER_ROUND = 4 * 4
-"""The fp32 logits of a typical round with three drafts, for each entry of the vocabulary."""
-_LAZY_TENSOR = "per_layer_token_embd.weight"
+"""The bytes of logits for each vocabulary entry in a typical round: 4 tokens (3 drafts), in fp32."""
+_LAZY_TENSOR = "per_layer_token_embd.weight"  # see `lazy_bytes`
 _LAZY_ARCHITECTURES = frozenset({"deepseek41", "gemma4", "qwen4exp"})
 _LAZY_ABOVE_BYTES = 4 << 30
 _LAYER = re.compile(r"blk\.(\d+)\.")
@@ -56,7 +60,7 @@ def score_bytes(engine: ModelEngine) -> int:
 def keeps_lm_head_local(engine: ModelEngine) -> bool:
     """Return whether the LM head stays on this machine's CPU, where llama.cpp would put it on an RPC server.
 
-    From there, each token's logits would cross the network, which are about a hundred times its hidden state. That pays
+    A remote LM head sends each token's logits over the network, about a hundred times the hidden state. That pays
     only for a GPU on a link that carries them in less time than the CPU needs for the head.
     """
     shares = LlamaLoadSettings.of(engine.options).tensor_split or [1] * len(engine.gpus)

@@ -3,6 +3,9 @@
 An index counts the caller's tokens over all segments. Logits and taps are returned by those indices, in whatever order
 the passes have run. Replayed tokens, which only rebuild a recurrent state, have no index and give no results.
 Each image span gets passes of its own.
+
+A *slot* is one request's part of the KV cache, and a *segment* is its new tokens. *Taps* are the hidden states of some
+layers, which drafters read. An *image span* is a run of tokens whose inputs are an image's embeddings.
 """
 
 from bisect import bisect_left

@@ -1,13 +1,13 @@
 """Asks llama.cpp about a GGUF in a child process, and caches the answers on disk.
 
-The library has no call that says whether an architecture gives taps. It aborts if one does not, as it does on many
-damaged files, so the server's process cannot try. Except in `try_head`, the child reads no weights, so it can also
-check a model of the hub when only the headers have been downloaded.
+Drafters need *taps*, the hidden states of a target's layers. The library has no call that says whether an architecture
+gives taps. It aborts if the architecture does not, as it does on many damaged files, so the server's process cannot
+try. Except in `try_head`, the child reads no weights, so it can also check a model of the hub when only the headers
+have been downloaded.
 
 The child prints its answers as lines of JSON. The last line counts, even if the child aborts afterwards.
 
-What llama.cpp has said about each file's headers is remembered in `$XDG_CACHE_HOME/dspark/llama.cpp`, which may be
-deleted at any time.
+The answers are cached in `$XDG_CACHE_HOME/dspark/llama.cpp`, which may be deleted at any time.
 """
 
 import hashlib

@@ -1,31 +1,27 @@
 """The KV cache slots of a model with a recurrent state, which llama.cpp can roll back only a little or not at all.
 
-There are two ways to roll back:
+A *slot* holds one request, as one llama.cpp sequence. Rejected drafts must be rolled back, in one of two ways:
 
-- Snapshots are llama.cpp's. If the architecture has them, the state returns to a position of the last pass for free.
-- Otherwise dspark copies the state to host memory as a checkpoint, before the tokens that may be rejected. A rollback
-  loads the checkpoint, and replays the tokens that were accepted.
+- *Snapshots* are llama.cpp's copies of the state after each token of the last pass. Rolling back to one is free.
+  Qwen3.5, LFM2 and Nemotron-H have them.
+- Otherwise, as for Mamba and all draft models, dspark copies the state to host memory as a *checkpoint*, before the
+  tokens that may be rejected. A rollback loads the checkpoint, and replays the tokens that were accepted.
 
-`RollbackTracker` says which positions must stay reachable in one of these ways. Any other position is refused, because
-it would take a replay of the whole sequence.
+`RollbackTracker` says which positions must stay reachable in one of these ways. The lowest is the *rollback floor*. Any
+other position is refused, because it would take a replay of the whole sequence.
 
-A pass over several sequences moves states between llama.cpp's cells, even those of sequences that are not in the batch,
-but leaves the snapshots where they are. A rollback would then load another sequence's state. A pass over one sequence
-moves nothing. So a slot that needs snapshots runs alone, and replaces them with a checkpoint before any pass over
-several sequences.
+A pass over several sequences moves states between llama.cpp's cells, even the states of sequences that are not in the
+batch, but leaves the snapshots where they are. A rollback would then load another sequence's state. A pass over one
+sequence moves nothing. So a slot that needs snapshots runs alone, and replaces them with a checkpoint before any pass
+over several sequences.
 
-An image span has a pass of its own, so a rollback across one takes a checkpoint, and replays the span's embeddings.
+An image's tokens run in a separate pass, so a rollback across an image takes a checkpoint, and replays its embeddings.
+A model may also replay the tokens of one round beyond what `cached_tokens` reports.
 
-Besides the slots, the KV cache holds the states of one extra sequence for transferring prefixes, and a verifier has a
-second one for timing its passes. One state of each slot is in host memory. A state that the prefix cache saves has no
-snapshots.
-
-Where llama.cpp has snapshots, as for Qwen3.5, LFM2 and Nemotron-H, a slot holds one state for each draft of a round,
-and two more. A round has as many drafts as fit into 256 MiB of states, but at least 3 and at most 16. For a MoE model
-on a card, that is 128 MiB unless its drafter needs more. Each request with drafts takes a pass of its own.
-
-Other targets, such as Mamba, and all draft models hold two states, and replay the accepted tokens after a rejection. A
-recurrent model may also replay the tokens of one round beyond what `cached_tokens` reports.
+Memory: a slot holds its current state, a checkpoint in host memory, and any snapshots, one for each draft of a round.
+`engine._count_snapshots` limits their number. The KV cache also holds the states of one extra sequence for transferring
+prefixes, and the server's target has a second extra sequence for timing its passes. A state that the prefix cache saves
+has no snapshots.
 """
 
 from collections.abc import Sequence
@@ -128,7 +124,7 @@ class RecurrentSlots(LlamaKvSlots):
         self._tracker.commit(segments, advances)
 
     def clear(self, slot: int, keep: int = 0) -> None:
-        """Free the positions from `keep` on. If the state stays valid, those few wait for the next rollback."""
+        """Free the positions from `keep` on. If the state stays valid, the next rollback frees them instead."""
         if not self._tracker.truncate(slot, keep):
             self._prepare_overwrite(slot, min(keep, self._lengths[slot]))
 
@@ -186,7 +182,7 @@ class RecurrentSlots(LlamaKvSlots):
         # Snapshots can undo all tokens of a pass except the first.
         if state_position < rollback_floor and end - state_position <= self.context.snapshots + 1:
             return state_position
-        return start if rollback_floor == start + 1 else rollback_floor  # an anchor shares the pass of its drafts
+        return start if rollback_floor == start + 1 else rollback_floor  # a round is one pass, with its drafts
 
     def _roll_back(self, slot: int, position: int) -> int:
         """Move the state to `position`, or as close before it as is possible without a pass. Return where it is."""

@@ -1,4 +1,4 @@
-"""Validates the options for llama.cpp, and translates them into its terms."""
+"""Validates dspark's options for the llama.cpp engine, and translates them into llama.cpp's load parameters."""
 
 import math
 import re
@@ -58,7 +58,7 @@ class LlamaLoadSettings:
     has_bidirectional_images: bool = False
     """Whether the tokens of an image span attend to each other in both directions."""
     with_images: bool = False
-    """Whether a pass must have cells for a whole micro-batch even when all slots are full."""
+    """Whether the model takes images, so that the KV cache needs room for a micro-batch even when it is full."""
 
     @classmethod
     def of(cls, options: ModelEngineOptions, threads: int = 1) -> LlamaLoadSettings:

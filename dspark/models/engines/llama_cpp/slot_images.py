@@ -1,18 +1,19 @@
-"""The image spans of one slot, which translate dspark's positions into llama.cpp's.
+"""The images in one request's KV cache (its *slot*), which translate dspark's positions into llama.cpp's.
 
-dspark counts each image token as one position. With M-RoPE, llama.cpp gives all tokens of a span one position, and the
-text after it continues at that position plus the grid's longer side. llama.cpp removes and shares cells by position, so
-it cannot cut such a span. A range of positions therefore holds a span if it holds the span's last token.
+An *image span* is a run of tokens whose inputs are an image's embeddings. dspark counts each of them as one position.
+With M-RoPE, llama.cpp gives all tokens of a span one position, and the text after it continues at that position plus
+the grid's longer side. llama.cpp removes and shares KV entries by position, so it cannot cut such a span. A range of
+positions therefore holds a span if it holds the span's last token. Without M-RoPE, a span with causal attention may be
+cut anywhere, as in SmolVLM.
 
-Each slot saves the places of its images with its prefixes. Where an image's tokens are causal and lie in a row, as in
-SmolVLM, a tile may be cut anywhere.
+The places of the spans are saved with a cached prefix, so that its positions can be translated after a restore.
 
-With Qwen4, llama.cpp hashes the first two image tokens of every micro-batch with the text before the image. So the
-logits after an image depend slightly on `--ubatch-size`, as they do in `llama-server`. The packed engine has no such
-dependence.
+Two limits follow from llama.cpp:
 
-An MTP head counts each image token as one position, which can lower its acceptance after an image but does not change
-the text.
+- With Qwen4, it hashes the first two image tokens of every micro-batch with the text before the image. So the logits
+  after an image depend slightly on `--ubatch-size`, as they do in `llama-server`, but not in the packed engine.
+- An MTP head counts each image token as one position, which can lower its acceptance after an image but does not change
+  the text.
 """
 
 from collections.abc import Iterator, Sequence

@@ -1,4 +1,9 @@
-"""A model in llama.cpp as a `Target`, a `SavingTarget` and, where it has a state, a `RecurrentTarget`."""
+"""A model that llama.cpp computes, behind the `Target` interface that the scheduler calls.
+
+This module sizes the KV cache and validates each pass, because llama.cpp aborts the process on bad input. A *slot* is
+one request's part of the KV cache, a *segment* is its new tokens, and a *cell* is the KV entry of one position. *Taps*
+are the hidden states that a drafter reads.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -49,7 +54,7 @@ class LlamaCppTarget:
         model = self.model
         description = self.description
         window = 0 if model.recurrent else model.window  # a recurrent model's saved state includes its window
-        sequences_per_slot = 2 if window else 1
+        sequences_per_slot = 2 if window else 1  # a second sequence keeps the cells that leave the window
         max_slots = library.MAX_SEQUENCES // sequences_per_slot - 1
         if slots > max_slots:
             raise ModelConfigError(f"--slots {slots}: llama.cpp has at most {max_slots} for this model")

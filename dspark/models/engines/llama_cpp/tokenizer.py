@@ -4,6 +4,8 @@ Markers are the special tokens that structure a chat. This module finds them, an
 between them. Left to itself, llama.cpp would also recognise user-defined markers inside a user's message.
 
 A run of more than 2,048 characters without a word boundary is tokenised in parts.
+
+A text is *covered* if `ControlText` has escaped the markers that a user wrote in it. `uncover` undoes that.
 """
 
 import re
@@ -24,8 +26,10 @@ Its regular expressions use stack space for each character of a run, and would o
 """
 _WORD_BOUNDARY = re.compile(r"[^\W_](?=[ \n])|[ \n](?=[^\W_])")
 _NORMALIZED_BYTES = 4
+"""A bound on how many bytes of input one byte of a token can stand for, after the tokenizer's normalisation."""
 _WHITESPACE = " \t\n\v\f\r"
 _DUMMY_PREFIXES = ("\n", "0", "|")
+"""Texts that `_encode_continuation` may put first, to absorb the leading space that some vocabularies add."""
 
 
 class LlamaCppTokenizer(ChatTokenizer):

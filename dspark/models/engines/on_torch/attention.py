@@ -1,7 +1,10 @@
-"""Attention for a batch on a GPU, in few calls. They split the keys if the GPU can, and otherwise use masks.
+"""Plans the attention of a batch on a GPU, so that each layer makes few kernel calls.
 
-In each layer, one call serves all decoding requests and reads the KV cache in place. Prefill chunks of more than 32
-tokens attend in a separate call.
+A *segment* is one request's new tokens, and a *slot* is its part of the KV cache. Segments are grouped into *blocks*,
+each of which attends in one call that reads the KV cache in place. Usually one block has all decoding requests, and
+another has the prefill chunks of more than 32 tokens.
+
+The calls use flash decoding (`SplitKeys`) if Triton works on the GPU, and otherwise torch's attention with masks.
 """
 
 from collections.abc import Sequence
@@ -20,17 +23,18 @@ from dspark.models.segments import Segment
 
 
 class Attention(Protocol):
-    """Stores the new keys and values, then attends. q [rows, heads, hd] -> [rows, heads * hd].
+    """A function that stores a layer's new keys and values, and then attends.
 
-    `new` holds the keys and values, each [rows, kv_heads, hd]. It is None if the layer reads an earlier layer's.
-    `sinks` is fp32 [heads], and gives each head one more score in the softmax.
+    `q` is [tokens, heads, head_dim], and the result is [tokens, heads * head_dim]. `new` holds the keys and values,
+    each [tokens, kv_heads, head_dim]. It is None if the layer reads an earlier layer's. `sinks` is fp32 [heads], and
+    gives each head one more score in the softmax.
     """
 
     def __call__(self, layer: int, q: Tensor, new: tuple[Tensor, Tensor] | None, sinks: Tensor | None) -> Tensor: ...
 
 
 class SplitAttention:
-    """An `Attention` on `SplitKeys`."""
+    """An `Attention` that uses the flash decoding kernels of `SplitKeys`."""
 
     def __init__(self, cache: KVCache, runs: RequestTokenRuns) -> None:
         self._cache = cache
@@ -45,7 +49,7 @@ class SplitAttention:
 
 
 class _Blockwise:
-    """Each part attends for its own rows."""
+    """An `Attention` that calls each block's `Attention` for that block's tokens."""
 
     def __init__(self, parts: Sequence[tuple[slice, Attention]]) -> None:
         self._parts = parts
@@ -65,7 +69,7 @@ def even_attention(cache: KVCache, slots: Tensor, positions: Tensor, span: int) 
     requests, width = positions.shape
     if not cache.split_keys.unused_because:
         return SplitAttention(cache, runs)
-    # Gathering slots reads, writes and reads their rows again: from a third of them on, all are read in place.
+    # Gathering slots into a copy triples their memory traffic. So from a third of all slots on, read all in place.
     among = slots if 3 * requests < cache.slots else None
     columns = torch.arange(width, device=slots.device).repeat(requests)
     return BatchedAttention(cache, runs.slots, runs.latest, span, columns=columns, width=width, among=among)
@@ -74,7 +78,7 @@ def even_attention(cache: KVCache, slots: Tensor, positions: Tensor, span: int) 
 class LaidOut(NamedTuple):
     """The inputs of a pass on the device, with its tokens reordered block by block.
 
-    `places` holds the new index of each of the caller's tokens, and `wanted` that of each token with logits. `more`
+    `places` holds the new index of every token, and `wanted` the new index of each token with logits. `more`
     holds the caller's further tables.
     """
 
@@ -116,7 +120,7 @@ def lay_out(
             parts.append(
                 (rows, SplitAttention(cache, RequestTokenRuns(*coordinates, on_device, block.width, block.span)))
             )
-        elif len(block.segments) == 1:  # nothing to lay out, and a single row needs no mask
+        elif len(block.segments) == 1:  # no padding is needed, and a single token needs no mask
             parts.append((rows, RaggedAttention(cache, [segments[block.segments[0]]])))
         else:
             padded = BatchedAttention(

@@ -1,10 +1,11 @@
-"""Attention of many requests in one call of torch's, for a GPU on which `split_keys` cannot run.
+"""Batched attention with padding and masks, for a GPU on which the Triton kernels of `split_keys` cannot run.
 
-Keys and values are read where they lie: a run of neighbouring slots, up to one position, is a view of the cache. Only
-the queries are laid out for it, and a mask hides what a row must not see. So the call also reads garbage rows, and
-these must be finite: zero times NaN is NaN.
+The KV cache is dense, with a *slot* for each request, so the keys of neighbouring slots are a view and need no copy.
+Only the queries are padded into a rectangle, and a mask hides what a query must not see. The call therefore also reads
+stale KV entries, which must be finite: zero times NaN is NaN.
 
-Requests are padded to the longest of their call, and one that is much longer than the others gets a call of its own.
+A *segment* is one request's new tokens. Segments are padded to the longest of their call, so a segment that is much
+longer than the others gets a separate call.
 """
 
 from collections.abc import Sequence
@@ -17,16 +18,19 @@ from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.masked import MASK_ALIGNMENT, attend_masked
 from dspark.models.segments import Segment
 
-TILE = 16
-"""The tokens of a request that one reading of its keys serves: a kernel's 64 queries, at four heads to a KV head."""
-CALL = 8192
-"""What a further call costs, in positions read: five launches of 8 µs are 8,192 times 4 kB at 1 TB/s, roughly."""
-MAX_DECODE_TOKENS = 2 * TILE
+TILE_TOKENS = 16
+"""The tokens that one read of a request's keys serves: a kernel's tile of 64 queries, at 4 heads per KV head."""
+CALL_COST_POSITIONS = 8192
+"""The overhead of one more call, in KV positions read.
+
+Five launches of 8 µs take about as long as reading 8,192 positions of 4 kB at 1 TB/s.
+"""
+MAX_DECODE_TOKENS = 2 * TILE_TOKENS
 """The length above which a segment counts as a prefill chunk. Decoding requests are never padded to such a length."""
 
 
 class BatchedAttention:
-    """An `Attention` whose shapes depend on no data, and which never waits for the device: a CUDA graph can hold it.
+    """An `Attention` with static shapes that never synchronises, so that a CUDA graph can capture it.
 
     Tokens that only pad the batch need a slot that no request has. They may share it, and their results are garbage.
 
@@ -60,14 +64,14 @@ class BatchedAttention:
         self._among: slice | Tensor
         if isinstance(among, range):
             self._among = slice(among.start, among.stop)
-            self._lines = slots - among.start if among.start else slots
+            self._batch_indices = slots - among.start if among.start else slots
         else:
             self._among = among
-            self._lines = rows // width
+            self._batch_indices = rows // width
         self._columns = torch.zeros_like(slots) if columns is None else columns
-        # A place without a row of its own repeats row 0, so that no query is left without a key.
+        # A padding query repeats token 0, because a query without any visible key would give NaN.
         sources = torch.zeros(len(among), width, dtype=torch.int64, device=device)
-        sources[self._lines, self._columns] = rows
+        sources[self._batch_indices, self._columns] = rows
         self._sources = sources[:, None, None]
         self._heads = torch.arange(cache.heads, device=device)
         latest = positions[sources]
@@ -85,7 +89,7 @@ class BatchedAttention:
         keys = self._cache.keys[layer]
         values = self._cache.values[layer]
         self._cache.store(layer, self._slots, self._positions, new)
-        # [slots, kv_heads, group, width, hd]: query heads of one KV head become extra rows, so no key is repeated.
+        # [slots, kv_heads, group, width, head_dim]: the query heads of a KV head become rows, so no key is repeated.
         queries = q[self._sources, self._heads.view(keys.shape[1], -1, 1)]
         out = attend_masked(
             queries.flatten(2, 3),
@@ -94,12 +98,15 @@ class BatchedAttention:
             self._masks[self._cache.kinds[layer]],
             sinks,
         )
-        return torch.unflatten(out, 2, queries.shape[2:4])[self._lines, :, :, self._columns].flatten(1)
+        return torch.unflatten(out, 2, queries.shape[2:4])[self._batch_indices, :, :, self._columns].flatten(1)
 
 
 @dataclass(frozen=True, slots=True)
 class AttentionBatch:
-    """Segments that attend in one call, by their numbers; and the slots, rows and positions that the call covers."""
+    """The segments that attend in one call, by their indices.
+
+    The call covers the slots `among`, with `width` tokens and `span` KV positions each.
+    """
 
     segments: tuple[int, ...]
     among: range
@@ -108,7 +115,7 @@ class AttentionBatch:
 
     @property
     def cost(self) -> int:
-        return CALL + len(self.among) * -(-self.width // TILE) * self.span
+        return CALL_COST_POSITIONS + len(self.among) * -(-self.width // TILE_TOKENS) * self.span
 
     def joined(self, later: AttentionBatch) -> AttentionBatch:
         among = range(self.among.start, later.among.stop)
@@ -118,7 +125,7 @@ class AttentionBatch:
 
 
 def blocks_of(segments: Sequence[Segment], *, padded: bool = True) -> list[AttentionBatch]:
-    """One block for all that decode and one for the chunks; more only where padding would cost more than a call."""
+    """Group the segments into one call for decoding and one for prefill, or more if padding costs more than a call."""
     short: list[AttentionBatch] = []
     long: list[AttentionBatch] = []
     for number, segment in sorted(enumerate(segments), key=lambda numbered: numbered[1].slot):

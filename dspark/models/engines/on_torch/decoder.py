@@ -1,19 +1,19 @@
-"""The target network: one decoder for every family, on torch. Its blocks are in `decoder_layer`, or in
-`hyper_layer` for a model with several residual streams.
+"""The torch implementation of the decoder, for every model family.
 
-A forward pass takes *segments*: for each request the slot that owns its KV entries, the position of its first new token
-and the new tokens (a prefill chunk, one decode token, or anchor + drafts to verify). All segments share the matrix
-products. On a CPU attention runs per segment, so a request's arithmetic does not depend on who else is in the batch
-beyond the product's own blocking; on a GPU segments attend together (`attention`). Taps (outputs of chosen
-layers, which the drafter conditions on) are captured in the same pass.
+Its layers are in `decoder_layer`, or in `hyper_layer` for a model with several residual streams (hyper-connections).
 
-KV entries past the committed length of a slot are garbage by contract: the next pass over those positions rewrites them
-before any query can see them (causal masks stop at the segment's last token). That is the whole rollback, but
-for recurrent layers (`recurrent_cache`).
+A forward pass takes a *segment* for each request: its *slot* in the KV cache, the position of its first new token, and
+the new tokens, which are a prefill chunk, or the last committed token and any drafts. All segments share the matrix
+products. On a CPU, attention runs per segment, so that a request's results do not depend on the rest of the batch. On a
+GPU, segments attend together (`attention`).
 
-Layer indices of taps are zero-based indices of the layer whose *output* is tapped (the native DSpark convention).
-`EMBEDDING_TAP` comes before all others, and `FINAL_NORM` after them. With several streams, a layer's tap is the mixed
-input that follows it, or with `STREAM_MEAN` their mean, and `FINAL_NORM` is all streams before the last mixer.
+Rejected drafts need no rollback, except in recurrent layers (`recurrent_cache`). The next pass overwrites their KV
+entries before any query can see them, because a causal mask ends at the segment's last token.
+
+The same pass captures *taps*: the outputs of chosen layers, which a drafter reads. A tap has the zero-based index of
+the layer whose *output* it is, as in DSpark's checkpoints. `EMBEDDING_TAP` comes before all other taps, and
+`FINAL_NORM` after them. With several streams, a layer's tap is the mixed input of the next layer, or with `STREAM_MEAN`
+the streams' mean, and `FINAL_NORM` is all streams before they are mixed for the LM head.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -43,9 +43,11 @@ from dspark.models.segments import EMBEDDING_TAP, FINAL_NORM, Segment
 
 @dataclass(frozen=True, slots=True)
 class NetworkResult:
-    """logits [rows, vocab] for the rows asked for; taps [all rows, taps * hidden] in bf16 or None; hidden [rows, d].
+    """The outputs of a pass, on the device.
 
-    On a GPU, `finite` says whether all hidden states are finite. If not, the caller marks the slots `KVCache.spoiled`.
+    `logits` [tokens, vocab] and `hidden` [tokens, hidden] cover the tokens whose logits were requested. `taps` is [all
+    tokens, tap layers * hidden] in bf16. On a GPU, `finite` says whether all hidden states are finite. If they are not,
+    the caller adds the slots to `KVCache.spoiled`.
     """
 
     logits: Tensor
@@ -55,11 +57,11 @@ class NetworkResult:
 
 
 class TargetModel:
-    """A loaded target. Not thread-safe: the engine thread owns it.
+    """The network of a loaded target. It is not thread-safe.
 
-    `weights` are the tensors of `target_shapes`, in any float dtype or in the codes that `joined_weights` takes. Given
-    as pairs, they are placed one by one, and need never be on the host together. `share` says which part of a larger
-    network `config` and `weights` are. A config with `ngrams` needs its `ngram_table`.
+    `weights` are the tensors of `target_shapes`, in any float dtype or in MXFP4. If they come from an iterator, they
+    move to the device one by one, and are never all in host memory. With tensor parallelism, `config` and `weights`
+    describe only this rank's `share`. A config with `ngrams` needs its `ngram_table`.
 
     Raises ModelConfigError naming a tensor that is missing, has another shape, or has no place in this network.
     """
@@ -152,7 +154,7 @@ class TargetModel:
         return NetworkResult(logits, taps, hidden, finite)
 
     def head(self, x: Tensor) -> tuple[Tensor, Tensor]:
-        """What follows `run_layers`: the logits of these rows, and the rows after the final norm."""
+        """Apply the final norm and the LM head. Return the logits, and the normed hidden states."""
         hidden = self._norm(x)
         scale = self.config.logit_scale
         cap = self.config.logit_cap
@@ -225,7 +227,7 @@ class TargetModel:
         tap_layers: Sequence[int],
         recurrence: Recurrence | None = None,
     ) -> tuple[Tensor, Tensor | None]:
-        """Embedding and every block: the residual stream [rows, d] before the final norm, and the taps."""
+        """Run the embedding and all layers. Return the residual stream before the final norm, and the taps."""
         assert not self._hyper_layers, "the host plans a pass over sparse attention: call `TargetModel.forward`"
         angles = self._rope.at(positions)
         window_angles = self._window_rope.at(positions) if self._window_rope else angles

@@ -1,4 +1,8 @@
-"""One block of torch's decoder: attention or the delta rule, then an MLP or experts, and what some families add."""
+"""One layer of the torch decoder: attention or Gated DeltaNet, and then an MLP or MoE.
+
+The same classes serve all model families. `DecoderConfig` says which optional parts exist, and `LayerWeights.norm`
+gives the identity for a norm that a family lacks.
+"""
 
 import math
 from collections.abc import Callable
@@ -18,7 +22,7 @@ from dspark.models.engines.shares import NetworkRanks
 
 
 class SelfAttention:
-    """The weights of an attention layer: its input norm, its products, and the norms and rotation between them."""
+    """An attention layer's input norm, projections, QK norm and RoPE. The caller's `Attention` has the KV cache."""
 
     def __init__(self, config: DecoderConfig, index: int, weights: LayerWeights) -> None:
         self._index = index
@@ -52,7 +56,7 @@ class SelfAttention:
             qk[:, :heads] *= sizes.query_scale
         new = None
         if self._computes_kv:
-            v = qkv[:, -sizes.kv_heads :]  # the keys' product, where values have none
+            v = qkv[:, -sizes.kv_heads :]  # without a value projection, this is the output of the key projection
             new = qk[:, heads:], v if self._v_norm is None else self._v_norm(v)
         attended = attention(self._index, qk[:, :heads], new, self._sinks)
         return self._out(attended if self._gate is None else attended * sigmoid(self._gate(normed)))
@@ -72,7 +76,7 @@ class _PerLayerInput:
 
 
 class DecoderLayer:
-    """One layer of the decoder. With `ranks`, it is this rank's share, and adds up its outputs with the others."""
+    """One decoder layer. With `ranks`, it is one tensor-parallel shard, and all-reduces its outputs."""
 
     def __init__(
         self, config: DecoderConfig, index: int, weights: LayerWeights, ranks: NetworkRanks | None = None
@@ -110,13 +114,16 @@ class DecoderLayer:
         return x if self._scalar is None else x * self._scalar
 
     def _added(self, x: Tensor, output: Tensor, norm: Callable[[Tensor], Tensor]) -> Tensor:
-        # Not `add(alpha=)`, whose last bit on a CPU depends on where in the batch a number lies.
+        # Avoid `add(alpha=)`, whose last bit on a CPU depends on an element's place in the batch.
         change = norm(output)
         return x + (change if self._residual_scale == 1 else change * self._residual_scale)
 
 
 class LayerInputs:
-    """[rows, layers, layer_input_size]: a table's row for the token, mixed with a product of its embedding."""
+    """Gemma 4's per-layer embeddings, of shape [tokens, layers, layer_input_size].
+
+    Each is a row of a lookup table, mixed with a projection of the token's embedding.
+    """
 
     def __init__(self, config: DecoderConfig, weights: LayerWeights) -> None:
         self._table = weights.take("embed_tokens_per_layer")

@@ -1,7 +1,9 @@
-"""The gated delta rule, token by token and in chunks (Yang et al., Gated Delta Networks, 2412.06464). All is in fp32.
+"""The gated delta rule, the linear attention of Gated DeltaNet layers (Yang et al., 2412.06464), on torch in fp32.
 
-For each token, the state S [key_dim, value_dim] of a head becomes S' = exp(decay) S, then S' + k u^T with the
-correction u = rate (v - S'^T k), and the output is what that gives for q.
+For each token, the state S [key_dim, value_dim] of a head decays to S' = exp(decay) S. It then becomes S' + k u^T, with
+the correction u = rate (v - S'^T k). The output is the new state's transpose times q.
+
+`stepwise` follows that recurrence, which suits decoding. `chunked` is the paper's parallel form, which suits prefill.
 """
 
 from typing import NamedTuple
@@ -14,7 +16,10 @@ CHUNK = 64
 
 
 class DeltaRuleRows(NamedTuple):
-    """Each [texts, heads, rows, size]; the size of `decay`, which is a logarithm, and of `rate` is 1."""
+    """The inputs of the delta rule, each [sequences, heads, tokens, width].
+
+    `decay`, which is a logarithm, and `rate`, which is the paper's beta, have the width 1.
+    """
 
     q: Tensor
     k: Tensor
@@ -29,15 +34,15 @@ class DeltaRuleRows(NamedTuple):
 def stepwise(state: Tensor, rows: DeltaRuleRows) -> Tensor:
     """Return the outputs of one sequence, and update its state [1, heads, key_dim, value_dim] in place.
 
-    A token makes the same calls in any batch, and gets the same bits. The bits of torch's products depend on how their
-    inputs are aligned, so those are copied out.
+    A token makes the same calls in any batch, and gets the same bits. The bits of torch's matmuls depend on how their
+    inputs are aligned, so q and k are copied.
     """
     head_states = state[0]
     outputs = []
     parts = rows.q, rows.k, rows.v, rows.decay.clone().exp_(), rows.rate
-    for q, k, v, kept, rate in zip(*(torch.split(part[0], 1, 1) for part in parts), strict=True):
+    for q, k, v, state_decay, rate in zip(*(torch.split(part[0], 1, 1) for part in parts), strict=True):
         key = k.clone(memory_format=torch.contiguous_format)
-        head_states.mul_(kept)
+        head_states.mul_(state_decay)
         head_states.add_(key.mT * ((v - key @ head_states) * rate))
         outputs.append(q.clone(memory_format=torch.contiguous_format) @ head_states)
     return torch.cat(outputs, 1)[None]
@@ -53,29 +58,30 @@ def chunked(state: Tensor, rows: DeltaRuleRows, taken: Tensor | None = None) -> 
     size = min(count, CHUNK)
 
     def in_chunks(part: Tensor) -> Tensor:
-        """Rows of zeros leave a state as it is. They go first, so that the last chunk is full."""
+        """Reshape the tokens into chunks. The padding of zeros changes no state, and goes before the first token."""
         return torch.unflatten(F.pad(part, (0, 0, -count % size, 0)) if count % size else part, 2, (-1, size))
 
     q, k, v, decay, rate = map(in_chunks, rows)
-    so_far = decay.cumsum(3)
-    since_start = so_far.exp()
-    between = (so_far - so_far.mT).tril_().exp_().tril_()
-    # Each correction depends on those before it. Solved for all rows, they are `alone - recalled @ state`.
-    system = (k @ k.mT) * between * rate
-    sides = torch.cat([v, k * since_start], -1) * rate
-    solved = torch.linalg.solve_triangular(system, sides, upper=False, unitriangular=True)
-    alone, recalled = torch.split(solved, [v.shape[-1], k.shape[-1]], -1)
-    scores = (q @ k.mT) * between
-    q = q * since_start
+    log_decay = decay.cumsum(3)
+    decay_from_start = log_decay.exp()
+    pair_decay = (log_decay - log_decay.mT).tril_().exp_().tril_()
+    # Each correction depends on the earlier ones of its chunk, which is a triangular system. Its solution gives the
+    # corrections as `from_values - from_state @ state`, for whatever state the chunk starts with.
+    system = (k @ k.mT) * pair_decay * rate
+    right_sides = torch.cat([v, k * decay_from_start], -1) * rate
+    solved = torch.linalg.solve_triangular(system, right_sides, upper=False, unitriangular=True)
+    from_values, from_state = torch.split(solved, [v.shape[-1], k.shape[-1]], -1)
+    scores = (q @ k.mT) * pair_decay
+    q = q * decay_from_start
     if taken is not None:
         taken = in_chunks(taken)
-        so_far = (decay * taken).cumsum(3)
+        log_decay = (decay * taken).cumsum(3)
         k = k * taken
-    kept = so_far[:, :, :, -1:].exp()
-    k = k * (so_far[:, :, :, -1:] - so_far).exp_()
+    state_decay = log_decay[:, :, :, -1:].exp()
+    k = k * (log_decay[:, :, :, -1:] - log_decay).exp_()
     outputs = []
     for chunk in range(q.shape[2]):
-        corrections = alone[:, :, chunk] - recalled[:, :, chunk] @ state
+        corrections = from_values[:, :, chunk] - from_state[:, :, chunk] @ state
         outputs.append(q[:, :, chunk] @ state + scores[:, :, chunk] @ corrections)
-        state = state * kept[:, :, chunk] + k[:, :, chunk].mT @ corrections
+        state = state * state_decay[:, :, chunk] + k[:, :, chunk].mT @ corrections
     return (outputs[0] if len(outputs) == 1 else torch.cat(outputs, 2)[:, :, -count:]), state

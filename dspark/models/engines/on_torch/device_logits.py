@@ -1,8 +1,9 @@
-"""The logits of a pass that stay on its device: see `segments.DeviceLogits`.
+"""Keeps a pass's logits on the GPU, and transfers only the parts that sampling needs.
 
-A greedy request fetches only the id of the largest logit. With a bias, penalties, bans or a grammar it fetches the 64
-largest logits, and with logprobs also the sum of the softmax. Where those do not decide the token, as when the grammar
-allows none of them, that one position is fetched in full. So the token is the same. Taps always come to the host.
+A greedy request fetches only the id of the largest logit. With a logit bias, penalties, banned tokens or a grammar it
+fetches the 64 largest logits, and with logprobs also the softmax's denominator. If these do not decide the token, as
+when the grammar allows none of the 64, that position is fetched in full. So the token is always what all logits would
+give. `segments.DeviceLogits` describes the methods.
 """
 
 from collections.abc import Sequence
@@ -18,8 +19,9 @@ from dspark.models.segments import DeviceLogits, Logits, TopLogits
 class TorchLogits(DeviceLogits):
     """The `DeviceLogits` of the torch engine.
 
-    `small` stages top-k results, and `large` whole rows. The staging buffer of the pass cannot be used, because it
-    holds the taps until the next pass.
+    `best` is each row's argmax, and `peaks` its logit. `small` is the pinned buffer for top-k results, and `large` for
+    whole rows. The pass's pinned buffer cannot be used, because it holds the hidden states for the drafter until the
+    next pass.
     """
 
     def __init__(

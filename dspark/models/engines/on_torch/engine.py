@@ -1,6 +1,9 @@
-"""The engine `torch`: the reference, and what runs on GPUs.
+"""The engine `torch`, which serves GPUs, and is the reference against which the packed (CPU) engine is tested.
 
-torch is imported only where it computes: it takes seconds and 200 MB of every process.
+This module does not import torch, which takes seconds and 200 MB, so a process can plan memory without it.
+
+*Packed* weights stay in the number format of their file, which this engine does not support. `layout` names everything
+that changes the bits of KV entries, and is part of the key of a cached prefix on disk.
 """
 
 import logging
@@ -35,12 +38,14 @@ class TorchEngine(DecoderEngine):
         self.description = ModelDescription.of_decoder(source.config, self._number_bytes, compiled=False)
         has_native_products = (options.device, self.dtype) == ("cpu", "fp32") and step_library.library() is not None
         self.kernels = best_instructions() if has_native_products else "torch"
-        if self.kernels == DOTPROD:  # a timing may have chosen it over i8mm, which must not change the prefixes' keys
+        # Timing may choose dotprod over i8mm, and that must not change the keys of cached prefixes.
+        if self.kernels == DOTPROD:
             self.kernels = step_library.usable_instructions()[-1]
         self.layout = f"torch {packages.torch_version()} on {options.device.partition(':')[0]}"
-        if self.kernels == "plain":  # up to 0.8.0, those products were rounded before they were added
+        if self.kernels == "plain":  # up to 0.8.0, the plain kernels rounded each product before adding it
             self.layout += ", fused multiply-add"
-        if source.config.delta_net and source.path.is_dir():  # a GGUF has its decays, which are otherwise computed here
+        # A GGUF stores its decay rates. For a directory, dspark computes them, and so the bits depend on its version.
+        if source.config.delta_net and source.path.is_dir():
             self.layout += f", Gated DeltaNet {arithmetic.DELTA_NET_VERSION}"
 
     @staticmethod

@@ -1,4 +1,8 @@
-"""The second half of a decoder's block, from the residual stream to what is added to it: an MLP, or experts."""
+"""The feed-forward half of a layer in the torch decoder: a gated MLP, or a mixture of experts.
+
+Each class takes the residual stream, applies its input norm, and returns what is to be added to the stream. With
+`ranks`, it holds one tensor-parallel shard, and all-reduces the result.
+"""
 
 from collections.abc import Callable
 
@@ -22,7 +26,7 @@ def activated(gate: Tensor, gelu: bool) -> Tensor:
 
 
 def all_reduce(part: Tensor, ranks: NetworkRanks | None) -> Tensor:
-    """Add up the ranks' parts of a product whose matrix they have divided by its inputs."""
+    """Sum the partial outputs of a row-parallel linear layer over all ranks."""
     return part if ranks is None else ranks.all_reduce(part)
 
 
@@ -79,7 +83,7 @@ class MoeLayer:
         return shared if self._shared_gate is None else shared * activations.sigmoid(self._shared_gate(h))
 
     def _route(self, h: Tensor) -> tuple[Tensor, Tensor]:
-        """The experts [rows, active] of each row, and their weights in fp32."""
+        """Return the experts [tokens, active] that each token is routed to, and their weights in fp32."""
         scores = self._router(h).float()
         best, chosen = scores.topk(self._experts.active)
         if self._ranks is not None:

@@ -1,7 +1,9 @@
-"""The compiled pass's product, for networks on torch in fp32: a few rows take little longer than one.
+"""A batch-invariant fp32 matmul for torch networks on a CPU, which calls dspark's C kernels.
 
-It reads every weight once, and sums each output in one order whatever the number of rows: a request's row is the same
-bits alone, beside others, and as part of a verify block.
+It reads every weight once, so verifying a few drafts takes little longer than decoding one token. It also sums each
+output in the same order for any number of tokens, so a token has the same bits alone, in a batch, and among drafts.
+
+The kernels read weights in *panels*: groups of outputs that are interleaved for SIMD.
 """
 
 import ctypes
@@ -17,7 +19,7 @@ from dspark.models.files.stored_tensor import from_floats
 from dspark.native import step_library
 
 _FEW_PRODUCTS = 1 << 16
-"""Fewer multiplications than this are not worth waking other threads."""
+"""The number of multiplications up to which one thread is faster than waking the others."""
 
 
 class _ThreadState(threading.local):
@@ -34,7 +36,7 @@ def works() -> bool:
 
 
 class PanelWeight:
-    """``y = x @ weight.T`` for FP32 CPU tensors, x [..., in]; owns a copy of weight [out, in] in panels."""
+    """A linear layer `y = x @ weight.T` for fp32 CPU tensors. It keeps a copy of `weight` [out, in] in panels."""
 
     def __init__(self, weight: Tensor) -> None:
         assert weight.dtype is torch.float32
@@ -57,6 +59,7 @@ class PanelWeight:
             self._matrix, x.data_ptr(), None, y.data_ptr(), rows=rows, openmp=ctypes.pointer(openmp)
         )
         _thread_state.scratch.lend(work, len(_thread_state.scratch.array))
+        # The kernel returns 0, or the size of the larger scratch buffer that it needs.
         while needed := self._panels.native.dspark_step_matmul(self._panels.code, work, openmp.threads):
             _thread_state.scratch.lend(work, needed)
         return y if width == self.out_features else y[..., : self.out_features].contiguous()

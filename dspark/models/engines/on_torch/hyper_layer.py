@@ -1,6 +1,8 @@
-"""One block of a decoder with several residual streams, on torch. `config.HyperConnections` has the formulas.
+"""One layer of a decoder with hyper-connections, such as Qwen4, on torch.
 
-The streams of a pass are one tensor [tokens, streams * hidden].
+Such a model has several residual *streams*, which a pass keeps as one tensor [tokens, streams * hidden]. A *mixer*
+gates them into the input of an attention or MLP, and says how much of the output each stream gets.
+`config.HyperConnections` has the formulas.
 """
 
 from collections.abc import Sequence
@@ -37,7 +39,7 @@ class PassInputs:
 
 
 class HyperConnectionMixer:
-    """The mixer whose tensors are called `name`. Only the last one, before the LM head, never `injects`."""
+    """The mixer whose tensors are called `name`. All mixers have write gates (`injects`), except the LM head's."""
 
     def __init__(self, config: DecoderConfig, name: str, weights: LayerWeights, *, injects: bool = True) -> None:
         assert config.hyper_connections is not None
@@ -66,7 +68,7 @@ def inject(streams: Tensor, output: Tensor, write_gates: Tensor) -> Tensor:
 
 
 class HyperLayer:
-    """One layer. With `ranks`, it has this rank's share of attention and MLP, and all of the rest."""
+    """One layer. With `ranks`, attention and MLP are tensor-parallel shards, and the rest is replicated."""
 
     def __init__(
         self,
@@ -86,7 +88,7 @@ class HyperLayer:
         self._feed_forward = (Mlp if config.experts is None else MoeLayer)(config, weights, ranks)
 
     def __call__(self, streams: Tensor, inputs: PassInputs) -> tuple[Tensor, Tensor]:
-        """Return the streams after this layer, and its attention's input, which is the previous layer's tap."""
+        """Return the streams after this layer, and its attention's input, which drafters may read."""
         if self._ngrams is not None:
             assert inputs.ngram_embeddings is not None
             streams = streams + self._ngrams(streams, inputs.ngram_embeddings, inputs.cache, inputs.segments)

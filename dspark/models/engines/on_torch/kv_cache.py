@@ -1,4 +1,9 @@
-"""The keys and values of torch's decoder."""
+"""The KV cache of the torch engine.
+
+It is dense and not paged: each running request has a *slot* of the full length, allocated at the start. Prefix caching
+copies ranges of positions between slots, or saves them to host memory. An *indexer* is the part of a sparse attention
+layer that selects blocks of positions, and has additional keys (`config.IndexerConfig`).
+"""
 
 import itertools
 from collections import defaultdict

@@ -1,4 +1,7 @@
-"""The placed weights of one layer, handed out as the operations that they are for."""
+"""Turns the weights of one decoder layer, which are already on their device, into norms and linear layers.
+
+The torch decoder's constructors ask for these operations by name, so they need not know which tensors a family has.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -35,9 +38,10 @@ class StreamNorm:
 
 
 class LayerWeights:
-    """Takes tensors whose names begin with `prefix` out of `placed`: one that is laid out anew is freed at once.
+    """The tensors in `placed` whose names begin with `prefix`.
 
-    `placed` comes from `joined_weights`, which has checked that the tensors are those of the config.
+    Each tensor is removed from `placed` when it is used, so that it is freed at once if a linear layer repacks it.
+    `placed` comes from `joined_weights`, which has checked it against the config.
     """
 
     def __init__(self, placed: dict[str, Tensor], prefix: str, eps: float) -> None:

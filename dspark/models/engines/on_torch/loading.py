@@ -1,4 +1,8 @@
-"""Reads weights from model files into torch tensors, and builds a target's network from them."""
+"""Reads weights from safetensors or GGUF files into torch tensors, and builds a target's network from them.
+
+A `StoredTensor` is a tensor that is still in its file, and may be quantised. It is dequantised here, one tensor at a
+time, to bound the host's memory. Only MoE experts in MXFP4 can stay quantised.
+"""
 
 from collections.abc import Iterator, Mapping
 
@@ -19,7 +23,7 @@ from dspark.models.files.target_source import TargetSource
 from dspark.models.shapes import EMBED, HEAD, check_target
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "packed": torch.float32, "packed16": torch.float32}
-"""What torch computes in for a `--dtype`; where weights were to stay packed and cannot, in fp32."""
+"""The dtype in which torch computes for each `--dtype`. It cannot keep weights packed, and uses fp32 instead."""
 EMBED_TENSOR = "model.embed_tokens.weight"
 
 
@@ -39,10 +43,11 @@ def read_weights(
     keep_codes: bool = False,
     share: RankShare | None = None,
 ) -> Iterator[tuple[str, Tensor]]:
-    """`source.stored` as tensors, one at a time. Rows that a GGUF has in rotary pairs are put back into halves.
+    """Yield the source's weights, or those named in `only`, as torch tensors.
 
-    With `keep_codes`, experts in MXFP4 come as `joined_weights` takes them. With a `share`, each tensor is cut
-    before it is converted, so that a rank never needs memory for a whole one.
+    Where a GGUF has interleaved the rows of q and k for RoPE, they get Hugging Face's order again. With `keep_codes`,
+    experts in MXFP4 stay as bytes, as `joined_weights` takes them. With a tensor-parallel `share`, each tensor is cut
+    before it is converted, so that a rank never needs memory for the whole tensor.
     """
     check_unrotated(source)
     if only is None:
@@ -50,6 +55,7 @@ def read_weights(
     for name, whole in source.stored(only):
         stored = share.stored(name, whole) if share else whole
         if keep_codes and stays_coded(name, stored):
+            # An MXFP4 block of 32 weights has 17 bytes.
             yield name, torch.from_numpy(stored.data.copy()).view(stored.shape[0], -1, 17)
             continue
         tensor = as_tensor(stored)
@@ -62,7 +68,7 @@ def read_weights(
 def load_tensors(
     stored: Mapping[str, StoredTensor], device: str, dtype: torch.dtype, share: RankShare | None = None
 ) -> dict[str, Tensor]:
-    """A drafter's weights, one at a time. A head that is tied to the embedding is placed once, unless ranks cut it."""
+    """Load a drafter's weights to a device. A tied LM head shares the embedding's memory, unless ranks cut it."""
     prepare_device(device)
     tied = share is None and {EMBED, HEAD} <= stored.keys() and _same(stored[EMBED], stored[HEAD])
     weights = {}
@@ -74,7 +80,7 @@ def load_tensors(
 
 def _same(one: StoredTensor, other: StoredTensor) -> bool:
     alike = (one.kind, one.data.shape) == (other.kind, other.data.shape) and one.factors is other.factors
-    # By rows: different matrices differ in the first.
+    # Compare row by row, since different matrices usually differ in the first row.
     return alike and all(map(np.array_equal, one.data, other.data, strict=True))
 
 
@@ -86,7 +92,7 @@ def load_target(
     max_positions: int | None = None,
     share: RankShare | None = None,
 ) -> TargetModel:
-    """Read every weight and build the network. Takes seconds: call it off the event loop."""
+    """Read every weight and build the network. This takes seconds, so do not call it on the event loop."""
     config = share.sizes(source.config) if share else source.config
     weights = read_weights(source, keep_codes=True, share=share)
     table = source.ngram_table() if config.ngrams else None
@@ -96,7 +102,7 @@ def load_target(
 
 
 def load_embedding(source: TargetSource) -> Tensor:
-    """The target's input embedding alone [vocab, hidden], for a drafter that shares it."""
+    """Load only the target's embedding [vocab, hidden], for a drafter that shares it."""
     for name, tensor in read_weights(source, frozenset({EMBED_TENSOR})):
         if name == EMBED_TENSOR:
             return tensor

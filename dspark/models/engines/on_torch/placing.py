@@ -1,4 +1,7 @@
-"""Moves weights to a device one at a time, each straight into its final tensor."""
+"""Moves a target's weights to a device, and fuses the projections that read the same input, as vLLM's `qkv_proj` does.
+
+Each tensor is copied straight into its final place, so loading needs no more VRAM than the weights take.
+"""
 
 from collections.abc import Iterable
 
@@ -17,6 +20,7 @@ _JOINED = {
     "mlp_mixer.down_inject": ("mlp_mixer.down", "mlp_mixer.inject"),
     "indexer.qk_proj": ("indexer.q_proj", "indexer.k_proj"),
 }
+"""The parts of each fused matrix, in the order of its rows."""
 _IN_FP32 = (
     *(f"linear_attn.{name}" for name in ("conv1d", "decay", "dt", "norm")),
     *(f"ngrams.{name}" for name in ("conv1d", "key_norm", "query_norm", "conv_norm")),
@@ -49,7 +53,7 @@ def joined_weights(
     for name, tensor in tensors:
         coded = tensor.dtype is torch.uint8
         seen[name] = torch.empty((len(tensor), 32 * tensor.shape[1]) if coded else tensor.shape, device="meta")
-        if shapes.get(name) != seen[name].shape:  # a copy that is not needed, or what the check below refuses
+        if shapes.get(name) != seen[name].shape:  # a redundant tensor, or one that `check_target` refuses below
             continue
         if coded:
             parts = (torch.from_numpy(part).to(device) for part in codes_and_scales(tensor.numpy()))

@@ -1,4 +1,9 @@
-"""Attention request by request, on torch's own kernels: what a CPU does."""
+"""Attention that loops over the requests of a batch, for CPUs. A GPU uses it only for a single request.
+
+A *segment* is one request's new tokens, and a *slot* is its part of the KV cache. In fp32 on a CPU, the tokens of a
+segment that may hold drafts attend one by one. Each token then makes the same call as without speculation, and gets the
+same bits, so drafts cannot change greedy output.
+"""
 
 from collections.abc import Sequence
 
@@ -10,14 +15,13 @@ from dspark.models.engines.on_torch.masked import MASK_ALIGNMENT, attend_masked
 from dspark.models.segments import Segment
 
 STEPWISE_ROWS = 33
-"""The anchor and the most drafts that a round can have. On a CPU in fp32, up to so many rows attend one by one."""
+"""The longest segment that attends token by token: the last committed token, and at most 32 drafts."""
 
 
 class RaggedAttention:
-    """Attention of segments of different lengths over their own slots.
+    """An `Attention` over segments of different lengths, without padding.
 
-    A row that attends by itself makes the same call in a verify block as in a step of its own, and gets the same bits.
-    Those of torch's products also depend on how their inputs are aligned, so queries are copied out of the batch.
+    The bits of torch's matmuls depend on how their inputs are aligned, so queries are copied out of the batch.
     """
 
     def __init__(self, cache: KVCache, segments: Sequence[Segment]) -> None:
@@ -26,7 +30,7 @@ class RaggedAttention:
         self._masks = {kind: [self._mask(segment, *kind) for segment in segments] for kind in set(cache.kinds)}
 
     def _mask(self, segment: Segment, window: int, group: int) -> Tensor | None:
-        """What `attend_together` adds to the scores; None where the rows attend one by one."""
+        """Return the mask that `attend_together` adds to the scores, or None if the tokens attend one by one."""
         n = len(segment.tokens)
         cache = self._cache
         slides = 0 < window < segment.start + n
@@ -44,7 +48,7 @@ class RaggedAttention:
         outputs = []
         row = 0
         kind = self._cache.kinds[layer]
-        # Query heads of one kv head become rows: one product per kv head instead of repeated keys.
+        # The query heads of a KV head become rows of one matmul, so that GQA repeats no keys.
         q = torch.unflatten(q, 1, (-1, kind.group))
         for segment, mask in zip(self._segments, self._masks[kind], strict=True):
             n = len(segment.tokens)
@@ -75,7 +79,11 @@ def attends_one_by_one(cache: KVCache, segment: Segment) -> bool:
 
 
 def _attend_one_by_one(q: Tensor, keys: Tensor, values: Tensor, window: int, sinks: Tensor | None) -> list[Tensor]:
-    """q [rows, kv_heads, group, hd] belongs to the last positions of keys and values [1, kv_heads, positions, hd]."""
+    """Attend with each token in a separate call.
+
+    `q` [tokens, kv_heads, group, head_dim] belongs to the last positions of `keys` and `values`, which are [1,
+    kv_heads, positions, head_dim].
+    """
     outputs = []
     for end, query in enumerate(torch.split(q, 1), keys.shape[2] - len(q) + 1):
         count = min(window or end, end)
@@ -85,7 +93,7 @@ def _attend_one_by_one(q: Tensor, keys: Tensor, values: Tensor, window: int, sin
 
 
 def attend_together(q: Tensor, keys: Tensor, values: Tensor, mask: Tensor, sinks: Tensor | None) -> Tensor:
-    """Shapes as in `_attend_one_by_one`; the result has that of q."""
+    """Attend with all tokens in one masked call. Shapes are as in `_attend_one_by_one`, and the result has q's."""
     rows, kv_heads, group, head_dim = q.shape
     q = q.permute(1, 2, 0, 3).contiguous().view(1, kv_heads, group * rows, head_dim)
     out = attend_masked(q, keys, values, mask, sinks)

@@ -1,7 +1,11 @@
-"""Runs the tokens of a pass through their slots' recurrent states, as `attention` does for the other layers.
+"""Runs the tokens of a pass through the recurrent states of Gated DeltaNet layers, on torch.
 
-A CPU takes one segment at a time, and tokens that could be drafts one by one, so that their bits do not depend on what
-was drafted. A GPU takes all short segments as one chunk, and its host waits for nothing.
+A *segment* is one request's new tokens. A state cannot forget a rejected draft, so the stored state lags behind its
+sequence (`recurrent_cache`). Each segment is therefore extended into a *stretch*, which begins with the earlier tokens
+that the state has not absorbed yet. The new state is stored at the *rollback floor*, before any draft.
+
+A CPU takes one stretch at a time, and tokens that could be drafts one by one, so that their bits do not depend on what
+was drafted. A GPU takes all short stretches as one padded batch, without synchronising with the host.
 """
 
 from collections.abc import Callable, Sequence
@@ -22,9 +26,10 @@ Convolve = Callable[[Tensor], DeltaRuleRows]
 
 
 class _Group:
-    """Stretches that are computed together. Each is a line of the convolution's earlier inputs and `width` tokens.
+    """Stretches that are computed as one padded batch.
 
-    `tables` are the host's index arrays that say where each line's tokens come from and go to.
+    Each stretch is a *line* of that batch: the convolution's earlier inputs, and then `_width` tokens. `tables` are the
+    index arrays, still on the host, that say where each line's tokens come from and go to.
     """
 
     def __init__(self, cache: RecurrentCache, stretches: Sequence[RecurrentSegmentWork]) -> None:
@@ -36,6 +41,12 @@ class _Group:
         self.tables = [np.concatenate(parts, axis=1) for parts in zip(*lines, strict=True)]
 
     def _line(self, number: int, stretch: RecurrentSegmentWork) -> list[np.ndarray]:
+        """Return one stretch's part of the four `tables`.
+
+        They index the old inputs to read from the ring buffer, the pass's new tokens with their outputs, and the inputs
+        to write to the ring buffer. The last has the slot, the first position, and the number of tokens that the state
+        absorbs.
+        """
         ring = self._cache.ring
         before = self._before
         rollback_floor = stretch.rollback_floor

@@ -1,8 +1,12 @@
-"""Attention that splits the keys, in two Triton kernels.
+"""Flash decoding in two Triton kernels: a request's keys are split into *parts*, which attend in parallel.
 
-A program of the first takes a tile of one request's queries at one KV head, and one part of its keys, which it reads
-where they lie. The second merges a query's parts by their softmax sums. Positions are read on the device, so a program
-whose part lies after its request's end does nothing, and no mask is made.
+A program of `attend_to_parts` takes a tile of one request's queries at one KV head, and one part of its keys, which it
+reads in place from the KV cache. It computes an online softmax: the largest score (*peak*), the sum of the weights
+(*mass*), and the weighted sum of the values. `merge_parts` then combines the parts of each query.
+
+Positions are read on the device, so a program whose part lies after its request's end does nothing, and no mask tensor
+is needed. `split_keys.RequestTokenRuns` describes `slots`, `latest` and `bounds`. `part` is the number of keys in a
+part, `GROUP` the query heads per KV head, and `WIDE` the head size rounded up to a power of two.
 """
 
 import torch
@@ -12,11 +16,11 @@ from torch import Tensor
 
 MAX_PARTS = 64
 PROGRAMS = 1024
-"""Keys are split until a call has so many: several for each multiprocessor of the largest cards."""
+"""The number of programs that a call aims for, which is several for each multiprocessor of the largest GPUs."""
 KEYS_A_QUERY = 8
-"""The minimum keys in a part, for each query of a tile. Its results then move a quarter of the bytes of its keys."""
+"""The fewest keys in a part, per query of a tile. The part's results are then at most a quarter of its keys' bytes."""
 OPTIONS = {"enable_fp_fusion": True, "num_stages": 2}
-"""Triton warns where the first is left to a default that changes. More stages do not fit a small card's blocks."""
+"""The launch options. Triton warns without `enable_fp_fusion`, and more stages overflow a small GPU's shared memory."""
 
 
 # One compilation for each tile, at load, serves every call.
@@ -41,25 +45,25 @@ def attend_to_parts(
     start = tl.maximum(tl.min(tl.where(present, last, length)) - window + 1, 0) + tl.program_id(1) * part
     stop = tl.minimum(start + part, tl.max(last) + 1)
     queries = tl.load(q + (rows * q_row + heads * HEAD_DIM)[:, None] + dims, present[:, None] & (dims < HEAD_DIM), 0.0)
-    line = (tl.load(slots + first) * KV_HEADS + kv_head) * length
-    # Not -inf: a query may see no key of a part.
+    cache_row = (tl.load(slots + first) * KV_HEADS + kv_head) * length
+    # A query may see no key of a part, and -inf would then give NaN.
     peak = tl.full((QUERIES,), -1e30, tl.float32)
     mass = tl.zeros((QUERIES,), tl.float32)
     total = tl.zeros((QUERIES, WIDE), tl.float32)
     for step in range(start, stop, KEYS):
         at = step + tl.arange(0, KEYS)
-        where = (line + at)[:, None] * HEAD_DIM + dims
-        held = (at < stop)[:, None] & (dims < HEAD_DIM)
-        scores = tl.dot(queries, tl.trans(tl.load(keys + where, held, 0.0)), input_precision="ieee") * scale
+        offsets = (cache_row + at)[:, None] * HEAD_DIM + dims
+        in_part = (at < stop)[:, None] & (dims < HEAD_DIM)
+        scores = tl.dot(queries, tl.trans(tl.load(keys + offsets, in_part, 0.0)), input_precision="ieee") * scale
         distance = last[:, None] - at[None, :]
         scores = tl.where((distance >= 0) & (distance < window), scores, -float("inf"))
-        higher = tl.maximum(peak, tl.max(scores, 1))
-        weights = tl.exp(scores - higher[:, None])
-        kept = tl.exp(peak - higher)
-        seen = tl.load(values + where, held, 0.0)
-        total = tl.dot(weights.to(seen.dtype), seen, total * kept[:, None], input_precision="ieee")
-        peak = higher
-        mass = mass * kept + tl.sum(weights, 1)
+        new_peak = tl.maximum(peak, tl.max(scores, 1))
+        weights = tl.exp(scores - new_peak[:, None])
+        rescale = tl.exp(peak - new_peak)
+        value_tile = tl.load(values + offsets, in_part, 0.0)
+        total = tl.dot(weights.to(value_tile.dtype), value_tile, total * rescale[:, None], input_precision="ieee")
+        peak = new_peak
+        mass = mass * rescale + tl.sum(weights, 1)
     output_index = (rows * (KV_HEADS * GROUP) + heads) * tl.num_programs(1) + tl.program_id(1)
     tl.store(peaks + output_index, peak, present)
     tl.store(masses + output_index, mass, present)
@@ -73,19 +77,19 @@ def merge_parts(
     sums, peaks, masses, sinks, out, parts,
     HEAD_DIM: tl.constexpr, WIDE: tl.constexpr, MAX_PARTS: tl.constexpr, AT_ONCE: tl.constexpr,
 ):  # fmt: skip
-    """The result of one row and head. Its sink is one more score, which has no value."""
+    """Merge the parts of one token and head. The head's attention sink is one more score, which has no value."""
     output_index = tl.program_id(0).to(tl.int64) * tl.num_programs(1) + tl.program_id(1)
     dims = tl.arange(0, WIDE)
-    every = tl.arange(0, MAX_PARTS)
+    all_parts = tl.arange(0, MAX_PARTS)
     sink = tl.load(sinks + tl.program_id(1))
-    peak = tl.maximum(tl.max(tl.load(peaks + output_index * parts + every, every < parts, -1e30)), sink)
+    peak = tl.maximum(tl.max(tl.load(peaks + output_index * parts + all_parts, all_parts < parts, -1e30)), sink)
     total = tl.zeros((WIDE,), tl.float32)
     mass = tl.exp(sink - peak)
     for step in range(0, parts, AT_ONCE):
-        some = step + tl.arange(0, AT_ONCE)
-        at = output_index * parts + some
-        shares = tl.exp(tl.load(peaks + at, some < parts, -1e30) - peak)
-        found = tl.load(masses + at, some < parts, 0.0)
+        part_indices = step + tl.arange(0, AT_ONCE)
+        at = output_index * parts + part_indices
+        shares = tl.exp(tl.load(peaks + at, part_indices < parts, -1e30) - peak)
+        found = tl.load(masses + at, part_indices < parts, 0.0)
         written = (found != 0)[:, None] & (dims < HEAD_DIM)[None, :]
         total += tl.sum(tl.load(sums + at[:, None] * HEAD_DIM + dims[None, :], written, 0.0) * shares[:, None], 0)
         mass += tl.sum(found * shares)
@@ -93,7 +97,7 @@ def merge_parts(
 
 
 def sizes(kv_heads: int, group: int, head_dim: int, number_bytes: int, width: int) -> dict[str, int]:
-    """The constants of `attend_to_parts`. Large heads get small tiles, which fit registers and shared memory."""
+    """Return the constants of `attend_to_parts`. Large heads get small tiles, to fit registers and shared memory."""
     wide = max(16, triton.next_power_of_2(head_dim))
     max_tile = max(16, min(64, (1 << 14) // (wide * number_bytes)))
     tiles = {"QUERIES": max(16, min(max_tile, triton.next_power_of_2(width * group))), "KEYS": max_tile}
@@ -114,7 +118,7 @@ def division(programs: int, key_count: int, queries: int, keys: int) -> tuple[in
     return triton.cdiv(key_count, part), part
 
 
-# As a function of torch's, so that what records or counts torch's calls sees the kernels too.
+# The wrapper shows this call to torch function modes, which record or count the calls of a pass.
 @torch.overrides.wrap_torch_function(lambda q, *others: (q,))
 def attend(
     q: Tensor, keys: Tensor, values: Tensor, sinks: Tensor, runs: tuple[Tensor, Tensor, Tensor, int, int], window: int,

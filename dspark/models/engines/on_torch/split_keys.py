@@ -1,10 +1,11 @@
-"""Attention on a GPU whose keys are split among the card's multiprocessors, as in flash decoding.
+"""Flash decoding on a GPU: a request's keys are split into up to 64 parts, so that all multiprocessors have work.
 
-With a mask torch's kernel gives each KV head of a request one block, which walks the whole context while most of the
-card is idle. Ours (`split_kernels`) need Triton, and are tried on the card first.
+With a mask, torch's kernel gives each KV head of a request one thread block, which walks the whole context while most
+of the GPU is idle. dspark's kernels (`split_kernels`) need Triton, so a *trial* at load compiles them and compares
+their results with torch's.
 
-They split a request's keys into as many as 64 parts. They serve every pass of the verifier, of a draft model and of
-training's corpus, and the blocks of a DSpark or DFlash drafter, except in layers whose window slides with each token.
+Targets and draft models use them in every pass. So do DSpark and DFlash drafters, except in layers whose window slides
+with each token. A *slot* is one request's part of the KV cache.
 """
 
 from typing import NamedTuple
@@ -35,7 +36,7 @@ class RequestTokenRuns(NamedTuple):
 
     @classmethod
     def even(cls, slots: Tensor, latest: Tensor, span: int) -> RequestTokenRuns:
-        """slots [requests]; latest [requests, rows of each]."""
+        """Describe requests with equally many tokens. `slots` is [requests], and `latest` is [requests, tokens]."""
         width = latest.shape[1]
         bounds = torch.arange(0, latest.numel() + 1, width, device=latest.device)
         return cls(slots.repeat_interleave(width), latest.flatten().contiguous(), bounds, width, span)
@@ -70,7 +71,7 @@ class SplitKeys:
         sinks: Tensor | None = None,
         scale: float | None = None,
     ) -> Tensor:
-        """q [rows, heads, hd] -> [rows, heads * hd]. The host waits for nothing, so a CUDA graph can hold the call."""
+        """Map q [tokens, heads, head_dim] to [tokens, heads * head_dim]. A CUDA graph can capture the call."""
         packed = q if q.stride()[1:] == (q.shape[2], 1) else q.contiguous()
         return _attend(packed, keys, values, self._no_sinks if sinks is None else sinks, runs, window, scale)
 
@@ -85,7 +86,7 @@ def _attend(
 
 
 class _Trial:
-    """One request in calls of each size of tile, so that no later call compiles anything."""
+    """A random request, which is run with every tile size so that no later call has to compile a kernel."""
 
     def __init__(self, heads: int, like: Tensor) -> None:
         _, kv_heads, _, head_dim = like.shape
@@ -105,7 +106,7 @@ class _Trial:
         return torch.cat([_attend(self._q[: runs.width], *held, runs, 0, None) for runs in calls])
 
     def with_masks(self) -> Tensor:
-        """Each row is a request of its own."""
+        """Compute the reference for `on_kernels` with torch's attention, in which each token is a request."""
         q = self._q
         hidden = torch.arange(_TRIAL_KEYS, device=self._q.device) > self._latest[:, None, None, None]
         mask = q.new_zeros(hidden.shape).masked_fill_(hidden, -torch.inf)

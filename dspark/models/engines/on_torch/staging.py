@@ -1,7 +1,7 @@
-"""Copies between the host and a device, through pinned memory that is allocated once.
+"""Staging buffers in pinned memory, for copies between the host and a GPU.
 
-A copy from or to ordinary memory makes the host wait for the device. Here all arrays of an upload travel as one copy
-that nobody waits for, and a download waits once, whatever the number of tensors.
+A copy from or to pageable memory synchronises the host with the device. Here all arrays of an upload travel as one
+asynchronous copy, and a download synchronises once, whatever the number of tensors.
 """
 
 from collections.abc import Iterable
@@ -17,7 +17,7 @@ ALIGNMENT = 256
 
 
 def aligned_bytes(*sizes: int) -> int:
-    """Bytes that arrays of so many bytes take together in a `DeviceStaging`."""
+    """Return the bytes that arrays of these sizes take together in a `DeviceStaging`."""
     return sum(-(-size // ALIGNMENT) * ALIGNMENT for size in sizes)
 
 
@@ -31,28 +31,28 @@ def _spans(sizes: Iterable[int]) -> list[slice]:
 
 
 class DeviceStaging:
-    """Buffers for `up` bytes of uploads and `down` bytes of downloads (see `aligned_bytes`). One thread uses it.
+    """Buffers for `up` bytes of uploads and `down` bytes of downloads (see `aligned_bytes`). It is not thread-safe.
 
-    Arrays of the same sizes always land at the same addresses, so a CUDA graph may read them. That ends with `grows`,
-    which replaces a buffer that is too small by one of twice the need, instead of raising ValueError.
+    Arrays of the same sizes always land at the same addresses, so a CUDA graph may read them. A copy that does not fit
+    raises ValueError. With `grows`, it gets a larger buffer instead, and so the addresses may change.
     """
 
     def __init__(self, device: torch.device | str, up: int = 0, down: int = 0, *, grows: bool = False) -> None:
         self.device = torch.device(device)
         self._grows = grows
-        self._remote = self.device.type != "cpu"
+        self._is_gpu = self.device.type != "cpu"
         self._uploading = False
         self._allocate_up(up)
-        self._down = self._host(down if self._remote else 0)
+        self._down = self._host(down if self._is_gpu else 0)
 
-    @torch.inference_mode(False)  # what is made in that mode could not be written outside it
+    @torch.inference_mode(False)  # a tensor from inference mode could not be written outside it
     def _host(self, size: int) -> Tensor:
-        return torch.empty(size, dtype=torch.uint8, pin_memory=self._remote and size > 0)
+        return torch.empty(size, dtype=torch.uint8, pin_memory=self._is_gpu and size > 0)
 
     @torch.inference_mode(False)
     def _allocate_up(self, size: int) -> None:
         self._up = self._host(size)
-        self._arrived = torch.empty(size, dtype=torch.uint8, device=self.device) if self._remote else self._up
+        self._up_on_device = torch.empty(size, dtype=torch.uint8, device=self.device) if self._is_gpu else self._up
 
     def _larger(self, needed: int, present: int) -> int:
         if not self._grows:
@@ -60,7 +60,7 @@ class DeviceStaging:
         return 2 * needed
 
     def upload(self, *arrays: NDArray[Any]) -> list[Tensor]:
-        """The arrays on the device, valid until the next upload. bf16 travels as int16: `view` it afterwards."""
+        """Return the arrays on the device, valid until the next upload. Pass bf16 as int16, and `view` the result."""
         if self._uploading:  # no download has waited since, so the device may still be reading the buffer
             self._wait()
         size = aligned_bytes(*(array.nbytes for array in arrays))
@@ -71,15 +71,15 @@ class DeviceStaging:
         for array, span in zip(arrays, _spans(array.nbytes for array in arrays), strict=True):
             staged = host[span].view(array.dtype).reshape(array.shape)
             staged[...] = array
-            tensors.append(self._arrived[span].view(torch.from_numpy(staged).dtype).view(array.shape))
-        if self._remote:
-            self._arrived[:size].copy_(self._up[:size], non_blocking=True)
+            tensors.append(self._up_on_device[span].view(torch.from_numpy(staged).dtype).view(array.shape))
+        if self._is_gpu:
+            self._up_on_device[:size].copy_(self._up[:size], non_blocking=True)
             self._uploading = True
         return tensors
 
     def download(self, *tensors: Tensor) -> list[NDArray[Any]]:
-        """The tensors on the host, valid until the next download; bf16 comes as uint16. On a CPU nothing is copied."""
-        if self._remote:
+        """Return the tensors on the host, valid until the next download. bf16 comes as uint16. A CPU copies nothing."""
+        if self._is_gpu:
             tensors = self.start_download(*tensors)
             self._wait()
         return [
@@ -87,7 +87,7 @@ class DeviceStaging:
         ]
 
     def start_download(self, *tensors: Tensor) -> tuple[Tensor, ...]:
-        """Where the tensors of a device will be on the host, once the caller has waited for it."""
+        """Start copying tensors to the host. The returned tensors are valid once the caller has synchronised."""
         size = aligned_bytes(*(tensor.nbytes for tensor in tensors))
         if size > len(self._down):
             self._down = self._host(self._larger(size, len(self._down)))

@@ -1,4 +1,8 @@
-"""torch's network as a `segments.RecurrentTarget`, on any device. On a GPU a pass takes one upload and one wait."""
+"""The torch network behind the `Target` interface that the scheduler calls. `segments.py` describes the methods.
+
+On a GPU, a pass takes one upload and one synchronisation. A *slot* is one request's part of the KV cache, a *segment*
+is its new tokens, and *taps* are the hidden states that a drafter reads.
+"""
 
 from collections.abc import Sequence
 from typing import cast
@@ -30,7 +34,7 @@ class TorchTarget:
         self._threads = threads
         self.description = ModelDescription.of_decoder(network.config, network.dtype.itemsize, compiled=False)
         self._keeps_logits = keep_logits and network.device.type != "cpu"
-        self._for_heads, self._for_rows = (DeviceStaging(network.device, grows=True) for _ in range(2))
+        self._top_k_staging, self._row_staging = (DeviceStaging(network.device, grows=True) for _ in range(2))
 
     @classmethod
     def load(
@@ -45,8 +49,8 @@ class TorchTarget:
         keep_logits: bool = False,
     ) -> TorchTarget:
         if threads is not None:
-            # The loading thread must not start an OpenMP team. Beside a second team, that of the engine's thread counts
-            # as oversubscribed and sleeps between parallel regions: every pass then takes half as long again.
+            # The loading thread must not start an OpenMP team. With two teams, OpenMP assumes oversubscription, and its
+            # threads sleep between parallel regions. That makes every pass 1.5 times as slow.
             torch.set_num_threads(1)
         network = load_target(source, device=device, dtype=DTYPES[dtype], max_positions=max_positions, share=share)
         return cls(network, threads, keep_logits=keep_logits)
@@ -105,6 +109,6 @@ class TorchTarget:
         if checks and not others[-1]:
             cache.spoiled.update(segment.slot for segment in segments)
         if self._keeps_logits:
-            kept = TorchLogits(result.logits, logits, others[1].tolist(), self._for_heads, self._for_rows)
+            kept = TorchLogits(result.logits, logits, others[1].tolist(), self._top_k_staging, self._row_staging)
             logits = cast(Logits, kept)
         return ForwardResult(logits, others[0])

@@ -1,4 +1,9 @@
-"""Builds the `network` of step.h from a config and its tensors. Matrices are packed, and vectors are kept in fp32."""
+"""Builds the C structure `network` (`native/step/step.h`), from which the packed engine's CPU kernels run a model.
+
+Matrices are *packed*: they keep their number format, and are reordered into *panels*, the kernels' interleaved SIMD
+layout. Vectors become fp32. The three tables below map a field of the C structure to a tensor's name within a layer. If
+a model lacks the tensor, the field stays empty.
+"""
 
 import ctypes
 from collections.abc import Mapping
@@ -39,9 +44,9 @@ _EXPERT_VECTORS = {
     "shared_norm": "shared_output_norm",
     "shared_gate": "mlp.shared_gate",
 }
-"""These three tables give a field of step.h its tensor within a layer. Where that is missing, the field stays empty."""
+"""The vectors of an MoE layer."""
 JOIN = "model.join.weight"
-"""The first product of an MTP head, where the tensors are those of one."""
+"""The input projection of an MTP head, which joins a token's embedding with the target's hidden state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,8 +65,8 @@ class CheckpointTensorNames:
 class NetworkBuilder:
     """The builder of a network, which also owns the memory that the network points to.
 
-    `narrow` names the matrices whose activations may have 8 bits, by their fields, or as "head", "mixer",
-    "ngrams" or "indexer".
+    `narrow` names the matrices whose input activations may have 8 bits instead of 16. A name is a field of the C
+    structure, or "head", "mixer", "ngrams" or "indexer".
     """
 
     def __init__(
@@ -87,7 +92,8 @@ class NetworkBuilder:
         if c.window_rope_theta and c.windows:
             head_dim = c.window_heads[1] if c.window_heads else c.head_dim
             window_angles = self.rotations.add(head_dim, c.window_rope_theta, None, positions)
-        kept = [(0, 0), (0, 0)]  # heads and elements so far, of layers that keep all positions and of the others
+        # KV heads and key elements so far: first of the full-length layers, then of the layers with ring buffers.
+        kept = [(0, 0), (0, 0)]
         for index, layer in enumerate(layers):
             self._fill_layer(layer, index, f"{names.layers}{index}.")
             if index not in c.unrotated_layers:
@@ -138,7 +144,7 @@ class NetworkBuilder:
         return self._keep(value)
 
     def _keep(self, values: np.ndarray) -> int:
-        """Padded with zeros, because a bias is read by whole panels."""
+        """Keep an fp32 copy alive, and return its address. It is padded with zeros to whole panels."""
         kept = np.zeros(padded(values.size), np.float32)
         kept[: values.size] = values.reshape(-1)
         self._kept.append(kept)

@@ -1,4 +1,9 @@
-"""The KV cache of the packed engine."""
+"""The KV cache of the packed (CPU) engine, with a *slot* for each running request.
+
+`PackedKvRows` holds the KV entries of full-attention layers. A slot's *state* is what cannot be cut at any position:
+the recurrent states of Gated DeltaNet layers, or the ring buffers of sliding-window layers. A slot loses its state when
+it receives another sequence's KV entries.
+"""
 
 import ctypes
 
@@ -13,10 +18,11 @@ from dspark.native.step_library import padded
 
 
 class PackedCache:
-    """Keys and values of every position, and the `states` of recurrent layers or of those that keep a window.
+    """The KV entries of every position, and the `states`, if the model has any.
 
-    `PackedKvRows` explains `number_bytes`, `columns` and `has_signed_keys`. `window` is that of the network's ring
-    buffers, or 0. With `is_int16`, numbers of two bytes are integers instead of fp16, in the same memory.
+    `number_bytes` is the size of an element: 4, 2 or 1. With `is_int16`, two bytes are an integer instead of fp16.
+    `window` is the sliding window of the layers that use ring buffers, or 0. `PackedKvRows` explains `columns` and
+    `has_signed_keys`, which depend on the instruction set.
     """
 
     def __init__(

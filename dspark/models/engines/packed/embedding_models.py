@@ -1,6 +1,10 @@
-"""Embedding models and cross-encoders on the packed engine: BERT, RoBERTa, and the decoders of dspark's families.
+"""Embedding models and cross-encoders (rerankers) on the packed engine, which is dspark's CPU backend.
 
-Invariant: a vector has the same bits in any pass, and with any number of threads.
+It runs BERT and RoBERTa encoders, and the decoders of dspark's model families. `plan` reads only the headers, and
+returns a model that can estimate its memory before `load` reads the weights. A *hole* is a run of zeros in a weight
+file, as an incomplete download leaves it.
+
+Invariant: a vector has the same bits in any batch, and with any number of threads.
 """
 
 from abc import abstractmethod
@@ -51,7 +55,7 @@ type _ComputeStates = Callable[[Sequence[TokenSequence]], Sequence[Floats]]
 
 
 def plan(source: TargetSource, options: ModelEngineOptions, context_limit: int) -> EmbeddingModel:
-    """Size a checkpoint or a GGUF with a pooling. Raises ModelConfigError if this engine cannot compute it."""
+    """Return the unloaded model of a checkpoint or a GGUF. Raises ModelConfigError if this engine cannot run it."""
     PackedEngine.check_machine()
     with add_path_to_errors(source.path):
         if isinstance(source, GgufSource):
@@ -272,7 +276,7 @@ class _DecoderStates:
     """Computes a decoder's last hidden states, of only those tokens that are pooled."""
 
     def __init__(self, target: PackedTarget, max_context: int, pass_tokens: int, pooling: str) -> None:
-        # A pass gives the hidden states of the rows whose logits it computes, so it computes the fewest that it can.
+        # A pass returns hidden states only for tokens with logits. The logits are not needed, so compute the fewest.
         target.restrict_logits(np.arange(min(BLOCK, target.config.vocab_size)))
         self._target = target
         self._cache = target.new_cache(MAX_PASS_INPUTS, max_context)

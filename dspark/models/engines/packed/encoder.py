@@ -1,6 +1,7 @@
-"""A loaded BERT or RoBERTa encoder. numpy looks up the embeddings, and one native call computes all layers.
+"""A BERT or RoBERTa encoder on dspark's CPU kernels. numpy looks up the embeddings, and one C call runs all layers.
 
-Every matrix becomes int16, whatever its file has. `dspark/native/step/encoder.h` says why.
+Every matrix is converted to int16, whatever its file has (`dspark/native/step/encoder.h` says why), and is reordered
+into *panels*, the kernels' interleaved SIMD layout. Tensors have their GGUF names.
 """
 
 import math
@@ -90,6 +91,7 @@ class PackedEncoder:
         args.states = self._states.address
         args.first_rows = first_rows.ctypes.data
         args.sequence_count = len(inputs)
+        # The kernel returns 0, or the size of the larger scratch buffer that it needs.
         while needed_bytes := self._encode(self._instruction_set, args, self._threads):
             self._scratch.lend(args, needed_bytes)
         if args.first_tokens_only:
@@ -103,7 +105,7 @@ class PackedEncoder:
         states[first_length:] += self._token_types[:2][-1]
         if (padding_id := self._config.padding_id) is None:
             states += self._positions[: len(sequence)]
-        else:
+        else:  # RoBERTa counts positions from its padding id on, and skips padding tokens
             is_counted = sequence.ids != padding_id
             states += self._positions[padding_id + np.where(is_counted, np.cumsum(is_counted), 0)]
 

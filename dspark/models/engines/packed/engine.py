@@ -1,4 +1,12 @@
-"""The engine `packed`: dspark's compiled pass on CPUs, from weights as their file has them or in fp32."""
+"""The engine `packed`, dspark's CPU backend: one call into its C kernels runs a whole forward pass, without torch.
+
+*Packed* weights keep the number format of their file, unless `--quantization` or `--dtype fp32` converts them. This
+module accepts or refuses a model, sizes it for the memory plan, and loads it: whole, as a tensor-parallel rank's share,
+or as a pipeline stage.
+
+`layout` is a text that names everything that changes the bits of KV entries. It is part of the key of a cached prefix
+on disk, so that entries from other arithmetic are never reused. `kv_transforms.py` explains *KV transforms*.
+"""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -33,7 +41,10 @@ def _prefers_int16_kv(config: DecoderConfig, options: ModelEngineOptions) -> boo
 
 
 def _fit_rings_to_images(config: DecoderConfig, options: ModelEngineOptions) -> DecoderConfig:
-    """Enlarge Gemma 4's ring buffers for the requested images. Gemma 3's have a fixed size, and ranks take none."""
+    """Enlarge the ring buffers of Gemma 4's sliding windows, so that the requested image size fits one pass.
+
+    Gemma 3's images have a fixed size, and tensor-parallel ranks take no images.
+    """
     if config.image_attention != "window_layers" or options.ranks > 1:
         return config
     spare_tokens = max(config.ring_spare_tokens, step_library.padded(options.image_span_tokens))
@@ -159,7 +170,11 @@ class PackedEngine(DecoderEngine):
         return dict(quantize.expanded(stored))
 
     def _quantization(self) -> str:
-        """A draft model's floats are quantised. Eight bits halve a pass, and move acceptance but no text."""
+        """Return the quantisation to apply at load.
+
+        A draft model in floats is always quantised. Eight bits halve its pass, and can change acceptance but not the
+        output.
+        """
         if self.options.role == "draft model" and all(quantize.in_floats(one) for _, one in self.source.stored()):
             return self.options.draft_quantization
         return self.options.quantization

@@ -1,4 +1,8 @@
-"""The inputs that a compiled pass needs besides token ids if one of its sequences has images."""
+"""Builds the inputs that the packed (CPU) engine's C pass needs, besides token ids, for sequences with images.
+
+These are the images' embeddings, the end of each token's image for bidirectional attention, and the angles of M-RoPE. A
+*segment* is one request's new tokens, and an *image span* is a run of tokens that stand for an image.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,7 +16,7 @@ from dspark.models.segments import ImageSpan, Segment
 from dspark.native import step_library
 
 PADDING_TOKEN = 0
-"""The id that stands for an image token. The small Gemma 4 models read its per-layer inputs."""
+"""The id that replaces an image token. The small Gemma 4 models read this id's per-layer embeddings."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +30,7 @@ class ImageInputArrays:
     angles: np.ndarray | None
     """The cosines and the sines, or None for a model without M-RoPE."""
     block_angles: np.ndarray | None
-    """The same for the first position of each token's block, or None for a model without an indexer."""
+    """The angles of the first position in each token's block of sparse attention, or None for a dense model."""
 
     def describe(self) -> step_library.ImageInputs:
         """Return the structure that the compiled pass reads."""

@@ -1,16 +1,15 @@
 """Finds the KV heads whose outlier channels would spoil an 8-bit KV cache, and builds a transform for each.
 
-`native/step/attention/kv_transform.h` explains and applies the transforms. A head's transform depends only on the
-weights of its own keys, so it is the same for every request, and on every rank that holds the head.
+A *transform* evens out a head's keys before they are quantised. It has channel scales for large rows of the key
+projection and large weights of the key norm, *centres* that are subtracted for a large bias, and a Walsh-Hadamard
+transform for outliers that depend on the text. `native/step/attention/kv_transform.h` applies it.
 
-Heads without a key bias or extreme outliers get none. The planner may choose 8 bits by itself, so an upgrade must keep
-their bits.
+The magnitudes of the channels are estimated at load, by sending fixed random inputs through the input norm, the key
+projection and the key norm. So a transform depends only on the head's weights, and is the same for every request and on
+every rank. NumPy's complex arithmetic and BLAS are avoided, because their last bits depend on the processor.
 
-The sizes of the channels are estimated at load, by sending fixed random inputs through the input norm, the key
-projection and the key norm. Channel scales are for large rows of the projection and large weights of the key norm,
-centres for a large bias, and the Walsh-Hadamard transform for outliers that depend on the text.
-
-NumPy's complex arithmetic and BLAS are avoided here, because their last bits depend on the processor.
+Heads without a key bias or extreme outliers get no transform. The memory planner may choose an 8-bit cache by itself,
+so their bits must stay the same as in earlier releases.
 """
 
 import ctypes
@@ -25,9 +24,9 @@ from dspark.native.portable_math import cos_and_sin
 from dspark.native.step_library import BLOCK, DecoderLayer, KvTransform, Matrix, Network
 
 _KV_SPLIT = 512
-"""KV_SPLIT of softmax.h."""
+"""The number of positions that attention reads as one piece, which is KV_SPLIT in softmax.h."""
 _PROBE_COUNT = 32
-"""The number of inputs from which the size of a pair of channels is estimated, to about a tenth."""
+"""The number of random inputs, which estimates the magnitude of a pair of channels to about 10 %."""
 _OUTLIER_RATIO = 10
 """A channel that is this many times as large as its head's median leaves the others under five of their eight bits.
 

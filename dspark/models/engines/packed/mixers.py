@@ -1,10 +1,12 @@
-"""Reorders the tensors of mixers into the layout that `native/step/layers/hyper_connections.h` reads.
+"""Reorders the weights of hyper-connections for the CPU kernels in `native/step/layers/hyper_connections.h`.
 
-No matrix changes a value.
+A model such as Qwen4 has several residual *streams*. A *mixer* gates them into the input of an attention or MLP, with
+the tensors `down`, `up` and `inject` (`config.HyperConnections` has the formulas). `down` and `up` keep their values.
 
-- `down` is one matrix for each stream.
-- `up` has the same 32 outputs of all streams together, so that a thread gates and averages them as it reads on.
-- `inject` has only one output for each stream, and is kept as vectors in fp32, because a panel would be mostly padding.
+- `down` becomes one matrix for each stream.
+- `up` gets the same 32 outputs of all streams together, so that a thread can gate and average them in one sweep.
+- `inject` has only one output for each stream, and becomes fp32 vectors. As a matrix, it would be padded to a whole
+  *panel*, the kernels' SIMD group of outputs.
 """
 
 from collections.abc import Mapping

@@ -1,7 +1,7 @@
-"""Which targets the native pass computes.
+"""Decides whether the packed engine, whose C kernels run on CPUs, can compute a model.
 
-The list names what it implements, not what it lacks: a new field of `DecoderConfig` sends its models to torch until the
-pass knows it.
+`_IMPLEMENTED` lists the fields of `DecoderConfig` that the kernels obey. It is an allow list, so that a model which
+uses a new field goes to the torch engine until the kernels support that field.
 """
 
 from dataclasses import fields
@@ -67,7 +67,7 @@ _IMPLEMENTED = frozenset(
 
 
 def obstacle(config: DecoderConfig) -> str | None:
-    """Why this target cannot run from packed weights; None where it can."""
+    """Return why the packed engine cannot run this model, or None if it can."""
     if not packed_network.is_supported(config):
         return "the native pass needs the compiled library and sizes that are multiples of 32"
     used = {field.name for field in fields(config) if getattr(config, field.name) != field.default}

@@ -1,7 +1,11 @@
-"""A decoder whose weights stay packed, and the native passes over it: what a target and a drafter have in common.
+"""Calls dspark's C kernels for a decoder's forward pass on a CPU. Targets and drafters both build on this.
 
-The weights keep the codes and scales of their file (see `dspark/native/step/matmul/weight_layout.h`), activations are
-integers within blocks of 32, and keys and values are floats or integers. A token's results depend on its request alone.
+The weights stay *packed*: they keep the quantisation of their file, and are reordered into *panels*, the kernels'
+interleaved SIMD layout (`dspark/native/step/matmul/weight_layout.h`). Activations are integers in blocks of 32, and
+keys and values are floats or integers. A token's results do not depend on the rest of the batch.
+
+A *segment* is one request's new tokens, a *slot* is its part of the KV cache, and *taps* are the hidden states that a
+drafter reads. The C code checks no bounds, so this module validates every input.
 """
 
 import ctypes
@@ -33,7 +37,7 @@ from dspark.system import MUST_COMMIT
 
 @dataclass(frozen=True, slots=True)
 class PassResult(ForwardResult):
-    """A `ForwardResult` with `hidden`, the input of the LM head: [tokens whose logits were requested, d]."""
+    """A `ForwardResult` with `hidden`, the input of the LM head: [tokens whose logits were requested, hidden]."""
 
     hidden: np.ndarray
     residual: np.ndarray
@@ -62,8 +66,8 @@ class PackedNetwork:
 
     Args:
         stored: the tensors of the checkpoint.
-        rings: its KV caches keep only the window in sliding-window layers.
-        narrow: the projections, and "head", whose activations may have 8 bits.
+        rings: whether sliding-window layers keep only their window, in ring buffers.
+        narrow: the projections, and "head", whose input activations may have 8 bits instead of 16.
         instructions: one of `step_library.usable_instructions()`.
         threads: the threads of a pass, by default `step_library.threads()`.
         share: the part of a larger network that `config` and `stored` describe.
@@ -96,7 +100,7 @@ class PackedNetwork:
         self.thread_tuner: ThreadTuner | None = None
         self.panels = Panels(stored, instructions, memory)
         self._assembly = NetworkBuilder(config, stored, self.panels, narrow)
-        self._numbers = AlignedBuffer(np.int32)
+        self._int32_arguments = AlignedBuffer(np.int32)
         self._places = AlignedBuffer(np.int64)
         self._scratch = AlignedBuffer(np.uint8)
         self._taps = AlignedBuffer(np.uint16)
@@ -122,7 +126,7 @@ class PackedNetwork:
             self._work.group = ctypes.pointer(group)
         self._network = self._assembly.network(names, positions, rings)
         self.layers: list[step_library.DecoderLayer] = [self._network.layers[index] for index in range(config.layers)]
-        """The structures that passes read of the layers, in which a block drafter fills in its own fields."""
+        """The layers' C structures, in which a DSpark or DFlash drafter sets further fields."""
 
     def add_kv_transforms(self) -> bool:
         """Prepare the network for 8-bit KV caches, and for no others. Return whether any KV head needs a transform."""
@@ -130,7 +134,7 @@ class PackedNetwork:
         return self._kv_transforms.head_count > 0
 
     def forget_file(self) -> None:
-        """All weights are packed: nothing of the file is needed any more."""
+        """Release the file's tensors, once all weights are packed."""
         self._assembly.forget_file()
         self.panels.forget_file()
 
@@ -185,10 +189,10 @@ class PackedNetwork:
         numbers = [*tokens, *wanted, *tap_layers]
         count = len(wanted)
         given = len(numbers)
-        buffer = self._numbers.take(given + count)
+        buffer = self._int32_arguments.take(given + count)
         buffer[:given] = numbers
         width = padded(vocabulary)
-        first = self._numbers.address
+        first = self._int32_arguments.address
         tapped_layers = map(layer_of_tap, tap_layers)
         taps_width = sum(hidden_size if layer < self.config.layers else residual_width for layer in tapped_layers)
         taps = self._taps.take(rows * taps_width).reshape(rows, -1)
@@ -198,6 +202,7 @@ class PackedNetwork:
         if self.config.hyper_connections and before is not None:
             residual = self._streams.take(count * residual_width).reshape(count, residual_width)
             work.streams = self._streams.address
+        # Token ids, logit rows, tap layers and argmaxes lie one after the other, in int32.
         work.tokens = first
         work.logit_rows = first + 4 * rows
         work.tap_layers = first + 4 * (rows + count)
@@ -237,8 +242,8 @@ class PackedNetwork:
         tokens = self._take_inputs(segments)
         if min(tokens) < 0 or max(tokens) >= self.config.vocab_size:
             raise ValueError("a token id is outside the vocabulary")
-        self._numbers.take(len(tokens))[:] = tokens
-        work.tokens = self._numbers.address
+        self._int32_arguments.take(len(tokens))[:] = tokens
+        work.tokens = self._int32_arguments.address
         work.tap_count = 0
         work.logit_count = 0
         without_layers = step_library.Network(
@@ -284,7 +289,7 @@ class PackedNetwork:
         self._work.work_ns = None if work_ns is None else ctypes.pointer(work_ns)
 
     def read_weights(self) -> int:
-        """Read as many bytes of the panels as a pass of one token does, and compute nothing; returns how many."""
+        """Benchmark reading the weights of a one-token pass, without computing. Return their bytes."""
         size = sum(outputs * matrix.column_bytes for matrix, outputs in pass_costs.matrices_per_token(self._network))
         self.read_bytes(size)
         return size
@@ -305,7 +310,7 @@ class PackedNetwork:
         self._work.expert_bytes = None if total is None else ctypes.pointer(total)
 
     def only_multiply(self, rows: int) -> int:
-        """Do as many products of bytes as a pass of so many tokens does, and read nothing; returns how many."""
+        """Benchmark the int8 multiplications of a pass of `rows` tokens, without reading. Return their number."""
         count = rows * sum(
             outputs * matrix.in_features for matrix, outputs in pass_costs.matrices_per_token(self._network)
         )
@@ -317,11 +322,11 @@ class PackedNetwork:
         self.panels.native.dspark_step_benchmark_multiply(self.panels.code, count, in_floats, self.threads)
 
     def vector(self, name: str) -> int:
-        """Address of a vector in fp32, which stays alive as long as this."""
+        """Return the address of a vector's fp32 copy, which lives as long as this network."""
         return self._assembly.vector(name)
 
     def _place(self, cache: PackedCache, places: Sequence[tuple[int, int, int]]) -> None:
-        """Say where the tokens go: (slot, start, count). Native code writes where it is told, so they must fit."""
+        """Validate each segment's (slot, start, count), and write it into the arguments of the C pass."""
         max_positions = min(cache.length, self.positions)
         rows = 0
         fields: list[int] = []

@@ -1,4 +1,8 @@
-"""Counts what a packed pass reads and multiplies, for the thread tuner and the benchmarks."""
+"""Counts the weights that a pass of the packed (CPU) engine reads, and its multiplications (*products*).
+
+The thread tuner needs these counts to compare the times of passes with different shapes, and benchmarks to compute
+bandwidth. `network` is the C structure that describes the loaded model. A *segment* is one request's new tokens.
+"""
 
 from collections.abc import Iterator, Sequence
 

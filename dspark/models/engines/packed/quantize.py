@@ -1,6 +1,8 @@
-"""Fewer bits for a target that is stored in floats: each matrix is quantised when it is packed, norms stay.
+"""Quantises a float checkpoint at load, for the packed (CPU) engine's `--quantization` and for draft models.
 
-The formats are GGUF's own, so that the compiled pass reads them like those of a file.
+`quantized` only marks each matrix with its new format, as `packed_kind`. `rows_in` converts it later, while the weights
+are loaded piece by piece. Vectors such as norms stay in floats. The formats are GGUF's, so the kernels read them as
+they read a quantised file.
 """
 
 from collections.abc import Iterable, Iterator
@@ -33,10 +35,10 @@ _CHUNK_WEIGHTS = 1 << 22
 
 
 def quantized(stored: Iterable[tuple[str, StoredTensor]], quantization: str) -> Iterator[tuple[str, StoredTensor]]:
-    """Yield the tensors, with each matrix marked for its new format. `quantization` is 'none', 'int8', 'int4' or
-    `FIVE_BITS`.
+    """Yield the tensors, with each matrix marked for its new format.
 
-    Raises ModelConfigError for matrices that are quantised already: doing it twice would lose twice.
+    `quantization` is "none", "int8", "int4" or `FIVE_BITS`. Raises ModelConfigError for a matrix that is quantised
+    already, because the errors would add up.
     """
     for name, tensor in stored:
         if len(tensor.shape) != 2 or quantization == NONE or name.endswith(_KEPT):
@@ -58,15 +60,16 @@ def _choose_format(name: str, quantization: str) -> Kind:
 
 
 def expanded(stored: Iterable[tuple[str, StoredTensor]]) -> Iterator[tuple[str, StoredTensor]]:
-    """The same tensors, the quantised ones marked to become fp32. Weights in floats of any width meet activations in
-    fp32, and widen without loss, so they stay.
+    """Yield the tensors for `--dtype fp32`, with the quantised ones marked to become fp32.
+
+    Tensors in fp16 or bf16 stay, because the kernels widen them without loss.
     """
     for name, tensor in stored:
         yield name, tensor if in_floats(tensor) else replace(tensor, packed_kind=int(Kind.F32))
 
 
 def in_floats(tensor: StoredTensor) -> bool:
-    """Whether it can be quantised."""
+    """Return whether the tensor is stored in floats, and so can be quantised."""
     return tensor.kind in _FLOATS
 
 
@@ -76,7 +79,7 @@ def is_quantized(tensor: StoredTensor) -> bool:
 
 
 def rows_in(tensor: StoredTensor, kind: int) -> np.ndarray:
-    """The rows of a matrix in another format, as bytes."""
+    """Convert a matrix to the GGUF format `kind`, and return its rows as bytes."""
     rows, inputs = tensor.shape
     native = step_library.library()
     if native and tensor.kind == Kind.BF16 and kind in _NATIVE_BITS and inputs % step_library.BLOCK == 0:
@@ -92,7 +95,7 @@ def rows_in(tensor: StoredTensor, kind: int) -> np.ndarray:
         return blocks.reshape(rows, -1)
     if (tensor.kind, kind) == (Kind.F32, Kind.F16) and tensor.factors is None:  # this saves two copies for FP8
         return tensor.data.view(np.float32).astype(np.float16).view(np.uint8)
-    # Some at a time: a head in fp32 can be as large as all layers in 4 bits.
+    # Convert in pieces, because an LM head in fp32 can be as large as all layers in 4 bits.
     step = max(1, _CHUNK_WEIGHTS // inputs)
     pieces = (tensor.rows(slice(first, first + step)) for first in range(0, rows, step))
     return np.concatenate([gguf.quantize(as_floats(piece), Kind(kind)).view(np.uint8) for piece in pieces])

@@ -1,7 +1,14 @@
-"""The memory of keys and values in the compiled pass; `native/step/attention/kv_cache.h` has their layout.
+"""The memory of the packed (CPU) engine's KV cache, and the copies of its entries for the prefix cache.
 
-That layout depends on the instruction set. Saved KV entries always have AVX2's, so that they pass between processors:
+Each request's *slot* reserves virtual memory for the full context, and takes pages only as positions are written. Some
+systems need an explicit commit first (`MUST_COMMIT`). A *stripe* is one contiguous run along a slot's positions, such
+as the keys of one head.
+
+Keys and values lie in *panels*, which interleave as many columns as the instruction set computes at once
+(`native/step/attention/kv_cache.h`). Saved entries always have AVX2's layout, so that any processor can restore them:
 panels of 16 columns, and 8-bit keys with an offset of 128.
+
+An *indexer* belongs to block-sparse attention, and has a raw key per position and a key per block.
 """
 
 import math

@@ -1,5 +1,8 @@
 """Joins the KV entries and states that pipeline stages have saved into those of the whole target, and splits them.
 
+The prefix cache offloads (*saves*) them to host memory or disk. A *cut* is the range of layers of each pipeline stage,
+and a *share* is what one stage has saved: a header and an array of bytes.
+
 The bytes that `rows`, `states` and `rings` save are a series of *sections*, such as all keys and then all values.
 Within a section, the layers follow each other. So a section of the whole target is that section of each pipeline stage
 in turn:

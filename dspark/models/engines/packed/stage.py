@@ -1,10 +1,11 @@
-"""One pipeline stage of a packed target: some consecutive layers, with a KV cache of their own.
+"""One pipeline stage of a model on the packed (CPU) engine: some consecutive layers, and their KV cache.
 
-The residual stream enters and leaves in fp32, so a chain of pipeline stages computes the bits of the whole target.
+The residual stream enters and leaves in fp32, so the pipeline stages together compute the same bits as one process. The
+last stage also has the embedding and the LM head. A *segment* is one request's new tokens.
 
-A layer's tap is written by the pipeline stage that has the next layer, because with hyper-connections it is the output
-of that layer's mixer. Qwen4's n-gram table is read by the one that has its layer, because the hash needs a slot's last
-tokens, which are part of that recurrent state.
+A *tap* is a layer's output that a drafter reads. It is written by the stage that has the next layer, because with
+hyper-connections that layer mixes it from the residual streams. Qwen4's n-gram table is read by the stage that has the
+n-gram layer, because the hash needs a request's last tokens, which are part of that stage's recurrent state.
 """
 
 from collections.abc import Mapping, Sequence

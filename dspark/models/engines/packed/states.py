@@ -1,7 +1,11 @@
-"""The recurrent states of the compiled pass, and the recent inputs that it reads again after a rollback.
+"""The memory of Gated DeltaNet's recurrent states in the packed (CPU) engine, with a *slot* for each request.
 
-`native/step/layers/delta_net.h` and `layers/ngram_embedding.h` read them. A state lies in panels whose width depends
-on the instruction set, but is saved in those of `saved_panels`, so that it passes between processors.
+A state cannot forget a rejected draft. So it lags behind its sequence, and ring buffers keep the inputs of the later
+tokens, which the next pass replays (`dspark.models.rollback`). `native/step/layers/delta_net.h` and
+`layers/ngram_embedding.h` read this memory.
+
+A state lies in *panels*, which interleave as many `columns` as the instruction set computes at once. The prefix cache
+saves it in panels of `SAVED_COLUMNS`, so that any processor can restore it.
 """
 
 import numpy as np

@@ -1,7 +1,10 @@
-"""A target whose weights stay packed: one native call is a whole pass, from token ids to logits and taps.
+"""The packed engine's model behind the `Target` interface that the scheduler calls (`segments.py`).
 
-It takes the place of `TorchTarget` on CPUs, and needs no torch. Text with and without
-speculation, alone and in a batch, is the same: see `network.py`.
+It replaces `TorchTarget` on CPUs, and needs no torch. The weights stay *packed* in the quantisation of their file, and
+one C call runs a whole pass, from token ids to logits and *taps*, the hidden states that a drafter reads. A *slot* is
+one request's part of the KV cache, and a *segment* is its new tokens.
+
+The kernels are batch-invariant, so the output is the same with and without speculation, alone and in a batch.
 """
 
 import ctypes
@@ -32,7 +35,10 @@ from dspark.models.shapes import check_target
 from dspark.native.step_library import INSTRUCTIONS, PANEL_COLUMNS
 
 _PROJECTIONS = frozenset({"q", "k", "v", "out", "gate", "up", "down", "attention_gate", "qkv", "z", "mixer", "ngrams"})
-"""The indexer is not among them, because its rounding decides which positions a token attends to."""
+"""The projections that may have 8-bit activations. Sparse attention's indexer is left out.
+
+Its rounding would change which positions a token attends to.
+"""
 
 
 def _narrow_products(head: StoredTensor) -> frozenset[str]:
@@ -44,7 +50,7 @@ def _narrow_products(head: StoredTensor) -> frozenset[str]:
 
 
 class PackedTarget:
-    """A loaded target. Not thread-safe: the engine thread owns it. Results are valid until the next pass.
+    """A loaded target. It is not thread-safe, and its results are valid until the next pass.
 
     Args:
         stored: the tensors, by their Hugging Face names.
@@ -85,7 +91,7 @@ class PackedTarget:
         self.int16_kv = int16_kv
         positions = min(config.max_context, max_positions or config.max_context)
         self.description = ModelDescription.of_decoder(config, kv_bytes, compiled=True, positions=positions)
-        if share is not None:  # the ranks' plans carry neither embeddings nor trees
+        if share is not None:  # the messages that start a pass on other ranks carry no images or trees
             self.description = replace(self.description, takes_images=False, computes_trees=False)
         embedding = "model.embed_tokens.weight"
         head = embedding if config.tied_embeddings else "lm_head.weight"
@@ -131,7 +137,7 @@ class PackedTarget:
         cache.copy_rows(source, slot, count, start)
 
     def restrict_logits(self, ids: np.ndarray) -> None:
-        """Compute only a shortlist's logits from now on, as `PackedNetwork.restrict_logits` describes."""
+        """Compute only these tokens' logits from now on, as `PackedNetwork.restrict_logits` describes."""
         self._network.restrict_logits(ids)
 
     def saved_bytes(self, cache: PackedCache, count: int) -> int:
@@ -202,7 +208,7 @@ class PackedTarget:
         if isinstance(rings := cache.states, PackedRings) and any(
             len(one.tokens) > self.config.ring_spare_tokens for one in segments
         ):
-            rings.tracker.plan(segments)  # what it refuses changes nothing
+            rings.tracker.plan(segments)  # this raises for a bad segment before the first pass changes anything
             return self._run_passes(cache, rings.passes(segments), tap_layers, logit_rows)
         return self._network.run(cache, segments, tap_layers=tap_layers, logit_rows=logit_rows, best=True)
 

@@ -21,7 +21,7 @@ from dspark.process.hardware import topology
 logger = logging.getLogger(__name__)
 
 MIN_LARGE_BATCH_TOKENS = 64
-"""Smaller batches stay on the fast cores. They are nearer to the memory's limit, and their stages are short."""
+"""Smaller batches stay on the fast cores, since they are nearly memory-bound and synchronise their threads often."""
 MIN_SPEEDUP = 1.05
 """The speed-up for which the efficiency cores are worth their power."""
 KEPT_TRIALS = 3
@@ -31,7 +31,7 @@ KEPT_PASSES = 8
 TRIAL_BACKOFF = 4
 """The factor by which the interval between trials grows whenever one confirms the choice."""
 MAX_TRIAL_INTERVAL_PASSES = 64
-"""The most passes between two trials. Trials that take twice as long as those then cost 1.5 % of the time."""
+"""The most passes between two trials. A trial that takes twice as long as a pass then costs 1.5 % of the time."""
 MAX_SHAPE_RATIO = 1.3
 """Two batches are similar if neither their tokens nor their work per token differ by a larger factor."""
 

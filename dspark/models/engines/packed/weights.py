@@ -1,11 +1,11 @@
-"""Weights in the order in which the compiled pass reads them, and as their file has them, unless they are marked.
+"""Loads weight matrices into the memory layout of the packed engine's CPU kernels.
 
-A `StoredTensor` is a matrix of a GGUF file or of a safetensors checkpoint, byte for byte. `Panels` puts them in groups
-of outputs (`dspark/native/step/matmul/weight_layout.h`), which is about as quick as reading them, so nothing is kept on
-disk. No value changes, except in a matrix whose `packed_kind` names another format.
+To *pack* a matrix is to reorder it into *panels*: groups of outputs that are interleaved for SIMD
+(`dspark/native/step/matmul/weight_layout.h`). The matrix keeps the quantisation of its file, unless its
+`StoredTensor.packed_kind` names another format. Packing is about as quick as reading, so nothing is cached on disk.
 
-A file is packed in pieces, each of which is a whole expert if that is larger and must be converted or copied first. The
-disk reads ahead meanwhile, and each piece's pages of the mapped file then leave the process.
+A file is packed in pieces, so that the weights are never in memory twice. A piece is a whole expert if that is larger
+and must be converted or copied first. The disk reads ahead meanwhile, and each piece's mapped pages are then released.
 """
 
 import math
@@ -26,14 +26,14 @@ from dspark.native.step_library import padded
 from dspark.process.memory import huge_pages
 from dspark.system import address_of, anonymous_memory, decommit
 
-_HUGE_PAGE = huge_pages.SIZE
-_LINE = 64
-_PIECE = 1 << 23
-"""About so many bytes of a matrix are packed at a time. Only those are in memory twice."""
+_HUGE_PAGE_BYTES = huge_pages.SIZE
+_CACHE_LINE_BYTES = 64
+_PIECE_BYTES = 1 << 23
+"""The approximate bytes of a matrix that are packed at a time."""
 _MAX_POPULATING_THREADS = 3
 """The threads that fault in memory beside the packer's caller. Together they cover the huge pages of one piece."""
 _Q2_0_MERGED = 255
-"""The packer's number for Q2_0 of which it keeps only one scale for every 128 weights."""
+"""The C packer's format id for Q2_0 whose neighbouring blocks have equal scales, so that one scale serves both."""
 
 type _ScratchUser = step_library.PassArgs | step_library.MatmulArgs | step_library.MoeArgs | step_library.EncoderArgs
 
@@ -50,31 +50,31 @@ def in_pairs(values: np.ndarray, head_dim: int, rotated: int = 0) -> np.ndarray:
 
 
 class AlignedBuffer:
-    """Memory that native code reads or writes from call to call; it begins at a cache line, and grows when asked."""
+    """A reusable buffer for C code. It begins at a cache line, and grows on demand without keeping its contents."""
 
     def __init__(self, dtype: type) -> None:
         self.array: np.ndarray = np.empty(0, dtype)
         self.address = 0
 
     def take(self, size: int) -> np.ndarray:
-        """The first `size` items. Read `address` after this."""
+        """Return the first `size` items. This may move the buffer, so read `address` afterwards."""
         if size > len(self.array):
             memory = anonymous_memory(size * self.array.itemsize)
             self.array, self.address = np.frombuffer(memory, self.array.dtype), address_of(memory)
         return self.array[:size]
 
     def lend(self, work: _ScratchUser, size: int) -> None:
-        """Become the scratch memory of `work`, with `size` bytes."""
+        """Make this buffer the scratch memory in the C arguments `work`, with `size` bytes."""
         self.take(size)
         work.scratch = self.address
         work.scratch_bytes = size
 
 
 class Panels:
-    """All matrices of a model in one piece of memory, in huge pages where the system has them.
+    """All packed matrices of a model in one allocation, in huge pages where the system has them.
 
-    `instructions` is one of `step_library.usable_instructions()`, by default the best. Its vectors set a panel's width.
-    `memory` is used if it is large enough.
+    `instructions` is one of `step_library.usable_instructions()`, by default the best. Its SIMD width sets a panel's
+    width. `memory` was allocated in advance, and is used if it is large enough.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class Panels:
                 raise ModelConfigError(
                     f"{name} is stored in GGUF format {tensor.kind}, which is not supported: use a Q8_0 or Q4_K_M file"
                 )
-            size += matrix_bytes + -matrix_bytes % _LINE
+            size += matrix_bytes + -matrix_bytes % _CACHE_LINE_BYTES
         self.size = 0
         """The bytes that are packed so far. Q2_0 may leave the end of the memory unused, which then takes no pages."""
         cleared_bytes = memory.end_clearing() if memory else 0
@@ -113,18 +113,18 @@ class Panels:
     def _start_populator(self, cleared_bytes: int, size_bytes: int) -> huge_pages.Populator | None:
         """Start to fault in the rest of the memory, unless the packer would do that as quickly by itself."""
         thread_count = min(step_library.threads() - 1, _MAX_POPULATING_THREADS)
-        if size_bytes - cleared_bytes <= _PIECE or thread_count == 0 or not huge_pages.are_offered():
+        if size_bytes - cleared_bytes <= _PIECE_BYTES or thread_count == 0 or not huge_pages.are_offered():
             return None
-        whole_pages = range(self.base + cleared_bytes, self.base + size_bytes - size_bytes % _HUGE_PAGE)
+        whole_pages = range(self.base + cleared_bytes, self.base + size_bytes - size_bytes % _HUGE_PAGE_BYTES)
         return huge_pages.Populator(self.memory, whole_pages, thread_count)
 
     def forget_file(self) -> None:
-        """Every matrix is packed: the file's own bytes are not needed any more."""
+        """Release the file's tensors and the unused memory, once every matrix is packed."""
         self._stored = {}
         if self._populator is not None:
             self._populator.stop()
         if self._populator is not None or self._is_written_ahead:  # either may reach the end that Q2_0 leaves unused
-            unused_offset = self.base - address_of(self.memory) + self.size + -self.size % _HUGE_PAGE
+            unused_offset = self.base - address_of(self.memory) + self.size + -self.size % _HUGE_PAGE_BYTES
             decommit(self.memory, unused_offset, len(self.memory) - unused_offset)
 
     def matrix(self, name: str, heads: int = 0, narrow: bool = False, rotated: int = 0) -> step_library.Matrix:
@@ -145,7 +145,7 @@ class Panels:
         if not is_merged:
             self._pack_in_pieces(matrix, tensor, kind, heads, rotated)
         end = offset + padded(matrix.out_features) * matrix.column_bytes
-        self.size = max(self.size, end + -end % _LINE)
+        self.size = max(self.size, end + -end % _CACHE_LINE_BYTES)
         return matrix
 
     def _pack_in_pieces(
@@ -158,7 +158,7 @@ class Panels:
         unit = math.lcm(head, step_library.BLOCK)  # whole heads and whole panels
         if isinstance(tensor.storage, StackedTensors) and tensor.storage.rows % unit == 0:
             unit = tensor.storage.rows  # an expert that two pieces share would be converted twice
-        step = unit * max(1, _PIECE // max(packed_bytes(one, (unit, inputs)) for one in (kind, tensor.kind)))
+        step = unit * max(1, _PIECE_BYTES // max(packed_bytes(one, (unit, inputs)) for one in (kind, tensor.kind)))
         matrix.out_features = 0
         for first in range(0, rows or 1, step):
             piece = tensor.rows(slice(first, first + step))
@@ -181,13 +181,13 @@ class Panels:
         threads = step_library.threads()
         if self._populator is not None:
             end = matrix.panels + self.native.dspark_step_matrix_bytes(packer, len(rows), matrix.in_features)
-            self._populator.populate_until(end + _PIECE)  # the pages that were claimed last are not ready yet
+            self._populator.populate_until(end + _PIECE_BYTES)  # the pages that were claimed last are not ready yet
         self.native.dspark_step_pack(self.code, matrix, packer, rows.ctypes.data, rows.shape[1], grid, threads)
         matrix.panels = start
         matrix.out_features += packed_rows
 
     def product(self, weight: step_library.Matrix, x: np.ndarray, threads: int = 1) -> np.ndarray:
-        """x [rows, inputs] @ weight^T in fp32, as a pass computes it: for checks."""
+        """Return x [tokens, inputs] @ weight^T in fp32, with the arithmetic of a forward pass."""
         x = np.ascontiguousarray(x, np.float32)
         out = np.empty((len(x), padded(weight.out_features)), np.float32)
         scratch = AlignedBuffer(np.uint8)
@@ -255,8 +255,10 @@ def _prepare_timed_matmul(instructions: str) -> Callable[[], np.ndarray]:
 
 
 def _known_products(instructions: str) -> np.ndarray:
-    """Some products in each kind of arithmetic. The activations are small whole numbers beside one of 127, which every
-    form holds exactly, so narrow products equal wide ones."""
+    """Return the results of a few fixed matmuls in each number format, for comparing instruction sets.
+
+    The activations are small integers, and each block's largest is 127. So 8 bits hold them exactly, as 16 bits do.
+    """
     values = np.sin(np.arange(32 * 64, dtype=np.float32)).reshape(32, 64)
     x = np.arange(5 * 64).reshape(5, 64) * 37 % 31 - 15
     x[:, ::32] = 127

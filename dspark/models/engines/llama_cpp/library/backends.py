@@ -1,4 +1,7 @@
-"""ggml's back ends: the local devices, the devices of RPC servers, and the CPU's thread pool."""
+"""Binds the backend API of ggml, llama.cpp's tensor library: local devices, RPC servers' devices, and CPU threads.
+
+llama-cpp-python does not wrap these functions, so `bind` looks each up by name, with its result and argument types.
+"""
 
 import ctypes
 import weakref

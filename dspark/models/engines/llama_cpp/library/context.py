@@ -3,7 +3,7 @@
 The terms are llama.cpp's. A cell is the KV entry of one position, and a sequence is the set of cells of one text.
 Several sequences can share a cell.
 
-Logits and taps are views of the library's memory, and are valid until the next forward pass.
+Logits and *taps* (hidden states for a drafter) are views of the library's memory, valid until the next forward pass.
 """
 
 import ctypes
@@ -34,7 +34,7 @@ _NO_MEMORY = -2
 _IO_MAGIC = 0xAF143CD8
 """The first word of a saved sequence (`io_magic` in llama-context.cpp)."""
 _DENSE_FALLBACK = "running DENSE attention"
-"""What llama.cpp logs when it computes a model otherwise than it was trained."""
+"""What llama.cpp logs when it falls back to dense attention for a model that was trained with sparse attention."""
 _HEADER_WORDS = 4
 """The 32-bit words that a saved sequence begins with: `_IO_MAGIC`, its id, and the numbers of streams and cells."""
 
@@ -74,7 +74,7 @@ class LlamaContext:
         max_outputs: the maximum number of tokens with logits in one `run`.
         snapshots: how many earlier states a recurrent model keeps for rolling back drafts.
         pin_windows: keep the cells that have left a sliding window, which a rollback or a cached prefix needs.
-            llama.cpp overwrites them unless two sequences share them, so each sequence gets a twin.
+            llama.cpp overwrites them unless two sequences share them, so each sequence gets a second, its twin.
         window_only: give sliding-window layers only one window of cells for each sequence, plus one micro-batch.
         moe_cache_bytes: the VRAM in which to cache experts that stay on the host.
         fields: further fields of `llama_context_params`.

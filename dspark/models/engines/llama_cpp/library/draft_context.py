@@ -1,4 +1,8 @@
-"""The `llama_context` of a drafter, whose input is a hidden state for each token."""
+"""The `llama_context` of a drafter that reads a hidden state with each token, such as an MTP head, EAGLE-3 or DFlash.
+
+An *output* is a token of a pass for which logits are computed. To save transfers, a GPU can select each output's top-k
+logits itself.
+"""
 
 import ctypes
 import weakref
@@ -25,7 +29,7 @@ class DraftContext(LlamaContext):
     """A drafter's KV cache and forward passes.
 
     `target` is the context whose embedding, LM head or KV cache the drafter may read. `is_head` is for an MTP head or
-    Gemma 4's assistant, which give logits for only one token of each sequence.
+    Gemma 4's drafter (its "assistant"), which give logits for only one token of each sequence.
     """
 
     def __init__(

@@ -1,7 +1,9 @@
-"""llama.cpp's libmtmd, which lays out an image's tokens and runs the vision tower of an mmproj file.
+"""Binds llama.cpp's libmtmd, which turns an image into embeddings with the vision tower in an mmproj file.
+
+libmtmd cuts an image into *tiles*, each a grid of tokens, and may put text tokens between them.
 
 The library aborts on many bad inputs, so only the image encoder's child process calls it. The few functions are bound
-here, because the binding's own module ignores `FOLDER_VARIABLE`, and fails if a build lacks any one of its functions.
+here, because llama-cpp-python's module ignores a user's build of llama.cpp, and fails if any function is missing.
 """
 
 import ctypes

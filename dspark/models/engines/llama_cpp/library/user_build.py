@@ -1,4 +1,4 @@
-"""Lets the pinned binding drive a build of llama.cpp that the user provides, usually a newer one.
+"""Lets the pinned llama-cpp-python (the *binding*) drive a build of llama.cpp that the user provides, usually newer.
 
 llama.cpp passes its parameters as structures by value, and a changed layout fails silently. There are two defences:
 

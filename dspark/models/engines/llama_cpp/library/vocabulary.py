@@ -1,4 +1,7 @@
-"""llama.cpp's tokenizer, and what it knows about each token."""
+"""Binds llama.cpp's tokenizer, for vocabularies that dspark's tokenizer cannot read.
+
+A token's *spelling* is its text in the vocabulary, and its *piece* is the bytes that it decodes to.
+"""
 
 import ctypes
 import weakref

@@ -1,5 +1,7 @@
 """Runs llama.cpp's RPC server for one connection, as a lender's child: `python -m ... PORT THREADS DEVICE`.
 
+Its parent is a *lender*, which computes offloaded layers for a server on another machine (`lender.py`).
+
 The server can listen only on a TCP port, which every user of the machine can reach. But it serves one client at a time,
 and logs each client before it reads from it. At that log line, this process exits unless the client is its parent.
 

@@ -1,5 +1,8 @@
 """A proxy on a loopback port of this process, between llama.cpp's RPC client and one server.
 
+The server computes offloaded layers. It is a plain ggml-rpc-server, or a *lender*: a machine that runs `dspark join
+--lend`, and caches weights on its disk. Names in capitals are commands of llama.cpp's RPC protocol.
+
 Connected directly, the client would abort the process when its server is lost, wait one round trip for each output of a
 pass, and offer the server RDMA. The proxy answers for a lost server with placeholders, fetches all outputs of a graph
 together, and hides the offer. It also bounds the graphs that the server keeps, and the time that it may hang.

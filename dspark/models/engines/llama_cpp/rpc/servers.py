@@ -1,6 +1,7 @@
-"""The registry of the RPC servers that this process uses, with one proxy for each.
+"""The registry of the llama.cpp RPC servers to which this process offloads layers, with one `RpcProxy` for each.
 
-A server has the name that the option `rpc` gives it: either HOST:PORT, or the name of a paired lender.
+A server has the name that the option `rpc` gives it. That is either HOST:PORT, or the name of a *lender*: a paired
+machine that runs `dspark join --lend`.
 """
 
 import logging

@@ -1,10 +1,11 @@
-"""A lender's disk cache of the weights that it has received.
+"""A disk cache of received weights, on a machine that computes offloaded layers for another machine (a *lender*).
+
+With it, a model's weights cross the network only once. It replaces llama.cpp's cache, which has no size limit and
+mistakes a truncated file for a complete file.
 
 Each tensor is a file `HASH.DIGEST.tensor`, with the sender's hash and the SHA-256 of its content, which is checked at
-every use. Earlier releases wrote `HASH.tensor`. Such a file is used only if that hash begins its SHA-256, as the
-proxy's hashes do.
-
-It replaces llama.cpp's cache, which has no size limit and mistakes a truncated file for a complete one.
+every use. Earlier releases wrote `HASH.tensor`. Such a file is used only if HASH is a prefix of its SHA-256, as the
+hashes from `RpcProxy` are.
 """
 
 import hashlib

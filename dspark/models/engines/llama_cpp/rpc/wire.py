@@ -1,5 +1,8 @@
 """The part of llama.cpp's RPC protocol that a proxy needs, as of the pinned release.
 
+dspark's proxy (`proxy.py`) sits between llama.cpp's client and a server that computes offloaded layers. A *lender* is
+such a server that dspark runs itself (`lender.py`).
+
 A request is a command byte, the size of the body as a uint64, and the body. Some commands have a reply, which is its
 size as a uint64 and then its bytes.
 

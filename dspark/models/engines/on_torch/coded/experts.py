@@ -1,4 +1,8 @@
-"""The routed experts of one layer, which stay in FP4 on every device."""
+"""The routed experts of one MoE layer, whose weights stay in FP4 (are *coded*) on every device.
+
+This module chooses the implementation: Triton kernels on a GPU, dspark's C kernels on a CPU, and plain torch where
+neither works.
+"""
 
 from collections.abc import Callable, Sequence
 
@@ -15,7 +19,7 @@ RoutedSum = Callable[[Tensor, Tensor, Tensor], Tensor]
 
 
 class CodedExperts:
-    """An expert is `w2 @ (silu(min(w1 @ x, limit)) * clip(w3 @ x, -limit, limit))`.
+    """The experts of a layer. Each computes `w2 @ (silu(min(w1 @ x, limit)) * clip(w3 @ x, -limit, limit))`.
 
     `matrices` are those of the experts `first`, `first + 1` and so on, which this process holds. With `narrow`,
     compiled code on a CPU rounds activations to 8 bits instead of 16.
@@ -46,10 +50,10 @@ class CodedExperts:
             )
 
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
-        """The weighted sum [rows, d] of the experts `chosen` [rows, k] at x [rows, d]; those of others count as zero.
+        """Return the weighted sum [tokens, hidden] of the experts `chosen` [tokens, top-k] for the inputs `x`.
 
-        A row chooses an expert once at most. On a GPU nothing is read on the host and no shape depends on data, so a
-        CUDA graph can hold the call.
+        Experts that another process holds count as zero. A token chooses an expert at most once. On a GPU, nothing is
+        read on the host and no shape depends on data, so a CUDA graph can capture the call.
         """
         if x.shape != (len(chosen), self._width) or chosen.ndim != 2 or chosen.shape != weights.shape:
             shapes = [list(tensor.shape) for tensor in (x, chosen, weights)]
@@ -58,7 +62,7 @@ class CodedExperts:
 
 
 def on_gpu(matrices: Stacked, first: int, gating: Gating, dtype: torch.dtype) -> RoutedSum:
-    """Triton's kernels, once they have been compiled for this card and have agreed with plain torch on it."""
+    """Return the Triton implementation if it compiles for this GPU and agrees with plain torch, else plain torch."""
     plain = experts_on_torch.DenseGpuExperts(matrices, first, gating)
     codes = matrices[0].weights
     width = matrices[2].weights.shape[1]

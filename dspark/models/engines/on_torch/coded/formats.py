@@ -1,7 +1,8 @@
-"""What the bytes of a coded matrix mean. The products' faster twins are held to these functions.
+"""The reference dequantisation of DeepSeek's FP8 and FP4 matrices, against which the fused kernels are tested.
 
-A scale byte b multiplies by 2^(b - 127). FP8 (E4M3) has one for each square tile of weights, FP4 (E2M1) one for 32
-inputs of a row; byte i of an FP4 row has input 2i in its low half.
+A *coded* matrix is a pair of byte arrays: its codes and its scales. A scale byte b multiplies by 2^(b - 127). FP8
+(E4M3) has a scale for each square tile of weights, and FP4 (E2M1) for each 32 inputs of a row. Byte i of an FP4 row has
+input 2i in its low four bits.
 """
 
 from collections.abc import Sequence
@@ -11,7 +12,7 @@ import torch
 from torch import Tensor
 
 FP8_TILE = 128
-"""The usual side of a tile. DeepSeek-V4.1 has 32."""
+"""The usual side of an FP8 tile. DeepSeek-V4.1 has 32."""
 FP4_BLOCK = 32
 
 Coded = tuple[np.ndarray, np.ndarray]
@@ -21,7 +22,7 @@ Expert = Sequence[Coded]
 
 
 def decode_fp8(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor, tile: int = FP8_TILE) -> Tensor:
-    """[out, in] in fp32, from codes [out, in] and scales [out / tile, in / tile], both rounded up."""
+    """Return fp32 [out, in], from codes [out, in] and scales [out / tile, in / tile], both rounded up."""
     check_fp8(weight, scale, tile)
     outputs, inputs = weight.shape
     tiles = _powers(as_tensor(scale)).repeat_interleave(tile, 0).repeat_interleave(tile, 1)
@@ -29,11 +30,11 @@ def decode_fp8(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor, tile: in
 
 
 def decode_fp4(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor) -> Tensor:
-    """[..., out, in] in fp32, from codes [..., out, in / 2] and scales [..., out, in / 32]."""
+    """Return fp32 [..., out, in], from codes [..., out, in / 2] and scales [..., out, in / 32]."""
     check_fp4(weight, scale)
     both = as_tensor(weight)
     codes = torch.stack((both & 15, both >> 4), -1).to(torch.int16)
-    # The three low bits become the lowest of a half's exponent and the highest of its mantissa: 2^-14 of the value.
+    # Placed in an fp16 across the border of exponent and mantissa, the three low bits give 2^-14 times the value.
     values = ((codes & 7) << 9 | (codes & 8) << 12).view(torch.float16).float().mul_(2.0**14)
     return values.reshape(*scale.shape, FP4_BLOCK).mul_(_powers(as_tensor(scale))[..., None]).flatten(-2)
 
@@ -54,13 +55,13 @@ def check_fp4(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor) -> None:
 
 
 def as_bytes(stored: np.ndarray) -> np.ndarray:
-    """The same memory as a plain array of uint8. Only an array whose rows have gaps inside is copied."""
+    """View an array as uint8. It is copied only if its rows are not contiguous."""
     whole_rows = stored.strides[-1] == stored.itemsize
     return (np.asarray(stored) if whole_rows else np.ascontiguousarray(stored)).view(np.uint8)
 
 
 def as_tensor(stored: np.ndarray | Tensor) -> Tensor:
-    """Bytes for torch. An array is copied, because torch has no tensors that are only read, as a mapped file is."""
+    """Return the bytes as a tensor. An array is copied, because it may be a read-only mapping, which torch lacks."""
     return stored if isinstance(stored, Tensor) else torch.from_numpy(as_bytes(stored).copy())
 
 

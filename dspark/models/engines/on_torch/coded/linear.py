@@ -1,6 +1,7 @@
-"""`y = x @ weight.T` for a matrix in FP8 or bf16.
+"""Linear layers `y = x @ weight.T` for a checkpoint's matrices in block-scaled FP8 or in bf16.
 
-On a CPU the matrix stays where it is, in its stored size. A GPU gets it in the dtype of the activations.
+On a CPU, the matrix stays in its mapped file, and is decoded during each matmul, so it takes no more memory than on
+disk. For a GPU, it is decoded once, into the dtype of the activations. `formats.py` describes the codes and scales.
 """
 
 from collections.abc import Callable
@@ -24,7 +25,7 @@ Product = Callable[[Tensor], Tensor]
 """A function that maps x [..., in] to [..., out], in the same dtype."""
 
 _PIECE = 1 << 22
-"""Weights that are decoded at a time, so that no whole matrix ever lies in the host's memory as floats."""
+"""The number of weights that are decoded at a time, so that no whole matrix lies in host memory as floats."""
 
 
 def fp8_linear(

@@ -1,7 +1,9 @@
-"""The compiled products of a CPU: FP8 and bf16 straight from the stored bytes (`matmul/row_major_matmul.h`), and
-experts from panels, by the stages of the packed pass (`layers/moe.h`).
+"""Calls dspark's C kernels from torch, for CPU matmuls with weights that stay in FP8, bf16 or FP4.
 
-They run on torch's threads, and a row has the same bits in any batch.
+FP8 and bf16 matrices are read straight from their stored bytes (`matmul/row_major_matmul.h`). FP4 experts are repacked
+into *panels*, the kernels' interleaved SIMD layout, and run as in the packed engine (`layers/moe.h`).
+
+The kernels run on torch's threads, and a token has the same bits in any batch.
 """
 
 import mmap
@@ -24,7 +26,7 @@ _MATRICES = "gate", "up", "down"
 
 
 def takes(inputs: int) -> bool:
-    """Whether `CodedCpuProduct` supports a matrix with so many inputs: see `row_major_matrix` in step.h."""
+    """Return whether `CodedCpuProduct` supports so many inputs. `row_major_matrix` in step.h has the rule."""
     return step_library.library() is not None and inputs % 128 == 0
 
 
@@ -33,7 +35,7 @@ def takes_experts() -> bool:
 
 
 class CodedCpuProduct:
-    """`y = x @ weight.T` for FP8 codes with the scales of their tiles, or for the bytes of bf16 without."""
+    """A linear layer for FP8 codes with a scale for each square `tile`, or for bf16 bytes without `scales`."""
 
     def __init__(
         self, codes: np.ndarray, scales: np.ndarray | None = None, tile: int = 0, instructions: str | None = None
@@ -51,7 +53,7 @@ class CodedCpuProduct:
             self._matrix.scale_stride = scales.strides[0]
         self._outputs = len(codes)
         self._inputs = codes.shape[1] // (2 if scales is None else 1)
-        # A mapped file is read now, not by the first round.
+        # Touch each page of a mapped file now, so that the first request does not wait for the disk.
         (codes.reshape(1, -1) if codes.flags.c_contiguous else codes)[:, :: mmap.PAGESIZE].max(initial=0)
 
     def __call__(self, x: Tensor) -> Tensor:
@@ -67,7 +69,7 @@ class CodedCpuProduct:
 
 
 class ExpertSum:
-    """The compiled form of `CodedExperts`, which has checked all shapes. With `narrow`, activations have 8 bits."""
+    """The C implementation of `CodedExperts`, which has checked all shapes. With `narrow`, activations have 8 bits."""
 
     def __init__(
         self, held: Sequence[Expert], first: int, limit: float, narrow: bool, instructions: str | None = None
@@ -75,7 +77,7 @@ class ExpertSum:
         stacks = {name: _stack(column) for name, column in zip(_MATRICES, zip(*held, strict=True), strict=True)}
         self._panels = Panels(stacks, instructions)
         self._scratch = AlignedBuffer(np.uint8)
-        self._asked = step_library.MoeArgs()
+        self._args = step_library.MoeArgs()
         packed = (self._panels.matrix(name, narrow=narrow) for name in _MATRICES)
         self._experts = step_library.ExpertShard(*packed, first, len(held), limit)
         self._panels.forget_file()
@@ -83,17 +85,18 @@ class ExpertSum:
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
         given = [x.float().contiguous(), weights.float().contiguous(), chosen.long().contiguous()]
         y = torch.empty_like(given[0])
-        asked = self._asked
+        args = self._args
         panels = self._panels
-        asked.x, asked.weights, asked.chosen, asked.y = (tensor.data_ptr() for tensor in (*given, y))
-        asked.rows, asked.k = chosen.shape
-        while needed := panels.native.dspark_step_experts(panels.code, self._experts, asked, torch_threads()):
-            self._scratch.lend(asked, needed)
+        args.x, args.weights, args.chosen, args.y = (tensor.data_ptr() for tensor in (*given, y))
+        args.rows, args.k = chosen.shape
+        # The kernel returns 0, or the size of the larger scratch buffer that it needs.
+        while needed := panels.native.dspark_step_experts(panels.code, self._experts, args, torch_threads()):
+            self._scratch.lend(args, needed)
         return y
 
 
 def _stack(matrices: Sequence[Coded]) -> StoredTensor:
-    """One matrix of every expert. Each leaves the file's pages when it has been read, so none is in memory twice."""
+    """Stack one matrix of every expert, lazily, so that the experts are never in memory twice."""
     outputs, blocks = matrices[0][1].shape
 
     @lru_cache(1)  # a piece that is packed may end within a matrix

@@ -1,9 +1,11 @@
-"""A GPU's experts, straight from their FP4 codes or floats, in two Triton kernels.
+"""Fused MoE for a GPU in two Triton kernels, with experts in FP4 or in floats.
 
-A *choice* is a place in `chosen`. Choices are sorted by expert, and a program computes some outputs of one expert for
-all of its choices; that of an expert without any ends at once. So the grids depend on the matrices alone.
+`expand` computes the gate and up projections with the activation, and `contract` the down projection. A *choice* is one
+(token, expert) pair of the routing. Choices are sorted by expert, and a program computes a *band* of one expert's
+outputs for all of its choices. A program whose expert has no choice ends at once. So the launch grids depend only on
+the matrices, and not on the routing.
 
-The router runs on the GPU too, and the host never learns what it chose. A pass therefore still waits only once, and a
+The router runs on the GPU too, and the host never learns what it chose. A pass therefore synchronises only once, and a
 MoE draft model runs in CUDA graphs. A token's results are added in a fixed order, so the same batch always gives the
 same bits.
 """
@@ -23,7 +25,7 @@ CHOICES = 16
 Further choices find the expert's codes in the GPU's cache.
 """
 OPTIONS = {"enable_fp_fusion": True}
-"""Triton warns where this is left to a default that changes."""
+"""The launch options. Triton warns unless this one is given, because its default changes."""
 
 
 @triton.jit
@@ -46,7 +48,7 @@ def _product(codes, scales, bias, outputs, rows, present, INPUTS: tl.constexpr, 
         else:
             both = tl.load(_tile(codes, outputs, step, INPUTS // 2, STEP // 2)).to(tl.uint16)
             code = tl.interleave(both, both >> 4)
-            # As in `decode_fp4`: a half of 2^-14 times the value.
+            # As in `decode_fp4`, these bits are an fp16 of 2^-14 times the value.
             values = ((code & 7) << 9 | (code & 8) << 12).to(tl.float16, bitcast=True).to(tl.float32)
             exponents = tl.load(_tile(scales, outputs, step, INPUTS // 32, STEP // 32)).to(tl.int32)
             powers = (exponents << 23).to(tl.float32, bitcast=True) * 16384.0
@@ -63,7 +65,7 @@ def expand(
     limit, slope, cubic, offset, k,
     INPUTS: tl.constexpr, OUTPUTS: tl.constexpr, STEP: tl.constexpr, BAND: tl.constexpr, CHOICES: tl.constexpr,
 ):  # fmt: skip
-    """between [choices in sorted order, inner] = the `Gating` of their experts at x."""
+    """Write the activations (`Gating`) of each choice to `between` [choices in sorted order, intermediate size]."""
     expert = tl.program_id(1)
     band = tl.program_id(0) * BAND + tl.arange(0, BAND)
     outputs = expert.to(tl.int64) * OUTPUTS + band
@@ -84,7 +86,7 @@ def contract(
     between, parts, choices, bounds, codes, scales, bias, weights,
     INPUTS: tl.constexpr, OUTPUTS: tl.constexpr, STEP: tl.constexpr, BAND: tl.constexpr, CHOICES: tl.constexpr,
 ):  # fmt: skip
-    """parts [choices in their own order, d] = the weighted results of their experts."""
+    """Write each choice's output, times its routing weight, to `parts` [choices in the original order, hidden]."""
     expert = tl.program_id(1)
     band = tl.program_id(0) * BAND + tl.arange(0, BAND)
     outputs = expert.to(tl.int64) * OUTPUTS + band
@@ -100,12 +102,12 @@ def contract(
 
 
 def sizes(inputs: int, outputs: int) -> dict[str, int]:
-    """The constants of a kernel for matrices of this shape: its tiles divide them, so weights need no masks."""
+    """Return a kernel's constants for matrices of this shape. The tiles divide the shape, so weights need no masks."""
     tiles = {"STEP": math.gcd(inputs, 128), "BAND": math.gcd(outputs, 64), "CHOICES": CHOICES}
     return {"INPUTS": inputs, "OUTPUTS": outputs, **tiles}
 
 
-# As a function of torch's, so that what records or counts torch's calls sees the kernels too.
+# The wrapper shows this call to torch function modes, which record or count the calls of a pass.
 @torch.overrides.wrap_torch_function(lambda x, *others: (x,))
 def _parts(x: Tensor, weights: Tensor, choices: Tensor, bounds: Tensor, matrices: Stacked, gating: Gating) -> Tensor:
     gate, up, down = matrices
@@ -123,7 +125,7 @@ def _parts(x: Tensor, weights: Tensor, choices: Tensor, bounds: Tensor, matrices
 
 
 class ExpertSum:
-    """What `CodedExperts` computes. Parts are added by a sum of torch's and not by atomics, so results repeat."""
+    """The Triton implementation of `CodedExperts`. It adds with torch instead of atomics, so results are repeatable."""
 
     def __init__(self, matrices: Stacked, first: int, gating: Gating) -> None:
         self._matrices = matrices

@@ -219,7 +219,7 @@ def test_a_matrix_is_the_same_in_pieces(kind, becomes, heads, monkeypatch) -> No
     data = np.tile(stored(kind)[0].data, (7, 1))[: 7 * 48]
     tensor, found = StoredTensor(int(kind), data, (len(data), INPUTS), packed_kind=becomes), []
     for piece in (1 << 30, 1):
-        monkeypatch.setattr("dspark.models.engines.packed.weights._PIECE", piece)
+        monkeypatch.setattr("dspark.models.engines.packed.weights._PIECE_BYTES", piece)
         panels = Panels({"w": tensor})
         found.append(panels.product(panels.matrix("w", heads), activations()))
     assert found[0].any()
@@ -256,7 +256,7 @@ def test_a_file_leaves_the_process_while_it_is_packed(container, form, tmp_path,
         scales = safetensors_file.RawTensor("U8", (128, 256, 32), np.zeros((128, 256 * 32), np.uint8))
         tensor = expert_tensors.joined(expert_tensors.from_mxfp4("w", (blocks, scales)), 128)
     panels, pack, seen = Panels({"w": tensor}), Panels._pack, []
-    monkeypatch.setattr("dspark.models.engines.packed.weights._PIECE", 1 << 21)
+    monkeypatch.setattr("dspark.models.engines.packed.weights._PIECE_BYTES", 1 << 21)
     monkeypatch.setattr(Panels, "_pack", lambda *arguments: (pack(*arguments), seen.append(resident_bytes(file))))
     panels.matrix("w")
     assert max(seen) < values.nbytes / 2

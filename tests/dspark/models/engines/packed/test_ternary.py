@@ -71,7 +71,7 @@ def test_every_packing_keeps_its_weights_in_the_size_of_pq2_0(instructions):
 
 @pytest.mark.parametrize("row", [0, 40, 69])
 def test_q2_0_keeps_all_scales_if_one_pair_differs_in_any_piece(row, monkeypatch):
-    monkeypatch.setattr(weights, "_PIECE", 1)
+    monkeypatch.setattr(weights, "_PIECE_BYTES", 1)
     assert check_one_unequal_pair(row) == 2.25
 
 
