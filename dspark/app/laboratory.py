@@ -17,6 +17,7 @@ BENCHMARKS = (
     "device",
     "features",
     "images",
+    "jobs",
     "load",
     "long-context",
     "peers",

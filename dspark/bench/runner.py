@@ -76,6 +76,9 @@ class BenchRunner(ExitStack):
 
     def stop(self, server: ChildServer) -> None:
         """Stop a server, and record its memory as the maximum over all its starts."""
+        if server not in self._servers:  # it was never started, or failed to start
+            server.stop()
+            return
         record = self.record
         name = server.name
         record.memory[name] = max(server.resident_mib(), record.memory.get(name, []), key=sum)
@@ -192,7 +195,7 @@ class BenchRunner(ExitStack):
                 self.record.idle.setdefault(server.name, CpuTimeUsage()).add(cpu_s, seconds)
 
 
-def order_arms(arms: Sequence[BenchArm], repetition: int) -> list[BenchArm]:
+def order_arms[Arm](arms: Sequence[Arm], repetition: int) -> list[Arm]:
     """Return the arms in the order of one repetition, which is the same in every run.
 
     The orders are the rows of shuffled Latin squares. So each arm takes each place equally often, but does not always

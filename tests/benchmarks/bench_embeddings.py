@@ -131,16 +131,24 @@ def peer_server(command):
             process.terminate()
 
 
+def llama_server_command(program, gguf, threads, reranks):
+    command = [program, "-m", gguf, "--reranking" if reranks else "--embeddings", "-t", threads]
+    return [*command, "-c", 2048, "-np", 4, "-b", 512, "-ub", 512, "--cache-ram", 0]
+
+
+def python_peer_command(python, checkpoint, threads, reranks):
+    script = Path(__file__).with_name("bench_embeddings_peer.py")
+    return [python, script, checkpoint, threads, *(["--reranks"] if reranks else [])]
+
+
 def list_peers(options, reranks):
     """Return the command of each peer by its name."""
     peers = {}
     for file in options.gguf:
-        command = [options.llama_server, "-m", file, "--reranking" if reranks else "--embeddings"]
-        command += ["-t", options.threads, "-c", 2048, "-np", 4, "-b", 512, "-ub", 512, "--cache-ram", 0]
-        peers[f"llama-server, {file.name}"] = command
+        command = llama_server_command(options.llama_server, file, options.threads, reranks)
+        peers[f"llama-server, {file.name}"] = [*command, "--pooling", options.pooling] if options.pooling else command
     if options.python:
-        command = [options.python, Path(__file__).with_name("bench_embeddings_peer.py"), options.model, options.threads]
-        command += ["--reranks"] if reranks else []
+        command = python_peer_command(options.python, options.model, options.threads, reranks)
         peers["sentence-transformers"] = command
         peers |= {f"ONNX Runtime, {file.name}": [*command, "--onnx", file] for file in options.onnx}
     if options.other_dspark:

@@ -142,7 +142,7 @@ def run(settings: Settings, log: Callable[[str], None]) -> Result:
             image_url = draw_image(settings.size, seed=number)
             order = (ours, theirs) if number % 2 else (theirs, ours)
             turns = {server: _take_turn(server, image_url, settings.max_tokens) for server in order}
-            undrafted = _ask(ours, {**_question(image_url, SECOND_QUESTION, settings.max_tokens), **TARGET_ONLY})
+            undrafted = _ask(ours, {**write_question(image_url, SECOND_QUESTION, settings.max_tokens), **TARGET_ONLY})
             repetitions.append(Repetition(turns[ours], turns[theirs], _decode_speed(ours, undrafted)))
             log(f"image {number + 1} of {settings.repetitions}: dspark {turns[ours]}; llama-server {turns[theirs]}")
         return Result(ours.facts()["engine"], repetitions)
@@ -167,13 +167,14 @@ def draw_image(size: tuple[int, int], seed: int) -> str:
 
 def _take_turn(server: ChildServer, image_url: str, max_tokens: int) -> Turn:
     server.wait_until_idle()
-    first = _ask(server, _question(image_url, FIRST_QUESTION, max_tokens=1))
-    second = _ask(server, _question(image_url, SECOND_QUESTION, max_tokens))
+    first = _ask(server, write_question(image_url, FIRST_QUESTION, max_tokens=1))
+    second = _ask(server, write_question(image_url, SECOND_QUESTION, max_tokens))
     server.wait_until_idle()  # its idle-time work would slow down the other server
     return Turn(first.prompt_tokens, first.first_s, second.first_s, _decode_speed(server, second))
 
 
-def _question(image_url: str, text: str, max_tokens: int) -> Body:
+def write_question(image_url: str, text: str, max_tokens: int) -> Body:
+    """Return the body of a chat that shows the image, and then asks `text`."""
     content = [{"type": "image_url", "image_url": {"url": image_url}}, {"type": "text", "text": text}]
     return {"messages": [{"role": "user", "content": content}], "max_tokens": max_tokens}
 

@@ -26,6 +26,8 @@ from dspark.errors import UserError
 
 NEVER = "\0"
 """A ready line that no process prints."""
+_HEALTH_POLL_S = 0.02
+"""Short, because a peer's start is timed too."""
 _ENVIRONMENT = {"LLAMA_ARG_CACHE_RAM": "0"}
 """Turns off llama.cpp's RAM cache of finished prompts, which no request here may use. Old versions ignore this."""
 _HUGE_PAGES_ENVIRONMENT = {
@@ -173,7 +175,32 @@ def _words(option: str, text: str) -> list[str]:
         raise UserError(f"{option} {text!r}: {error}: write the options as for a shell") from None
 
 
-class LlamaServer(ChildServer):
+class PolledServer(ChildServer):
+    """A server that takes `--port`, and is ready once its `/health` answers."""
+
+    def __init__(self, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None) -> None:
+        super().__init__(name, RestartableProcess(name, command, NEVER, Path(os.devnull), environment=environment))
+        self._command = command
+
+    def start(self) -> None:
+        """Start on a port that is free now, since the last start may have been minutes ago."""
+        port = free_port()
+        self.url, self.child.command = f"http://127.0.0.1:{port}", [*self._command, "--port", str(port)]
+        super().start()
+
+    def _wait(self) -> None:
+        self.child.wait_until(self._healthy, START_TIMEOUT_S)
+
+    def _healthy(self) -> bool:
+        try:
+            call(self.url, "/health")
+        except RequestFailed:
+            time.sleep(_HEALTH_POLL_S)
+            return False
+        return True
+
+
+class LlamaServer(PolledServer):
     """A peer's server with one model file, one of its settings, and at most one speculation mode.
 
     `tuning` holds its options beyond model, address, threads and capacity. `version` is its build, once it has run and
@@ -199,33 +226,17 @@ class LlamaServer(ChildServer):
         self.one_slot = self.drafts and peer.kind.one_slot
         slots = 1 if self.one_slot else capacity.slots
         self.tuning = ["-fa", "on", *peer.kind.settings[setting], *peer.arguments, *peer.modes.get(mode, ())]
-        self._command = [peer.program, "--model", str(model), "--host", "127.0.0.1", "--threads", str(threads)]
-        self._command += ["-np", str(slots), "-c", str(slots * capacity.context), *self.tuning]
+        command = [peer.program, "--model", str(model), "--host", "127.0.0.1", "--threads", str(threads)]
+        command += ["-np", str(slots), "-c", str(slots * capacity.context), *self.tuning]
         details = [label] if label else [setting, mode]
         name = ", ".join(filter(None, (f"{peer.kind.server} with {model.name}", *details)))
         environment = _ENVIRONMENT | (_HUGE_PAGES_ENVIRONMENT if in_huge_pages else {})
-        super().__init__(
-            name, RestartableProcess(name, self._command, NEVER, Path(os.devnull), environment=environment)
-        )
-
-    def start(self) -> None:
-        """Start on a port that is free now, since the last start may have been minutes ago."""
-        port = free_port()
-        self.url, self.child.command = f"http://127.0.0.1:{port}", [*self._command, "--port", str(port)]
-        super().start()
+        super().__init__(name, command, environment)
 
     def _wait(self) -> None:
-        self.child.wait_until(self._healthy, START_TIMEOUT_S)
+        super()._wait()
         with suppress(RequestFailed):
             self.version = str(call(self.url, "/props").get("build_info", ""))
-
-    def _healthy(self) -> bool:
-        try:
-            call(self.url, "/health")
-        except RequestFailed:
-            time.sleep(0.05)
-            return False
-        return True
 
     def _adapted(self, body: Body) -> Body:
         """Add the shortest sampler chain that gives the requested distribution.

@@ -8,6 +8,7 @@ from tests.benchmarks.commands import (
     deepseek_v4,
     device,
     images,
+    jobs,
     long_context,
     peers,
     perplexity,
@@ -27,6 +28,7 @@ def register(bench: typer.Typer) -> None:
     bench.command("device")(device.device)
     bench.command("features")(serving.bench_features)
     bench.command("images")(images.bench_images)
+    bench.command("jobs")(jobs.bench_jobs)
     bench.command("load")(serving.bench_load)
     bench.command("long-context")(long_context.bench_long_context)
     bench.command("peers")(peers.peers)
