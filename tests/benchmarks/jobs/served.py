@@ -178,8 +178,8 @@ class NewImage(ServedWorkload):
 class Passages(ServedWorkload):
     """`request_count` long requests of `bench_embeddings`, from eight clients.
 
-    `checkpoint` names the same model's folder among the models, for sentence-transformers. `CHECKPOINT.onnx` beside it
-    is for ONNX Runtime.
+    `checkpoint` names the same model's folder among the models, for sentence-transformers and for dspark's reranker.
+    `CHECKPOINT.onnx` beside it is for ONNX Runtime.
     """
 
     checkpoint: str
@@ -190,7 +190,8 @@ class Passages(ServedWorkload):
     def create_servers(self, job: Job, testbed: Testbed) -> dict[str, ChildServer]:
         programs = testbed.programs
         gguf = testbed.model_file(job)
-        words = ["serve", str(gguf), "--port", "0"]
+        checkpoint = programs.model_folder / self.checkpoint
+        words = ["serve", str(checkpoint if self.reranks else gguf), "--port", "0"]
         builds = {
             name: ChildServer(name, dspark_child(name, words, "ready: ", at)) for name, at in programs.builds.items()
         }
@@ -199,7 +200,6 @@ class Passages(ServedWorkload):
         if llama_server := programs.peers.get(LLAMA.engine):
             commands[LLAMA.engine] = bench_embeddings.llama_server_command(llama_server, gguf, threads, self.reranks)
         if programs.python:
-            checkpoint = programs.model_folder / self.checkpoint
             command = bench_embeddings.python_peer_command(programs.python, checkpoint, threads, self.reranks)
             commands["sentence-transformers"] = command
             commands["ONNX Runtime"] = [*command, "--onnx", f"{checkpoint}.onnx"]
