@@ -14,6 +14,14 @@ from dspark_spark.monitoring import pool_view
 pytestmark = pytest.mark.system
 
 QUESTION = {"messages": [{"role": "user", "content": "Why is the sky blue?"}], "max_tokens": 16, "temperature": 0}
+FAILING_LOAD = """
+from dspark_workers import server
+
+def build(*arguments):
+    raise MemoryError
+
+server.build = build
+"""
 
 
 @contextmanager
@@ -49,6 +57,17 @@ def test_a_single_answer_needs_no_worker_process_and_begins_before_its_drafter_l
         assert view_drafter(client).is_drafting
         assert ask(client) == answer
         assert view_drafter(client).figures["accepted"]
+    assert capfd.readouterr().err == ""
+
+
+@pytest.mark.expensive
+def test_a_drafter_that_fails_to_load_costs_no_answer_and_is_explained(tmp_path, monkeypatch, capfd):
+    (tmp_path / "sitecustomize.py").write_text(FAILING_LOAD)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with serve_single_answer() as client:
+        assert ask(client) == ask(client, dspark_speculate=False)
+        assert view_drafter(client).is_down
+        assert view_drafter(client).why == "local drafter is down: it does not load: MemoryError"
     assert capfd.readouterr().err == ""
 
 

@@ -4,7 +4,6 @@ A worker's interpreter would need half as much CPU time as the rest of the start
 token, so the drafter loads only once the answer has begun.
 """
 
-import logging
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,8 +17,6 @@ from dspark_proto.transports.inproc import IN_PROCESS
 
 if TYPE_CHECKING:
     from dspark_spark.engine.runner import EngineRunner
-
-logger = logging.getLogger(__name__)
 
 
 def is_possible(model: ResolvedModel) -> bool:
@@ -66,15 +63,19 @@ class LateDrafter:
         """Have the engine's thread load the drafter after its first decode pass, unless the answer ends there."""
         from dspark_spark.drafting.draft_link import DraftLink
 
+        link = runner.link
+        assert isinstance(link, DraftLink)
+
         def load_if_due() -> None:
             if self._is_pending and runner.decode_pass_count and runner.core.scheduler.running:
                 self._is_pending = False
                 try:
                     with runner.expecting(timeout_s):
                         self.worker.build()
-                except Exception as error:  # the answer goes on, and the link finds the drafter down
-                    logger.warning("the drafter does not load: %s", error)
+                except Exception as error:  # the answer goes on, and the chat shows the link's error after it
+                    link.load_error = f"it does not load: {str(error) or type(error).__name__}"
+                else:
+                    link.has_worker = True
 
-        assert isinstance(runner.link, DraftLink)
-        runner.link.is_worker_loading = lambda: self._is_pending
+        link.has_worker = False
         runner.on_delivered.append(load_if_due)

@@ -72,8 +72,10 @@ class DraftLink:
         the epochs of worker processes that sent invalid content. The links of a pool share it, and also `counts`.
         """
         self.address = endpoint
-        self.is_worker_loading: Callable[[], bool] = lambda: False
-        """Whether a local worker does not listen yet. Connecting to it would report an error and start a backoff."""
+        self.has_worker = True
+        """Whether the worker exists. Greeting a drafter that has not loaded would report a wrong error."""
+        self.load_error: str | None = None
+        """Why the worker will never exist, as a message for the user."""
         counts = counts or LinkCounts()
         self.discards = counts.discards
         self.failovers = counts.failovers
@@ -112,7 +114,7 @@ class DraftLink:
     @property
     def last_error(self) -> str | None:
         """The link's current problem as a message for the user, or None."""
-        return self._channel.last_error
+        return self.load_error or self._channel.last_error
 
     @property
     def reconnects(self) -> int:
@@ -176,7 +178,7 @@ class DraftLink:
     @contained(None)
     def listen(self) -> None:
         """Run the first half of `pump`: process incoming frames and timers, and release a draining worker."""
-        if not self._channel.up and self.is_worker_loading():
+        if not self.has_worker:
             return
         for _ in range(READS_MAX):
             if not self._events.receive(0):
@@ -198,7 +200,7 @@ class DraftLink:
         self._revive(now)
         self._liveness.refresh_load(now)
         self._slots.open_waiting()
-        if self._channel.up or self.is_worker_loading():
+        if self._channel.up or not self.has_worker:
             return
         if now >= self._handshake.next_hello_ns and not self._channel.is_reopening():
             self._handshake.say_hello(now)
