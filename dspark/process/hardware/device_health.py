@@ -62,16 +62,17 @@ def if_memory_allows(transfer: Callable[..., object], *arguments: object) -> Any
 
 @contextmanager
 def explain_out_of_memory() -> Iterator[None]:
-    """Turn an out-of-memory error of torch in the block into a UserError that names the remedies."""
+    """Turn an out-of-memory error in the block into a UserError that names the remedies."""
     try:
         yield
-    except RuntimeError as error:
+    except (MemoryError, RuntimeError) as error:
         if not is_out_of_memory(error) or isinstance(error, GroupBrokenError):
             raise
         reason = ". ".join(str(error).partition("\n")[0].split(". ")[:3])  # the rest is about torch's allocator
         raise UserError(
-            f"memory does not suffice ({reason}): give fewer --slots or a smaller --max-context, "
-            "split the model with --tensor-parallel-size, or end what else uses the device"
+            f"memory does not suffice ({reason or type(error).__name__}): "
+            "give fewer --slots or a smaller --max-context, "
+            "take a smaller model, split it with --tensor-parallel-size, or end what else uses the device"
         ) from None
 
 

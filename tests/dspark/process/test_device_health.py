@@ -33,7 +33,12 @@ def test_a_dead_device_gets_the_blame(is_dead, raised, seen):
 
 
 @pytest.mark.parametrize(
-    "error", [out_of_memory(), RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate`\nMore")]
+    "error",
+    [
+        out_of_memory(),
+        RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate`\nMore"),
+        MemoryError("[Errno 12] Cannot allocate memory"),
+    ],
 )
 def test_a_command_that_runs_out_of_memory_ends_with_one_line_and_a_remedy(error, monkeypatch, capsys):
     monkeypatch.setattr(cli.interrupts, "ignore", lambda: None)
