@@ -1,6 +1,8 @@
 """Refuses a hub model that this machine could never hold, from its headers and before its weights are downloaded.
 
 Only what can never work is refused: the weights alone are compared with all memory, not with what is free today.
+The *target* is the model to serve. Its *engine* is the backend that computes it: packed (dspark's CPU kernels), torch
+or llama.cpp. The engine's `Footprint` lists the bytes that the model needs.
 """
 
 from contextlib import suppress
@@ -24,6 +26,7 @@ def admit(target: DescribedTarget, installed: MemoryAmount) -> None:
     capacity_bytes = installed.gpu_bytes if footprint.on_gpu else installed.host_bytes
     if footprint.offload:  # its layers can be divided between RAM and VRAM
         capacity_bytes += sum(gpu.total for gpu in footprint.offload.gpus if not gpu.shares_memory)
+    # Memory-mapped experts are pageable, so they need not fit.
     if footprint.weight_bytes - footprint.pageable_bytes <= capacity_bytes:
         return
 

@@ -1,5 +1,7 @@
 """The queueing model of `dspark plan`: the decode throughput of verifiers that share a pool of workers.
 
+A verifier is a server with the target model, and a worker is a process that runs the drafter, on any machine.
+The depth is `num_speculative_tokens`, and taps are the target's hidden states that some drafters read.
 A group is one verifier with all its ranks, and a session is a request that is decoding. In each round, a group asks
 every worker that holds one of its sessions, waits for the slowest, and verifies the drafts. A worker drafts everything
 that has arrived as one batch. What arrives meanwhile waits for the next batch.
@@ -22,7 +24,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 VERIFIER_SLOTS = 8
-"""The default of a verifier's `--slots`."""
+"""The default of a verifier's `--slots`, which is its maximum number of running requests."""
 WORKER_SLOTS = 16
 """The default of a worker's `--slots`."""
 SUFFICIENT_THROUGHPUT_SHARE = 0.95
@@ -43,7 +45,9 @@ class CapacityInputs:
     """The model's inputs. Each field is the option of that name in `dspark plan`, whose help explains it."""
 
     step_ms: float
+    """The time of the target's forward pass over one token."""
     row_ms: float
+    """The time that each further token adds to that pass."""
     draft_ms: float
     draft_request_ms: float
     acceptance: float
@@ -52,6 +56,7 @@ class CapacityInputs:
     gbit_s: float = 10.0
     tap_bytes: int = 0
     support: int = 32
+    """The number of entries in a draft distribution."""
     sessions: int = 1
     groups: int = 1
     workers: int = 1

@@ -1,6 +1,7 @@
 """Asks the memory planner which models of the catalog fit a machine, and recommends one of them.
 
-It needs no network. So a model's footprint is an estimate, in which all layers have the same size.
+The catalog is dspark's built-in list of good models, from which `dspark ls --suggest` chooses.
+Nothing is downloaded. So a model's `Footprint` (the bytes that it needs) is an estimate with layers of equal size.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -19,12 +20,14 @@ MIN_CONTEXT_TOKENS = 8192
 RECOMMENDED_RAM_FRACTION = 0.75
 """The share of the free RAM that the recommended model may need. Its drafter and other programs need the rest."""
 _BEST_PLAN = MemoryRequest(allows_host_experts=True)
+"""Asks for the longest context that fits, and lets MoE experts stay in RAM."""
 _SMALLEST_PLAN = MemoryRequest(slots=1, max_context=MIN_CONTEXT_TOKENS)
+"""Asks only whether one request with the shortest suggested context fits."""
 
 
 @dataclass(frozen=True, slots=True)
 class Suggestion:
-    """A model that fits, and where it would run."""
+    """A model that fits, its context length, and where it would run: on "CPU", "GPU" or "GPU+CPU"."""
 
     model: CatalogModel
     context_tokens: int
@@ -49,7 +52,7 @@ def recommend(free_ram_bytes: int, gpus: Sequence[EngineDevice] = ()) -> Catalog
     """Return the largest model that fits, and that is fast enough for a chat where it would run."""
     hardware = ("any", "GPU") if gpus else ("any",)
     candidates = [model for model in catalog.read() if model.recommended_on in hardware]
-    # A server's start waits for this. Without a GPU there is no placement to search for, which is ten times quicker.
+    # A server's start waits for this. Without a GPU no layers need placing, and the smallest plan is 10 times quicker.
     request = _BEST_PLAN if gpus else _SMALLEST_PLAN
     for suggestion in find_fitting(candidates, int(free_ram_bytes * RECOMMENDED_RAM_FRACTION), gpus, request):
         if suggestion.model.recommended_on in ("any", suggestion.runs_on):

@@ -1,5 +1,9 @@
 """Chooses the drafter for a target when the user names none.
 
+A *verifier* is the server with the target model, and a *worker* is a process that runs its drafter. A *companion* is a
+drafter's GGUF that is published beside the target's GGUF. An *outline* is a target's config and tensors without an
+engine to compute it. *DSpark* and *DFlash* are drafter networks that read the target's hidden states.
+
 The first of these that is available is used:
 
 1. a DSpark drafter inside the target's checkpoint;
@@ -14,9 +18,9 @@ So `serve`, `spark`, `worker` and the vLLM plugin all ask this module. `chosen_s
 choice then ignores what only one side knows: its engine, whether it has llama.cpp, and earlier refusals of the hub.
 
 A drafter that ships with dspark is taken only if the weights of the target's final norm match, which they do in a
-quantised GGUF. That the hub has refused a sibling or has not answered is remembered for a day, so that later starts
-neither ask nor wait. It is asked again after a login, by a worker, and with `--worker`. `dspark spark` takes the
-universal draft model only if it has a worker.
+quantised GGUF. If the hub refuses a sibling or times out, that is remembered for a day, so that later starts do not
+wait. The hub is asked again after a login, by a worker, and with `--worker`. `dspark spark`, a verifier that starts no
+workers itself, takes the universal draft model only if it was given a worker.
 """
 
 from collections.abc import Callable, Iterator
@@ -66,16 +70,16 @@ class DraftModelUnavailableError(NoDrafterError):
 
 @dataclass(frozen=True, slots=True)
 class CompanionTerms:
-    """What a companion file has to suit, besides its target."""
+    """The conditions that a companion file must meet, besides matching its target."""
 
     worker_options: ModelEngineOptions | None = None
     """The options of the local workers. None means that they are the target's."""
     draft_block_size: int | None = None
     """The block size that the user has given those workers."""
     has_guests: bool = False
-    """Whether paired machines may draft."""
+    """Whether paired machines (guests, which run `dspark join`) may run the drafter."""
     refused_file: Path | None = None
-    """A companion that was chosen and has then failed. The choice goes on behind it."""
+    """A companion that was chosen and has then failed. The choice resumes with the next candidate."""
 
 
 ANY_COMPANION = CompanionTerms()
@@ -113,7 +117,7 @@ def choose(
         worker_origin: who starts the workers, if anybody.
         outline: the target, if the caller has already opened it.
         target_engine: the target's engine, if a companion file may draft for it. That is llama.cpp with the drafter
-            in the target's process, or the packed engine with local workers.
+            in the target's process, or the packed engine (dspark's CPU kernels) with local workers.
         terms: what else a companion file has to suit.
 
     Returns:
@@ -301,7 +305,7 @@ def _list_companion_methods(target_name: str, target_engine: ModelEngine | None)
         return (mtp.METHOD,)
     gives_layer_taps = any(layer != FINAL_NORM for layer in target_engine.description.tap_layers)
     if not gives_layer_taps and hub.NAME.fullmatch(target_name) and not hub.on_disk(target_name):
-        return (mtp.METHOD,)  # any other would be asked for only to be refused
+        return (mtp.METHOD,)  # other drafters need hidden states, so their download would be wasted
     return finding.METHODS
 
 
@@ -338,7 +342,7 @@ def _find_gguf_drafter(
     if not isinstance(target, SourceOutline):
         return None
     drafters = _list_gguf_drafters(target_name, target, revision, target_engine)
-    if terms.refused_file is not None:  # the user has been warned of it, and of those before it
+    if terms.refused_file is not None:  # skip to just after that file: the user has been warned up to there
         next((path for _, path, _ in drafters if path == terms.refused_file), None)
     for method, _, read in drafters:
         try:

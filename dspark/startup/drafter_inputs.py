@@ -1,9 +1,11 @@
-"""Chooses and announces those inputs of a block drafter on which trainers disagree, and which its files leave open.
+"""Chooses and announces the inputs of a DSpark or DFlash drafter that its files do not specify.
 
-A wrong input changes no answer, but fewer drafts are accepted. So the start says what the drafter gets.
+Training tools disagree on these inputs. A wrong input changes no answer, but fewer drafts are accepted. So start-up
+prints what the drafter gets. A *tap* is the hidden state of one target layer, which the drafter reads. Some targets
+have several parallel residual streams. Their tap is the streams' "mean", or the next layer's learned mix ("mixed").
 
-The verifier alone decides how several residual streams become one tap. A worker computes the same with either kind,
-so the two ends cannot disagree.
+The server alone decides between these two kinds. The drafter's process computes the same with either kind, so the two
+ends cannot disagree.
 """
 
 from collections.abc import Iterator
@@ -62,6 +64,7 @@ def describe_inputs(
     """Yield a line for each input of a downloaded drafter that may differ from its training, with the remedy."""
     if tap_streams:
         yield from _describe_taps(spec, target, engine, tap_streams)
+    # A `GraphSpec` is a drafter in a GGUF, and `in_passes` means one forward pass per draft token instead of a block.
     if isinstance(spec, GraphSpec) and not spec.in_passes:
         yield from _describe_gguf(spec.graph, target)
     elif isinstance(spec, CheckpointSpec) and is_gemma(target):

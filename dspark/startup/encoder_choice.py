@@ -1,7 +1,8 @@
 """Decides whether a target takes images, with which mmproj file, and in which memory its encoder runs.
 
-An encoder that the user has named is required, so whatever keeps it from working is an error. One that dspark has found
-is optional: the server then serves text as it would without that file, and tells a client why it takes no images.
+The *target* is the served model, and an *mmproj* is llama.cpp's GGUF with a model's image encoder (its vision tower).
+An encoder that the user has named is required, so whatever keeps it from working is an error. An encoder that dspark
+has found is optional: if it cannot be used, the server serves only text, and tells a client why it takes no images.
 """
 
 from collections.abc import Callable
@@ -29,7 +30,7 @@ from dspark.targets.source import GgufSource
 COMPUTE_BYTES = GIB // 2
 """An estimate of the vision tower's compute buffers."""
 HOST_BYTES = GIB // 4
-"""An estimate of the RAM of the two child processes, and of the embeddings that the engine keeps."""
+"""An estimate of the RAM of the image decoder's and encoder's processes, and of the cached image embeddings."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,6 +58,7 @@ class ChosenEncoder:
 
     @property
     def is_named(self) -> bool:
+        """Whether the user gave the file with --mmproj."""
         return self.request.mmproj is not None
 
 
@@ -66,7 +68,10 @@ EncoderChoice = ChosenEncoder | NoImageEncoder
 def choose(
     target: DescribedTarget, request: ImageRequest, say: Callable[[str], None], *, has_paired_rank: bool = False
 ) -> EncoderChoice:
-    """Choose the target's image encoder. Raises ModelConfigError if a named one cannot be used."""
+    """Choose the target's image encoder. Raises ModelConfigError if the file of --mmproj cannot be used.
+
+    `say` prints a line for the user. `has_paired_rank` says that another machine computes a part of the target.
+    """
     if request.no_mmproj:
         return NoImageEncoder("the server was started with --no-mmproj: leave that out")
     obstacle = _find_engine_obstacle(target.engine, has_paired_rank)
@@ -78,7 +83,7 @@ def choose(
     if file is None:
         return NoImageEncoder(obstacle or _explain_missing_file(target))
     if obstacle := obstacle or llama_install.mtmd_obstacle():
-        if file.listed:
+        if file.listed:  # it is still on the hub
             obstacle += f", and then `dspark pull {target.located.name}`"
         return _refuse(obstacle, say)
     return ChosenEncoder(file, request)
@@ -133,7 +138,7 @@ def place(
     uses_local_gpus = offloaded_layers > 0 and all(gpu.backend != RPC for gpu in gpus)
     wants_gpu = choice.request.mmproj_offload
     if uses_local_gpus and wants_gpu is not False:
-        # Layers are spread over all GPUs before the encoder loads, so each of them has to leave this much free.
+        # Layers are spread over all GPUs before the encoder loads, so each GPU has to leave this much free.
         gpu_bytes = len(gpus) * (tower_bytes + MARGIN_BYTES / 2)
         shared_bytes = tower_bytes if any(gpu.shares_memory for gpu in gpus) else 0
         plan = plan_with(MemoryAmount(HOST_BYTES + shared_bytes, gpu_bytes))
@@ -164,7 +169,7 @@ def _keeps_essentials(plan: MemoryPlan, text_plan: MemoryPlan) -> bool:
 
 
 def download(choice: EncoderChoice, options: ModelEngineOptions, say: Callable[[str], None]) -> EncoderChoice:
-    """Download the encoder's file and search it for holes. If either fails, the server takes no images.
+    """Download the encoder's file and check it for unwritten ranges (holes). After a failure, images are refused.
 
     Raises ModelConfigError for a named encoder with a hole.
     """

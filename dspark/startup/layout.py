@@ -2,6 +2,11 @@
 
 `memory_use` says what a single model takes. This module adds up all models on a machine, and applies the safety
 margins. It chooses nothing: `plan` searches among layouts.
+
+The *target* is the served model, a *worker* is a process that runs its drafter, and a `Footprint` lists the bytes that
+a model needs. A *slot* holds one running request. The *RAM tier* is the part of the prefix cache outside the KV cache.
+A *saved state* is a snapshot of a recurrent or sliding-window model, from which a cached prefix can resume. A *side
+request* is a short request between two turns of a chat, such as for its title.
 """
 
 import math
@@ -31,7 +36,7 @@ from dspark.startup.request import AUTO, MemoryRequest, given_or
 MIN_CONTEXT_TOKENS = 2048
 """The shortest context that the planner chooses, even where it does not fit."""
 PREFERRED_CONTEXT_TOKENS = 32_768
-"""The context that reasoning models need. Up to here the KV cache may use its hard limit, and later the soft one."""
+"""The context that reasoning models need. Up to here a `KvBudget`'s hard limit applies, and then its soft limit."""
 ESSENTIAL_SAVED_STATES = 2
 """The states without which a recurrent or sliding-window model recomputes a chat whose last answer was edited."""
 SAVED_KV_OVERHEAD = 1.05
@@ -49,7 +54,7 @@ class DrafterCost:
     max_tap_tokens: int | None = None
     """The most tokens of a slot whose taps are kept, or None if the drafter reads the whole context."""
     is_optional: bool = False
-    """Whether it may be dropped. One that the user named never is."""
+    """Whether the planner may drop the drafter. A drafter that the user named is never dropped."""
     is_target_specific: bool = False
     """Whether it was trained for this target, like an MTP head. A generic draft model gains less, and ranks lower."""
     is_in_target_file: bool = False
@@ -128,7 +133,7 @@ class MemoryLayout:
             soft_bytes = idle_bytes / 4 if is_preallocated else idle_bytes / 2
             return KvBudget(min(soft_bytes, hard_bytes), hard_bytes)
 
-        # The limits below already leave one process's overhead free, so the largest is not counted here.
+        # The limits below already leave one process's overhead free, so the largest overhead is not counted here.
         models = self.models
         overheads = sorted(gpu_overhead_bytes(model) for model in models)
         taken_bytes = weight_bytes + sum(overheads[:-1])
@@ -144,14 +149,15 @@ class MemoryLayout:
         return self.free.host_bytes - pageable_host_bytes(self.target)
 
     def fits_on(self, device: MemoryKind) -> bool:
-        """Return whether the device holds its part, before step 4 adds slots."""
+        """Return whether the device holds its part, before step 4 of `plan` adds slots."""
         usage = self.usage(device)
         budget = self.kv_budget(device, usage.weight_bytes)
         requested_shape = self.shape._replace(slots=given_or(self.request.slots, 1))
-        is_modest = cached_tokens(self.target, requested_shape) <= PREFERRED_CONTEXT_TOKENS
+        is_within_preferred_context = cached_tokens(self.target, requested_shape) <= PREFERRED_CONTEXT_TOKENS
         # A context that cannot be any shorter may use the hard limit too.
         is_shortest = self.request.max_context is not AUTO or self.shape.max_context <= MIN_CONTEXT_TOKENS
-        return usage.kv_bytes <= (budget.hard_bytes if is_modest or is_shortest else budget.soft_bytes)
+        may_use_hard_limit = is_within_preferred_context or is_shortest
+        return usage.kv_bytes <= (budget.hard_bytes if may_use_hard_limit else budget.soft_bytes)
 
     def fits(self) -> bool:
         # With a sliding window only the rotary tables grow with the context. They may take 1 % of the memory.

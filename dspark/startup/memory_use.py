@@ -1,6 +1,8 @@
 """Computes how many bytes a model takes on the host and on the GPUs, for a given size of its KV cache.
 
-These are pure functions of a `Footprint`. They choose nothing: `plan` and `spread` do.
+These are pure functions of a `Footprint`, which lists a model's bytes: for weights, for each cached token
+(`position_bytes`), and for each slot (`slot_bytes`, such as a recurrent state). A *slot* holds one running request.
+The footprint's `Offload` says which layers are on which GPUs. The modules `plan` and `spread` make the choices.
 """
 
 from collections.abc import Sequence
@@ -133,8 +135,9 @@ def _gpu_part(model: Footprint) -> OffloadedPart:
 
 
 def _usage(model: Footprint, part: OffloadedPart, shape: CacheShape, device_count: int) -> MemoryUsage:
+    """Return what `part` of the model takes on the `device_count` devices that hold it."""
     bytes_per_token = part.kv_fraction * model.position_bytes
-    if part.kv_fraction:
+    if part.kv_fraction:  # each device also has a buffer for the attention scores of a micro-batch
         bytes_per_token += device_count * model.score_bytes * model.micro_batch_tokens / DEFAULT_MICRO_BATCH_TOKENS
     # A context that is shorter than the sliding window fills only part of the window's ring buffer.
     ring_share = (
@@ -158,4 +161,5 @@ def _extra_buffer_bytes(model: Footprint, shape: CacheShape) -> float:
 
 
 def _moe_cache_bytes(model: Footprint) -> int:
+    """Return the VRAM that caches MoE experts whose home is the host's RAM."""
     return model.offload.moe_cache_bytes if model.offload and model.offload.gpu_layers else 0

@@ -2,7 +2,7 @@
 
 It reads only a checkpoint's configuration, or as little of a GGUF's header as it can.
 
-Invariant: a refusal here has the words with which `dspark serve` refuses the model, without its path. `serve` reads
+Invariant: a refusal here has the same text as the error of `dspark serve`, without the model's path. `serve` reads
 more, and may refuse a model that passes here.
 """
 
@@ -38,11 +38,11 @@ class ModelSummary:
     is_damaged_gguf: bool = False
     """Whether it is refused because its header is unreadable, as it is while the file is being copied."""
     is_for_chat: bool = True
-    """Whether it suits a chat. A checkpoint without a chat template does not, nor does one for embeddings."""
+    """Whether it suits a chat. That excludes embedding models, and checkpoints without a chat template."""
     is_embedding_model: bool = False
     """Whether it gives vectors or scores, and generates no text."""
     is_cross_encoder: bool = False
-    """Whether it is such a model that gives scores, and so reranks."""
+    """Whether it is a reranker, which gives scores instead of vectors."""
     max_context_tokens: int | None = None
 
 
@@ -54,7 +54,7 @@ def summarize(path: Path, pooling: str | None = None) -> ModelSummary:
     is_checkpoint = os.path.isdir(path)
     try:
         return _summarize_checkpoint(path, pooling) if is_checkpoint else _summarize_gguf(path, pooling)
-    except Exception as error:  # whatever a foreign file holds, the other models must still be listed
+    except Exception as error:  # whatever a damaged file holds, the other models must still be listed
         folder = path if is_checkpoint else path.parent
         return ModelSummary(refusal=str(error).replace(f"{folder}{os.sep}", ""), is_damaged_gguf=not is_checkpoint)
 
@@ -105,7 +105,7 @@ def _summarize_gguf(file: Path, pooling: str | None) -> ModelSummary:
     architecture = metadata.get("general.architecture")
     if architecture in graph.DRAFTER_ARCHITECTURES:
         return _DRAFTER
-    # Only Ollama's files lack the suffix. Its own layout shows in the tensors' names, at the end of the header.
+    # Only Ollama's files lack the suffix. Its private GGUF variant shows in the tensor names, which end the header.
     needs_whole_header = file.suffix != ".gguf" or _may_name_pooling_later(file, metadata)
     container = gguf_container.GgufContainer(file) if needs_whole_header else None
     read_value: gguf_purpose.ReadValue = container.optional if container else metadata.get

@@ -1,4 +1,10 @@
-"""Finds the drafter for a target, and checks that the target's engine can work with it."""
+"""Finds the drafter for a target, and checks that the target's engine can work with it.
+
+The *target* is the served model, and its *engine* is the backend that computes it: packed (dspark's CPU kernels), torch
+or llama.cpp. A *worker* is a process that runs the drafter. The *depth* is the number of draft tokens in a round.
+*Taps* are the target's hidden states that a drafter reads. A *companion* is a drafter's GGUF that is published beside
+the target's GGUF, and a `GraphSpec` describes a drafter in a GGUF. `say` prints a line for the user.
+"""
 
 import hashlib
 import json
@@ -59,9 +65,9 @@ class ModelPair:
     drafts_locally: bool = True
     """Whether this machine has memory for the drafter. If not, only other machines run it."""
     local_workers: int = 0
-    """The argument of this name that `find_pair` was given."""
+    """The number of workers on this machine that llama.cpp may compute."""
     terms: CompanionTerms = ANY_COMPANION
-    """The argument of this name that `find_pair` was given."""
+    """The conditions that a companion file must meet."""
     companion_file: Path | None = None
     """The companion file that dspark has chosen, if any."""
     encoder: EncoderChoice = field(default_factory=NoImageEncoder)
@@ -73,6 +79,7 @@ class ModelPair:
 
     @property
     def outline(self) -> SourceOutline:
+        """The target's config, tokenizer and tensors, which can be read without loading the model."""
         return self.target.outline
 
     @property
@@ -100,7 +107,7 @@ class ModelPair:
         return tokenizer.with_system_prompt(self.target.located.modelfile.system_prompt)
 
     def digest_other_files(self) -> dict[str, str]:
-        """Return a digest of each file beside the weights that decides the logits, by the name of its engine fact."""
+        """Return the digests of the files other than the weights that affect the logits: config and image encoder."""
         digests = {}
         if isinstance(source := self.engine.source, DirectorySource):
             config = read_json(kept_files.locate(source.path) / "config.json")
@@ -128,7 +135,8 @@ def find_pair(
 ) -> ModelPair:
     """Choose and read the target's drafter. Raises ModelConfigError if a required drafter cannot be used.
 
-    `local_workers` counts the caller's workers that llama.cpp may compute. A single one can share the target's process.
+    `worker_origin` says who starts the workers: the caller, the user, or nobody.
+    `local_workers` counts the caller's workers that llama.cpp may compute. A lone worker may run in this process.
     A companion file is chosen only if it suits the `terms`.
     """
     name = target.located.name
@@ -153,9 +161,10 @@ def find_pair(
         terms=terms,
     )
     is_named = chosen == requested
+    # `is_head` marks an MTP head. `in_passes` marks a drafter that needs a forward pass for each draft token.
     companion = spec if isinstance(spec, GraphSpec) and not spec.graph.is_head else None
     has_block_companion = companion is not None and not companion.in_passes
-    # After a companion that was too large, a larger download would be no advice.
+    # If a companion was refused, perhaps as too large, do not suggest an even larger download.
     may_advise = not (is_named or has_user_workers or has_block_companion or terms.refused_file)
     if may_advise and (advice := drafter_choice.describe_published_drafter(name)):
         say(advice)
@@ -189,7 +198,7 @@ def find_pair(
 
 
 def _limit_depth(chosen: SpeculativeConfig, companion: GraphSpec, say: Callable[[str], None]) -> SpeculativeConfig:
-    """Return the config with a depth that the companion has. The user gave theirs without naming this drafter."""
+    """Return the config with its depth capped at the companion's maximum, which the user could not know."""
     depth = chosen.num_speculative_tokens
     if depth is None or depth <= companion.max_depth:
         return chosen

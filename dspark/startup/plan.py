@@ -4,10 +4,13 @@ The planner is pure arithmetic on footprints. It neither measures a machine nor 
 any machine. It keeps the sizes that the user has given, and chooses the others so that all caches can be full at once
 while a safety margin stays free. Each candidate is a `MemoryLayout`, which knows whether it fits.
 
+A `Footprint` lists the bytes that a model needs. A *slot* holds one running request, and the *KV pool* is the KV cache
+that all slots share. `layout` defines *RAM tier*, *saved state*, *side request* and the hard and soft limits.
+
 1. Try every combination of a context up to 32K tokens, one or two slots, a place for the drafter or none, and a
    micro-batch size. Give each as many GPU layers as fit, offloading MoE experts to the host before whole layers. Take
    the combination with the best `PlanRanking`.
-2. If that one misses a goal, rank the same combinations with an 8-bit KV cache too. A context beyond 32K is never
+2. If the best misses a goal, rank the same combinations with an 8-bit KV cache too. A context beyond 32K is never
    worth that.
 3. If nothing fits, take the smallest configuration, and report that it does not fit.
 4. Spend the remaining memory on some GPU layers of a draft model, a longer context, more slots and a larger KV pool.
@@ -16,11 +19,11 @@ while a safety margin stays free. Each candidate is a `MemoryLayout`, which know
 A dropped drafter is replaced by the same drafter on other machines if there are any, or else by prompt lookup. Whether
 other machines hold some of the target's layers is decided earlier, in `spread`.
 
-Whatever fits a machine also fits a larger one, so more memory never gives a plan of a lower rank.
+Whatever fits a machine also fits a larger one, so more memory never gives a plan with a lower ranking.
 
 In RAM and on torch, the margin is at most half of what the weights leave, and the prefix cache never uses it. To grow
 beyond 32K tokens, the KV cache may take all the remaining memory with llama.cpp on a GPU, half with the packed engine
-or with torch on a GPU, and a quarter with llama.cpp or torch on a CPU.
+(dspark's CPU kernels) or with torch on a GPU, and a quarter with llama.cpp or torch on a CPU.
 """
 
 import math
@@ -67,16 +70,19 @@ MAX_PREFIX_CACHE_GIB = 8.0
 
 
 class PlanRanking(NamedTuple):
-    """The planner's goals, the most important first. Ranks compare as tuples, and greater is better."""
+    """The planner's goals, the most important first. Rankings compare as tuples, and greater is better."""
 
     essential_context_tokens: int
+    """The context, counted up to `ESSENTIAL_CONTEXT_TOKENS`."""
     saved_states: int
+    """The saved states that the prefix cache has room for, counted up to `ESSENTIAL_SAVED_STATES`."""
     gpu_layers: int
     """The layers whose dense weights and KV cache are on a GPU, wherever their experts are."""
     has_second_slot: bool
     survives_side_request: bool
     """Whether a chat stays cached while another request runs: in its own slot, or else in the RAM tier."""
     has_target_specific_drafter: bool
+    """Whether a drafter that was trained for this target, such as an MTP head, is kept."""
     preferred_context_tokens: int
     has_all_experts_on_gpu: bool
     has_unquantised_kv_cache: bool
@@ -351,7 +357,7 @@ def _placements(model: Footprint, request: MemoryRequest) -> list[Footprint]:
 
     moe_layers = len(offload.expert_bytes)
     placed = [replace(offload, layers=layers, cpu_moe_layers=moe_layers) for layers in layer_counts]
-    if not (model.pageable_bytes and offload.gpus[0].shares_memory):  # there they would only shrink the page cache
+    if not (model.pageable_bytes and offload.gpus[0].shares_memory):  # else experts would only shrink the page cache
         placed += [replace(placed[-1], cpu_moe_layers=layers) for layers in reversed(range(moe_layers))]
     return [replace(model, offload=one) for one in placed]
 

@@ -1,5 +1,6 @@
 """The small models that draft for a target when the user names no drafter.
 
+The target is the served model. Its `TargetOutline` gives its sizes and architecture without loading it.
 A sibling is a small model of the target's family, and shares its tokenizer. The universal draft model is the fallback
 for any target that is large enough, whatever its tokenizer.
 
@@ -29,7 +30,7 @@ class SiblingDraftModel(NamedTuple):
     mirror: str | None = None
     """An ungated copy of a gated model. Most GGUFs of its targets need no account, so the user may have none."""
     architecture_prefix: str = ""
-    """The start of its targets' architecture name. A shape is not enough: Gemma 4 12B has that of Gemma 3 12B."""
+    """The start of its targets' architecture name. A shape is not enough: Gemma 4 12B has Gemma 3 12B's shape."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -121,7 +122,7 @@ SIBLINGS = (
 )
 """The known siblings. Each has at most a sixth of its targets' active parameters.
 
-At a third, as with SmolLM2-135M for SmolLM2-360M, chat gets no faster.
+With a third of the parameters, as with SmolLM2-135M for SmolLM2-360M, chat gets no faster.
 """
 
 UNIVERSAL_DRAFT_MODEL = SIBLINGS[0]

@@ -8,6 +8,9 @@ The option takes the JSON that vLLM takes, and docs/guides/drafters.md describes
 lookup (`ngram` or `suffix`), which the verifier does itself. `ResolvedDrafter` and `PromptLookupSettings` are what the
 engine gets.
 
+The *verifier* is the server with the target model, and a *worker* is a process that runs the drafter. The *depth* is
+the number of draft tokens in a round. *Taps* are the target's hidden states that a drafter reads.
+
 Invariant: with `num_speculative_tokens` 0 the target runs alone, and no drafter is read, loaded or validated.
 """
 
@@ -90,7 +93,9 @@ class SpeculativeConfig(BaseModel):
     draft_temperature: float | None = Field(default=None, ge=0.0, le=4.0)
     draft_support: Literal[16, 32, 64, 256, "dense"] | None = None
     draft_reach: int | None = Field(default=None, ge=0, le=POSITION_MAX)
+    """The most tokens of a long text that the drafter reads, or 0 for the whole text."""
     tap_streams: TapStreams | None = None
+    """How a target's parallel residual streams become one tap. `drafter_inputs` explains the two kinds."""
     rejection_sample_method: RejectionMethod = "block"
     prompt_lookup_min: int | None = Field(default=None, ge=1)
     prompt_lookup_max: int | None = Field(default=None, ge=1)
@@ -159,7 +164,7 @@ class ResolvedDrafter:
 
     @property
     def tap_layers(self) -> tuple[int, ...]:
-        """The taps that the target's passes must give. Their numbers also tell the two kinds apart in prefix files."""
+        """The target layers to tap. "mean" taps are offset by `STREAM_MEAN`, so cached prefixes record the kind."""
         offset = STREAM_MEAN if self.tap_streams == "mean" else 0
         return tuple(layer if layer == FINAL_NORM else layer + offset for layer in self.config.target_layer_ids)
 

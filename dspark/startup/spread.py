@@ -1,6 +1,8 @@
 """Decides whether a model fits one machine, and which layers to offload to other machines (lenders) if it does not.
 
-Like `plan`, this is pure arithmetic. llama.cpp sees a lender's GPU or RAM as one more device of the `Offload`.
+A lender runs a llama.cpp RPC server, so llama.cpp sees its GPU or RAM as one more device. A `Footprint` lists the bytes
+that a model needs, and its `Offload` lists those devices. `AUTO` is a size that the user has left to dspark.
+Like the memory planner in `plan`, this is pure arithmetic.
 """
 
 from collections.abc import Sequence
@@ -13,7 +15,9 @@ from dspark.startup.memory_use import MARGIN_BYTES, CacheShape, count_usable_byt
 from dspark.startup.request import AUTO, MemoryRequest, given_or
 
 MAX_DRAFTER_RESERVE_BYTES = 8 << 30
+"""The most RAM that a lender sets aside to run the drafter too."""
 _DRAFTER_PROCESS_BYTES = 512 << 20
+"""The RAM of a drafter's process apart from its weights and KV cache."""
 
 
 def needed_bytes(model: Footprint, request: MemoryRequest) -> float:
@@ -53,7 +57,8 @@ def divide(model: Footprint, host_bytes: float, request: MemoryRequest) -> list[
 def drafter_reserves(model: Footprint, request: MemoryRequest) -> dict[str, int]:
     """Return the bytes that each lender of RAM can set aside for a drafter, by name. `model` has been divided.
 
-    That is half of what its layers leave with the preferred context. The other half may go to a larger KV cache.
+    That is half of the RAM that the lender's layers leave with the preferred context. The other half may go to a
+    larger KV cache.
     """
     offload = model.offload
     assert offload is not None

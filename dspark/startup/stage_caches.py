@@ -1,10 +1,11 @@
-"""Fits a split model's caches to the machine that is full first. Like `stage_cuts`, it measures nothing itself.
+"""Sizes the caches of a model that is split over several machines, so that no machine runs out of memory.
 
-Every machine holds a part of each cached token, so the fullest one limits the KV pool and the RAM tier. The engine then
-evicts and preempts before any machine overflows.
+The *KV pool* is the KV cache that all running requests (slots) share. The *RAM tier* holds the prefixes that were
+offloaded from it. Every machine holds a part of each cached token, so the fullest machine limits both. The engine then
+evicts and preempts before any machine overflows. Like `stage_cuts`, this module is pure arithmetic.
 
-The context follows the machines that are there, and not the order in which they came. It is never shorter than the
-memory plan has announced at the start.
+The context length depends on which machines are present, and not on the order in which they joined. It is never
+shorter than the length that the memory planner (`plan`) announced at start-up.
 """
 
 import math
@@ -21,7 +22,7 @@ from dspark.startup.plan import list_context_lengths
 from dspark.startup.stage_cuts import StageCapacity, StageDivision, can_hold, count_most_tokens, divide_layers
 
 _TRANSIENT_TOKENS = 3 * TRANSFER_BLOCK
-"""The KV entries beside the pool and the RAM tier: the pool's slack, a piece in transit, and trial passes."""
+"""The cached tokens outside the pool and the RAM tier: the pool's slack, a prefix being copied, and timing passes."""
 _BORROWED_MARGIN_SHARE = 0.75
 """The part of a machine's safety margin that the announced context may take. A pass's buffers need the rest."""
 
@@ -33,7 +34,7 @@ class CacheSizes:
     smallest: CacheShape
     """The KV cache without which the machines cannot hold the target. A cache takes memory only as it fills."""
     preferred: CacheShape
-    """The KV cache for which a cut leaves room if it can. Its pool includes any offloaded prefixes."""
+    """The KV cache for which a division of the layers leaves room if it can. It includes any offloaded prefixes."""
     planned: CacheLimits
     """The sizes that the memory plan has announced."""
     largest: CacheLimits
@@ -47,7 +48,7 @@ class CacheSizes:
 
     @property
     def wanted_context_tokens(self) -> int:
-        """The context for whose sake a further or a slower machine is taken."""
+        """The context length that justifies adding a further machine, or a slower machine."""
         return max(self.planned.max_context, min(self.largest.max_context, PREFERRED_CONTEXT_TOKENS))
 
     @property
@@ -72,7 +73,9 @@ class CacheSpace(NamedTuple):
     """What its weights leave, without its safety margin."""
     margin_bytes: float
     position_bytes: float
+    """The bytes of each cached token in its layers."""
     slot_bytes: float
+    """The bytes of each slot in its layers, such as recurrent states."""
     offload_share: float
     """Its fraction of each offloaded prefix."""
 
@@ -115,7 +118,7 @@ def list_stage_spaces(
             sum(layer.slot_bytes for layer in held) / all_slot_bytes,
         )
         if layers.stop == len(costs.layers):
-            held.append(costs.ends)
+            held.append(costs.ends)  # all that lies outside the layers, such as the LM head
         space = CacheSpace(
             spare_bytes=capacity.free_bytes - sum(part.weight_bytes for part in held),
             margin_bytes=capacity.margin_bytes,

@@ -1,6 +1,8 @@
 """Divides a model's layers among pipeline stages, by their speed, memory and disk space. It measures nothing itself.
 
-The slowest pipeline stage sets the pace of a prompt, so the division makes that one as fast as memory allows.
+The slowest pipeline stage limits prefill throughput, so the division makes that stage as fast as memory allows.
+In `ModelCosts`, a layer's `products` are its multiplications per token, which stand for its time. The `ends` are all
+that lies outside the layers, such as the LM head. The last stage has them, and runs on the *host*, the serving machine.
 """
 
 import math
@@ -14,9 +16,9 @@ from dspark.models.engines.layer_ranges import LayerCost, ModelCosts
 from dspark.startup.memory_use import CacheShape
 
 SPEED_STEP = 1.2
-"""Speeds are rounded to powers of this factor. Stored prefixes are bound to the cuts, so noise must not move those."""
+"""Speeds are rounded to powers of this factor. Prefixes on disk fit only one division, so noise must not change it."""
 LOGITS_SHARE = 0.125
-"""The share of all tokens that pass the LM head, which is about that of a turn that reads 2,000 and writes 300."""
+"""The share of all tokens that pass the LM head, as in a chat turn with 2,000 prompt tokens and 300 output tokens."""
 
 
 class StageCapacity(NamedTuple):
@@ -26,7 +28,7 @@ class StageCapacity(NamedTuple):
     free_bytes: float = math.inf
     disk_bytes: float = math.inf
     margin_bytes: float = math.inf
-    """The memory beyond `free_bytes` that it has before it refuses work. A machine that only swaps has no bound."""
+    """The safety margin beyond `free_bytes`, after which the machine refuses work. It is infinite if it only swaps."""
 
 
 class StageDivision(NamedTuple):
@@ -37,7 +39,7 @@ class StageDivision(NamedTuple):
 
 
 class _Load(NamedTuple):
-    """How hard one pipeline stage is pressed. Loads compare as tuples, so memory comes before time."""
+    """The memory pressure and the time of one pipeline stage. Loads compare as tuples, so memory comes before time."""
 
     memory_ratio: float
     """The needed over the free memory or disk space, whichever is more, but at least 1."""

@@ -3,8 +3,12 @@
 `dspark.targets.source.locate` is the first step, and `dspark_spark.build` the last. Until `download`, only the headers
 of a hub model are on disk, so the user sees a refusal, or the memory plan, before waiting for the weights.
 
+The *target* is the served model, and an *engine* is a backend that can compute it. A *worker* is a process that runs
+the drafter. A *companion* is a drafter's GGUF that is published beside the target's GGUF. A `Footprint` lists the bytes
+that a model needs. A `Spark` is the running server core, which holds the target and verifies drafts.
+
 The steps turn the user's `ModelOptions`, in which a size that is left to dspark is `AUTO`, into a `ResolvedModel`. Each
-takes the result of the one before:
+step takes the previous step's result:
 
 - locate gives a `LocatedTarget`, whatever the architecture of its files.
 - describe gives a `DescribedTarget`, from the first engine that accepts them.
@@ -83,7 +87,8 @@ def choose(
             terms=terms,
         )
     engine = pair.engine
-    if pair.drafter and engine.gpus and engine.description.verifies_separately:  # its snapshots can follow the depth
+    # llama.cpp keeps a snapshot of a recurrent state for each draft token, so knowing the number of drafts saves VRAM.
+    if pair.drafter and engine.gpus and engine.description.verifies_separately:
         return replace(pair, target=describe(target.located, replace(engine.options, draft_depth=pair.drafter.depth)))
     return pair
 
@@ -222,7 +227,7 @@ def _choose_after_companion(pair: ModelPair, reason: str, say: Say) -> ModelPair
 
 
 def _adapt_request(request: MemoryRequest, description: ModelDescription) -> MemoryRequest:
-    """Rule out a RAM tier that the model cannot use, and an 8-bit KV cache that would harm it."""
+    """Rule out a prefix cache in RAM that the model cannot use, and an 8-bit KV cache that would harm it."""
     caches_prefixes = request.enable_prefix_caching and description.copies_prefixes
     has_ram_tier = caches_prefixes and (description.saves_prefixes or description.saves_states)
     if not has_ram_tier:
@@ -293,8 +298,8 @@ def _drafter_cost(
 ) -> DrafterCost:
     """Return what the pair's drafter costs on the target's machine.
 
-    Workers and taps are not sharded, so the one rank beside them needs memory for all of them. The planner sums memory
-    over all ranks, and therefore they count once for each device.
+    Workers and taps (the hidden states kept for the drafter) are not sharded, so the rank beside them needs memory for
+    all of them. The planner sums memory over all ranks, and therefore they count once for each device.
     """
     if pair.drafter is None:
         return NO_DRAFTER
@@ -308,7 +313,7 @@ def _drafter_cost(
     max_tap_tokens = None
     if spec.draft_window:
         max_tap_tokens = max_running_taps(spec, target.max_context)
-        if caches_prefixes:  # the mean of both kinds, since the bytes per token were doubled
+        if caches_prefixes:  # average running and finished requests, since the bytes per token were doubled
             finished_tokens = max_cached_taps(spec, target.max_context, pair.engine.description.saves_states)
             max_tap_tokens = (max_tap_tokens + finished_tokens) // 2
 
