@@ -31,11 +31,13 @@ MAX_JPEG_PIXELS = 16384 * 12288
 """The size of a phone's 200-megapixel sensor. A JPEG may be larger than other files, because it is decoded scaled."""
 MAX_FILE_SIDE_PIXELS = 32768
 MAX_DECODED_PIXELS = 4096 * 4096
-"""The size above which an image is scaled down. At least a quarter of it then remains, which encoders do not exceed."""
+"""The size above which an image is scaled down. At least a quarter of this remains, and no encoder uses more."""
 
 _pillow_limit_lock = threading.Lock()
 _PNG_SIZE = re.compile(rb"\x00\x00\x00\x0dIHDR(....)(....)", re.DOTALL)
+"""A PNG's IHDR chunk, with its width and height."""
 _JPEG_SCAN = re.compile(rb"\xff\xda\x00[\x08\x0a\x0c\x0e][\x01-\x04]")
+"""The start-of-scan marker of a JPEG, with its header's length and its number of components."""
 _JPEG_TRAILER = re.compile(rb"\xff(?![\x00\xff\xd0-\xd7]|\xc4[\x00-\x02]|\xda\x00|\xdd\x00\x04)|\Z")
 """The first marker that cannot be part of a JPEG's scans, or of the tables between them."""
 _JPEG_END = b"\xff\xd9"
@@ -45,8 +47,10 @@ _MAX_JPEG_SCANS = 100
 """A progressive JPEG has about ten scans. Each takes a pass over the whole image, however few bytes it has."""
 _MAX_HEADER_READS = 20_000
 _MAX_PIXEL_READS = 400_000
+"""The most calls of `read` while pixels are decoded. `_LimitedReader` says why these calls are limited."""
 _MAX_TIFF_FRAMES = 32
 _TIFF_PREVIEW_OR_MASK = 0b101
+"""The bits of a TIFF's NewSubfileType that mark a reduced copy or a transparency mask."""
 _BMP_RUN_LENGTH_CODINGS = (1, 2)
 _UPRIGHT_BY_ORIENTATION = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
@@ -61,7 +65,7 @@ _DAMAGED = "the image file is damaged or incomplete; save it again and resend it
 
 
 class DecodedImage(NamedTuple):
-    """The pixels of an image file, and the tone mapping that was chosen for them."""
+    """The pixels of an image file, and the background and brightness range (tone mapping) chosen for them."""
 
     pixels: Pixels
     tone_mapping: ToneMapping

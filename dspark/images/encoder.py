@@ -1,16 +1,20 @@
-"""The `ImageEncoder` that runs llama.cpp's libmtmd.
+"""Turns image files into embeddings with libmtmd, llama.cpp's multimodal library.
 
 No image is decoded or encoded in the server's process. Two children do that, `decoder_process` and `tower_process`.
 The first image starts them, so a server that gets only text pays nothing for them.
 
+The vision *tower* is the encoder network, whose weights are in the *mmproj* file. It cuts an image into *tiles*. An
+image's *layout* is its `Pieces`: the tiles, and the ids of the text tokens around them. A *scope* is a partition of the
+prefix cache, which keeps clients apart.
+
 Invariants:
 
-- `prepare` never waits for an encoding, and for a file that it has seen recently in the same scope it asks no child.
+- `prepare` never waits for an encoding, and it asks no child about a file recently seen in the same scope.
 - A file is copied before it is sent to a child, because its request may end and release it in the middle of the write.
 - Each tile is encoded alone, so its embeddings do not depend on other requests.
 - A child's crash or hang fails only the request that caused it. A call that merely shared the child is repeated.
 
-A request that is cancelled stops the encoding after the current tile. Files are remembered by their SHA-256, so one
+A request that is cancelled stops the encoding after the current tile. Files are remembered by their SHA-256, so a file
 that a client sends again is not decoded again unless it has to be encoded.
 """
 
@@ -81,7 +85,7 @@ class _Image:
 
 
 def _list_arguments(settings: TowerSettings) -> list[str]:
-    """Return the arguments of a vision tower that starts now, with the server's first files. Raises EncoderError."""
+    """Return the tower's arguments, which name the files as they were at the server's start. Raises EncoderError."""
     try:
         paths = {"mmproj": kept_files.locate_name(settings.mmproj), "target": kept_files.locate_name(settings.target)}
     except WeightsChangedError as error:
@@ -257,6 +261,7 @@ class MtmdEncoder:
 
 
 def _repeat_for_bystander[Result](work: Callable[[], Result]) -> Result:
+    """Run `work`, and run it once more if it failed only because another request's call has ended the child."""
     try:
         return work()
     except BystanderError:

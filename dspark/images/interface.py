@@ -1,4 +1,4 @@
-"""What the endpoint and the engine know about an image encoder.
+"""The interface through which the HTTP endpoint and the scheduling engine use an image encoder.
 
 An image takes two steps. `ImageEncoder.prepare` checks the file and says which tokens stand for it in a prompt, which
 is quick. `PreparedImage.encode` runs the vision tower, which is expensive. The engine calls it only for images that the
@@ -52,7 +52,7 @@ class PreparedImage(Protocol):
 
     @property
     def pieces(self) -> Sequence[int | ImageTile]:
-        """What stands for the image in a prompt: its tiles, and the ids of the text tokens around and between them."""
+        """The image's part of a prompt, in order: its tiles, and the ids of the text tokens around and between them."""
         ...
 
     def encode(self) -> Future[list[Embeddings]]:
@@ -69,8 +69,8 @@ class ImageEncoder(Protocol):
     def prepare(self, file: ImageFile, scope: str = "") -> PreparedImage:
         """Check an image file and lay out its tokens. This blocks, and raises ImageError or EncoderError.
 
-        `scope` is the request's scope in the prefix cache. No work is reused across scopes, because the time saved
-        would tell one client which images another has sent.
+        `scope` is the request's partition of the prefix cache, like vLLM's `cache_salt`. No work is reused across
+        scopes, because the time saved would tell one client which images another has sent.
         """
         ...
 

@@ -1,8 +1,10 @@
 """Finds the mmproj file, which holds the image encoder of a GGUF, on disk or in the model's hub repository.
 
-An encoder of another model with the same width would load and give nonsense. So in a folder with several models, a file
-must show by its name or its metadata that it belongs to the target. One that is named after another of those models is
-never taken.
+Another model's encoder with the same embedding size would load and give nonsense. So in a folder with several models,
+a file must show by its name or its metadata that it belongs to the target, which is the served model. A file that is
+named after another of those models is never taken.
+
+A *snapshot* is one commit's folder in the Hugging Face cache, and a *listing* is the hub's list of that commit's files.
 """
 
 import re
@@ -18,10 +20,11 @@ from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.weight_files import visible_files
 from dspark.targets.source import GgufSource, LocatedTarget
 
-_WORD = "mmproj"
+_MMPROJ_WORD = "mmproj"
 _PREFERRED_TYPES = ("q8_0", "f16", "bf16", "f32")
 """The number formats of an mmproj, from the smallest that loses little to the largest."""
 _ANONYMOUS = ("", "model")
+"""The values of `_base_name` for files that name no model, such as `mmproj-F16.gguf` and `mmproj-model-f16.gguf`."""
 _VARIANT = re.compile(r"(?i)(^|[-._])((UD|i1|imat|imatrix|MTP)[-._])*(P?[IT]?Q\d|B?FP?(16|32)|[A-Z]{2}FP4).*")
 """The end of a file's name, from its quantisation on, by which the files of one model differ."""
 
@@ -166,7 +169,7 @@ def _list_beside(model: Path, header: GgufContainer) -> Iterator[Path]:
 
 
 class _Facts(NamedTuple):
-    """What an mmproj's header says about the model that it was made for."""
+    """What an mmproj's header says about the model that it was made for: its name, and its hidden size (`width`)."""
 
     title: str
     width: int | None
@@ -189,12 +192,12 @@ def _has_vision_tower(file: GgufContainer) -> bool:
 
 def _is_mmproj_name(name: str) -> bool:
     file_name = PurePosixPath(name).name.lower()
-    return _WORD in file_name and file_name.endswith(".gguf") and not file_name.startswith(".")
+    return _MMPROJ_WORD in file_name and file_name.endswith(".gguf") and not file_name.startswith(".")
 
 
 def _base_name(name: str) -> str:
     """Return the letters and digits of a GGUF's name, without its quantisation and the word for an encoder."""
-    stem = re.sub(rf"(?i)[-._]?{_WORD}", "", gguf_names.short_name(name))
+    stem = re.sub(rf"(?i)[-._]?{_MMPROJ_WORD}", "", gguf_names.short_name(name))
     return re.sub(r"[\W_]", "", gguf_names.QUANTISATION.sub("", f"-{stem}")).lower()
 
 

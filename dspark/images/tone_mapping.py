@@ -1,7 +1,7 @@
 """Converts an image of any of Pillow's modes to 8-bit RGB, so that what it shows stays visible.
 
 Two things are not in an image's file, and are chosen from its pixels: the background behind transparent areas, and the
-range that greyscale values of more than 8 bits use. All work is done in bands, which avoids copies at full size.
+range that greyscale values of more than 8 bits use. All work is done in bands of rows, which avoids full-size copies.
 """
 
 import math
@@ -13,10 +13,13 @@ from PIL import Image, ImageChops, TiffImagePlugin
 
 _BAND_ROWS = 256
 _USUAL_WHITE_LEVELS = (1, 2**8 - 1, 2**10 - 1, 2**12 - 1, 2**16 - 1)
+"""The values that commonly mean white: in floats from 0 to 1, and in integers of 8, 10, 12 and 16 bits."""
 _MIN_USED_SHARE_OF_RANGE = 1 / 16
+"""A usual white level applies only if the brightest pixel reaches this share of it."""
 _MIN_CONTRAST = 48
 """The difference in luma, of 255, below which a pixel counts as hidden by the background."""
 _MAX_HIDDEN_SHARE = 0.05
+"""The share of an image's outline or content that a background may hide."""
 _TIFF_WHITE_IS_ZERO = 0
 
 

@@ -1,6 +1,8 @@
 """The child process that holds the vision tower. Its only argument is a `TowerSettings` as JSON.
 
-Encoding runs in a second thread, so another request's image can be laid out meanwhile.
+The vision tower is llama.cpp's image encoder. It runs in a child so that its crash cannot end the server.
+To *lay out* an image is to compute, from its size alone, its `pieces`: the tiles that it is cut into, and the text
+tokens around them. Encoding runs in a second thread, so another request's image can be laid out meanwhile.
 """
 
 import faulthandler
@@ -21,7 +23,10 @@ _TRIAL_SIZE = (1024, 768)
 
 
 class _Service:
-    """The functions that the parent calls. For one image at a time, it calls `open` and then `encode` per tile."""
+    """The functions that the parent calls. Each gets the call's binary payload as its first argument.
+
+    For one image at a time, the parent calls `open`, and then `encode` for each tile.
+    """
 
     def __init__(self, settings: TowerSettings) -> None:
         self._settings = settings
@@ -80,7 +85,7 @@ def _load_tower(settings: TowerSettings) -> VisionTower:
             max_tokens=settings.max_tokens,
         )
     except ModelConfigError as error:
-        # Only the library knows the encoder's own limits. The one that contradicts a given limit has to give way.
+        # The model's default minimum may exceed the user's maximum, or the reverse. Then override the default.
         if CROSSED_LIMITS in str(error) and settings.max_tokens and not settings.min_tokens:
             return _load_tower(replace(settings, min_tokens=1))
         if CROSSED_LIMITS in str(error) and settings.min_tokens and not settings.max_tokens:

@@ -1,5 +1,7 @@
 """Runs the requests of one call of `LLM.generate` or `LLM.chat`.
 
+Each prompt (a *row*) becomes a request of the HTTP API, which is sent through pipes to the engine's process.
+
 Invariants:
 
 - A prompt is converted only when the engine has room for it, so the images that still wait take no memory.
@@ -37,7 +39,7 @@ _ProgressBar.set_lock(threading.RLock())
 
 @dataclass(frozen=True, slots=True)
 class OfflineRow:
-    """A prompt or a conversation as the caller gave it, with its parameters and their fields in a request."""
+    """A prompt or a conversation as the caller gave it, with its parameters, also as request fields."""
 
     prompt: Any
     params: SamplingParams
@@ -51,7 +53,10 @@ class OfflineRow:
 
 @dataclass
 class OfflineBatch:
-    """The rows of a call, and their results. `read_prompt` converts a row's prompt to the fields of a request."""
+    """The rows of a call, and their results.
+
+    `path` is the HTTP route, and `read_prompt` converts a row's prompt to the fields of a request.
+    """
 
     engine: EngineClient
     path: str

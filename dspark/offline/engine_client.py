@@ -1,4 +1,4 @@
-"""Starts the engine's process, and exchanges requests and replies with it. `engine_process` describes the messages.
+"""Starts the server process behind an `LLM`, and exchanges requests with it. `engine_process` describes the messages.
 
 The engine runs in a separate process, because it sets signal handlers, logging, OpenMP's variables and the garbage
 collector, and because llama.cpp may abort. That process is a new interpreter which never imports the caller's script.
@@ -28,7 +28,7 @@ from dspark.process.children import child_processes, handover
 from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
 
 MAX_CHOICES_IN_FLIGHT = 128
-"""The number of choices that are submitted at once. The engine refuses requests when its queue is full."""
+"""The most completions (the sum of `n`) submitted at once. The engine refuses requests if its queue is full."""
 MAX_BYTES_IN_FLIGHT = 64 << 20
 """The size of the bodies that are submitted at once. The engine keeps a request's images until it has answered."""
 STOP_TIMEOUT_S = 30.0
@@ -48,7 +48,7 @@ class InProcessRequest:
 
 @dataclass(frozen=True, slots=True)
 class InFlight:
-    """The bookkeeping for a submitted request. It leaves out the body, which may be large."""
+    """A submitted request without its body, which may be large. `key` is the caller's number for the request."""
 
     key: int
     choices: int

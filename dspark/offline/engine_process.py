@@ -6,7 +6,8 @@ Requests go through the HTTP endpoint's own ASGI application, so validation, def
 those over HTTP. Each message is a line of JSON, in which `body` is the text of an HTTP body:
 
 - Standard input brings the fields of `engine_client.InProcessRequest` with an `id`, and `{"cancel": [ids]}`.
-- Standard output takes `{"id", "status", "body", "ignored"}`. A parent without a link gets `{"ready": true}` too.
+- Standard output takes `{"id", "status", "body", "ignored"}`, where `ignored` names the fields that had no effect.
+  It also takes `{"ready": true}`, unless the parent hears of that through `dspark.process.children.link`.
 
 The process ends on SIGTERM, and with the process that the option `parent_pid` names. The end of its input would not
 show that, because the parent's forks keep the pipe open.
@@ -72,7 +73,7 @@ class PipeTransport:
 
         async def run() -> None:
             loop = asyncio.get_running_loop()
-            self._request_ended = asyncio.Condition()  # each belongs to one event loop
+            self._request_ended = asyncio.Condition()  # a condition belongs to one event loop
             self._wake = lambda: loop.call_soon_threadsafe(self._dispatch, app)
             if not link.send(link.ChildEvent.READY):
                 self._send({"ready": True})
@@ -122,7 +123,7 @@ class PipeTransport:
             self._send({"id": request["id"], **reply})
 
     async def _call_when_admitted(self, app: ASGIApp, request: Mapping[str, Any]) -> dict[str, object]:
-        """Call the application until it is not busy. Each request that ends lets one that waits try again at once."""
+        """Call the application until it is not busy. A request that ends lets a waiting request retry at once."""
         while _is_busy(reply := await _call(app, request)):
             with suppress(TimeoutError):
                 async with self._request_ended, asyncio.timeout(POLL_INTERVAL_S):

@@ -1,4 +1,4 @@
-"""Converts the image objects in a conversation to inline data, which is all that the engine's process takes."""
+"""Converts the image objects in a conversation of `LLM.chat` to base64, since the engine's process takes only JSON."""
 
 import base64
 import io
@@ -10,7 +10,7 @@ from typing import Any
 
 
 def inline_images(conversation: object) -> object:
-    """Return a copy of `conversation` whose images are inline. What is no valid conversation is left to the engine."""
+    """Return a copy of `conversation` whose images are inline. Invalid input is left for the engine to refuse."""
     if not isinstance(conversation, list | tuple):
         return conversation
     return [_inline_message(message) for message in conversation]
@@ -68,9 +68,9 @@ def _read_file(image: Any) -> bytes:
 
 
 def _reopen_if_unloaded(image: Any) -> Any:
-    """Return a second PIL image of the same file, if the caller has only opened `image`, and otherwise that itself.
+    """Return a second PIL image of the same file if `image` has not loaded its pixels yet, and otherwise `image`.
 
-    Pillow keeps the pixels in the object that decodes them, so the caller's list would fill up with a whole batch.
+    Pillow keeps the pixels in the object that decodes them, so the caller's images would all stay in memory.
     """
     from PIL import ExifTags, Image
 

@@ -1,4 +1,8 @@
-"""A TCP or TLS connection between rank 0 and another rank. Each frame names its kind, its step and its length."""
+"""A TCP or TLS connection between rank 0 and another rank. Each frame names its kind, its step and its length.
+
+Ranks are the processes that share one model under tensor or pipeline parallelism. A frame is a msgpack message or a raw
+array. Its *step* is a counter that both ends keep, so that a rank that has diverged is noticed at once.
+"""
 
 import os
 import selectors
@@ -15,6 +19,7 @@ import msgspec
 from dspark.process.output import streams
 
 _HEADER = struct.Struct("<4sQQ")
+"""A frame's kind (`MESSAGE` or `ARRAY`), its step, and the length of its body in bytes."""
 MESSAGE = b"dsrm"
 ARRAY = b"dsra"
 WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
@@ -25,12 +30,12 @@ MAX_LINE_CHARACTERS = 4096
 _BUSY_POLL_S = 0.0005
 """The time for which a rank polls before it sleeps. Most waits within a pass are shorter, and waking up is slow."""
 _WAIT_SLICE_S = 1.0
-"""The most that a stop of this process, as by Ctrl-Z, takes of a wait's time limit."""
+"""A wait is counted in slices of this length, so a pause of this process (Ctrl-Z) uses up at most one slice."""
 _yield_core = getattr(os, "sched_yield", lambda: time.sleep(0))
 
 
 class OutOfStepError(OSError):
-    """The other end sent something else than what is due."""
+    """The other end sent a frame with an unexpected kind, step, length or content."""
 
 
 def printable_line(text: str) -> str:
@@ -50,16 +55,16 @@ class RankConnection:
         self.timeout_s = 0.0
         """The longest time that a duplex connection waits without any progress."""
         self.stay_awake_s = 0.0
-        """The further time for which it polls within a transfer, while it lets any other thread have its core."""
+        """The time for which a transfer keeps polling after `busy_poll_s`, yielding its core to other threads."""
         self.on_receive: Callable[[], None] = lambda: None
         """The callback that runs whenever some bytes have arrived."""
         self.is_wait_excused: Callable[[], bool] = lambda: False
-        """Whether the last second of a wait within a transfer does not count towards `timeout_s`."""
+        """Whether the last second of a transfer's wait is exempt from `timeout_s`, as when no request is waiting."""
         self._header = memoryview(bytearray(_HEADER.size))
         self._unsent: deque[bytes | memoryview] = deque()
         self._selector: selectors.BaseSelector | None = None
         self._events = selectors.EVENT_READ
-        self.busy_poll_s = _BUSY_POLL_S if isinstance(connected, socket.socket) else 0  # not in virtual time
+        self.busy_poll_s = _BUSY_POLL_S if isinstance(connected, socket.socket) else 0  # 0 in a simulation
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def make_duplex(self, selector: selectors.BaseSelector, timeout_s: float) -> None:

@@ -1,7 +1,7 @@
 """Puts a connection between ranks under TLS 1.3, with certificates that are derived from the group's secret.
 
-Each end first states in the clear how it protects the connection. That only lets both name a mismatch: neither ever
-adapts to the other, so nobody on the path can force a downgrade.
+Ranks are the processes that share one model. Each end first states in the clear how it protects the connection. That
+only serves to report a mismatch: neither end adapts to the other, so nobody on the path can force a downgrade.
 """
 
 import socket
@@ -31,7 +31,7 @@ class _Statement(msgspec.Struct):
 
 
 class RankEncryption:
-    """How one rank protects its connections. Without `encrypts`, the rendezvous only proves the secret."""
+    """How one rank protects its connections. Without `encrypts`, ranks only prove that they know the secret."""
 
     def __init__(self, rank: int, secret: bytes, *, encrypts: bool) -> None:
         self._is_leader = rank == 0

@@ -1,4 +1,4 @@
-"""One rank's view of a group of ranks.
+"""The process group of tensor or pipeline parallelism as one rank sees it: its collectives, and how it fails.
 
 Rank 0 broadcasts a *plan*, which describes one step of work, and all ranks then run that step's collectives. Plans are
 numbered, and a collective carries that number and its size, so a rank that is out of step is found at once. Between
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
 _MAX_PLAN_BYTES = 1 << 31
 _IDLE_S = 1.0
+"""The time for which another rank waits for a plan before it checks whether to leave."""
 
 
 @dataclass(slots=True)
@@ -57,8 +58,9 @@ class RankGroup:
     One thread at a time may compute. Set `leaving` to make `plans` end as soon as rank 0 has no work. That has no
     effect while rank 0 is draining, since it will then end the group itself.
 
-    `compact` selects the compact exchange, and `weights` gives the relative size of each rank's share, by default
-    equal. They must be the same on all ranks, and may be changed until the model is loaded.
+    `compact` sends partial sums in 16 bits instead of 32. `weights` gives the relative size of each rank's shard, by
+    default equal. Both must be the same on all ranks, and may be changed until the model is loaded.
+    `system` supplies the clock, threads and selectors, which a simulation replaces.
     """
 
     def __init__(
@@ -74,7 +76,7 @@ class RankGroup:
     ) -> None:
         self.rank = membership.rank
         self.size = len(membership.hosts)
-        self.epoch = membership.epoch
+        self.epoch = membership.epoch  # the group's random id
         self.hosts = membership.hosts
         self.system = system or RankSystem()
         self.load_silence_s = min(load_silence_s, load_deadline_s)
@@ -87,20 +89,20 @@ class RankGroup:
         self.step = 0
         self.leaving = False
         self.on_start: Callable[[], None] = lambda: None
-        self.on_idle: Callable[[], None] = lambda: None  # within `plans`, after each second without one
-        self.on_torch_collective: Callable[[], None] = lambda: None  # before each one of gloo or NCCL
-        self.on_excused_wait: Callable[[], None] = lambda: None  # after each second of an outlasted silence
+        self.on_idle: Callable[[], None] = lambda: None  # within `plans`, after each second without a plan
+        self.on_torch_collective: Callable[[], None] = lambda: None  # before each collective of gloo or NCCL
+        self.on_excused_wait: Callable[[], None] = lambda: None  # each second in which `excuse_silence` holds
         self.is_idle: Callable[[], bool] = lambda: membership.rank > 0
-        """Whether no client waits for this rank. Only rank 0 has clients, so it alone applies their deadline."""
+        """Whether no client waits for this rank. Only rank 0 has clients, so it alone enforces the step deadline."""
         self.connections = membership.work
         """The connections for work: on rank 0 one to each other rank in order, and elsewhere the one to rank 0."""
         self.load_deadline_s = load_deadline_s
         self.step_deadline_s = step_deadline_s
         self._shared: shared_memory.SharedMemory | None = None
         self._torch: TorchBackend | None = None
-        self._leading = False
+        self._leading = False  # whether this is rank 0 within a plan
         self.max_plan_bytes = _MAX_PLAN_BYTES
-        self._posted_count = 0  # parts that were sent ahead of their gather
+        self._posted_count = 0  # all-gathers whose own part is sent, and whose peer's part is still to be read
         self._native_gather = NativeCallback(self._gather_over_tcp, self.size, self.together)
         self._native_post = NativeCallback(self._post, self.size, self.together)
         for connection in self.connections:
@@ -204,7 +206,7 @@ class RankGroup:
                 raise
 
     def plans[Plan](self, decoder: Decoder[Plan]) -> Iterator[Plan]:
-        """The plans of rank 0, within `following`."""
+        """Yield the plans that rank 0 sends. Call this within `following`."""
         (leader,) = self.connections
         while True:
             has_come = self._transfer(leader, lambda timeout_s, _step: leader.await_frame(timeout_s), _IDLE_S)

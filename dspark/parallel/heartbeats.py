@@ -1,7 +1,7 @@
-"""The control connections of a group, watched by a thread that no collective can block.
+"""Detects dead or frozen ranks through heartbeat connections, in a thread that no collective can block.
 
-A rank sends one byte as its heartbeat, and one last line that says why the group ends. Rank 0 passes that on, so
-that every rank's log names the one at fault.
+A *group* is the ranks that share one model, and it ends as a whole. A rank sends one byte as its heartbeat, and one
+last line that says why the group ends. Rank 0 passes that line on, so that every rank's log names the rank at fault.
 """
 
 import selectors
@@ -14,13 +14,15 @@ from dspark.parallel.rendezvous import Membership
 from dspark.parallel.system import RankSystem
 
 STOPPED = "rank 0 was stopped"
-"""The one reason that is no failure."""
+"""The only reason for a group's end that is no failure."""
 _BEAT_S = 0.2
 _SILENT_AFTER_S = 5 * _BEAT_S
 _MAX_TURN_S = 1.0
-"""The most that one turn of the watching thread counts. The rest is time in which this process did not run."""
+"""The longest iteration of the watching loop. Any more time is taken as a pause of this process, not as silence."""
 _REASON_S = 0.5
+"""The time for which a rank whose transfer has timed out waits to learn why the group ends."""
 _LATE_REASON_S = 5.0
+"""The same wait after any other error of a transfer."""
 _BEAT = b"\n"
 _DRAINING_BEAT = b"\r"
 
@@ -31,16 +33,16 @@ class Heartbeats:
     def __init__(self, membership: Membership, silence_s: float, system: RankSystem) -> None:
         self.silence_s = silence_s
         self.idle_silence_s = 0.0
-        """A longer silence that the group outlasts. Whoever waits for a rank must then have a deadline of its own."""
+        """A longer silence that the group tolerates. Whoever waits for a rank must then enforce a separate deadline."""
         self.draining = False
         """Whether rank 0 is finishing its last requests. The other ranks learn it from the next heartbeat."""
         self._system = system
         self.reason: str | None = None
         """Why the group has ended, or None while it is alive."""
         self.rank_at_fault: int | None = None
-        """The other rank that has caused the end, as far as this one can tell. Rank 0 has a connection to each."""
+        """The peer that has caused the end, as far as this rank can tell. Only rank 0 is connected to every rank."""
         self.computing: float | None = None
-        """The time since which this rank has waited for collectives without a deadline of their own, or None."""
+        """The time since which this rank has waited for NCCL, whose collectives have no timeout here, or None."""
         self.ended = system.flag()
         self._hosts = membership.hosts
         self._connections = membership.heartbeats
@@ -96,7 +98,7 @@ class Heartbeats:
             self._listeners.pop(0)(reason)
 
     def await_reason(self, *, timed_out: bool) -> None:
-        """Wait for the heartbeats to name the rank at fault. They always reveal one that has stopped or died."""
+        """Wait for the heartbeats to name the rank at fault. They always reveal a stopped or dead rank."""
         self.ended.wait(_REASON_S if timed_out else _LATE_REASON_S)
 
     def close(self) -> None:
@@ -117,7 +119,7 @@ class Heartbeats:
             for connection in self._connections:
                 selector.register(connection.socket, selectors.EVENT_READ, (connection, bytearray()))
             while self.reason is None:
-                # The clock first: a rank that was itself stopped reads what has come before it blames another.
+                # Read the clock before the sockets, so a rank that was itself paused sees the waiting heartbeats.
                 turn_start = now
                 now = self._system.now_s()
                 if now - turn_start > _MAX_TURN_S:

@@ -1,6 +1,7 @@
 """Sends and receives the messages of one connection in a thread, so that they travel while the process computes.
 
-Each direction numbers its frames, so a frame that is lost, repeated or overtaken ends the group.
+Pipeline stages talk to rank 0 in this way. Each direction numbers its frames, so a frame that is lost, repeated or
+reordered ends the `RankGroup`, which is all the processes that share the model.
 """
 
 import selectors
@@ -20,7 +21,7 @@ _MAX_SLEEP_S = 1.0
 class MessageLink[Message]:
     """The only user of one of a group's `connections`, until the group ends. Any failure here ends the group.
 
-    `on_message` gets each message in the link's thread, and may raise OutOfStepError for one that is not due.
+    `on_message` gets each message in the link's thread, and may raise OutOfStepError for an unexpected message.
     `max_message_bytes` may be changed at any time.
     """
 

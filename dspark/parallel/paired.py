@@ -1,9 +1,11 @@
 """Forms a `RankGroup` over sockets that paired machines have connected, which may be TLS sockets after their handshake.
 
-The group owns the sockets, and all its traffic goes through them, so it needs no `connect`.
+*Paired machines* are a server and the machines that run `dspark join` for it. Here they share one model as ranks.
+The group owns the sockets, and all its traffic goes through them, so it needs no `RankGroup.connect`.
 
 Networks at home have outages, and a new group would have to compute all cached chats again. So a group that has loaded
-outlasts `COMPUTING_SILENCE_S` while no request waits for the silent machine. A request has the step deadline.
+tolerates `COMPUTING_SILENCE_S` without heartbeats while no request waits for the silent machine. Once a request waits,
+the shorter `step_deadline_s` applies.
 """
 
 import socket
@@ -18,7 +20,7 @@ from dspark.process.health import progress
 from dspark_proto.join.session import COMPUTING_SILENCE_S
 
 _MAX_PLAN_BYTES = 1 << 28
-"""The limit between paired machines, which belong to different owners."""
+"""The largest work description that rank 0 may send. It is lower here, since the machines have different owners."""
 _STAY_AWAKE_S = 0.02
 """The time for which a tensor-parallel rank's core stays awake in an exchange. Sleeping there slows a pass down."""
 
@@ -34,7 +36,7 @@ def form_ranks(
     load_deadline_s: float,
     step_deadline_s: float,
 ) -> RankGroup:
-    """Return one rank's view of two tensor-parallel ranks with the compact exchange."""
+    """Return one rank's view of two tensor-parallel ranks, which exchange partial sums in 16 bits."""
     membership = _list_members(rank, [(work, heartbeats)], hosts, epoch)
     silence_s = _allow_silence_s(step_deadline_s)
     group = RankGroup(

@@ -1,8 +1,8 @@
 """How ranks find each other: each opens two connections to rank 0's port, one for work and one for heartbeats.
 
-Rank 0 draws the group's epoch. Both ends prove that they know the secret, inside TLS if they encrypt, and rank 0
-compares their facts (versions, weights, options) before anything is loaded. The port closes once all have come, so a
-restarted rank can never enter a running group.
+Rank 0 draws the *epoch*, a random id of this group of ranks. Both ends prove by HMAC that they know the secret, inside
+TLS if they encrypt. Rank 0 then compares their *facts* (versions, weights, options) before anything is loaded. The port
+closes once all ranks have joined, so a restarted rank can never enter a running group.
 """
 
 import errno
@@ -62,11 +62,15 @@ class Membership:
 
 
 class _Challenge(msgspec.Struct):
+    """Rank 0's first message on a new connection."""
+
     epoch: str
     nonce: bytes
 
 
 class _Hello(msgspec.Struct):
+    """The joining rank's reply. `proof` is the HMAC of the challenge's nonce, and `nonce` challenges rank 0 in turn."""
+
     rank: int
     for_heartbeats: bool
     host: str
@@ -76,6 +80,8 @@ class _Hello(msgspec.Struct):
 
 
 class _Answer(msgspec.Struct):
+    """Rank 0's last message: its proof and all host names, or else the reason for a refusal."""
+
     proof: bytes = b""
     hosts: list[str] = []
     refusal: str = ""
@@ -83,10 +89,11 @@ class _Answer(msgspec.Struct):
 
 
 _Arrived = dict[tuple[int, bool], tuple[RankConnection, _Hello]]
+"""The admitted connections, by their rank and by whether they are for heartbeats."""
 
 
 def listen(address: str, port: int) -> socket.socket:
-    """Rank 0's port. Raises UserError."""
+    """Open rank 0's listening socket. Raises UserError."""
     try:
         with suppress(ValueError):
             family = socket.AF_INET6 if ipaddress.ip_address(address).version == 6 else socket.AF_INET
@@ -121,7 +128,7 @@ def _listen_by_name(name: str, port: int) -> socket.socket:
 def gather(listener: socket.socket, me: RankInfo, check: Callable[[], None] = lambda: None) -> Membership:
     """Wait on rank 0 until all other ranks have joined. `check` is polled, and may raise to abort the wait.
 
-    Raises UserError for ranks that differ, GroupBrokenError that names those that did not come.
+    Raises UserError if the ranks' facts differ, and GroupBrokenError if some ranks do not join in time.
     """
     encryption = RankEncryption(me.rank, me.secret, encrypts=me.encrypts)
     epoch = secrets.token_hex(8)
@@ -210,7 +217,7 @@ def _admit(connection: RankConnection, hello: _Hello, arrived: _Arrived, me: Ran
 
 
 def _has_left(connection: RankConnection) -> bool:
-    """Return whether a rank no longer waits for its answer. One that waits sends nothing."""
+    """Return whether a rank no longer waits for its answer. A waiting rank sends nothing."""
     connection.socket.setblocking(False)
     try:
         connection.socket.recv(1)
@@ -247,6 +254,7 @@ def join(address: str, port: int, me: RankInfo) -> Membership:
 
 
 def _apply(address: str, port: int, encryption: RankEncryption, me: RankInfo, until: float) -> Membership:
+    """Make one attempt to join: open both connections to rank 0, and wait for its answer on each."""
     nonce = secrets.token_bytes(16)
     connections = []
     with ExitStack() as opened:

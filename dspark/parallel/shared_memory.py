@@ -1,4 +1,7 @@
-"""Collectives of ranks on one host (`dspark/native/step/ranks/shared_memory.c`)."""
+"""Sets up the shared memory through which tensor-parallel ranks on one host all-reduce and all-gather.
+
+The collectives themselves are in C (`dspark/native/step/ranks/shared_memory.c`), and are quicker than sockets.
+"""
 
 import ctypes
 import logging
@@ -13,9 +16,10 @@ from dspark.native import step_library
 
 logger = logging.getLogger(__name__)
 
-ENDED = 1
-LATE = 2
-DIVERGED = 3
+# The values of `SharedMemory.state.status` after a failure. It is 0 until then.
+ENDED = 1  # the group has ended
+LATE = 2  # a rank has missed the deadline
+DIVERGED = 3  # a rank is in another collective
 _UNUSABLE_FOLDER = (
     "the ranks cannot share memory through %s (%s), and sockets are slower: "
     "make room there, as with Docker's --shm-size"
@@ -23,12 +27,18 @@ _UNUSABLE_FOLDER = (
 
 
 def path_of(epoch: str) -> Path:
-    """The file exists only until all ranks have mapped it, so a killed group leaves nothing behind."""
+    """Return the shared file of the group whose random id is `epoch`.
+
+    The file exists only until all ranks have mapped it, so a killed group leaves nothing behind.
+    """
     return Path("/dev/shm" if os.path.isdir("/dev/shm") else tempfile.gettempdir(), f"dspark-ranks-{epoch}")
 
 
 class SharedMemory:
-    """Rank 0 makes the file, then the others open it. Raises OSError where that cannot be done."""
+    """One rank's mapping of the shared file, with the C functions `sum` and `gather`, which take `address` first.
+
+    Rank 0 creates the file, and then the others open it. Raises OSError where that cannot be done.
+    """
 
     def __init__(self, path: Path, rank: int, size: int, deadline_s: float) -> None:
         native = step_library.library()
@@ -42,8 +52,8 @@ class SharedMemory:
             elif os.fstat(file.fileno()).st_size < length:
                 raise OSError("rank 0 could not fill the file")
             self._memory = mmap.mmap(file.fileno(), length)
-        boxes = ctypes.addressof(ctypes.c_char.from_buffer(self._memory))
-        self.state = step_library.Exchange(boxes, rank, size, int(deadline_s * 1e9))
+        mapped_address = ctypes.addressof(ctypes.c_char.from_buffer(self._memory))
+        self.state = step_library.Exchange(mapped_address, rank, size, int(deadline_s * 1e9))
         self.address = ctypes.addressof(self.state)
         self.sum = native.dspark_exchange_sum
         self.gather = native.dspark_exchange_gather

@@ -1,6 +1,6 @@
 """Collectives on `torch.distributed`: NCCL for GPUs, gloo for CPUs.
 
-The process group is an object of its own, not torch's global one, so that a process can form another after a failure.
+The process group is a private object instead of torch's default group, so a process can form a new one after a failure.
 """
 
 import os
@@ -19,10 +19,14 @@ from dspark.parallel import rendezvous
 dist: Any = torch.distributed  # which classes it has depends on the build
 
 _CONNECT = timedelta(seconds=60)
+"""The timeout for setting up the store and the process group."""
 
 
 def torchrun_port(address: str, port: int, own: int | None, deadline_s: float) -> int:
-    """torchrun's agent holds MASTER_PORT. Rank 0 leaves its `own` port in the agent's store, and the others read it."""
+    """Return the port on which rank 0 listens under torchrun, whose agent occupies MASTER_PORT.
+
+    Rank 0 passes its port as `own`, which goes into the agent's TCPStore. The other ranks pass None and read it there.
+    """
     store = dist.TCPStore(address, port, timeout=timedelta(seconds=deadline_s))
     key = f"dspark/port/{os.environ.get('TORCHELASTIC_RESTART_COUNT', 0)}"
     if own is not None:
@@ -79,7 +83,7 @@ class TorchBackend:
         if self._name == "nccl" or self._size == 2:
             self._group.allreduce([values]).wait()
             return values
-        # A ring adds in an order that depends on a row's place, and on CPUs a text must not depend on its batch.
+        # Ring all-reduce adds in an order that depends on a token's place, and CPU results must be batch-invariant.
         first, *others = (torch.empty_like(values) for _ in range(self._size))
         self._group.allgather([[first, *others]], [values]).wait()
         return values.copy_(sum(others, first))

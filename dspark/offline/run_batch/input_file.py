@@ -1,4 +1,7 @@
-"""Reads a batch's requests, one line at a time. Only their ids stay in memory, and a bad line costs only itself."""
+"""Reads the input of `dspark run-batch`, which is JSON Lines in OpenAI's batch format, one line at a time.
+
+Only the requests' ids stay in memory, and an invalid line does not affect the others.
+"""
 
 import hashlib
 import io
@@ -25,7 +28,7 @@ _STREAM_FIELDS = ("stream", "stream_options")
 
 @dataclass(frozen=True, slots=True)
 class BatchLine:
-    """One line of the input: a request, or the `problem` for which it is none."""
+    """One line of the input: a request, or the `problem` that makes it invalid."""
 
     number: int
     custom_id: CustomId | None = None
@@ -33,6 +36,7 @@ class BatchLine:
     path: str = ""
     body: str = ""
     choices: int = 1
+    """The number of completions that the request asks for (its `n`)."""
     problem: str | None = None
 
     @property

@@ -1,4 +1,8 @@
-"""Runs one batch: finds the lines that lack a reply, sends them, and reports the progress."""
+"""Runs one file of `dspark run-batch`: finds the lines that lack a reply, sends them, and reports the progress.
+
+The input and the output are JSON Lines in OpenAI's batch format. Each reply records a digest of its request, so a run
+can resume an earlier run, and notices if a line has changed since.
+"""
 
 import sys
 import time

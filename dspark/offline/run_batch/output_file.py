@@ -1,9 +1,9 @@
-"""Appends a batch's replies to its output, and reads what earlier runs have left there.
+"""Appends the replies of `dspark run-batch` to its output, and reads those of earlier runs so that a run can resume.
 
 Invariants:
 
 - A reply is handed to the operating system as soon as it ends, so a killed run loses at most half a line.
-- A successful reply is never removed. Only half a last line is, and the errors of the lines that are sent again.
+- A successful reply is never removed. Only a half-written last line is, and the errors of retried requests.
 - A file with anything but replies is refused before it is changed.
 """
 
@@ -44,7 +44,7 @@ class OutputFile:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._is_stream = path.exists() and not path.is_file()
+        self._is_stream = path.exists() and not path.is_file()  # a pipe or a terminal, which cannot be read back
         self._has_half_line = False
         self._file = self._open(path)
 
@@ -80,7 +80,7 @@ class OutputFile:
         self._append(line, response, error)
 
     def append_problem(self, line: BatchLine) -> None:
-        """Append the error of a line that is no request."""
+        """Append the error of an input line that is not a valid request."""
         self._append(line, None, {"code": "invalid_line", "message": line.problem})
 
     def _append(self, line: BatchLine, response: dict[str, Any] | None, error: dict[str, Any] | None) -> None:
