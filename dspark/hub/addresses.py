@@ -1,4 +1,7 @@
-"""Turns an address that was copied from a browser, or from another program's instructions, into a model's name."""
+"""Turns an address that was copied from a browser, or from another program's instructions, into a model's name.
+
+The result is ORG/NAME[:TAG] on the Hugging Face hub, where a tag such as `Q4_K_M` selects one GGUF of a repository.
+"""
 
 import re
 from urllib.parse import parse_qs, quote, unquote, urlsplit
@@ -12,6 +15,7 @@ _ADDRESS = re.compile(
     r"(?:/(?:tree|blob|resolve|commit)/(?P<revision>[\w.%-]+))?"
     r"(?P<path>/[^?#]*)?(?:\?(?P<query>[^#]*))?(?:#.*)?"
 )
+"""Matches `hf://ORG/NAME` and `https://HOST/ORG/NAME/blob/REVISION/PATH?QUERY`, in which most parts are optional."""
 _NOT_MODELS = ("datasets", "spaces", "collections", "papers", "blog", "docs")
 
 

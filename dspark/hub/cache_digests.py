@@ -1,4 +1,7 @@
-"""Checks files against the hub's digests, after a download and for `dspark doctor MODEL`."""
+"""Checks files against the Hugging Face hub's digests, after a download and for `dspark doctor MODEL`.
+
+In the hub's cache, a file of a *snapshot* (one commit's folder) is a symlink to a *blob*, which is named by its digest.
+"""
 
 import hashlib
 import os
@@ -8,9 +11,9 @@ from pathlib import Path
 
 DIGEST = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 LARGEST_IN_GIT = 10 << 20
-"""The size of the largest file that the hub keeps in git. The id of a larger one is that of its LFS pointer."""
+"""The size of the largest file that the hub keeps in git. A larger file's git id is the hash of its LFS pointer."""
 _MAX_GIT_OBJECT_BYTES = 1 << 30
-"""A generous bound on such files, which keeps damaged weights from being hashed twice."""
+"""A generous bound on files outside LFS, which keeps damaged weights from being hashed twice."""
 
 
 def matches(file: Path, digest: str) -> bool:
@@ -34,13 +37,13 @@ def _hash_file(file: Path, algorithm: str, header: bytes = b"") -> str:
 
 
 def blob_of(file: Path) -> Path | None:
-    """What a file of a snapshot links to; None for any other file."""
+    """Return the blob to which a file of a snapshot links, or None for any other file."""
     blob = Path(os.path.normpath(file.parent / file.readlink())) if file.is_symlink() else None
     return blob if blob and blob.parent.name == "blobs" and DIGEST.fullmatch(blob.name) else None
 
 
 def recorded_digest(file: Path) -> str | None:
-    """Return the hub's digest, if known, of a file in the cache or one that `hf download --local-dir` wrote."""
+    """Return the hub's digest, if known, of a file in the cache or from `hf download --local-dir`."""
     if blob := blob_of(file):
         return _digest_in(blob.name, blob)
     with suppress(OSError, ValueError, IndexError):
@@ -50,7 +53,7 @@ def recorded_digest(file: Path) -> str | None:
 
 
 def confirm(file: Path, digest: str, etag: str) -> bool:
-    """Return whether a file has the listing's `digest`, or else the one in its ETag. Without either, it passes."""
+    """Return whether a file matches the `digest` that the hub lists, or else its ETag. Without either, it passes."""
     expected = digest or _digest_in(etag, file)
     return not expected or matches(file, expected)
 

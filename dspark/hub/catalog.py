@@ -1,4 +1,4 @@
-"""Reads the short list of models that `dspark ls --suggest` chooses from."""
+"""Reads the catalog: dspark's built-in list of good models, from which `dspark ls --suggest` chooses."""
 
 import tomllib
 from dataclasses import dataclass, field
@@ -32,14 +32,14 @@ class CatalogModel:
     """Whether dspark has run the published files that the name stands for."""
     layers: int
     footprint: dict[str, Any]
-    """The fields of the model's `Footprint` that follow from its architecture."""
+    """The fields of the model's `Footprint` that follow from its architecture, such as KV bytes per token."""
     expert_fraction: float = 0
     """The fraction of the loaded weights that belongs to MoE experts."""
     on_disk_bytes: int = 0
-    """The part of the download that is never loaded, which is an n-gram table."""
+    """The part of the download that stays on disk and needs no RAM, which is a table of n-gram embeddings."""
     drafter: PublishedDrafter | None = None
     yields_short_name: bool = False
-    """Whether a downloaded model of this family and size keeps the short name, which meant it in an earlier release."""
+    """Whether its short name (FAMILY:SIZE) goes to another downloaded model that fits it, as in earlier releases."""
     recommended_on: Literal["any", "GPU"] | None = None
     """The hardware on which the model may be the recommendation. With "GPU", all of it must fit into VRAM."""
     sampling: dict[str, float] = field(default_factory=dict)

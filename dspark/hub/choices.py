@@ -1,8 +1,11 @@
-"""Records which of a repository's models each tag stands for. The name without a tag has the empty one.
+"""Records which model of a Hugging Face repository each tag stands for, so that a name keeps its meaning offline.
 
-Invariant: a choice is recorded only if it was made among all of the repository's files. A choice among the cached ones
+In `ORG/NAME:Q4_K_M`, the *tag* `Q4_K_M` selects one GGUF. A name without a tag has the empty tag. The file that a tag
+selects is its *choice*, and a *listing* is the hub's list of one commit's files. `notes` keeps both on disk.
+
+Invariant: a choice is recorded only if it was made among all of the repository's files. A choice among cached files
 would depend on earlier downloads: `:Q4_K_M` also matches `m-UD-Q4_K_M.gguf`. Releases up to 0.6.0 recorded such choices
-too, so theirs count as guesses until the hub has confirmed them.
+too, so their records are guesses until the hub has confirmed them.
 
 If only another program or an earlier release has fetched from a repository, dspark has seen only its cached files.
 

@@ -1,4 +1,9 @@
-"""Downloads files into the hub's cache, with one progress bar, so that Ctrl-C stops it at once."""
+"""Downloads files into the Hugging Face cache, with one progress bar, in such a way that Ctrl-C stops it at once.
+
+Large downloads run in a child process, because the threads of Xet, the hub's transfer library, cannot be interrupted. A
+`CommitListing` lists one commit's files. In the cache, the commit's *snapshot* folder links to *blobs*, which are named
+by their digests. `resumable` does the transfer of each file.
+"""
 
 import errno
 import math
@@ -23,7 +28,7 @@ PLAIN_PROGRESS_S = 10
 """The time between two lines of progress where there is no terminal for a bar."""
 
 Progress = Callable[[str, int], None]
-"""Gets the name of a file, and its bytes that have come."""
+"""A function that gets the name of a file, and the number of its bytes that have arrived."""
 
 
 def fetch(listed: CommitListing, names: Sequence[str]) -> Path:
@@ -74,8 +79,8 @@ def _names_blobs_by_digest(listed: CommitListing) -> bool:
 def _delete_partial_files(folder: Path) -> None:
     """Delete the partial files that nobody will resume.
 
-    The hub's client, which earlier releases used, never resumes its own. Ours are needless once another program has
-    fetched the blob. Their age is checked too, because some file systems only pretend to lock.
+    The hub's client, which earlier releases used, never resumes its partial files. dspark's are needless once another
+    program has fetched the blob. Their age is checked too, because some file systems only pretend to lock.
     """
     for file in (folder / "blobs").glob("*.*.incomplete"):
         blob = file.with_name(file.name.rsplit(".", 2)[0])

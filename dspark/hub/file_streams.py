@@ -1,4 +1,6 @@
-"""Streams a file of the hub from any offset, through Xet or plain HTTP.
+"""Streams a file of the Hugging Face hub from any offset, through Xet (the hub's chunked storage) or plain HTTP.
+
+`resumable` needs the offset to continue a download, which the hub's own client cannot do.
 
 After an interruption, only the bytes that were in flight are fetched twice. Over plain HTTP that is the content of one
 connection's buffers, whereas Xet fetches large blocks over many connections.

@@ -1,8 +1,9 @@
-"""Which of a repository's GGUF files a tag stands for. The rule is that of llama.cpp's `-hf`.
+"""Decides which of a repository's GGUF files a tag stands for, by the rule of llama.cpp's `-hf`.
 
-A tag skips files with `mmproj`, `imatrix`, `mtp-`, `dflash-`, `eagle3-` or `dspark-` in their names. Unlike in
+In `ORG/NAME:Q4_K_M`, the *tag* is `Q4_K_M`. It never selects an image encoder (`mmproj`), calibration data (`imatrix`)
+or a drafter (`mtp-`, `dflash-`, `eagle3-`, `dspark-`), which are known by these words in their names. Unlike in
 llama.cpp, it also skips the folder `MTP/`. A file with `DFlash2-` or a similar word in its name is taken only if no
-other file fits.
+other file fits. A large GGUF is split into *parts*, such as `-00001-of-00003.gguf`.
 """
 
 import re
@@ -21,8 +22,9 @@ _BESIDE_A_MODEL = (_NEVER_A_MODEL, "imatrix", "mtp-", "dflash-", "eagle3-", "dsp
 """The words in the file names of image encoders, calibration data and drafters."""
 _PROBABLY_NO_MODEL = re.compile(r"(?i)mmproj|(dflash\d*|eagle3)-")
 _NOT_FOR_LLAMA_CPP = re.compile(r"(?i)[-.]PT?Q\d")
+"""The quantisation types PQ* and PTQ*, which llama.cpp cannot load."""
 _TERNARY_PACKINGS = ("Q2_G64", "Q2_0_G64", "Q2_0", "PQ2_0", "PTQ1_0")
-"""The packings of ternary weights, which are equal once loaded. Those that llama.cpp can run on a GPU come first."""
+"""The formats of ternary weights, which are equal once loaded. Those that llama.cpp can run on a GPU come first."""
 _FLOAT_TYPES = frozenset({"F16", "BF16", "F32"})
 
 
@@ -85,6 +87,7 @@ def _pick_ternary(offered: Sequence[str]) -> str | None:
 
 
 def _find_by_word(offered: Sequence[str], tag: str) -> str | None:
+    """Return the first file whose name has the tag as a word. Without a tag, try `USUAL`, and then take any file."""
     wanted = tag.removesuffix(".gguf").lower()
     patterns = [rf"(^|[-./]){re.escape(one)}[.-]" for one in ([wanted] if tag else USUAL)]
     patterns.append(rf"(^|[-./_]){re.escape(wanted)}(-\d{{5}}-of-\d{{5}})?\.gguf$" if tag else "")
@@ -136,6 +139,7 @@ def short_name(name: str) -> str:
 
 
 def _without(names: Sequence[str], words: Iterable[str]) -> list[str]:
+    """Return the first part of each GGUF that is neither hidden nor in `MTP/`, and has none of `words` in its name."""
     firsts = (name for name in names if name.endswith(".gguf") and gguf_files(name)[0] == name)
     outside = (name for name in firsts if not in_head_folder(name) and not PurePosixPath(name).name.startswith("."))
     return [name for name in outside if not any(word in PurePosixPath(name).name for word in words)]

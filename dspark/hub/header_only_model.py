@@ -1,7 +1,8 @@
-"""A model of the hub with its headers and without its weights, so that engines can check it before its download.
+"""Copies only the headers of a Hugging Face model, so that dspark can check the model before it downloads the weights.
 
-Its files are sparse: they have their true sizes, with holes for the weights. So every reader takes them as they are.
-Only the rotary factors and the last norm are there, since they belong to its configuration and tell its drafter.
+The copies are sparse files: they have their true sizes, with holes for the weights. So the usual readers accept them.
+Two kinds of tensor are filled in. The RoPE factors are part of the model's configuration, and the final norm's weights
+are the fingerprint by which a bundled drafter is matched to the model.
 """
 
 import atexit
@@ -23,7 +24,7 @@ from dspark.models.files.gguf_container import places_in_header
 from dspark.models.files.weight_digests import END_BYTES
 
 FIRST_BYTES = 1 << 18
-"""Enough for a header without a vocabulary. A GGUF does not say how long its header is, so each request takes more."""
+"""The size of the first request. A GGUF does not say how long its header is, so each further request is larger."""
 _LAST_NORM = re.compile(r"((model|language_model)\.)*norm\.weight")
 
 
@@ -37,8 +38,9 @@ def header_only_model(
 ) -> Iterator[Path | None]:
     """Yield a temporary directory with sparse copies of `weights`, or None if the hub or the disk does not allow it.
 
-    The snapshot's files in `whole` are copied beside them. A model that is to stay is made in `kept_in`, and also gets
-    the ends of its files, from which its identity is computed. The client's errors pass through.
+    `listed` is the hub's list of the commit's files. The cached files in `whole`, such as config.json, are copied too.
+    A copy that the caller will keep is made in `kept_in`. It also gets the first and last `END_BYTES` of each file,
+    which are hashed to identify the model. The errors of huggingface_hub pass through.
     """
     files = listed.named(list(weights))
     with ExitStack() as stack:
@@ -49,7 +51,7 @@ def header_only_model(
                     shutil.copyfile(file, _place(folder, file.relative_to(listed.snapshot).as_posix()))
             for one in files:
                 sparse_file = _SparseFile(listed, one.name, folder, END_BYTES if kept_in else FIRST_BYTES)
-                (_gguf if one.name.endswith(".gguf") else _safetensors)(sparse_file)
+                (_fill_gguf_header if one.name.endswith(".gguf") else _fill_safetensors_header)(sparse_file)
                 if kept_in and sparse_file.size > END_BYTES:
                     sparse_file.fill(max(END_BYTES, sparse_file.size - END_BYTES), END_BYTES)
         except NoRangesError, _DiskError:
@@ -60,7 +62,7 @@ def header_only_model(
 
 @contextmanager
 def _temporary_folder(within: Path | None) -> Iterator[Path]:
-    """Windows deletes no file that an engine still has mapped. That is tried again when the process ends."""
+    """Yield a temporary folder. Windows cannot delete a mapped file, so the deletion is tried again at exit."""
 
     def delete() -> None:
         gc.collect()
@@ -77,6 +79,7 @@ def _temporary_folder(within: Path | None) -> Iterator[Path]:
 
 @contextmanager
 def _on_disk() -> Iterator[None]:
+    """Turn an OSError in the block into `_DiskError`, to tell it from an error of the network."""
     try:
         yield
     except OSError:
@@ -89,7 +92,7 @@ def _place(folder: Path, name: str) -> Path:
 
 
 class _SparseFile:
-    """One file. `start` has its first bytes."""
+    """The local sparse copy of one file of the hub. `start` has its first bytes, and `size` is its true size."""
 
     def __init__(self, listed: CommitListing, name: str, folder: Path, first: int) -> None:
         self._listed = listed
@@ -100,6 +103,7 @@ class _SparseFile:
         self.start = self.fill(0, first)
 
     def fill(self, start: int, count: int) -> bytes:
+        """Download `count` bytes from the offset `start` into the copy, and return them."""
         self.size, part = hub_api.part_of(self._listed.repository, self._listed.commit, self._name, start, count)
         with _on_disk(), self.path.open("r+b") as file:
             system.extend_sparse_file(file.fileno(), self.size)
@@ -108,7 +112,8 @@ class _SparseFile:
         return part
 
 
-def _gguf(file: _SparseFile) -> None:
+def _fill_gguf_header(file: _SparseFile) -> None:
+    """Fetch more bytes until the header can be parsed, and then fetch the RoPE factors and the final norm."""
     known = len(file.start)
     while (places := places_in_header(file.path, known)) is None:
         known += len(file.fill(known, min(3 * known, max(END_BYTES, known // 2))))
@@ -116,7 +121,7 @@ def _gguf(file: _SparseFile) -> None:
         file.fill(*places[name])
 
 
-def _safetensors(file: _SparseFile) -> None:
+def _fill_safetensors_header(file: _SparseFile) -> None:
     known = len(file.start)
     end = min(safetensors_file.header_bytes(file.start), file.size)
     if end > known:

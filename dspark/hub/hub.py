@@ -1,6 +1,10 @@
-"""Models by their name on the Hugging Face hub: `ORG/NAME`, or `ORG/NAME:Q8_0` for one GGUF file of a repository.
+"""Finds and downloads models by their Hugging Face name: `ORG/NAME`, or `ORG/NAME:Q8_0` for one GGUF of a repository.
 
-Files go into the cache that other tools share, and the `HF_*` variables of its client hold. A model that is whole in
+The part after the colon is the *tag*. A *listing* (`CommitListing`) is the hub's list of one commit's files, and a
+*snapshot* is that commit's folder in the cache. A model is *whole* once all its files are there. The *target* is the
+model to serve, as opposed to its drafter.
+
+Files go into the cache that other tools share, and the `HF_*` variables of its client apply. A model that is whole in
 the cache neither needs a network nor changes between two starts: `choices` records which model a name stands for, and
 `versions` which version of it is in use.
 
@@ -79,7 +83,7 @@ REMEMBERED_S = 24 * 3600
 """The time for which a refusal or a timeout of the hub is remembered, so that not every start waits for it."""
 
 Check = Callable[[dict[str, Any]], object]
-"""Gets a config.json before the weights are downloaded, and raises ModelConfigError if it is of no use."""
+"""A function that gets a config.json before the weights are downloaded, and raises ModelConfigError to refuse it."""
 
 
 class UnavailableError(ModelConfigError):
@@ -117,7 +121,7 @@ class LocatedModel:
     tag: str = ""
     role: _Role = _TARGET
     is_staged: bool = False
-    """Whether this is an update, for which the model's name stands only after `activate`."""
+    """Whether this is an update, which the model's name stands for only after `activate`."""
     _header_only_folders: list[Path] = field(default_factory=list, compare=False)
     _temporary: ExitStack = field(default_factory=ExitStack, compare=False)
 
@@ -127,7 +131,7 @@ class LocatedModel:
 
     @property
     def model(self) -> str:
-        """The model within the listing, as `versions` identifies it."""
+        """The model's id within its repository: the GGUF's name, or `versions.CHECKPOINT` for safetensors."""
         return self.weights[0] if self.path.suffix == ".gguf" else versions.CHECKPOINT
 
     def headers(self, gguf: str | None = None) -> Path | None:
@@ -197,7 +201,7 @@ class LocatedModel:
 
 
 def locate_drafter(where: str | Path, check: Check | None = None) -> LocatedModel:
-    """The directory of a drafter. `run/checkpoint` of a training that has not ended is no name on the hub."""
+    """Find a drafter. A path such as `run/checkpoint` is never a hub name if `run` exists, as during a training."""
     path = Path(where).expanduser()
     return LocatedModel(path) if path.parent.is_dir() else locate(str(where), _DRAFTER, check)
 
@@ -302,7 +306,7 @@ def _fetch_if_missing(repository: str, snapshot: Path, *names: str) -> None:
 
 
 def indexed_weights(repository: str, snapshot: Path) -> list[str]:
-    """The weight files of a snapshot with an index. While it has none of them, only the hub knows if that is stale."""
+    """Return the weight files of a snapshot with an index. If none is cached, ask the hub if the index is stale."""
     names = listed_weights(snapshot)
     if not any((snapshot / name).is_file() for name in names) and not absence(snapshot, SINGLE).exists():
         with suppress(Exception):  # offline: the index counts
@@ -314,7 +318,7 @@ def indexed_weights(repository: str, snapshot: Path) -> list[str]:
 
 
 def is_cached(repository: str) -> bool:
-    """Whether `locate` finds the model whole."""
+    """Return whether `locate` finds the model whole, without the hub."""
     return _cached(repository, "", _TARGET) is not None
 
 
@@ -423,7 +427,7 @@ def fetch_weights(listed: CommitListing, what: str, names: Sequence[str]) -> Non
 
 
 def _weights_in(listed: CommitListing) -> list[str]:
-    """The shards of the snapshot's index, unless the repository lacks some: an index often outlives its shards."""
+    """Return the shards that the index names, or the single file if the index names shards that no longer exist."""
     names = shards(listed.snapshot) if INDEX in listed.files else []
     is_stale = SINGLE in listed.files and not listed.files.keys() >= set(names)
     return names if names and not is_stale else [SINGLE]

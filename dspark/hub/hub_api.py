@@ -1,7 +1,7 @@
-"""Requests to the hub for a repository's listing and for byte ranges of a file.
+"""Asks the Hugging Face hub for a repository's listing (a commit's files) and for byte ranges of a file.
 
-The hub's client adds the token and waits out rate limits. It is imported only where it is needed, since that takes most
-of a second.
+The *client* is the library huggingface_hub, which adds the token and waits out rate limits. It is imported only where
+it is needed, since that takes most of a second.
 """
 
 import errno
@@ -20,11 +20,14 @@ MAX_TIMEOUT_S = 24 * 3600.0
 """The bound on the timeouts in the environment. The HTTP client fails on values that are meant as no limit."""
 RETRY_S = 1.0
 PUBLIC_TIMEOUT_S = 5.0
+"""The timeout of a request without a token, whose caller has another source for the bytes."""
 MAX_REFUSED_URLS = 3
 """The number of signed URLs in a row that the CDN may refuse before a download fails."""
 _BUSY = (408, 429, 500, 502, 503, 504)
+"""The HTTP statuses after which a `patient` request is sent again."""
 
 Cause = Literal["gated", "unknown name", "refused", "limit", "silence", "outage", "proxy", "full", "read-only", "other"]
+"""The kind of a failure. "limit" is a rate limit, "silence" a timeout, and "full" and "read-only" are the disk's."""
 _OF_DISK: dict[int | None, Cause] = {
     **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "full"),
     **dict.fromkeys((errno.EROFS, errno.EACCES, errno.ENOTDIR), "read-only"),
@@ -89,7 +92,7 @@ def get(
 ) -> Iterator[Any]:
     """Send a GET, and yield the response.
 
-    An unreachable hub is not retried, so that an offline start does not wait. With `patient`, a busy one is. A `public`
+    An unreachable hub is not retried, so that an offline start does not wait. With `patient`, a busy hub is. A `public`
     request has no token. With `is_download`, the client's HF_HUB_DOWNLOAD_TIMEOUT can lengthen the timeout.
     """
     from huggingface_hub import constants, utils
@@ -146,7 +149,7 @@ def _file(entry: dict[str, Any]) -> HubFile:
 def part_of(
     repository: str, commit: str, name: str, start: int, count: int, *, patient: bool = True
 ) -> tuple[int, bytes]:
-    """The size of a file, and at most `count` of its bytes. Raises NoRangesError and the client's errors."""
+    """Return a file's size, and up to `count` bytes from `start`. Raises NoRangesError and the client's errors."""
     for attempt in range(1, MAX_REFUSED_URLS + 1):
         try:
             with _range(repository, commit, name, start, count, patient=patient) as (size, reply):
@@ -175,7 +178,7 @@ def public_part(repository: str, commit: str, name: str, start: int, count: int)
 
 @contextmanager
 def _range(repository: str, commit: str, name: str, start: int, count: int, **how: bool) -> Iterator[tuple[int, Any]]:
-    """The file's size, and the reply."""
+    """Request a byte range, and yield the file's size and the response."""
     from huggingface_hub import hf_hub_url
 
     headers = {"Range": f"bytes={start}-{start + count - 1}", "Accept-Encoding": "identity"}

@@ -1,4 +1,8 @@
-"""What the hub's cache holds, by its documented layout. The client looks up only a file whose name is known."""
+"""Reads and locks the Hugging Face cache, because huggingface_hub looks up only files whose names are known.
+
+A repository's folder, `models--ORG--NAME`, has three parts. `blobs/` holds the contents, named by their digests.
+`snapshots/COMMIT/` links each file's name to its blob. `refs/main` names a commit. "The client" is huggingface_hub.
+"""
 
 import os
 from collections.abc import Iterator
@@ -88,12 +92,13 @@ def mark_downloading(repository: str) -> Iterator[None]:
 
 
 def cached_snapshot(repository: str, revision: str | None = None) -> Path | None:
+    """Return the cached folder of a revision, which is `main` by default, or None."""
     root = folder_of(repository)
     commit = revision or "main"
     with suppress(OSError, ValueError):  # a commit has no file in refs
         commit = (root / "refs" / commit).read_text("ascii").strip()
     folder = root / "snapshots" / commit
-    return folder if commit and folder.is_dir() else None  # other tools write `refs` in place
+    return folder if commit and folder.is_dir() else None  # a ref is empty while another tool writes it
 
 
 def refer_to(listed: CommitListing, revision: str | None = None) -> None:
@@ -135,4 +140,5 @@ def list_ggufs(repository: str) -> list[str]:
 
 
 def is_whole(snapshot: Path, name: str) -> bool:
+    """Return whether a snapshot has all parts of the GGUF whose first part is `name`."""
     return all((snapshot / part).is_file() for part in gguf_files(name))

@@ -1,4 +1,4 @@
-"""The GGUFs that LM Studio has downloaded, by the names that `lms ls` shows. Its folders are only read.
+"""Finds the GGUFs that LM Studio has downloaded, by the names that `lms ls` shows. Its folders are only read.
 
 Files lie in PUBLISHER/REPOSITORY/. A name of its catalogue, such as `qwen/qwen3-8b`, is a `model.yaml` whose `base`
 points at such folders or at another name. A quantisation may follow after `@`.
@@ -64,7 +64,7 @@ def find_listed_name(name: str) -> str | None:
 
 
 def list_spellings(listed_name: str) -> list[str]:
-    """Return the names that may select a file of `list_models`. Without a quantisation, some may select a neighbour."""
+    """Return the names that may select a file of `list_models`. Some may select another quantisation instead."""
     home = _home()
     if home is None or listed_name.count("/") < 2:
         return []

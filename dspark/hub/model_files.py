@@ -1,4 +1,10 @@
-"""A model's files, in a directory or on the hub. Of the hub's, only those are downloaded that somebody reads."""
+"""Gives access to a checkpoint's files, in a directory or on the Hugging Face hub, and downloads each on demand.
+
+So a drafter's process, which needs only a few of the served model's tensors, need not download all shards. A *snapshot*
+is one commit's folder in the hub's cache. A model's *identity* is the digest of its weights, by which two processes
+check that they have the same model. An *outline*, which `dspark outline` writes, is a stub of a model without most
+weights.
+"""
 
 import hashlib
 import json
@@ -39,6 +45,7 @@ from dspark.process.files import shared_files
 logger = logging.getLogger(__name__)
 
 IDENTITY = "dspark-outline.json"
+"""The file in which an outline records the identity of the full model."""
 CONFIGS = ("config.json", "params.json")
 VOCABULARIES = (
     "tokenizer.json",
@@ -62,7 +69,7 @@ class ModelFiles:
     """The files of one model.
 
     With a `repository`, `directory` is its snapshot in the cache, which is named after the commit. With `parts`, it is
-    that partial model's folder, and only `holding` returns files whose tensors can be read.
+    a folder of sparse copies (see `partial_model`), and only `holding` returns files whose tensors can be read.
     """
 
     directory: Path
@@ -77,13 +84,13 @@ class ModelFiles:
         return found[0]
 
     def descriptions(self) -> list[Path]:
-        """Its configuration, its tokenizer's files and the like, as far as they are on this disk."""
+        """Return the files other than the weights, such as the config and the tokenizer, that are on this disk."""
         found = {self.directory / name for name in hub.DESCRIPTIONS}
         found |= {*_matching(self.directory, CONFIGS), *_matching(self.directory, VOCABULARIES)}
         return sorted(filter(Path.is_file, found))
 
     def weights(self) -> list[str]:
-        """Names of the weight files, whether they are on this disk or not."""
+        """Return the names of the weight files, whether they are on this disk or not."""
         if (self.directory / INDEX).is_file():
             repository = self.repository
             return hub.indexed_weights(repository, self.directory) if repository else listed_weights(self.directory)
@@ -105,14 +112,14 @@ class ModelFiles:
         return next(filter(None, (_top_level_files(listed, [kind]) for kind in (SINGLE, *_WEIGHTS))), [SINGLE])
 
     def tensors(self) -> dict[str, str]:
-        """The file of each tensor. Only safetensors are read."""
+        """Return the name of each tensor's file, by the tensor's name. Only safetensors are read."""
         files = [name for name in self.weights() if name.endswith(".safetensors")]
         if (self.directory / INDEX).is_file() and files != [SINGLE]:
             return dict(read_json(self.directory / INDEX)["weight_map"])
         return {tensor: name for name in files for tensor in safetensors_file.names(self.path(name))}
 
     def path(self, name: str) -> Path:
-        """The file, downloaded if need be. Raises ModelConfigError."""
+        """Return a file's path, after downloading it if necessary. Raises ModelConfigError."""
         file = self.directory / name
         if file.is_file():
             return file
@@ -147,7 +154,7 @@ class ModelFiles:
         return [self.path(name) for name in names]
 
     def holding(self, tensors: Collection[str]) -> list[Path]:
-        """The files of these tensors, as far as they are needed for them."""
+        """Return the files that hold these tensors, after downloading at least those tensors."""
         wanted = frozenset(tensors)
         files = self.fetch(sorted({file for tensor, file in self.tensors().items() if tensor in wanted}))
         if self.parts is not None:
@@ -155,12 +162,13 @@ class ModelFiles:
         return files
 
     def drafter_weights(self) -> list[str]:
-        """Names of the files with the tensors of a drafter, in a model that brings one."""
+        """Return the names of the files with a drafter's tensors, in a checkpoint that includes a drafter."""
         return sorted({file for tensor, file in self.tensors().items() if tensor.startswith(DRAFTER_PREFIX)})
 
     def digest(self, whole: bool, only: Sequence[str] | None = None) -> str:
         """Return the `file_digest` of the weights, or of `only` some of their files.
 
+        With `whole`, every byte is hashed, and otherwise only each file's size, beginning and end.
         The digest of shards that are still on the hub is remembered, so the next start needs no network.
         """
         everything = self.weights()
@@ -179,14 +187,14 @@ class ModelFiles:
         return digest
 
     def _ends(self, repository: str, name: str) -> tuple[int, bytes, bytes]:
-        """Size, beginning and end of a file on the hub, by two range requests."""
+        """Return the size, the beginning and the end of a file on the hub, by two range requests."""
         size, first = hub_api.part_of(repository, self.directory.name, name, 0, END_BYTES)
         _, last = hub_api.part_of(repository, self.directory.name, name, max(0, size - END_BYTES), END_BYTES)
         return size, first, last
 
 
 def weights_identity(files: ModelFiles, whole: bool, *, of_drafter: bool = False) -> str:
-    """The digest of a model's files, or of those that hold its drafter. An outline has a record of both."""
+    """Return the digest of a model's weight files, or of those that hold its drafter. An outline has recorded both."""
     record = files.directory / IDENTITY
     if not record.is_file():
         return files.digest(whole, files.drafter_weights() if of_drafter else None)
@@ -201,7 +209,7 @@ def _record_key(whole: bool, of_drafter: bool) -> str:
 
 
 def identity_record(files: ModelFiles, whole: bool, *, has_drafter: bool) -> bytes:
-    """The file `IDENTITY`, for a folder that lacks some of these weight files."""
+    """Return the content of the file `IDENTITY`, for an outline that lacks some of these weight files."""
     identities = {
         _record_key(of_whole, of_drafter): weights_identity(files, of_whole, of_drafter=of_drafter)
         for of_whole in sorted({False, whole})
@@ -216,7 +224,7 @@ def _top_level_files(listed: hub_api.CommitListing, patterns: Sequence[str]) -> 
 
 
 def _matching(directory: Path, patterns: Sequence[str]) -> list[Path]:
-    """The files of the first pattern that has any."""
+    """Return the files of the first pattern that matches any."""
     return next(filter(None, (visible_files(directory, pattern) for pattern in patterns)), [])
 
 
@@ -246,7 +254,7 @@ def _is_untagged(where: str) -> bool:
 
 
 def described(where: str, revision: str | None = None) -> dict[str, Any]:
-    """The config.json of a directory or of ORG/NAME, without a request if the cache has it. Raises ModelConfigError."""
+    """Return the config.json of a directory or of ORG/NAME, from the cache if possible. Raises ModelConfigError."""
     folder = Path(where).expanduser()
     cached = None if stores.names_path(where) else versions.find_checkpoint(where, revision)
     if cached is not None and (cached / "config.json").is_file():
@@ -260,7 +268,7 @@ def described(where: str, revision: str | None = None) -> dict[str, Any]:
 
 
 def _snapshot(repository: str, revision: str | None) -> Path | None:
-    """The cached snapshot with all files but the weights, or None for a GGUF. No request is made if they are there."""
+    """Return the snapshot with all files but the weights, or None for a GGUF. Ask the hub only if files are missing."""
     folder = versions.find_checkpoint(repository, revision)
     gguf = choices.find_gguf(repository, "")
     if gguf and not revision:

@@ -2,9 +2,10 @@
 
 The first of these meanings applies:
 
-1. `embedded`.
+1. `embedded`, the small model that is installed with dspark.
 2. A file or a folder.
-3. ORG/NAME[:TAG], if the hub's cache has any of that repository. `openai/gpt-oss-20b` is also a name in LM Studio.
+3. ORG/NAME[:TAG], if the Hugging Face cache has any file of that repository. The tag selects one of its GGUFs. This
+   comes before 4, because a name such as `openai/gpt-oss-20b` exists in LM Studio too.
 4. A model of Ollama, or else of LM Studio.
 5. A short name such as `qwen3.5:4b`, the address of a page on the hub, or any other ORG/NAME[:TAG].
 
@@ -38,7 +39,8 @@ class AmbiguousNameError(ModelConfigError):
 class ResolvedName:
     """The model that a name stands for, which need not be on this machine.
 
-    `name` is the form to store. It means the same model in every working directory, and after further downloads.
+    `name` is the form to save. It means the same model in every working directory, and after further downloads.
+    `store` says where the model is kept: at a path, in the hub's cache, in Ollama, and so on.
     """
 
     name: str
@@ -66,7 +68,7 @@ class ResolvedName:
                 return None
 
     def read_modelfile(self) -> ollama.Modelfile:
-        """Return the settings that the name brings, which only a model of Ollama has. Raises ModelConfigError."""
+        """Return an Ollama model's system prompt and parameters, or empty settings. Raises ModelConfigError."""
         return ollama.read_modelfile(self.name) if self.store is ModelStore.OLLAMA else ollama.Modelfile()
 
 

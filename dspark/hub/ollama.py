@@ -1,7 +1,8 @@
-"""The models that Ollama has downloaded, by the names that `ollama list` shows. Its folders are only read.
+"""Finds the models that Ollama has downloaded, by the names that `ollama list` shows. Its folders are only read.
 
-A name is the path of a manifest, HOST/NAMESPACE/MODEL/TAG. The manifest names its layers by their digests, under which
-they lie in `blobs/`. It may instead list further manifests, one for each of Ollama's runners.
+A name is the path of a manifest, HOST/NAMESPACE/MODEL/TAG. As in a container image, the manifest names its *layers*
+(weights, system prompt, parameters and so on) by their digests, under which they lie in `blobs/`. It may instead list
+further manifests, one for each of Ollama's inference backends (*runners*).
 """
 
 import os
@@ -28,12 +29,13 @@ _OLLAMA_HOST = re.compile(r"(.+\.)?ollama\.(ai|com)")
 _NAME = re.compile(r"(?:(?:(\w[\w.:-]*)/)?(\w[\w.-]*)/)?(\w[\w.-]*)(?::(\w[\w.-]*))?")
 """Host, namespace, model and tag."""
 _OF_THE_SERVICE = Path("/usr/share/ollama/.ollama/models")
+"""The model folder of Ollama's systemd service on Linux."""
 _LAYER = "application/vnd.ollama.image."
 _OLLAMA_ONLY_ARCHITECTURES = ("gptoss", "glm4moelite", "qwen25vl", "deepseekocr", "glmocr", "nemotron_h_omni", "mllama")
 _OLLAMA_ONLY_TENSORS = re.compile(
     r"(v|a|mm|mtp|model\.vision_tower)\..*|blk\.\d+\.(ssm_dt|ffn_latent_in\.weight)|dense\.\d+\.weight"
 )
-"""llama.cpp keeps images and sound in a file of their own, and has other names for the rest."""
+"""Tensors of Ollama's own GGUF variant. llama.cpp keeps vision and audio in a separate file, and renames the rest."""
 _OLLAMA_ONLY_KEYS = ("rope.global.freq_base", "rope.local.freq_base", "rope.mrope_interleaved", "ssm.v_head_reordered")
 _CHARSMAP_KEY = "tokenizer.ggml.precompiled_charsmap"
 """The normalisation table of a SentencePiece vocabulary. llama.cpp reads bytes, and Ollama has stored base64."""
@@ -42,6 +44,7 @@ _EXAMPLES = {
     "gemma4": "unsloth/gemma-4-E2B-it-GGUF",
     "qwen35": "unsloth/Qwen3.8-27B-GGUF",
 }
+"""A repository with readable GGUFs for each architecture, which errors give as an example."""
 
 
 class _Manifest(NamedTuple):

@@ -1,8 +1,9 @@
-"""A model of the hub of which only some tensors are downloaded: a worker needs little of its target.
+"""Downloads only some tensors of a Hugging Face model, since a drafter's process needs little of the served model.
 
-It is a `header_only_model` kept beside the hub's cache. It has the ends of its files, so its identity is the whole
-model's, and a tensor is filled in when it is first read. The hub has no digests of parts; a damaged one can only lower
-acceptance.
+A *partial model* is a `header_only_model` that is kept beside the hub's cache: sparse files with holes for the weights.
+A tensor is filled in when it is first read. The beginning and end of each file are there, so the digest by which server
+and drafter compare their models is the same as for the full files. The hub has no digests of byte ranges, but a damaged
+tensor can only lower the acceptance rate.
 """
 
 import logging
@@ -25,12 +26,12 @@ logger = logging.getLogger(__name__)
 PIECE_BYTES = 1 << 26
 """The maximum size of one request. An interrupted download resumes after the last whole piece."""
 GAP_BYTES = 1 << 16
-"""Tensors that are no further apart come together."""
+"""The largest gap between two tensors that are fetched in one request."""
 
 
 @dataclass(frozen=True, slots=True)
 class PartialModel:
-    """A sparse copy of a model in `folder`, which is named after the commit, as a snapshot is."""
+    """A sparse copy of a model in `folder`, which is named after the commit, as in the hub's cache."""
 
     repository: str
     folder: Path
@@ -133,11 +134,12 @@ def _fill(model: PartialModel, file: Path, start: int, count: int) -> None:
 
 
 def _done_marker(file: Path, start: int, count: int) -> Path:
+    """Return the path of the empty file which records that this byte range has been filled in."""
     return file.with_name(f".{file.name}.{start}+{count}")
 
 
 def places_in(file: Path) -> dict[str, tuple[int, int]]:
-    """Offset and length of each tensor. Raises ModelConfigError."""
+    """Return the offset and length of each tensor. Raises ModelConfigError."""
     return (places_in_header(file, file.stat().st_size) or {}) if is_gguf(file) else safetensors_file.places(file)
 
 

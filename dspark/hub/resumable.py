@@ -1,6 +1,7 @@
 """Downloads a file into the hub's cache so that a later process can resume it, which the hub's client cannot do.
 
-The client still sends the requests, and the cache keeps its layout and its locks.
+The client, huggingface_hub, still sends the requests, and the cache keeps its layout and its locks: a commit's
+*snapshot* folder links to *blobs*, which are named by their digests.
 
 Invariants:
 
@@ -15,8 +16,8 @@ Failures are handled so:
 - Before the first byte of a download, there are only four tries. When the hub limits requests, the wait is as long as
   it asks.
 - A 403 from the CDN gets a new URL. After three refusals in a row the download gives up, and can be resumed later.
-- If the disk fills up, the partial file is deleted. So is one whose digest is wrong, which is downloaded once more from
-  the start if it was resumed.
+- If the disk fills up, the partial file is deleted. So is a file whose digest is wrong. If that file was resumed,
+  it is downloaded once more from the start.
 - If the publisher has replaced a file, the next download or update from that repository deletes its partial file, once
   that is an hour old.
 """
@@ -43,7 +44,7 @@ PARTIAL_SUFFIX = ".dspark.incomplete"
 MAX_OUTAGE_S = 30 * 60
 """The sum of the pauses after which a download that gets no further gives up."""
 MAX_FIRST_WAIT_S = 7
-"""The same before any byte has arrived. A firewall is then more likely than an outage."""
+"""The same limit before any byte has arrived. A firewall is then more likely than an outage."""
 _MAX_PAUSE_S = 10
 _PROGRESS_STEP_BYTES = 1 << 20
 
@@ -66,6 +67,7 @@ class Downloader:
     on_progress: Callable[[str, int], None]
     """The function that gets a file's name and the number of its bytes that are on disk."""
     allows_xet: bool
+    """Whether Xet, the hub's faster transfer library, may be used instead of plain HTTP."""
 
     def __post_init__(self) -> None:
         self._folder = Path(self.job.folder)

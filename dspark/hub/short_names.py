@@ -1,10 +1,13 @@
-"""The meanings of short names in Ollama's style, such as `qwen3.5:4b` or `smollm2`, for `model_names.resolve`.
+"""Finds what a short name in Ollama's style, such as `qwen3.5:4b` or `smollm2`, means, for `model_names.resolve`.
+
+A short name is FAMILY[:SIZE]. It *fits* a Hugging Face model whose ORG/NAME shortens to it. The *catalog* is dspark's
+built-in list of suggested models.
 
 Invariants:
 
 - A path, a model of Ollama or LM Studio, and a word that dspark reserves keep their meaning.
 - The FAMILY:SIZE of a model in the catalog means that model, whatever has been downloaded. So two machines agree on it.
-- Any other short name must fit exactly one downloaded model or, if it fits none of those, exactly one in the catalog.
+- Any other short name must fit exactly one downloaded model or, if it fits none, exactly one model in the catalog.
 """
 
 import re
@@ -20,7 +23,7 @@ _MAX_REMEMBERED_NAMES = 8192
 
 
 def name_to_type(model: catalog.CatalogModel) -> str:
-    """Return the short name of a model in the catalog, or its full name if the short one means something else here."""
+    """Return the short name of a model in the catalog, or its full name if the short name means something else here."""
     name = shorten(model.name)
     return name if name and is_short(name) and list_meanings(name) == [model.name] else model.name
 

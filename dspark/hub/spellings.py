@@ -1,5 +1,8 @@
 """Lists the names under which clients may ask a server for its model.
 
+One model has many names: `ORG/NAME:TAG` on the Hugging Face hub, a short `FAMILY:SIZE`, a URL, or its name in Ollama or
+LM Studio. A model's *store* is where it is kept: in the hub's cache, in Ollama or in LM Studio.
+
 A server calls `list_spellings` once, at its start. It then only compares a request's `model` with the result, so that
 no client's text reaches the disk, and no later download changes what the server accepts.
 """
@@ -14,7 +17,7 @@ from dspark.models.config import ModelConfigError
 
 
 def list_spellings(served_name: str) -> frozenset[str]:
-    """Return the names, case-folded, that stand for the model that a server lists as `served_name`. None is a path."""
+    """Return the case-folded names of the model that a server lists as `served_name`. Paths are not among them."""
     candidates = set(_list_short_names(served_name))
     resolved = ResolvedName(served_name, ModelStore.NONE)
     with suppress(ModelConfigError, OSError):  # --served-model-name may be any text

@@ -1,8 +1,9 @@
-"""Records which cached version of each model is in use.
+"""Records which version of each model in the Hugging Face cache is in use, so that no model changes unexpectedly.
 
 A repository can hold many models: a checkpoint in safetensors, and any number of GGUFs. Here a model is identified by
-`CHECKPOINT`, or by the path of its GGUF's first part. Each commit has a snapshot of its own, and `refs/main` names only
-one of them for the whole repository. So dspark pins each model to a snapshot.
+`CHECKPOINT`, or by the path of its GGUF's first part. Each commit has a folder (*snapshot*), and `refs/main` names
+only one commit for the whole repository. So dspark *pins* each model to a snapshot, in a small file that `notes` keeps.
+A `CommitListing` is the hub's list of one commit's files.
 
 Invariants:
 
@@ -25,6 +26,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import for_text, listed_weights
 
 CHECKPOINT = "config.json"
+"""The id of a repository's model in safetensors."""
 
 
 def is_whole(snapshot: Path, model: str) -> bool:
@@ -94,7 +96,7 @@ def move_reference(listed: CommitListing, revision: str | None) -> None:
 def move_main(listed: CommitListing, *, may_hide_files: bool) -> None:
     """Point `refs/main`, by which other programs find files offline, at the listing's commit. Raises OSError.
 
-    That hides the cached files which this commit has changed. If there are any, it takes `may_hide_files`.
+    That hides the cached files which this commit has changed. If there are any, it happens only with `may_hide_files`.
     """
     repository = listed.repository
     main = hub_cache.cached_snapshot(repository)

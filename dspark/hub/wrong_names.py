@@ -1,4 +1,4 @@
-"""Explains why a name stands for no model, and finds the name that the user may have meant."""
+"""Explains why a name that the user gave stands for no model, and suggests the name that was probably meant."""
 
 import difflib
 import os
@@ -50,7 +50,7 @@ def has_only_an_adapter(folder: Path) -> bool:
 def describe_adapter_beside_weights(folder: Path, published_names: Iterable[str] | None = None) -> str | None:
     """Return the refusal of a checkpoint that comes with a LoRA adapter, which transformers would apply, or None.
 
-    dspark downloads no adapter, so for a model of the hub its `published_names` count, or else the recorded ones.
+    dspark downloads no adapter, so a hub model is judged by `published_names`, or else by its recorded file list.
     """
     repository = hub_cache.repository_of(folder)
     if published_names is None:
