@@ -54,7 +54,7 @@ def read_event_data(lines: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def is_embedding_card(card: Mapping[str, Any]) -> bool:
-    """Return whether a card of /v1/models is that of an embedding model or a cross-encoder, which write no text."""
+    """Return whether an entry (card) of /v1/models describes an embedding model or a reranker, which write no text."""
     return read_output_modalities(card) in (["embeddings"], ["rerank"])
 
 

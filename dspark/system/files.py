@@ -24,6 +24,7 @@ else:
     import stat
 
 _SPARSE_PROBE_BYTES = 1 << 25
+"""The size of the hole with which `supports_sparse_files` tests a disk."""
 _DARWIN_AT_FDCWD = -2
 _COPY_CHUNK_BYTES = 1 << 24
 
@@ -50,8 +51,8 @@ def read_at(descriptor: int, offset: int, size: int) -> bytes:
 def expose_open_file(descriptor: int, path: Path, current_path: Path | None) -> None:
     """Let this process and its children read an open file at `path`, for as long as it stays open. Raises OSError.
 
-    `current_path` leads to the file, if any path is known to. It always is on Windows, where an open file cannot be
-    moved or deleted. The file is copied only if the system has no other way.
+    This keeps a model readable after its file was deleted or replaced. `current_path` is the file's present path, or
+    None if it has none. On Windows it always has one. The file is copied only if the system has no other way.
     """
     if sys.platform == "linux":
         with suppress(OSError):
@@ -118,7 +119,7 @@ class PrivateFolder:
             return
         with suppress(FileNotFoundError):
             is_in_place = os.path.samestat(self._path.stat(), os.fstat(self.descriptor))
-            # A deleted folder is empty. One with files was swapped for another, which is not to be followed.
+            # A deleted folder is empty. If ours still has files, somebody swapped it, so do not follow the path.
             if is_in_place or self.names():
                 return
         with closing(PrivateFolder(self._path)) as recreated:

@@ -18,6 +18,7 @@ from typing import NoReturn
 _CHILD_VARIABLE = "_DSPARK_CHILD_OF_INIT"
 """The child's process id, by which it knows itself after an exec, which resets its signal handlers."""
 _DUPLICATE_WITHIN_S = 1.0
+"""The time within which a second SIGTERM counts as a copy of the first."""
 _first_sigterm_at_s: float | None = None
 
 
@@ -32,7 +33,7 @@ def fork_if_first_process() -> None:
             if child_pid := os.fork():
                 _act_as_init(child_pid, awaited_signals)
             if not _has_terminal():
-                os.setpgid(0, 0)  # otherwise a signal to the whole group would arrive twice, which ends a drain
+                os.setpgid(0, 0)  # otherwise a signal to the whole group would arrive twice, which aborts requests
         os.environ[_CHILD_VARIABLE] = str(os.getpid())
         _drop_unless_handled()
         signal.pthread_sigmask(signal.SIG_SETMASK, earlier_mask)

@@ -24,7 +24,7 @@ _READ_AHEAD_BYTES = 1 << 17
 def sparse_memory(size: int) -> Memory:
     """Reserve address space of which only small, scattered parts may ever be written. Raises MemoryError.
 
-    `size` may exceed the machine's memory. Huge pages are off, because each small part would take a whole one.
+    `size` may exceed the machine's memory. Huge pages are off, because each small part would take a whole page.
     See also `MUST_COMMIT`.
     """
     if sys.platform == "win32":

@@ -1,4 +1,4 @@
-"""Starts, stops and limits processes.
+"""Starts, stops and limits processes in the same way on Linux, macOS and Windows.
 
 Windows cannot send SIGTERM to another process, so this module emulates it. `Subprocess` creates a named event, and
 passes the name in the child's environment. There, `prepare_process` starts a thread that raises SIGTERM when the event
@@ -78,7 +78,7 @@ def prepare_process() -> None:
 
 
 def clock_resolution_s() -> float:
-    """Return the resolution of `time.monotonic`, which times the rounds and which `prepare_process` may replace."""
+    """Return the resolution of `time.monotonic`, which times decode steps and which `prepare_process` may replace."""
     return time.get_clock_info("perf_counter" if time.monotonic is time.perf_counter else "monotonic").resolution
 
 
@@ -195,7 +195,7 @@ def open_inherited_pipe(name: str) -> int:
 
 
 class ThreadProbe:
-    """Lets any thread observe the one that has created this object. Only Linux tells of a single thread."""
+    """Lets any thread observe the thread that has created this object. Only Linux reports on single threads."""
 
     def __init__(self) -> None:
         self.ident = threading.get_ident()
@@ -221,7 +221,7 @@ class ThreadProbe:
 
 
 def identify_process(pid: int) -> str | None:
-    """Return what tells the process `pid` from one with that id on another machine or in another container.
+    """Return a string that tells the process `pid` from a process with that id on another machine or container.
 
     The result is None if there is no such process here. A host name would not do: a laptop's changes with its network,
     and a container may share its host's. On Linux, neither would a start time, which moves when the clock is set.

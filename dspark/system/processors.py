@@ -1,4 +1,4 @@
-"""Queries the operating system about the CPUs. `process.hardware.topology` derives a number of threads."""
+"""Asks the operating system about the CPUs. `process.hardware.topology` derives the number of compute threads."""
 
 import ctypes
 import os

@@ -1,7 +1,7 @@
-"""Keeps a machine from going to sleep for lack of input. Its screen may still go dark, and its lid still works.
+"""Keeps a machine from suspending when it is idle. Its screen may still go dark, and its lid still works.
 
-On Linux and macOS, the system's own programs do that for as long as a command runs. That command reads a pipe from this
-process, so it ends with this process however that ends. Windows forgets the request with the thread that has made it.
+On Linux and macOS, inhibitor programs such as `caffeinate` do that for as long as a command runs. The command is `cat`
+on a pipe from this process, so it ends even if this process is killed. On Windows, the request ends with its thread.
 """
 
 import os

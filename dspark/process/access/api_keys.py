@@ -1,4 +1,8 @@
-"""Reads the API keys that the server accepts. It imports nothing heavy, so that a bad file is refused at once."""
+"""Reads the API keys that the server accepts. It imports nothing heavy, so that a bad file is refused at once.
+
+A key file has one key on each line, either in the clear or as `sha256:HEX`. People also write labels such as `alice:`
+there. A line that looks like a label is refused, since it would otherwise be an easily guessed key.
+"""
 
 import hashlib
 import logging
@@ -151,7 +155,7 @@ def key_digests(keys: Iterable[str]) -> tuple[bytes, ...]:
 
 
 class KeyFile:
-    """The digests of a file that may change while the endpoint runs. Raises UserError if it has a flaw at first.
+    """The key digests of a file that may change while the server runs. Raises UserError for a flaw at the start.
 
     It fails closed: a key is accepted only while the file has a valid line for it.
     """

@@ -1,4 +1,7 @@
-"""Warns 30 days before the link's TLS certificates expire, since an expired one is noticed only at a reconnect."""
+"""Warns 30 days before the TLS certificates between a server and its draft workers expire.
+
+An established connection keeps working, so an expired certificate would only be noticed at the next reconnect.
+"""
 
 import base64
 import re
@@ -18,26 +21,28 @@ NOTICE = timedelta(days=30)
 CHECK_INTERVAL_S = 60.0
 
 _PEM = re.compile(rb"-----BEGIN CERTIFICATE-----(.*?)-----END", re.S)
+# Two tags of ASN.1, in whose DER encoding a certificate is stored.
 _SEQUENCE = 0x30
 _UTC_TIME = 0x17
 
 
 def not_after(der: bytes) -> datetime:
-    """The end of a certificate's validity. The ssl module offers it for peers and authorities only."""
+    """Return when a certificate expires. The ssl module tells that only for peers and authorities."""
     signed = _elements(_elements(der)[0][1])[0][1]
     _algorithm, _issuer, validity, *_ = (body for tag, body in _elements(signed) if tag == _SEQUENCE)
     tag, text = _elements(validity)[1]
+    # UTCTime has a two-digit year, which RFC 5280 puts between 1950 and 2049.
     century = "" if tag != _UTC_TIME else "19" if text >= b"50" else "20"
     return datetime.strptime(century + text.decode(), "%Y%m%d%H%M%S%z")
 
 
 def _elements(der: bytes) -> list[tuple[int, bytes]]:
-    """Tags and bodies of consecutive DER elements."""
+    """Return the tag and the body of each of several consecutive DER elements."""
     found = []
     while der:
         tag, size = der[:2]
         start = 2
-        if size & 0x80:
+        if size & 0x80:  # the long form: the low bits count the bytes of the length
             start += size & 0x7F
             size = int.from_bytes(der[2:start])
         found.append((tag, der[start : start + size]))
@@ -65,7 +70,7 @@ def warning(end: datetime, whose: object) -> str | None:
 
 @contextmanager
 def watch_expiry(files: TlsFiles | None, alarms: Alarms) -> Iterator[None]:
-    """Keep the alarm, and a gauge of the earliest end, up to date for the block's duration."""
+    """Keep the alarm, and a Prometheus gauge of the earliest expiry, up to date during the block."""
     if files is None:
         yield
         return

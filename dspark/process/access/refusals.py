@@ -1,4 +1,12 @@
-"""Explains a failed handshake between a verifier and a worker, for both logs: what differs, and how to fix it."""
+"""Explains a failed handshake between a verifier and a worker, for both logs: what differs, and how to fix it.
+
+The *verifier* serves the target model, and a *worker* runs its drafter. The verifier opens with the message HELLO,
+whose `Compatibility` has digests of its models. The worker answers a mismatch with REJECT (see proto/SPEC.md).
+
+Digests mean nothing to an operator, so both ends pass on model names in two ways. The worker appends a *remark* to its
+REJECT. If that says that the targets differ, the verifier sends an *introduction*: a second HELLO with its target's
+name.
+"""
 
 from dataclasses import dataclass, replace
 from pathlib import PurePath
@@ -19,9 +27,9 @@ from dspark_proto.transports.mismatch import MISMATCHES, OTHER_SECRET
 PROBE_VOCABULARY = 1
 """`dspark check` opens with this vocabulary size, which no model has, so that a worker can tell it from a verifier."""
 PROBE_OFFER = SLOTS_MAX, IN_FLIGHT_MIN
-"""The slots and rounds in flight that `dspark check` offers.
+"""The numbers of concurrent requests (slots) and of unanswered draft rounds that `dspark check` offers in its HELLO.
 
-They identify it even when it names real models, because a verifier offers a round for each slot.
+They identify that probe even when it names real models, because a verifier offers a round for each slot.
 """
 
 NO_ANSWER = "it does not answer: check that the worker is not stopped, and that both ends name the same scheme"
@@ -38,9 +46,12 @@ _TARGET_FIELDS = ("vocab_size", "target_identity", "tokenizer_hash", "tap_width"
 _DRAFTER_FIELDS = ("token_map_hash", "draft_identity", "tap_layers", "tap_dtype", "draft_layout")
 _SAME_DRAFTER = "give both the same --drafter"
 _SHOWN = REMARK_AFTER
+"""The number of characters of a digest that a message shows."""
 _WHOLE_FILES = "digest-whole-files:"
+"""The marker in a digest that covers every byte of the weights, and not only each file's beginning and end."""
 _OTHER_TARGET = "my target is "
 _SAME_TARGET = "same target, drafter "
+"""The beginning of a remark if the targets agree. `_OTHER_TARGET` begins it otherwise."""
 _DEFAULT_TARGETS = {
     "eb8b8eec5eb31c264cf417bac821b2d2a81de32f4689b00de204ef31f0d48b8b": "embedded (SmolLM2-135M-Instruct)",
     "e905a1ee9ef0ddaf67c3520f005b2e19ed40653eea7dc25f08b85ad70172c642": "HuggingFaceTB/SmolLM2-360M-Instruct",
@@ -73,10 +84,10 @@ def remark(ours: Compatibility, theirs: Compatibility, names: ModelNames) -> str
 
 
 def introduction(ours: Compatibility, here: str, names: ModelNames) -> Compatibility | None:
-    """What a verifier offers once after a worker has remarked, in `here`, that its target is another.
+    """Return the introduction that a verifier sends if the REJECT's text `here` remarks on another target, or None.
 
     HELLO has no field for a name, so the name takes the place of the drafter's identity. The worker refuses that HELLO
-    too, and can then say which two targets have met.
+    too, and can then log the names of both targets.
     """
     if not (names.target and here.partition(REMARK)[2].startswith(_OTHER_TARGET)):
         return None
@@ -85,7 +96,7 @@ def introduction(ours: Compatibility, here: str, names: ModelNames) -> Compatibi
 
 
 def introduced(theirs: Compatibility) -> str:
-    """The name of the verifier's target in an `introduction`; empty for any other HELLO."""
+    """Return the name of the verifier's target in an `introduction`, or an empty string for any other HELLO."""
     return theirs.draft_identity.removeprefix(_OTHER_TARGET) if theirs.draft_identity.startswith(_OTHER_TARGET) else ""
 
 
@@ -156,7 +167,7 @@ def _other_drafter(worker_remark: str, names: ModelNames) -> str:
 
 
 def _other_kind(here: str, there: str, names: ModelNames) -> str:
-    """Why there is no common version when one end's drafter needs a later one than 2.0; empty when neither does."""
+    """Explain a version mismatch that comes from one end's kind of drafter needing protocol 2.1 or 2.2, if any."""
     ours = names.drafter or "ours"
     for needs, kind, other_end in (
         (VERIFIER_NEEDS_2_2, "an MTP head", "worker"),
@@ -169,7 +180,7 @@ def _other_kind(here: str, there: str, names: ModelNames) -> str:
                 f"{names.drafter or 'our drafter'} is {kind}, and the {other_end} expects another kind of drafter: "
                 f"{_SAME_DRAFTER}; if they have it, upgrade the {other_end}"
             )
-    # A drafter's own words (REQ-TOK-3, REQ-FIN-3), or the version that a verifier asked for.
+    # `there` begins with the version that the peer needs (REQ-TOK-3 and REQ-FIN-3 in SPEC.md).
     theirs = {"2.1": "a draft model", "2.2": "an MTP head"}.get(there[:3])
     return f"its drafter is {theirs}, and {ours} is of another kind: {_SAME_DRAFTER}" if theirs else ""
 

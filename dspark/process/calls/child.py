@@ -1,4 +1,8 @@
-"""The child's side of `process.calls`: it runs the functions that its parent asks for."""
+"""The child's side of `process.calls`, which runs functions that may crash or hang in a separate process.
+
+The parent sends calls on standard input, and gets replies on standard output. Each is a line of JSON, followed by a
+binary *payload*, such as an image's pixels.
+"""
 
 import os
 import queue

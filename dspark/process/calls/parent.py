@@ -1,4 +1,4 @@
-"""The parent's side of `process.calls`.
+"""The parent's side of `process.calls`, which runs functions that may crash or hang in a separate process.
 
 A `ChildProcess` is kept between calls, and is started again after it has ended. A `ChildConnection` is one run of a
 child, which a caller that needs a new process for each call opens itself.
@@ -26,7 +26,7 @@ from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
 logger = logging.getLogger(__name__)
 
 _EXIT_TIMEOUT_S = 1.0
-"""The wait for a child that has closed its pipe. Its own exit status says more than the status of a kill."""
+"""The wait before a child that has closed its pipe is killed. Its own exit status would say more than a kill's."""
 
 
 class ChildError(RuntimeError):

@@ -1,8 +1,11 @@
-"""A parent's handle on one child process. `link` describes the child's side.
+"""A parent's handle on one child process, which relays its output, detects a freeze, and stops it.
+
+The *link* is a pipe on which a dspark child sends heartbeats and its state. The module `link` is the child's side. To
+*drain* a child is to send it SIGTERM, after which it finishes its requests and exits.
 
 Invariants:
 
-- Every wait for the child has a bound: a frozen one is killed, and one that cannot be killed is given up.
+- Every wait for the child has a bound: a frozen child is killed, and an unkillable child is given up.
 - Its output is always read, so that it never blocks on a full pipe, even if the parent's own log has been closed.
 - It gets at most one SIGTERM from here.
 
@@ -27,7 +30,7 @@ from dspark.process.health import progress
 from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
 
 KILL_TIMEOUT_S = 10.0
-"""The wait for a killed process. One that hangs in a driver may never end."""
+"""The wait for a killed process. A process that hangs in a driver may never end."""
 LAST_OUTPUT_TIMEOUT_S = 2.0
 """The wait for the rest of an ended child's output. A grandchild may keep its pipes open."""
 TAIL_LINES = 40
@@ -41,7 +44,7 @@ class Child:
     Args:
         on_output: gets each line of standard output.
         on_log: gets each line of standard error.
-        on_message: gets each message of the link but the heartbeats, after this object has taken it in.
+        on_message: gets each message of the link except heartbeats, after this object has updated its state.
         on_end: is called once the child has exited and its output has been read, and before any wait for it returns.
         has_link: whether the command is a dspark that sends heartbeats. Another program is not watched for a freeze,
             unless the owner sets `expects_heartbeats`, and calls `note_answer` for it.
@@ -76,7 +79,7 @@ class Child:
         self.tail: deque[str] = deque(maxlen=TAIL_LINES)
         """The last lines of its log. That is standard error if `on_log` is given, and otherwise standard output."""
         self.progress_deadline_s = progress.read_deadline_s()
-        """The child's own deadline, once a heartbeat has told it."""
+        """The silence after which the child counts as frozen. Each heartbeat carries the child's value."""
         self._load_deadline_s = load_deadline_s
         self._is_loading = False
         self._message_count = 0
@@ -232,7 +235,7 @@ class Child:
         while not self._has_exited.wait(progress.TICK_S) and time.monotonic() < self._give_up_at_s:
             now_s = time.monotonic()
             is_ready = self.ready_message is not None
-            # An import or a load may hold Python's lock for long. So during those, CPU time is life too.
+            # An import or a load may hold the GIL and delay heartbeats. So CPU time then counts as progress too.
             is_loading = self._is_loading or not is_ready
             if is_loading and self.expects_heartbeats and silence.duration_s > progress.MAX_TICK_S:
                 cpu_s = _measure_cpu_s(self.pid)

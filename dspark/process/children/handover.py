@@ -1,7 +1,8 @@
-"""Gives a child process the settings files that its parent has read, so that it never reads a pipe again.
+"""Gives a child process the settings files (config, keys, secrets) that its parent has read.
 
-The child gets the same paths in its arguments, and their content at the start of its standard input. Thus a piped
-secret reaches neither the disk, nor a command line, nor the environment. `VARIABLE` only tells the child where to read.
+Such a file may be a pipe, as with `--secret-file <(command)`, which can be read only once. So the child gets the same
+paths in its arguments, and their content at the start of its standard input. A piped secret thus reaches neither the
+disk, nor a command line, nor the environment. The environment's `VARIABLE` only names the descriptor to read.
 
 Invariant: a child that does not receive the whole message exits. It never starts without a part of its settings.
 """
@@ -23,6 +24,7 @@ from dspark_proto.transports.settings_files import SettingsFile
 VARIABLE = "DSPARK_SETTINGS_DESCRIPTOR"
 _STANDARD_INPUT = 0
 _LENGTH_DIGITS = 12
+"""The number of decimal digits with which the message begins, and which give the length of its JSON."""
 _RELAY_PROGRAM = "import sys; sys.stdout.buffer.write(sys.stdin.buffer.read())"
 
 

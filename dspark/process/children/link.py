@@ -1,7 +1,7 @@
 """A child's side of the contract with its parent: it reports its state, and it ends when the parent has.
 
-The *link* is a pipe of its own from the child to the parent, so nothing that a library prints can disturb it. Each
-message is a line of JSON with an `ChildEvent`. The package may have been upgraded since the parent's start, so a child
+The *link* is a dedicated pipe from the child to the parent, so nothing that a library prints can disturb it. Each
+message is a line of JSON with a `ChildEvent`. The package may have been upgraded since the parent's start, so a child
 refuses a parent with another `PROTOCOL_VERSION`. A process without a parent has no link, and its messages are dropped.
 """
 
@@ -43,7 +43,7 @@ class ChildEvent(StrEnum):
     READY = "ready"
     """The child serves. An HTTP server adds its `url` and its `model`."""
     LOADING = "loading"
-    """Whether the child `is_loading` a model, which may hold Python's lock for long."""
+    """Whether the child `is_loading` a model, which may hold the GIL and so delay heartbeats."""
     STOPPING = "stopping"
     """The child takes no new requests, and will exit."""
     FAILURE = "failure"
@@ -51,7 +51,7 @@ class ChildEvent(StrEnum):
     NOTICE = "notice"
     """A start-up line for the parent to show: its `text`, and whether it `is_warning`."""
     ACTIVITY = "activity"
-    """The fields of a worker's `WorkerActivity`, as `values`."""
+    """The load statistics of a draft worker: the fields of its `WorkerActivity`, as `values`."""
 
 
 _descriptor: int | None = None
@@ -92,7 +92,7 @@ def send(event: ChildEvent, **fields: object) -> bool:
 
 @contextmanager
 def loading() -> Iterator[None]:
-    """Tell the parent that the block loads a model, so that it takes CPU time for a heartbeat."""
+    """Tell the parent that the block loads a model, so that it accepts CPU time in place of heartbeats."""
     send(ChildEvent.LOADING, is_loading=True)
     try:
         yield
@@ -115,7 +115,7 @@ def is_stopping() -> bool:
 def watch_for_interruption(pipe_descriptor: int) -> threading.Event:
     """Return an event that is set when the parent closes this pipe, by which it ends the running requests at once.
 
-    A second signal cannot say that. systemd signals all processes of a unit, and the parent then signals its children.
+    A second SIGTERM cannot mean that, since a child gets two anyway: one from systemd, and one from its parent.
     """
     interruption = threading.Event()
 

@@ -1,4 +1,6 @@
-"""Keeps a child running, in a thread of its own.
+"""Keeps a child process running: a thread restarts it whenever it ends, after a growing delay.
+
+A child is *ready* once it has reported that it serves. To *drain* it is to let it finish its requests and exit.
 
 Invariants:
 
@@ -22,7 +24,7 @@ REPORT_TIMEOUT_S = 0.5
 class Supervisor:
     """Starts a child with `spawn`, and again by `policy` whenever it ends. Without a policy it is started once.
 
-    `report` gets a phrase about each failure that a restart follows, to be logged after the child's name.
+    Before each restart, `report` gets a phrase about the failure, to be logged after the child's name.
     """
 
     def __init__(self, spawn: Callable[[], Child], policy: RestartPolicy | None, report: Callable[[str], None]) -> None:
@@ -65,12 +67,12 @@ class Supervisor:
         return self.child
 
     def drain(self, timeout_s: float) -> None:
-        """Start no further child, and let the last one `Child.drain`."""
+        """Start no further child, and ask the current child to drain. This does not wait."""
         if child := self.stop_restarting():
             child.drain(timeout_s)
 
     def stop(self, timeout_s: float) -> None:
-        """Start no further child, and let the last one `Child.stop`."""
+        """Start no further child, drain the current child, and wait for its end."""
         if child := self.stop_restarting():
             child.stop(timeout_s)
 

@@ -1,4 +1,4 @@
-"""Keeps small data that a start derives from a model on disk, so that the next start need not compute it again.
+"""Caches on disk the small data that start-up derives from a model, so that the next start need not compute it again.
 
 An entry is named by a digest of everything that it depends on, including dspark's version. Its file holds `_MAGIC`, a
 checksum of that name and the data, and the data. So an entry that is stale, damaged or renamed is only a miss, and a
@@ -78,7 +78,7 @@ def _evict(folder: Path) -> None:
 
 
 def _is_entry(path: Path) -> bool:
-    """Return whether dspark has written this file. The user may have named a folder that holds others."""
+    """Return whether dspark has written this file. The user may have named a folder with other files."""
     if not (_ENTRY_NAME.fullmatch(path.name) and path.is_file()):
         return False
     with path.open("rb") as file:

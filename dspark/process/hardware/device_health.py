@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 IDLE_S = 5.0
 """How long a device may be idle before it is probed, so that no request has to discover a failure."""
 MIN_PROBE_INTERVAL_S = 0.1
-"""The minimum time between two probes. Each synchronizes the device, and a full worker refuses steps all the time."""
+"""The minimum time between two probes. Each synchronizes the device, and an overloaded drafter fails very often."""
 
 
 def check_device(device: str) -> None:
@@ -46,9 +46,9 @@ def is_out_of_memory(error: Exception) -> bool:
 
 
 def if_memory_allows(transfer: Callable[..., object], *arguments: object) -> Any:
-    """Run a KV transfer that only saves time, and return None if it runs out of memory.
+    """Run a copy of KV cache to or from the prefix cache, and return None if it runs out of memory.
 
-    Otherwise return its result, with True in place of None.
+    Such a copy only saves time, so it may fail. After a success, return its result, with True in place of None.
     """
     try:
         result = transfer(*arguments)

@@ -1,7 +1,7 @@
-"""The processor's cores, and how many threads a pass should have on them.
+"""Lists the processor's cores, and chooses the number of threads for a forward pass on the CPU.
 
-It takes one for each physical core of the fastest kind. A sibling thread adds no arithmetic and no bandwidth, and a
-pass has hundreds of stages, each of which ends with its slowest thread. Only a large batch may gain from the
+A pass takes one thread for each physical core of the fastest kind. A hyper-thread adds no arithmetic and no bandwidth.
+A slower core would delay all others, since a pass has hundreds of barriers. Only a large batch may gain from the
 efficiency cores too.
 """
 
@@ -51,7 +51,7 @@ def cores() -> list[PhysicalCore]:
     allowed = system.allowed_cpus()
     if records := system.core_records():
         return parse_windows_cores(records, allowed)
-    if physical := system.sysctl("hw.physicalcpu"):  # a Mac does not say which is which
+    if physical := system.sysctl("hw.physicalcpu"):  # macOS gives only counts, so the CPU numbers are made up
         fast = _count_fast_mac_cores() or physical
         return [PhysicalCore((number,), speed=1 if number < fast else 0) for number in range(physical)]
     return read_linux_cores(Path("/sys/devices"), allowed)
@@ -78,7 +78,7 @@ def fastest(candidates: Collection[PhysicalCore]) -> list[PhysicalCore]:
 def read_linux_cores(devices: Path, allowed: Collection[int]) -> list[PhysicalCore]:
     """Read the cores from sysfs. Without information there, each CPU counts as a core, and all are equally fast."""
     folders = {cpu: devices / f"system/cpu/cpu{cpu}" for cpu in sorted(allowed)}
-    # The clock of Intel's efficiency cores can be near that of the others.
+    # Intel's efficiency cores can clock nearly as high as the others, so its list of performance cores comes first.
     performance = _read_numbers(devices / "cpu_core/cpus")
     speeds: list[float] = [1 if cpu in performance else 0 for cpu in folders]
     for name in ("cpu_capacity", "cpufreq/cpuinfo_max_freq"):
@@ -120,7 +120,7 @@ def parse_windows_cores(records: bytes, allowed: Collection[int]) -> list[Physic
 
 
 def cpu_quota(membership_file: Path = Path("/proc/self/cgroup"), root: Path = Path("/sys/fs/cgroup")) -> int | None:
-    """Whole cores, at least one, of the strictest quota of a container, Slurm or systemd; None without any."""
+    """Return the strictest cgroup CPU quota (of a container, Slurm or systemd) in whole cores, at least 1, or None."""
     quotas = []
     for folder in own_groups("cpu", membership_file, root):
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):

@@ -1,18 +1,18 @@
 """Tells a hang from slow work: the rule, and a watchdog that applies it to a thread.
 
 A *stall* is the time since something last made progress. It is a hang once it exceeds a limit, which is at least the
-progress deadline. Two kinds of time are not the fault of what is watched, and do not count in full:
+*progress deadline* (--progress-deadline-s). Two kinds of time are not the watched thread's fault, and count less:
 
 - While the observer itself did not run, as in a laptop's sleep or after Ctrl-Z, at most `MAX_TICK_S` counts.
 - While a thread computes on a fraction of a core, only that fraction counts.
 
-An engine is sampled once a second, and its limit is the largest of these times:
+A server's engine thread is sampled once a second, and its limit is the largest of these times:
 
 - the progress deadline, which is at least 3 s unless it is 0;
 - ten times the expected time of its forward pass;
-- twice the draft deadline, twice the step deadline of its ranks, and twice the ten minutes that an RPC server has for
-  a reply;
-- 50 s, while it takes a measurement for a paired machine.
+- twice its timeouts for other processes: for a drafter's reply, for the other ranks in one step, and the ten minutes
+  for a llama.cpp RPC server;
+- 50 s, while it times itself to decide whether to share work with a machine that has joined it.
 
 A thread that gets a fraction of a core counts as having at least a tenth.
 """
@@ -43,11 +43,11 @@ MAX_TICK_S = 2 * TICK_S
 BLOCKED_CPU_SHARE = 0.002
 """The share of a core below which a thread counts as blocked, and not as starved of CPU time."""
 MIN_COUNTED_SHARE = 0.1
-"""The share of a starved thread's time that counts in any case. Only Linux can tell it from a loop that polls."""
+"""The share of a starved thread's time that counts in any case. Only Linux can tell starving from polling."""
 EXPECTED_TIME_FACTOR = 10
 """How many times its expected duration a piece of work may take."""
 PEER_WAIT_FACTOR = 2
-"""How many times the deadline of a wait for another process a piece of work may take, so that that deadline acts."""
+"""How many times the timeout of a wait for another process a piece of work may take, so the timeout fires first."""
 
 _chosen_deadline_s: float | None = None
 
@@ -125,7 +125,7 @@ class Watchdog:
 
     @property
     def max_counted_s(self) -> float:
-        """A bound on the time that counts of the current piece of work. The clock would also count a sleep."""
+        """An upper bound on the current piece of work's duration, without any time in which the machine slept."""
         return self._stall.duration_s + MAX_TICK_S
 
     @contextmanager
@@ -142,7 +142,7 @@ class Watchdog:
 
     @contextmanager
     def expecting(self, duration_s: float) -> Iterator[None]:
-        """Treat the block as one piece of work of this duration. With an infinite one, it never counts as hung."""
+        """Treat the block as one piece of work of this duration. With infinity, it never counts as hung."""
         self.expected_s = duration_s
         try:
             yield

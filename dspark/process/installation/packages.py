@@ -1,4 +1,4 @@
-"""Packages that an installation may lack, above all torch, and the commands that add one to this very installation."""
+"""Checks for optional packages, above all torch, and words the commands that would add them to this installation."""
 
 import filecmp
 import importlib.util
@@ -73,7 +73,7 @@ def need_torch(what: str, device: str = "cpu") -> None:
 
 @contextmanager
 def explain_missing_torch(what: str) -> Iterator[None]:
-    """An import of torch that fails in the block becomes UserError."""
+    """Turn a failed import of torch in the block into a UserError that says how to install it."""
     try:
         yield
     except ModuleNotFoundError as error:

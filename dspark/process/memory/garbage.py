@@ -1,4 +1,8 @@
-"""Tunes Python's garbage collector. Objects that are loaded at start-up are frozen, and moved into huge pages."""
+"""Tunes Python's garbage collector, so that it delays neither start-up nor decode steps.
+
+Objects that are loaded at start-up are frozen (`gc.freeze`), so that collections skip them. Later their memory is moved
+into transparent huge pages, which saves TLB misses in every decode step.
+"""
 
 import atexit
 import gc
@@ -12,8 +16,9 @@ from dspark.process.memory import huge_pages
 
 _DEFAULT_THRESHOLD = gc.get_threshold()
 _LOADING_THRESHOLD = 20_000
+"""The allocations between two collections while a command starts."""
 HUGE_PAGES_DELAY_S = 20.0
-"""The age at which a server moves its objects. That takes 0.3 s of a core, which a short life would not earn back."""
+"""The uptime after which objects move to huge pages. That takes 0.3 s of a core, which a short run cannot regain."""
 _OBJECTS_PER_SAMPLE = 32
 """A huge page holds thousands of objects, so a sample of them finds every page that matters."""
 
@@ -40,7 +45,7 @@ def age_existing_objects() -> None:
 
 
 def _skip_final_collection() -> None:
-    if "triton" not in sys.modules:  # whose bindings print pages about leaks where objects stay frozen
+    if "triton" not in sys.modules:  # its bindings print long leak warnings if objects stay frozen
         gc.freeze()
 
 
@@ -49,9 +54,9 @@ def freeze_existing_objects() -> Iterator[None]:
     """Freeze all existing objects during the block, so that the collector scans only new ones.
 
     A full collection would walk through every module and the tokenizer, and stall all streams for 80 ms or more. The
-    objects are unfrozen afterwards, because a rank group that restarts must free its old model.
+    objects are unfrozen afterwards, because ranks that restart in this process must free their old model.
     """
-    gc.set_threshold(*_DEFAULT_THRESHOLD)  # short collections, between rounds
+    gc.set_threshold(*_DEFAULT_THRESHOLD)  # frequent collections are short
     gc.collect(1)
     move = schedule_huge_pages(HUGE_PAGES_DELAY_S)
     gc.freeze()
@@ -75,11 +80,11 @@ def collect_all() -> None:
 def schedule_huge_pages(delay_s: float) -> threading.Timer:
     """Start a timer that asks Linux to put the existing objects into huge pages, unless those are switched off.
 
-    A round touches objects all over the heap, after a pass has pushed their page tables out of every cache.
+    A decode step touches objects all over the heap, after the forward pass has evicted their page tables from the CPU.
     """
     addresses = []
     if huge_pages.are_offered():
-        # All in one call, so that no other thread runs meanwhile: a tuple that it makes cannot grow while we hold it.
+        # One C call holds the GIL throughout. Another thread could not resize a new tuple while this list refers to it.
         addresses = list(
             map(id, islice(chain.from_iterable(map(gc.get_objects, [None])), 0, None, _OBJECTS_PER_SAMPLE))
         )

@@ -1,4 +1,4 @@
-"""Linux's transparent huge pages. Where a call is refused, as on an old kernel, nothing changes."""
+"""Asks Linux for transparent huge pages, which save TLB misses. On an old kernel, the calls have no effect."""
 
 import ctypes
 import threading
@@ -9,6 +9,7 @@ from pathlib import Path
 from dspark import system
 
 SIZE = 2 << 20
+"""The size of a huge page in bytes."""
 SETTING = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 _MADV_HUGEPAGE = 14
 _MADV_POPULATE_WRITE = 23
@@ -36,8 +37,8 @@ def prefer(mappings: Iterable[range]) -> None:
 class Populator:
     """Faults in new memory from front to back, ahead of those who write to it. It changes no byte.
 
-    The kernel clears a huge page at its first write, which can take longer than filling it. Threads that write side by
-    side would meet in one page, and each clear it or wait for it. Here every thread takes the next unclaimed page.
+    The kernel clears a huge page at its first write, which can take longer than filling it. Threads that fill weights
+    side by side would all wait for the same page. Here every thread faults in the next unclaimed page instead.
 
     `addresses` are whole huge pages of `memory`. Before Linux 5.14 this has no effect.
     """
@@ -76,7 +77,7 @@ class Populator:
 
 
 def large_allocations() -> set[range]:
-    """This process's mappings that belong to no file and can hold a huge page: how to find another library's memory."""
+    """Return this process's anonymous mappings that can hold a huge page, in order to find another library's memory."""
     found = set()
     for line in Path("/proc/self/maps").read_bytes().splitlines():
         addresses, rights, _, _, _, *name = line.split(maxsplit=5)

@@ -1,4 +1,4 @@
-"""One line at the foot of a terminal that is rewritten in place, below everything else that the process prints."""
+"""Keeps a status line at the bottom of a terminal, which is rewritten in place below all that the process prints."""
 
 import os
 import shutil
@@ -71,7 +71,7 @@ class _Above:
 
 
 def _writer_above(stream: TextIO, line: StatusLine) -> streams.EscapingWriter:
-    """Put the status line behind the writer, so that a progress bar, which gets around that, is drawn above it too."""
+    """Return an escaping stream that writes above the status line. So do progress bars, which bypass the escaping."""
     return streams.EscapingWriter(cast(TextIO, _Above(streams.unescaped(stream), line)))
 
 

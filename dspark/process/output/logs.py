@@ -1,7 +1,7 @@
-"""The log of a serving process: lines of text or JSON on standard error, with repeats summed up.
+"""Sets up a server's log: lines of text or JSON on standard error, in which repeated lines are summarised.
 
 Modules log through the standard library; `configure` is called once, by the command. A thread of its own writes the
-lines, so that a full disk or a pipe that nobody reads never holds up a round.
+lines, so that a full disk or a pipe that nobody reads never holds up a decode step.
 """
 
 import json
@@ -21,22 +21,26 @@ from dspark.process.children import link
 from dspark.process.output import streams
 
 ACCESS = "dspark_spark.http.access"
+"""The name of the logger for HTTP requests."""
 ROOTS = ("dspark", "dspark_proto", "dspark_spark", "dspark_workers")
 WINDOW_S = 60.0
+"""The period within which repeats are counted."""
 BURST = 3
 """The number of similar lines that are written at once. Further ones are summed up at the end of the window."""
 QUEUE_LINES = 10_000
 FLUSH_S = 2.0
+"""The longest wait for queued lines to be written."""
 LAST_LINE_S = 10.0
+"""The longest wait for the line that says why the process ends."""
 
 
 def event(name: str, **fields: object) -> dict[str, object]:
-    """The `extra` of a log call: keys of its JSON line. Lines with the same keys and a `cause` count as repeats."""
+    """Return the `extra` of a log call, which adds fields to its JSON line. Equal fields with a `cause` are repeats."""
     return {"fields": {"event": name, **fields}}
 
 
 class LineFormat(logging.Formatter):
-    """`TIME LEVEL message`, or one JSON object. Times are UTC, so that the logs of several hosts sort together."""
+    """Formats `TIME LEVEL message`, or one JSON object. Times are UTC, so that several hosts' logs sort together."""
 
     def __init__(self, as_json: bool, role: str) -> None:
         super().__init__()
@@ -62,7 +66,7 @@ class RepeatedLineFilter:
         self._held: dict[Hashable, logging.LogRecord] = {}
 
     def admits(self, record: logging.LogRecord) -> bool:
-        """Whether to write the line now."""
+        """Return whether to write the line now."""
         if record.name == ACCESS or record.levelno <= logging.DEBUG:
             return True
         fields = _fields(record)
@@ -75,7 +79,7 @@ class RepeatedLineFilter:
         return False
 
     def end_window(self) -> list[logging.LogRecord]:
-        """The last line of each kind that was held back, with its count. What goes on repeating gets no new burst."""
+        """Return the last held line of each kind, with its count. A line that keeps repeating gets no new `BURST`."""
         summaries = []
         for key, record in self._held.items():
             count = self._seen[key] - BURST
@@ -158,7 +162,7 @@ def configure(level: str, log_format: str, role: str, access_log: bool = False) 
 
 
 def child_arguments() -> list[str]:
-    """Options that make a child `dspark` process log as this one does."""
+    """Return the options that make a child `dspark` process log as this process does."""
     if _writer() is None:
         return []
     level = logging.getLevelName(logging.getLogger("dspark").level).lower()
@@ -179,12 +183,12 @@ def printable(text: str, level: int = logging.INFO) -> str:
 
 
 def message_of(line: str) -> str:
-    """The text that `printable` made a line of."""
+    """Return the text from which `printable` has made this line."""
     return str(_parsed(line).get("message", line))
 
 
 def relayed(role: str, line: str) -> str:
-    """A child's line, marked with the child's name."""
+    """Return a child's log line, marked with the child's name."""
     entry = _parsed(line)
     return json.dumps(entry | {"role": role}) if entry else f"[{role}] {line}"
 

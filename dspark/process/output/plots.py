@@ -1,4 +1,4 @@
-"""What all plots share. They need matplotlib (the extra `train`), which is imported only when one is drawn."""
+"""Creates and saves the figures of benchmarks and training reports. matplotlib is optional, and imported on demand."""
 
 import base64
 import html
@@ -28,7 +28,7 @@ def require(what: str) -> None:
 
 
 def check_output(file: Path, option: str) -> None:
-    """Whether a picture can be written there; ask before anything is measured. Raises UserError."""
+    """Raise UserError unless a picture can be written there. Call this before a long measurement."""
     if file.suffix.lower() not in FORMATS:
         raise UserError(f"{option} {file}: give a file that ends in {' or '.join(FORMATS)}")
     if not file.parent.is_dir():
@@ -44,7 +44,7 @@ def new_figure(width: float, height: float, layout: Any = "constrained") -> Any:
 
 
 def save(figure: Any, file: Path) -> None:
-    """The same figure gives the same bytes, so a committed picture changes only with its data. Raises UserError."""
+    """Write a figure reproducibly, so that a committed picture changes only with its data. Raises UserError."""
     import matplotlib
 
     try:
@@ -63,7 +63,7 @@ def save_figures(figures: object, file: Path) -> None:
 
 
 def inline(figure: Any, description: str) -> str:
-    """An HTML image that needs no other file."""
+    """Return an HTML `img` element that embeds the figure."""
     buffer = io.BytesIO()
     figure.savefig(buffer, format="png", dpi=110)
     data = base64.b64encode(buffer.getvalue()).decode()

@@ -1,4 +1,4 @@
-"""The standard streams of a process: the one writer of its output, and the escaping of control characters.
+"""Wraps a process's standard streams, so that no control character in its output reaches the terminal.
 
 Output quotes file names, models, clients and other machines, none of which may steer the user's terminal. So `prepare`
 puts an `EscapingWriter` in the place of `sys.stdout` and `sys.stderr`, and every `print`, usage error and traceback
@@ -20,7 +20,7 @@ _REPLACEMENT_CHARACTER = 0xFFFD
 _CONTROL_PICTURES = {code: 0x2400 + code for code in range(0x20)}
 """Unicode's signs for the control characters of ASCII, such as ␛."""
 _WITHOUT_PICTURE = dict.fromkeys([*range(0x7F, 0xA0), *range(0xD800, 0xE000)], _REPLACEMENT_CHARACTER)
-"""The other control characters, and the surrogates, which cannot be encoded."""
+"""The other control characters, and the surrogates, which cannot be encoded. They become U+FFFD."""
 _LINE_LAYOUT = dict.fromkeys([*range(0x2028, 0x202F), *range(0x2066, 0x206A)], _REPLACEMENT_CHARACTER)
 """Unicode's line separators, and the characters that reverse the direction of the text after them."""
 _UNDECODED_BYTES = range(0xDC80, 0xDD00)
