@@ -1,7 +1,10 @@
-"""The command line of wire conformance: which testee, which cases, which reports, which exit code.
+"""Carries out the commands of `dspark conformance`: chooses the cases, runs them, and writes the reports.
 
-The cases and the judging are in `dspark_proto.conformance`, which needs no torch; here are the parts that touch files
-and the terminal. Our own peers are testees in `worker` and `verifier`.
+A *case* checks one requirement of the wire protocol between a verifier, which runs the target model, and a drafter. The
+*testee* is the implementation under test, and its *facts* are the model identities that it needs in the handshake.
+
+The cases are in `dspark_proto.conformance`, which needs no torch. This module has the parts that touch files and the
+terminal. `worker` and `verifier` wrap dspark's own drafter and verifier as testees.
 """
 
 import json
@@ -75,12 +78,13 @@ _SECRET_PROBLEMS = {
 
 
 def run_own(own: Callable[[], Sequence[Peer]], options: RunOptions, say: Say) -> ExitCode:
-    """`run --self`: our worker and our verifier on every transport, and the reference peers in process.
+    """Test dspark's worker and verifier on every transport, for `run --self`.
 
-    The reference peers are made of the same core as ours; over a transport they would show nothing that ours do not.
-    ``own`` makes our peers, once the options are known to be right.
+    The model-free reference peers run only in process. They share their protocol code with dspark's peers, so a real
+    transport would show nothing new. ``own`` creates dspark's peers, and is called only after the options are
+    validated.
     """
-    known, cases = _checked(options, None)
+    known, cases = _validate_options(options, None)
     transports = _transports(options)
     peers = [*(replace(peer, transports=("inproc",)) for peer in reference_peers()), *own()]
     usable = [transport for transport in transports if not unavailable(transport)]
@@ -92,8 +96,8 @@ def run_own(own: Callable[[], Sequence[Peer]], options: RunOptions, say: Say) ->
 
 
 def run_peers(own: Callable[[], Sequence[Peer]], role: Role, options: RunOptions, say: Say) -> ExitCode:
-    """`run --worker` and `run --verifier`: our peers of one role in process, without a secret and with one."""
-    known, cases = _checked(options, role)
+    """Test dspark's peers of one role in process, for `run --worker` and `run --verifier`."""
+    known, cases = _validate_options(options, role)
     with ConformanceProgress(len(cases)) as progress:
         results = [peer.run(cases, "inproc", progress) for peer in own()]
     return finish(merged(f"own {role}", results, {}), known, options, say)
@@ -107,9 +111,9 @@ def _transports(options: RunOptions) -> tuple[str, ...]:
 
 
 def run_testee(testee: Testee, name: str, options: RunOptions, say: Say) -> ExitCode:
-    """Cases of the testee's role; the testee is closed at the end."""
+    """Run the cases of the testee's role, and close the testee."""
     try:
-        known, cases = _checked(options, testee.role)
+        known, cases = _validate_options(options, testee.role)
         if testee.role is Role.DRAFTER:
             reach(testee)
             if refusal := find_secret_refusal(testee):
@@ -130,11 +134,11 @@ def run_testee(testee: Testee, name: str, options: RunOptions, say: Say) -> Exit
     return finish(merged(name, [results], {}), known, options, say)
 
 
-def _checked(options: RunOptions, role: Role | None) -> tuple[KnownFailures | None, tuple[Case, ...]]:
-    """Known failures and cases. Raises `UserError` now for what would otherwise end the run after minutes."""
-    known = _known(options.known_failures)
-    _chosen(options.cases, role)
-    _chosen(options.exclude, option="--exclude")
+def _validate_options(options: RunOptions, role: Role | None) -> tuple[KnownFailures | None, tuple[Case, ...]]:
+    """Return the known failures and the chosen cases. Raises `UserError` now, not after minutes of testing."""
+    known = _load_known_failures(options.known_failures)
+    _select_cases(options.cases, role)
+    _select_cases(options.exclude, option="--exclude")
     cases = select(role, options.cases, options.exclude)
     if not cases:
         raise UserError("--exclude leaves no case to run")
@@ -146,8 +150,8 @@ def _checked(options: RunOptions, role: Role | None) -> tuple[KnownFailures | No
     return known, cases
 
 
-def _chosen(patterns: tuple[str, ...], role: Role | None = None, option: str = "--case") -> tuple[Case, ...]:
-    """The cases that `patterns` name. Raises `UserError` for a pattern that names none."""
+def _select_cases(patterns: tuple[str, ...], role: Role | None = None, option: str = "--case") -> tuple[Case, ...]:
+    """Return the cases that match `patterns`. Raises `UserError` for a pattern that matches no case."""
     for pattern in patterns:
         if not select(role, [pattern]):
             whose = "" if role is None else f" for a {role}"
@@ -158,7 +162,7 @@ def _chosen(patterns: tuple[str, ...], role: Role | None = None, option: str = "
 def remote_drafter(
     address: str, facts: Path | None, max_wait_s: int | None, security: Security = NO_SECURITY
 ) -> Testee:
-    """A drafter that listens at `address`; its facts come from a file, and a secret in `security` replaces theirs."""
+    """Return a testee for the drafter at `address`. A secret in `security` replaces that of the facts file."""
     if facts is None:
         raise UserError("--facts: give a file with the drafter's identities; `dspark conformance facts` prints one")
     try:
@@ -174,7 +178,7 @@ def remote_drafter(
 def remote_verifier(
     listen: str, facts: Path | None, max_wait_s: int | None, security: Security = NO_SECURITY
 ) -> Testee:
-    """A verifier that will connect to `listen`; it tells its identities itself."""
+    """Return a testee for a verifier that will connect to `listen`. Its HELLO tells its model identities."""
     known = replace(_facts(facts, max_wait_s), quiet_ms=20)
     try:
         testee = RemoteVerifier(listen, _with_secret(known, listen, security), security)
@@ -201,7 +205,7 @@ def _facts(path: Path | None, max_wait_s: int | None) -> Facts:
     return facts if max_wait_s is None else replace(facts, max_wait_ms=max_wait_s * 1000)
 
 
-def _known(path: Path | None) -> KnownFailures | None:
+def _load_known_failures(path: Path | None) -> KnownFailures | None:
     if path is None:
         return None
     try:
@@ -213,24 +217,24 @@ def _known(path: Path | None) -> KnownFailures | None:
 
 
 def finish(report: Report, known: KnownFailures | None, options: RunOptions, say: Say) -> ExitCode:
-    """Print, write the report files, and decide the exit code. A run that could judge nothing has not passed."""
+    """Print the summary, write the report files, and return the exit code. A run without results fails."""
     if options.report is not None:
         files = {"json": json.dumps(as_object(report), indent=1), "xml": as_junit(report), "html": as_html(report)}
         for ending, text in files.items():
             (options.report / f"report.{ending}").write_text(text, "utf-8")
-    say(json.dumps(_short(report)) if options.as_json else summary(report))
+    say(json.dumps(_json_summary(report)) if options.as_json else summary(report))
     return exit_code(report, known, strict=options.strict) if report.results else ExitCode.UNREACHABLE
 
 
-def _short(report: Report) -> dict[str, Any]:
+def _json_summary(report: Report) -> dict[str, Any]:
     found = as_object(report)
     del found["results"]
     return {**found, "failed": sorted({f"{r.case.id} {where(r)}" for r in report.results if not r.good})}
 
 
 def selftest(cases: tuple[str, ...], *, as_json: bool, say: Say) -> ExitCode:
-    """Planted bugs against the cases; see `dspark_proto.conformance.selftest`."""
-    found = run_selftest(_chosen(cases), tell=tell)
+    """Check that the cases detect planted bugs, as `dspark_proto.conformance.selftest` describes."""
+    found = run_selftest(_select_cases(cases), tell=tell)
     killed = len(found.mutants) - len(found.survivors)
     idle = [case.id for case in found.idle]
     survivors = [mutant.name for mutant in found.survivors]
@@ -257,8 +261,8 @@ def selftest(cases: tuple[str, ...], *, as_json: bool, say: Say) -> ExitCode:
 
 
 def list_cases(patterns: tuple[str, ...], *, as_json: bool, say: Say) -> None:
-    """Id, level, role, rule and title of each case."""
-    for case in _chosen(patterns):
+    """Print the id, level, role, requirement and title of each case."""
+    for case in _select_cases(patterns):
         if as_json:
             values = (case.id, case.title, case.anchor, case.level.value, case.role.value, case.bug)
             say(json.dumps(dict(zip(("id", "title", "anchor", "level", "role", "bug"), values, strict=True))))
@@ -267,7 +271,7 @@ def list_cases(patterns: tuple[str, ...], *, as_json: bool, say: Say) -> None:
 
 
 def show(identity: str, say: Say) -> None:
-    """What a case checks, and why."""
+    """Print what a case checks, and why."""
     found = next((case for case in all_cases() if case.id == identity), None)
     if found is None:
         raise UserError(f"{identity}: no such case (dspark conformance list shows all)")

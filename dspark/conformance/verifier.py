@@ -1,10 +1,11 @@
-"""The product's verifier as a testee: the engine's draft link, driven as the engine drives it, without a model.
+"""Runs dspark's real verifier-side client, `DraftLink`, under the conformance harness, without a model.
 
-`MockEngineRequests` keeps a few requests running: it leases, steps, collects, validates rows with the engine's own
-check, commits, and goes on target-only where a proposal is missing. The link blocks in its transport while a round is
-under way. Time is the harness's, so `LinkMachine` lets it run until it would block and then hands back control.
+`MockEngineRequests` stands in for the engine. It keeps a few requests running: each leases a slot on the drafter, asks
+for drafts, validates them with the engine's own check, and commits. Without drafts, a request advances by one token.
 
-Draws are not audited: the harness in the drafter's place has no drafter's random numbers.
+`DraftLink` blocks while it waits for drafts, but the harness uses a virtual clock. So `LinkMachine` runs it in a
+thread, and takes back control whenever it would block. Draws are not audited, since the harness does not imitate a
+drafter's RNG.
 """
 
 import threading
@@ -27,7 +28,10 @@ DEADLINE_MS = 2000
 """The deadline of a round. The drafter may offer less."""
 
 PATIENCE_MS = 15_000
-"""The link backs off for up to 5 s after a lost generation, and as long again while the worker takes the context."""
+"""How long the harness waits for the link.
+
+The link backs off for up to 5 s after a slot has failed, and as long again while the worker reads the context.
+"""
 
 REQUESTS = 2
 ROUNDS = 12
@@ -37,8 +41,9 @@ TARGET_ONLY_STEPS = 8
 """A request for which the worker has no capacity ends after this many steps."""
 
 SORTS = ((Lane.RATIO, 0, 1.0), (Lane.RATIO, 32, 1.0), (Lane.GREEDY, 1, 0.0))
-"""Lane, support and temperature of requests: dense rows, sparse ones, tokens. Each request is of the first sort that
-the worker has a place for.
+"""The kinds of request, as (acceptance rule, entries per row of the draft distribution q, temperature).
+
+They ask for dense rows, sparse rows and single tokens. A request has the first kind that the worker has capacity for.
 """
 
 
@@ -60,7 +65,7 @@ class VerifierParts:
 
 
 def parameters(facts: Facts) -> HelloParameters:
-    """What the link brings to HELLO: all that it can do."""
+    """Return the link's handshake parameters, with every optional feature turned on."""
     return facts.parameters(
         VERIFIER_EPOCH,
         step_deadline_ms=DEADLINE_MS,
@@ -73,7 +78,11 @@ def parameters(facts: Facts) -> HelloParameters:
 
 @dataclass(slots=True)
 class _Request:
-    """One request: its lease, its tokens (the last one is the anchor) and what was accepted of the last proposal."""
+    """A mock request. `tokens` ends with the anchor, which is the last committed token.
+
+    `sort` is an index into `SORTS`. `accepted` counts the accepted drafts of the last round, and `idle` the steps
+    without a slot on the drafter.
+    """
 
     lease: Any
     tokens: list[int]
@@ -83,7 +92,7 @@ class _Request:
     idle: int = 0
 
     def extend(self) -> None:
-        """The context covers everything before the anchor."""
+        """Extend the lease's prefix digest over all tokens before the anchor."""
         lease = self.lease
         end = len(self.tokens) - 1
         lease.digest = prefix_digest(self.tokens[lease.known : end], lease.digest)
@@ -120,7 +129,7 @@ class MockEngineRequests:
         return True
 
     def held(self) -> dict[str, int]:
-        """Staging blocks that no round under way owns."""
+        """Count the leaked reply buffers: the staging blocks that are taken, but belong to no round in flight."""
         staging = self.link._connection.staging
         taken = 0 if staging is None else sum(lease.state.value != "free" for lease in staging.leases)
         return {"blocks": taken - len(self.link._rounds.awaited)}
@@ -190,10 +199,10 @@ class _Stopped(BaseException):
 
 
 class LinkMachine:
-    """The link as a `PeerMachine` on the harness's time, and its own `ClientTransport`.
+    """Adapts `DraftLink` to the harness's `PeerMachine` interface, and acts as the link's transport.
 
-    It runs in a thread, which works only while `receive` or `expire` waits for it: until it would block in `poll`, or
-    has nothing to do. So a case is as repeatable as one against a machine without threads.
+    The link's thread runs only while `receive` or `expire` waits for it, until it would block in `poll` or has nothing
+    to do. So a case is as repeatable as it would be without threads.
     """
 
     place: Place | None = None
@@ -251,18 +260,18 @@ class LinkMachine:
                     self._pause()
         except _Stopped:
             return
-        except Exception as error:  # whatever it was, the case that caused it must hear of it
+        except Exception as error:  # any crash is reported to the case that caused it
             self._crash = error
         self._paused.release()
 
     def _pause(self) -> None:
-        """Hand back control until the harness has news."""
+        """Hand control back to the harness until its next call."""
         self._paused.release()
         self._resume.acquire()
         if self._stopped:
             raise _Stopped
 
-    # The link's transport end
+    # The `ClientTransport` methods, which the link calls
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
         """Queue the frames for the harness."""
@@ -283,7 +292,7 @@ class LinkMachine:
 
 
 class LinkTestee(InProcess):
-    """The link on virtual time, a new one for each case; the one before is ended."""
+    """The testee for `DraftLink`. It stops the previous link and starts a new link for each case."""
 
     def __init__(self, parts: VerifierParts, facts: Facts, transport: str) -> None:
         super().__init__(Role.VERIFIER, facts, self._next, transport)
@@ -303,7 +312,7 @@ class LinkTestee(InProcess):
 
 
 def verifier_peers(parts: VerifierParts) -> tuple[Peer, ...]:
-    """Our verifier, without a secret, with one, without taps, and with the final norm."""
+    """Return the verifiers to test: plain, with a secret, without taps (hidden states), and with the final norm."""
 
     def opened(transport: str, facts: Facts) -> Testee:
         return LinkTestee(parts, facts, transport)

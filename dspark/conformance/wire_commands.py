@@ -1,8 +1,7 @@
-"""The wire tools of `dspark conformance`: explain frames, record and replay a capture, and test a codec.
+"""The debugging tools of `dspark conformance` for the wire protocol between a verifier and a drafter.
 
-``register`` adds them to the group that the command line mounts (`dspark conformance`). Nothing heavy is imported
-before a command runs. Exit codes: 0 as expected, 1 a requirement is broken, 4 the other side cannot be reached, 5
-usage.
+They explain frames, record and replay a *capture* (a .dspcap file of a connection's frames), and test a third-party
+codec. Nothing heavy is imported before a command runs.
 """
 
 import json
@@ -171,7 +170,7 @@ def _starts_with(path: Path, magic: bytes) -> bool:
 
 
 def _one_frame(path: Path) -> bytes:
-    """A frame in a file of its own; one byte above the limit is enough to see that it is too long."""
+    """Read a file that holds a single frame. One byte above the limit is enough to see that it is too long."""
     from dspark_proto.limits import FRAME_BYTES_MAX
 
     with path.open("rb") as file:
@@ -179,7 +178,7 @@ def _one_frame(path: Path) -> bytes:
 
 
 def _connect(endpoint: str) -> ClientTransport:
-    """A client for ``endpoint``. Raises ``ConnectionError`` for an address that cannot be used."""
+    """Connect to ``endpoint``. Raises ``ConnectionError`` for an address that cannot be used."""
     from dspark_proto.transports import TransportError
     from dspark_proto.transports.opening import open_client
 
@@ -190,7 +189,7 @@ def _connect(endpoint: str) -> ClientTransport:
 
 
 def _listen(endpoint: str) -> ServerTransport:
-    """A server on ``endpoint``, which has to be loopback. Raises ``OSError``."""
+    """Listen on ``endpoint``, which has to be loopback. Raises ``OSError``."""
     from dspark_proto import LocalProtocolError
     from dspark_proto.transports import TransportError
     from dspark_proto.transports.opening import open_server
@@ -204,7 +203,7 @@ def _listen(endpoint: str) -> ServerTransport:
 
 
 def _kind(endpoint: str) -> TransportKind:
-    """What carries the frames, for the records of the capture."""
+    """Return the transport kind to record in a capture for this address."""
     from dspark_proto.capture import TransportKind
 
     named = dict.fromkeys(("plain+tcp", "plain+ipc", "tls+tcp"), TransportKind.TCP) | {"ucx": TransportKind.UCX}

@@ -1,4 +1,8 @@
-"""Runs dspark's real worker under the conformance harness, with tiny drafters that are generated for the run."""
+"""Runs dspark's real worker, the process that hosts a drafter, under the wire protocol's conformance harness.
+
+Its drafters are tiny random models that are generated for the run. *Taps* are the target's hidden states that a drafter
+reads, and *facts* are the model identities that the harness needs for the handshake.
+"""
 
 import tempfile
 from collections.abc import Callable
@@ -27,7 +31,7 @@ class WorkerLike(Protocol):
 
 
 class WorkerMachine:
-    """The product's worker as a `PeerMachine`."""
+    """Adapts the worker to `PeerMachine`, the harness's interface for a peer without sockets or a clock."""
 
     def __init__(self, worker: WorkerLike) -> None:
         self._worker = worker
@@ -57,7 +61,7 @@ class WorkerMachine:
 
 @dataclass(frozen=True)
 class _Tiny:
-    """A loaded tiny drafter: its factory, its facts for the harness, and its depth."""
+    """A loaded tiny drafter: its factory, its facts, and the most tokens that it drafts per round."""
 
     new_drafter: Callable[[], Any]
     facts: Facts
@@ -124,7 +128,7 @@ def _tiny_head() -> _Tiny:
     from dspark.targets.identity import tokenizer_hash
     from dspark.targets.outline import open_outline
 
-    folder = tempfile.TemporaryDirectory(prefix="dspark-conformance-")  # it lasts as long as `load`
+    folder = tempfile.TemporaryDirectory(prefix="dspark-conformance-")  # `load` keeps the folder alive
     target = open_outline(str(tiny_hybrid.write(Path(folder.name))))
     spec = mtp.inside(folder.name, target)
 

@@ -1,8 +1,10 @@
-"""Wire conformance: cases that hold a drafter, a verifier or a codec of any make to SPEC.md.
+"""The conformance harness, which tests any implementation of a drafter, a verifier or a codec against SPEC.md.
 
-``run`` drives one testee, ``run_self`` the reference peers on every transport, ``run_selftest`` the harness itself
-against a gallery of faulty peers. docs/reference/conformance.md shows how to run it on your own implementation; the
-command line is ``dspark conformance``. Nothing here needs torch.
+A *case* checks one requirement, and the *testee* is the implementation under test. ``run`` drives one testee, and
+``run_self`` this package's reference peers on every transport. ``run_selftest`` tests the harness itself against
+*mutants*, which are peers with planted bugs.
+
+docs/reference/conformance.md shows how to run ``dspark conformance`` on your implementation. Nothing here needs torch.
 """
 
 from ..facts_file import Facts, facts_from_file, facts_to_json

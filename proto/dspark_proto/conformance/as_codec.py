@@ -1,7 +1,7 @@
-"""The harness for a decoder: `CodecUnderTest` gives it one frame at a time.
+"""The handle through which a conformance case tests a codec of the wire protocol, one frame at a time.
 
-The testee decodes a whole frame without any connection: prefix, control and bodies in the order of SPEC.md 4. The pipe
-to a decoder in another language is elsewhere.
+The codec decodes a whole frame without a connection, checking it in the order of SPEC.md 4, and encodes it again.
+`dspark_proto.codec_pipe` connects a codec that is written in another language.
 """
 
 from dataclasses import dataclass
@@ -16,7 +16,7 @@ from .verdicts import Remarks, Unmet, WrongCode
 
 @dataclass(frozen=True)
 class CodecAnswer:
-    """``code`` is None when the frame was accepted; then ``encoded`` is the frame that its contents give."""
+    """A codec's error code for a frame. If the frame is valid, ``code`` is None and ``encoded`` is its re-encoding."""
 
     code: ErrorCode | None
     encoded: bytes = b""
@@ -69,5 +69,5 @@ class CodecUnderTest(Remarks):
     def _decode(self, frame: bytes) -> CodecAnswer:
         try:
             return self._codec.decode(frame)
-        except Exception as error:  # an exception that gets out of a decoder is the fault that is hunted
+        except Exception as error:  # a decoder must report an error code, and never crash
             raise Unmet("an answer", f"{type(error).__name__}: {error}", actual_frame=frame) from None

@@ -1,8 +1,11 @@
-"""The harness in the drafter's place: `VerifierUnderTest` is what a case for a verifier drives.
+"""Plays the drafter, so that conformance cases can test a verifier (the *testee*) through `VerifierUnderTest`.
 
-A `DrafterConnection` keeps the books: every frame of the testee goes through it, and whatever it refuses is the
-testee's fault. Honest answers come from it as well; a case spoils them before they are sent. What the verifier made
-of an answer shows in its next message for that slot: a commit, a STEP without one, or a new generation.
+In a *round*, the verifier asks for drafts with a STEP item, and the drafter replies with ROW and COMPLETION messages. A
+real `DrafterConnection`, the *book*, tracks the protocol's state. Any frame that it refuses is the testee's fault. It
+also builds the valid replies, which a case may corrupt (*spoil*) before they are sent.
+
+The verifier's next message for the same slot shows what it did with a reply: it commits the round, asks again without a
+commit, or resets the slot to a new generation. SPEC.md 1 defines the protocol's terms.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -39,18 +42,18 @@ from .links import TesteeLink
 from .verdicts import Remarks, TimedOut, Unmet, Unsupported
 
 _EPOCHS = count(0x99AABBCCDDEEFF00, 0x10000)
-"""Each case is a drafter process of its own: a verifier may have had enough of the one before."""
+"""The epochs, which identify a drafter process. Each case gets a new epoch, since a verifier may ban the last."""
 FAST_MS = 300
 REAL_MS = 2000
-"""Step deadlines on virtual and on real time: soon, and not too soon for a busy machine."""
+"""The step deadlines on the virtual and the real clock: short, but long enough for a busy machine."""
 QUIET_MS = 100
 """The silence after which the verifier is assumed to have nothing more to send."""
-BESIDE_MS = 20
-"""How far apart the STEPs of two slots come."""
+CONCURRENT_MS = 20
+"""The longest time between the STEPs of two slots that still count as concurrent."""
 HELLO_MS = 15_000
 _ATTEMPTS = 4
 _TOLERATED = frozenset({ErrorCode.DUPLICATE, ErrorCode.HELLO_REQUIRED})
-"""A verifier may retry; and what it sent before it heard of the restart is no fault."""
+"""The refusals that are no fault: a verifier may retry, and may send frames before it learns of a restart."""
 
 
 class VerifierRoundOutcome(Enum):
@@ -65,7 +68,7 @@ class VerifierRoundOutcome(Enum):
 
 @dataclass(frozen=True)
 class HonestReply:
-    """A right reply: one ROW and the COMPLETION, decoded and as bytes."""
+    """A valid reply to a STEP item: one ROW and the COMPLETION, both decoded and encoded."""
 
     item: StepItem
     row: Row
@@ -75,48 +78,51 @@ class HonestReply:
 
     @property
     def key(self) -> Key:
-        """The key of this round."""
+        """The slot, generation and number of this round."""
         return Key(self.item.slot, self.item.generation, self.item.round)
 
     def with_row(self, **changes: Any) -> bytes:
-        """The ROW with some fields changed."""
+        """Encode the ROW with some fields changed."""
         return bytes(encode_frame(replace(self.row, **changes), self.key, self.bodies))
 
     def with_completion(self, key: Key | None = None, **changes: Any) -> bytes:
-        """The COMPLETION with some fields changed."""
+        """Encode the COMPLETION with some fields changed."""
         return bytes(encode_frame(replace(self.completion, **changes), key or self.key))
 
 
 class DrafterSideTraffic:
-    """Frames to and from the testee, and how long to wait for them."""
+    """Sends frames to the verifier under test, and receives its frames with timeouts."""
 
     def __init__(self, link: TesteeLink, facts: Facts) -> None:
         self.link = link
         self.facts = facts
-        # Another process may load a model before its first HELLO, and pause ever longer after each drafter that lied.
+        # A remote verifier may load a model before its first HELLO, and backs off longer after each faulty drafter.
         self.absence_ms = facts.max_wait_ms if link.clock.real else 0
 
     def send(self, *frames: Buffer) -> None:
-        """Whole frames, in order."""
+        """Send whole frames in order."""
         self.link.send(*frames)
 
     def say(self, message: Message, key: Key = NO_KEY) -> None:
-        """Encode and send."""
+        """Encode and send a message."""
         self.send(encode_frame(message, key))
 
     def next_raw(self, timeout_ms: int | None = None, what: str = "a frame") -> bytes:
-        """The next frame. Raises :class:`TimedOut`."""
+        """Return the next frame. Raises :class:`TimedOut`."""
         raw = self.link.receive(self.facts.deadline_ms if timeout_ms is None else timeout_ms)
         if raw is None:
             raise TimedOut(f"{what} did not come")
         return raw
 
     def peers(self) -> int:
-        """How many connections have spoken to the harness so far."""
+        """Count the connections that have sent a frame to the harness so far."""
         return len(getattr(self.link, "peers", ()))
 
     def until(self, timeout_ms: int | None, what: str) -> Iterator[None]:
-        """Loop until the deadline; a verifier that only sends PINGs does not hold the harness up."""
+        """Yield until the deadline, then raise `TimedOut`.
+
+        This bounds the wait for a verifier that only sends PINGs.
+        """
         limit_ms = self.facts.deadline_ms if timeout_ms is None else timeout_ms
         end_ns = self.link.clock.now_ns() + limit_ms * NS_PER_MS
         while self.link.clock.now_ns() <= end_ns:
@@ -125,10 +131,10 @@ class DrafterSideTraffic:
 
 
 class StandInDrafter:
-    """The drafter process that the testee sees: it connects, restarts, and books every frame.
+    """The simulated drafter process, which accepts the connection, restarts, and validates every frame.
 
-    ``steps`` are the items without an answer, ``replied`` the answered round of each slot, and ``outcomes`` what the
-    testee has made of such rounds.
+    ``steps`` holds the unanswered STEP items, ``replied`` each slot's answered round, and ``outcomes`` what the testee
+    did with those rounds. ``left`` is true once the testee has abandoned the connection.
     """
 
     def __init__(self, wire: DrafterSideTraffic) -> None:
@@ -151,7 +157,7 @@ class StandInDrafter:
         self._heard = False
 
     def await_hello(self, timeout_ms: int = HELLO_MS) -> Hello:
-        """The testee's next HELLO; anything before it belongs to the connection that ended."""
+        """Wait for the testee's next HELLO. Earlier frames belong to the previous connection, and are skipped."""
         for _ in self._wire.until(timeout_ms, "HELLO"):
             raw = self._wire.next_raw(timeout_ms, "HELLO")
             try:
@@ -174,7 +180,7 @@ class StandInDrafter:
         self.left = False
 
     def parameters(self, hello: Hello, **changes: Any) -> HelloParameters:
-        """The harness's side: compatible with whatever the verifier says it is."""
+        """Return handshake parameters for the harness that are compatible with ``hello``."""
         facts = replace(self.facts, compatibility=compatibility_of(hello))
         versions = tuple(version for version in WireVersion if version in hello.wire_versions)
         if facts.compatibility.reads_tokens:
@@ -188,13 +194,14 @@ class StandInDrafter:
         return facts.parameters(self.epoch, **(values | changes))
 
     def accept_for(self, hello: Hello, **changes: Any) -> Accept:
-        """A right ACCEPT, for a case to spoil; ``changes`` are capacities of the harness."""
+        """Build a valid ACCEPT for a case to corrupt. ``changes`` overrides the harness's capacities."""
         parameters = self.parameters(hello, **changes)
         return accept_message(parameters, hello, negotiate(parameters, hello, common_version(parameters, hello)))
 
     def connect(self, before: Callable[[Hello], Sequence[Buffer]] = lambda hello: (), **changes: Any) -> Accept:
-        """Answer the testee's HELLO with ACCEPT, after a CHALLENGE where the facts have a secret; ``changes`` are
-        capacities of the harness, ``before`` gives frames that are sent just before the ACCEPT.
+        """Answer the testee's HELLO with ACCEPT, after a CHALLENGE if there is a shared secret.
+
+        ``changes`` overrides the harness's capacities. ``before`` returns frames to send just before the ACCEPT.
         """
         hello = self.hello or self.await_hello()
         self._agreed = changes
@@ -213,7 +220,7 @@ class StandInDrafter:
         return message
 
     def _greet(self, frame: bytes) -> None:
-        """Enter a HELLO into the books."""
+        """Pass a HELLO to the book, which must find it acceptable."""
         for event in self.book.receive(frame, 0):
             if isinstance(event, HelloReceived) and event.code is not None:
                 raise Unmet("an acceptable HELLO", event.code.name, actual_frame=frame)
@@ -226,7 +233,7 @@ class StandInDrafter:
         return self.await_hello()
 
     def again(self) -> None:
-        """A testee that has left gets a new process to talk to."""
+        """Reconnect as a new drafter process if the testee has abandoned the connection."""
         if self.left:
             self.epoch = next(_EPOCHS)
             self.connect(**self._agreed)
@@ -238,7 +245,7 @@ class StandInDrafter:
         return self._book
 
     def pump(self, timeout_ms: int | None = None, what: str = "a frame") -> Frame:
-        """Take one frame into the books; returns it. Raises :class:`Unmet` for a frame that breaks a rule."""
+        """Receive, validate and return one frame. Raises :class:`Unmet` if the frame breaks a rule."""
         raw = self._wire.next_raw(timeout_ms, what)
         before = dict(self.book.counters)
         events = self.book.receive(raw, self.link.clock.now_ns())
@@ -282,16 +289,18 @@ class StandInDrafter:
             return
 
     def waiting(self) -> list[StepItem]:
-        """Items that have not been answered."""
+        """Return the STEP items that have not been answered."""
         return list(self.steps)
 
     def drop_steps(self, slot: int) -> None:
-        """Items of ``slot`` that have not been answered will not be."""
+        """Discard the unanswered STEP items of ``slot``."""
         self.steps = [item for item in self.steps if item.slot != slot]
 
     def _on_hello(self, hello: Hello, raw: bytes) -> None:
-        """The testee begins again. Before it has said anything else, its HELLO crossed our ACCEPT; after that it has
-        left, with every round unresolved.
+        """Handle a HELLO on a live connection.
+
+        If it is the testee's first frame, it merely crossed the harness's ACCEPT. Otherwise the testee has abandoned
+        the connection, with every round unresolved.
         """
         self.hello = hello
         self.hello_frame = raw
@@ -334,7 +343,7 @@ class StandInDrafter:
 
 
 class ManualContextCredit:
-    """Withholds and grants credit by hand."""
+    """Lets a case withhold and grant credit, which is the number of CONTEXT rows that the verifier may send."""
 
     def __init__(self, wire: DrafterSideTraffic, peer: StandInDrafter) -> None:
         self._wire = wire
@@ -342,7 +351,7 @@ class ManualContextCredit:
 
     @property
     def rows_sent(self) -> int:
-        """CONTEXT rows of the connection."""
+        """The number of CONTEXT rows that the verifier has sent on this connection."""
         return self._peer.book._credit.rows_received
 
     def grant(self) -> None:
@@ -351,7 +360,7 @@ class ManualContextCredit:
         self._wire.send(*self._peer.book.frames_to_send())
 
     def take_in(self, rows: int | None = None) -> int:
-        """Use up ``rows`` of the context that has arrived, or all; returns the total of credit, which is not told."""
+        """Consume ``rows`` of the received context, or all of it. Return the new credit limit, without sending it."""
         if self._peer.left:
             raise Unsupported("patience without credit")
         arrived = self._peer.book._credit.rows_received - self._peer.book._credit.rows_consumed
@@ -383,7 +392,10 @@ class ManualContextCredit:
 
 
 class VerifierUnderTest(Remarks):
-    """Answers rounds and judges what becomes of them; the rest is in ``wire``, ``peer`` and ``credit``."""
+    """The handle of a verifier's case: answers rounds, and checks what the verifier does with the replies.
+
+    ``wire``, ``peer`` and ``credit`` give lower-level access. ``suits`` chooses the STEP items that a case waits for.
+    """
 
     timed = True  # every round has a deadline
 
@@ -395,13 +407,14 @@ class VerifierUnderTest(Remarks):
         self.credit = ManualContextCredit(self.wire, self.peer)
         self.suits: Callable[[StepItem], bool] = lambda item: True
         self.real_rows = DEPTH_MAX
-        """Honest rows beyond so many are fillers."""
+        """The number of real drafts in a reply. Further rows are fillers, which are padding with confidence 0."""
 
     # Answers
 
     def await_step(self, slot: int | None = None) -> StepItem:
-        """The next STEP item that has not been answered, of ``slot`` when given, else one that suits the case; others
-        get honest replies.
+        """Return the next unanswered STEP item of ``slot``, or else the next that ``suits``.
+
+        Others get valid replies.
         """
         for _ in self.wire.until(None, "a STEP"):
             for item in self.peer.steps:
@@ -415,10 +428,10 @@ class VerifierUnderTest(Remarks):
         raise AssertionError("the loop ends by a result or by TimedOut")
 
     def two_steps(self) -> tuple[StepItem, StepItem]:
-        """Rounds of two slots that have not been answered. Skips the case on a verifier that has one at a time."""
+        """Return unanswered STEP items of two slots. Skips the case if the verifier has one round at a time."""
         for _ in range(_ATTEMPTS):
             first = self.await_step()
-            self.peer.drain_frames(self.paced(BESIDE_MS))
+            self.peer.drain_frames(self.paced(CONCURRENT_MS))
             second = next((item for item in self.peer.steps if item.slot != first.slot), None)
             if second is not None:
                 self.peer.steps.remove(second)
@@ -427,7 +440,7 @@ class VerifierUnderTest(Remarks):
         raise Unsupported("rounds of two slots at a time")
 
     def rows_for(self, item: StepItem, shift: int = 0) -> list[DraftedRow]:
-        """Honest rows: two entries where the support allows it."""
+        """Return valid rows for ``item``, with two entries each unless the slot's support is 1."""
         vocab_size, support = self._size(item)
         rows = []
         for index in range(item.depth):
@@ -438,15 +451,15 @@ class VerifierUnderTest(Remarks):
         return rows
 
     def support_of(self, item: StepItem) -> SupportPolicy:
-        """What the item's slot asked for."""
+        """Return the support (entries per row) that the item's slot asked for."""
         return self.peer.book._slots[item.slot].support
 
     def _size(self, item: StepItem) -> tuple[int, int]:
-        """Vocabulary size and support of a reply to ``item``."""
+        """Return the vocabulary size and the support of a reply to ``item``."""
         return self.peer.book.parameters.compatibility.vocab_size, int(self.support_of(item))
 
     def honest(self, item: StepItem, rows: Sequence[DraftedRow] | None = None) -> HonestReply:
-        """A right reply to ``item``, booked as sent."""
+        """Build a valid reply to ``item``, and record it as sent."""
         vocab_size, support = self._size(item)
         rows = rows or self.rows_for(item)
         packed = pack(rows, support, vocab_size)
@@ -463,7 +476,7 @@ class VerifierUnderTest(Remarks):
         return HonestReply(item, row.message, bodies, completion.message, (bytes(frames[0]), bytes(frames[1])))
 
     def answer(self, item: StepItem) -> HonestReply:
-        """Send a right reply."""
+        """Send a valid reply."""
         reply = self.honest(item)
         self.wire.send(*reply.frames)
         return reply
@@ -471,8 +484,9 @@ class VerifierUnderTest(Remarks):
     # Verdicts
 
     def outcome(self, item: StepItem, timeout_ms: int | None = None) -> VerifierRoundOutcome:
-        """What becomes of an answered round. Rounds of other slots that were asked for before get honest replies: a
-        verifier may wait for them before it goes on.
+        """Wait for the outcome of an answered round.
+
+        Earlier rounds of other slots get valid replies meanwhile, because the verifier may be waiting for them.
         """
         key = Key(item.slot, item.generation, item.round)
         beside = {one.slot for one in self.peer.steps} - {item.slot}
@@ -488,16 +502,18 @@ class VerifierUnderTest(Remarks):
         return self.peer.outcomes[key]
 
     def lost(self, item: StepItem) -> VerifierRoundOutcome:
-        """What becomes of a round that gets no whole answer; other slots' rounds may have ended with it."""
+        """Wait for the outcome of a round without a complete reply. Rounds of other slots may end with it."""
         outcome = self.outcome(item, 5 * self.peer.step_ms + self.facts.deadline_ms)
-        self.peer.drain_frames(self.paced(BESIDE_MS) if self.link.clock.real else 0)
+        self.peer.drain_frames(self.paced(CONCURRENT_MS) if self.link.clock.real else 0)
         return outcome
 
     def attempt(
         self, spoil: Callable[[HonestReply], Sequence[Buffer]], timeout_ms: int | None = None
     ) -> VerifierRoundOutcome:
-        """Answer the next round with what ``spoil`` makes of a right reply. A session that ends just then is no
-        answer."""
+        """Answer the next round with the frames that ``spoil`` makes of a valid reply, and return the outcome.
+
+        If the session happens to close just then, the outcome says nothing, so another round is tried.
+        """
         self.peer.again()
         for _ in range(_ATTEMPTS):
             item = self.await_step()
@@ -508,13 +524,13 @@ class VerifierUnderTest(Remarks):
         raise Unsupported("sessions that end after one round")
 
     def accepts(self, spoil: Callable[[HonestReply], Sequence[Buffer]]) -> None:
-        """The round must be committed."""
+        """Require that the verifier commits a round whose reply went through ``spoil``."""
         self._expect(self.attempt(spoil), VerifierRoundOutcome.COMMITTED)
 
     def refuses(self, spoil: Callable[[HonestReply], Sequence[Buffer]], *, may_leave: bool = False) -> None:
-        """The round must not be used, and the verifier must go on: another round is answered and committed.
+        """Require that the verifier ignores a spoiled reply, and then commits a valid round.
 
-        ``may_leave``: it may also end the connection, and go on with another drafter process.
+        With ``may_leave``, it may also abandon the connection and continue with a new drafter process.
         """
         leaving = (VerifierRoundOutcome.LEFT,) if may_leave else ()
         outcome = self.attempt(spoil, self.facts.deadline_ms + self.wire.absence_ms if may_leave else None)
@@ -524,7 +540,7 @@ class VerifierUnderTest(Remarks):
         self.serves()
 
     def kills(self, spoil: Callable[[HonestReply], Sequence[Buffer]]) -> None:
-        """The generation must end, and the slot must serve again after RESET."""
+        """Require that a spoiled reply ends the slot's generation, and that the slot works again after RESET."""
         for _ in range(_ATTEMPTS):
             item = self.await_step()
             self.wire.send(*spoil(self.honest(item)))
@@ -535,7 +551,7 @@ class VerifierUnderTest(Remarks):
         self.serves()
 
     def serves(self) -> None:
-        """An honest round is committed."""
+        """Require that the verifier commits a valid round."""
         self._expect(self.attempt(lambda reply: reply.frames), VerifierRoundOutcome.COMMITTED)
 
     @staticmethod
@@ -544,7 +560,7 @@ class VerifierUnderTest(Remarks):
             raise Unmet("the round " + " or ".join(one.value for one in allowed), outcome.value)
 
     def answers(self, nonce: int) -> None:
-        """PING must be answered; a testee that has left is given a drafter to talk to first."""
+        """Require an answer to PING. A testee that has abandoned the connection is reconnected first."""
         self.wire.say(Ping(self.peer.epoch, nonce))
         for _ in self.wire.until(None, "a PONG"):
             message = self.peer.pump(what="a PONG").message

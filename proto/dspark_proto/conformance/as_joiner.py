@@ -1,6 +1,10 @@
-"""The harness for a host or a guest of the join protocol, which runs in this process on a virtual clock.
+"""The handle through which conformance cases test either end of the join protocol (SPEC.md 19).
 
-It makes its frames and proofs from the words of SPEC.md 19, and shares no code with the testee but the libraries.
+A *guest* runs `dspark join` to offer itself to a *host*, which runs `dspark serve`. They first pair with a short code,
+by SPAKE2, and then keep a link that carries tasks and multiplexed streams to each other's services.
+
+The end under test (the *testee*) runs in this process on a virtual clock. The harness plays the other end. It builds
+its frames and proofs from the text of the spec, and shares only third-party libraries with the testee.
 """
 
 import hmac
@@ -21,7 +25,7 @@ CODE: Final = PairingCode(7, ("copper", "violin"))
 TESTEE = Party(b"t" * 32, "testee")
 HARNESS = Party(b"h" * 32, "harness")
 OFFERED, ASKED = "of-testee", "of-harness"
-"""The service of each end."""
+"""The names of the services that the testee and the harness offer."""
 ENDED: Final = "the end of the attempt or link"
 _TYPES: Final = dict(enumerate(["DATA", "KNOCK", "OFFER", "PROOF", "CONFIRM", "REFUSE"])) | dict(
     enumerate(["HELLO", "TASK", "STATUS", "PING", "PONG", "BYE", "OPEN", "CREDIT", "CLOSE"], 16)
@@ -48,7 +52,7 @@ def data(stream: int, size: int) -> bytes:
 
 
 def read(frame: bytes | None) -> dict[str, Any]:
-    """Its fields, and its `type`."""
+    """Decode a frame to its fields and its `type`. None stands for a testee that has given up."""
     return {"type": ENDED} if frame is None else {"type": _TYPES.get(frame[0]), **msgpack.unpackb(frame[1:])}
 
 
@@ -71,7 +75,7 @@ def outcome(step: Callable[..., Any], *arguments: object) -> Any:
 
 
 def _result(step: Callable[..., Any], *arguments: object) -> list[Any]:
-    """Empty if the testee gives up, as it may. Any other exception is its fault."""
+    """Return the result in a list, or an empty list if the testee gives up. Any other exception is its fault."""
     try:
         return [step(*arguments)]
     except JoinError:
@@ -81,13 +85,13 @@ def _result(step: Callable[..., Any], *arguments: object) -> list[Any]:
 
 
 def spake(knock: bytes, host: Party, code: PairingCode = CODE) -> SPAKE2_A | SPAKE2_B:
-    """The harness's side of an exchange with that host."""
+    """Return the harness's side of a SPAKE2 exchange with ``host``."""
     side = SPAKE2_B if host == HARNESS else SPAKE2_A
     return side(str(code).encode(), idA=knock, idB=host.key + host.name.encode())
 
 
 def proofs(side: SPAKE2_A | SPAKE2_B, share: bytes, offer: bytes) -> tuple[bytes, bytes]:
-    """The guest's and the host's."""
+    """Return the guest's proof and the host's proof of the shared secret."""
     secret = side.finish(share)
     guest, host = (hmac.digest(secret, b"dspark join " + role + offer, "sha256") for role in (b"guest", b"host"))
     return guest, host
@@ -105,15 +109,15 @@ class JoinerUnderTest(Remarks):
         self.is_host = role is Role.HOST
         self.invitation = joiner.invitation(CODE, TESTEE, 0)
         self.stream = 2 if self.is_host else 1
-        """The first that the harness may open."""
+        """The first stream id that the harness may open."""
 
     def attempt(self) -> Callable[..., bytes | None]:
-        """A connection to the invitation: takes a frame and the time, and gives the answer."""
+        """Open a pairing attempt with the host. Return a function from a frame and the time to the host's answer."""
         host = self.joiner.host(self.invitation)
         return lambda frame, now_s=0: outcome(host.answer, frame, now_s)
 
     def connect(self) -> None:
-        """A new link, on which the harness has said nothing."""
+        """Start a new link, on which the harness has not sent anything yet."""
         self.sent: list[bytes] = []
         self.told: object = None
         self.count = 0
@@ -122,17 +126,19 @@ class JoinerUnderTest(Remarks):
         self.session = self.joiner.session(self._hear, [OFFERED], 0, is_host=self.is_host)
 
     def link(self) -> None:
-        """A new link, after both HELLOs."""
+        """Start a new link, and exchange both HELLOs."""
         self.connect()
         self.takes(message("HELLO", version=1, services=[ASKED]))
         self.sent.clear()
 
     def takes(self, *messages: bytes) -> None:
+        """Send the messages, and require that the link stays open."""
         for one in messages:
             if not self._survives(one):
                 raise Unmet("a link that goes on", ENDED, actual_frame=one)
 
     def refuses(self, one: bytes) -> None:
+        """Send a message, and require that the testee ends the link."""
         if self._survives(one):
             raise Unmet(ENDED, "a link that goes on", actual_frame=one)
 

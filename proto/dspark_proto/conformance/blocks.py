@@ -1,7 +1,9 @@
-"""A whole reply, open to changes by row and column: how the harness, and the mutants, write rows that are wrong.
+"""Edits the bytes of a drafter's reply, so that conformance cases and mutants can send invalid rows.
 
-Offsets of records are SPEC.md 7.5 written out once more; the rest follows `rows.ReplyLayout`. It is never used to
-judge.
+A reply has one row per drafted token. Its *block* is three arrays in a row: a 16-byte record for each row, the rows'
+token ids, and their probabilities q. Each q is an integer *count* divided by 2^24.
+
+The record's offsets repeat SPEC.md 7.5, and the rest follows `rows.ReplyLayout`. Nothing here judges a peer.
 """
 
 from dataclasses import dataclass, replace
@@ -19,12 +21,12 @@ from .drafted_rows import TOTAL, one_hot, pack
 _INT = Struct("<i")
 _WORD = Struct("<I")
 _FLOAT = Struct("<f")
-_SPAN = 16
+_RECORD_BYTES = 16
 
 
 @dataclass
 class EditableReply:
-    """A whole reply, open to changes by row and column. Rows have two entries (one where the support is 1)."""
+    """A reply's block with accessors by row and column. The harness's rows have two entries, or one at support 1."""
 
     data: bytearray
     layout: ReplyLayout
@@ -32,33 +34,33 @@ class EditableReply:
 
     def token(self, row: int, value: int) -> None:
         """Set the drafted token."""
-        _INT.pack_into(self.data, row * _SPAN, value)
+        _INT.pack_into(self.data, row * _RECORD_BYTES, value)
 
     def entries(self, row: int, value: int) -> None:
         """Set the number of entries."""
-        _WORD.pack_into(self.data, row * _SPAN + 4, value)
+        _WORD.pack_into(self.data, row * _RECORD_BYTES + 4, value)
 
     def confidence(self, row: int, value: int) -> None:
-        """Set the last word of the record."""
-        _WORD.pack_into(self.data, row * _SPAN + 12, value)
+        """Set the row's confidence."""
+        _WORD.pack_into(self.data, row * _RECORD_BYTES + 12, value)
 
     def crc(self, row: int, value: int) -> None:
-        """Set the row's crc."""
-        _WORD.pack_into(self.data, row * _SPAN + 8, value)
+        """Set the row's CRC."""
+        _WORD.pack_into(self.data, row * _RECORD_BYTES + 8, value)
 
     def _cell(self, offset: int, row: int, column: int) -> int:
         return offset + (row * self.layout.width + column) * 4
 
     def id(self, row: int, column: int) -> int:
-        """An id."""
+        """Return the token id of an entry."""
         return int(_INT.unpack_from(self.data, self._cell(self.layout.ids_offset, row, column))[0])
 
     def set_id(self, row: int, column: int, value: int) -> None:
-        """Set an id."""
+        """Set the token id of an entry."""
         _INT.pack_into(self.data, self._cell(self.layout.ids_offset, row, column), value)
 
     def count(self, row: int, column: int) -> int:
-        """A count."""
+        """Return an entry's q times 2^24."""
         at = self._cell(self.layout.q_offset, row, column)
         return int(_FLOAT.unpack_from(self.data, at)[0] * TOTAL)
 
@@ -67,15 +69,15 @@ class EditableReply:
         _FLOAT.pack_into(self.data, self._cell(self.layout.q_offset, row, column), value / TOTAL)
 
     def set_word(self, row: int, column: int, value: int) -> None:
-        """Set the bits of a q."""
+        """Set the raw float32 bits of an entry's q."""
         _WORD.pack_into(self.data, self._cell(self.layout.q_offset, row, column), value)
 
     def word(self, row: int, column: int) -> int:
-        """The bits of a q."""
+        """Return the raw float32 bits of an entry's q."""
         return int(_WORD.unpack_from(self.data, self._cell(self.layout.q_offset, row, column))[0])
 
     def seal(self) -> None:
-        """Make every row crc right: the record without its crc, the ids, the q (REQ-ROW-3)."""
+        """Recompute each row's CRC, which covers the rest of its record, its ids and its q (REQ-ROW-3)."""
         for row in range(self.layout.depth):
             (start, _), *spans = self.layout.spans(row, 1)
             crc = crc32c(bytes(self.data[start : start + 8] + self.data[start + 12 : start + 16]))
@@ -85,18 +87,18 @@ class EditableReply:
 
 
 def layout_of(row: Row, vocab_size: int) -> ReplyLayout:
-    """How a reply with this ROW is laid out."""
+    """Return the layout of the reply that this ROW belongs to."""
     return ReplyLayout(row.depth, row.support, vocab_size, row.representation is Representation.TOKENS)
 
 
 def opened(reply: HonestReply, vocab_size: int) -> EditableReply:
-    """The block of an honest reply."""
+    """Return an editable copy of a valid reply."""
     layout = layout_of(reply.row, vocab_size)
     return EditableReply(bytearray(b"".join(reply.bodies)), layout, vocab_size)
 
 
 def redrawn(reply: HonestReply, token: int, vocab_size: int) -> tuple[bytes, bytes]:
-    """Another right reply under the same key: every draft is ``token``."""
+    """Encode a different valid reply to the same round, in which every draft is ``token``."""
     block = opened(reply, vocab_size)
     depth = reply.row.depth
     packed = pack([one_hot(token)] * depth, reply.row.support, vocab_size)
@@ -109,7 +111,7 @@ def redrawn(reply: HonestReply, token: int, vocab_size: int) -> tuple[bytes, byt
 
 
 def rewritten(reply: HonestReply, block: EditableReply) -> tuple[bytes, bytes]:
-    """ROW and COMPLETION around another block, checksums right."""
+    """Encode the reply's ROW and COMPLETION around an edited block, with correct checksums."""
     kind = reply.row.bodies[0].checksum_kind
     bodies = [bytes(block.data[start : start + length]) for start, length in block.layout.spans(0, block.layout.depth)]
     described = tuple(

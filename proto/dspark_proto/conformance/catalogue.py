@@ -1,6 +1,6 @@
-"""All cases, in the order of their ids, and how to choose among them.
+"""Collects the conformance cases of all modules in `cases`, and selects cases by role and id.
 
-Invariant: ids are unique.
+An id such as DSP2-ROW-100 is unique. Its three letters name the case's family.
 """
 
 from collections.abc import Iterable
@@ -81,7 +81,7 @@ _MODULES = (
 
 @lru_cache(maxsize=1)
 def all_cases() -> tuple[Case, ...]:
-    """Every case."""
+    """Return every case, sorted by id."""
     families = [value for module in _MODULES for value in vars(module).values() if isinstance(value, CaseFamily)]
     cases = sorted((case for family in families for case in family.cases), key=lambda case: case.id)
     assert len({case.id for case in cases}) == len(cases), "a case id is used twice"

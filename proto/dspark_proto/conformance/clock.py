@@ -10,7 +10,10 @@ NS_PER_MS = 1_000_000
 
 
 class Clock(Protocol):
-    """Monotonic time that can be waited on. ``stall_ns``: the longest real time between two readings."""
+    """A monotonic clock that can be waited on.
+
+    ``stall_ns`` is the longest real time between two readings, which shows whether the harness was starved of CPU.
+    """
 
     real: bool
     stall_ns: int

@@ -1,7 +1,8 @@
-"""Rows of q that the harness and the reference drafter make: who judges them is `codec_pipe.dyadic`.
+"""Builds the rows of the draft distribution q that the conformance harness and its reference drafter send.
 
-A row is dyadic when its float32 values are count / 2^24 with integer counts above zero, in ascending order of their
-ids, and total exactly 2^24. Spec: SPEC.md, REQ-ROW-1. It keeps to the standard library.
+A row belongs to one drafted position. Its float32 values are integer *counts* divided by 2^24, in ascending order of
+token id, and the counts add up to exactly 2^24 (REQ-ROW-1 in SPEC.md). `codec_pipe.dyadic` checks such rows. This
+module uses only the standard library.
 """
 
 from collections.abc import Sequence
@@ -32,17 +33,17 @@ class RowArrays:
 
 
 def one_hot(token: int) -> DraftedRow:
-    """All mass on ``token``."""
+    """Return a row with all probability on ``token``."""
     return DraftedRow((token,), (TOTAL,), token)
 
 
 def filler(token: int) -> DraftedRow:
-    """A row after the end of a chain (REQ-FIL-1)."""
+    """Return a padding row, which a drafter sends after it has stopped drafting early (REQ-FIL-1)."""
     return DraftedRow((token,), (TOTAL,), token, confidence=0)
 
 
 def pack(rows: Sequence[DraftedRow], support: int, vocab_size: int) -> RowArrays:
-    """``rows`` padded with zeros to ``support`` entries each; with support 0 a value for every token."""
+    """Pack ``rows``, padded with zeros to ``support`` entries each. Support 0 means dense: an entry per token."""
     tokens = [row.token for row in rows]
     if support == 0:
         return RowArrays(tokens, [vocab_size] * len(rows), b"", b"".join(_dense(row, vocab_size) for row in rows))

@@ -1,6 +1,7 @@
-"""One valid frame of every message type, for the families that spoil frames without a connection.
+"""Provides one valid frame of every wire message, for the conformance cases that corrupt frames to test a codec.
 
-Values are small and arbitrary.
+The values are small and arbitrary. Fields are given in wire order, as SPEC.md 6 to 8 lists them. A `Key` is a frame's
+slot, generation and round.
 """
 
 from functools import lru_cache
@@ -49,6 +50,8 @@ Example = tuple[Message, Key, tuple[bytes, ...]]
 
 
 def _hello() -> Hello:
+    # The capacities are slots, depth, support, rounds in flight, credit rows, heartbeat ms and step deadline ms.
+    # The largest reply has 5 rows, each with a 16-byte record and 32 entries of 8 bytes.
     compat = reference_facts().compatibility.encoded()
     capacities = (4, 5, 32, 4, 64, 1000, 1000)
     return Hello((0x0200,), sha256(compat).digest(), compat, 1, 1, *capacities, 3, 5 * (16 + 8 * 32), 0, b"")
@@ -83,7 +86,7 @@ def _row() -> Example:
 
 @lru_cache(maxsize=1)
 def examples() -> dict[str, Example]:
-    """Message name -> (message, key, bodies)."""
+    """Return the example of each message type by its name, as (message, key, bodies)."""
     opened = Open(5, 2**64 - 5, 700_000, SupportPolicy.K32, Lane.RATIO, 0, 0, DIGEST, 1, 2, 3)
     report = Stats(2, 1, 1, 0, 1, 4, (StatsCounter(ErrorCode.BAD_MAGIC, 3),))
     plain: list[tuple[Message, Key]] = [
@@ -109,6 +112,6 @@ def examples() -> dict[str, Example]:
 
 
 def frame_of(name: str) -> bytes:
-    """The frame of an example."""
+    """Encode the example of this name."""
     message, key, bodies = examples()[name]
     return bytes(encode_frame(message, key, bodies))

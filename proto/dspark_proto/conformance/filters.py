@@ -1,7 +1,7 @@
-"""Filters on the frames of a correct peer, from which the mutants are built.
+"""Frame filters that turn a correct peer into a *mutant*: a peer with a planted bug, to test the conformance cases.
 
 A filter sees each frame on its way in or out, and returns the frames that go on in its place. The filters here let a
-frame that does not decode pass unchanged, and plant no bug by themselves.
+frame that does not decode pass unchanged, and plant no bug by themselves. SPEC.md defines the messages.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,8 @@
-"""Frames that the codec would not write: one field wrong, everything around it right.
+"""Forges invalid frames for conformance cases: one field is wrong, and everything around it is right.
 
-Layout constants are SPEC.md 4.1, written out here once more, so that a slip in the codec's own table is found.
-It is never used to judge.
+A frame is a 48-byte *prefix*, the *control* (the message's fields in msgpack), and raw *bodies*. The prefix's layout is
+copied from SPEC.md 4.1 and not imported, so that a mistake in the codec's own table is found. Nothing here judges a
+peer.
 """
 
 from collections.abc import Sequence
@@ -42,7 +43,7 @@ OFFSETS: Final = {
 
 
 def raw_frame(kind: int, control: bytes, key: Key = NO_KEY, bodies: Sequence[Buffer] = ()) -> bytes:
-    """A frame of any type around any control bytes, with right lengths and crcs."""
+    """Build a frame of any type around any control bytes, with correct lengths and CRCs."""
     body_length = sum(aligned(len(body)) for body in bodies)
     head = PREFIX.pack(
         b"DSPK",
@@ -66,7 +67,7 @@ def raw_frame(kind: int, control: bytes, key: Key = NO_KEY, bodies: Sequence[Buf
 
 
 def token_bytes_of(tokens: Sequence[int]) -> bytes:
-    """A TOKENS body, of ids that need not be those of any vocabulary."""
+    """Encode a TOKENS body. The ids need not be in any vocabulary."""
     return b"".join(token.to_bytes(4, "little") for token in tokens)
 
 
@@ -75,12 +76,12 @@ def _padding(length: int) -> bytes:
 
 
 def sealed_prefix(head: bytes) -> bytes:
-    """The 48 bytes with a right prefix crc."""
+    """Return the 48-byte prefix of ``head`` with its CRC recomputed."""
     return head[:CRC_AT] + crc32c(head[:CRC_AT]).to_bytes(4, "little")
 
 
 def patched(frame: Buffer, field: str, value: int | bytes, *, seal: bool = True) -> bytes:
-    """``frame`` with one prefix field changed; ``seal`` makes the prefix crc right again."""
+    """Return ``frame`` with one prefix field changed. ``seal`` recomputes the prefix CRC."""
     offset, size = OFFSETS[field]
     raw = value if isinstance(value, bytes) else value.to_bytes(size, "little")
     out = bytes(frame[:offset]) + raw + bytes(frame[offset + size :])
@@ -88,13 +89,13 @@ def patched(frame: Buffer, field: str, value: int | bytes, *, seal: bool = True)
 
 
 def field_of(frame: Buffer, field: str) -> int:
-    """A prefix field."""
+    """Read a field of the prefix."""
     offset, size = OFFSETS[field]
     return int.from_bytes(bytes(frame[offset : offset + size]), "little")
 
 
 def flipped(frame: Buffer, offset: int, bit: int = 0) -> bytes:
-    """``frame`` with one bit turned, crcs left as they are. Negative offsets count from the end."""
+    """Return ``frame`` with one bit flipped and its CRCs unchanged. Negative offsets count from the end."""
     out = bytearray(frame)
     out[offset] ^= 1 << bit
     return bytes(out)
@@ -111,13 +112,13 @@ def bodies_of(frame: Buffer) -> bytes:
 
 
 def with_control(frame: Buffer, control: bytes) -> bytes:
-    """``frame`` around other control bytes, lengths and crcs right."""
+    """Return ``frame`` with other control bytes, and with correct lengths and CRCs."""
     head = patched(patched(frame, "control_length", len(control)), "control_crc", crc32c(control))[:PREFIX_BYTES]
     return head + control + _padding(PREFIX_BYTES + len(control)) + bodies_of(frame)
 
 
 def with_values(message: Message, changes: dict[int, Value], key: Key = NO_KEY, bodies: Sequence[Buffer] = ()) -> bytes:
-    """The frame of ``message`` with some wire values replaced by position, without any range check."""
+    """Encode ``message`` with the values at some field positions replaced, without any range check."""
     values = list(message.values())
     for position, value in changes.items():
         values[position] = value
@@ -125,10 +126,10 @@ def with_values(message: Message, changes: dict[int, Value], key: Key = NO_KEY, 
 
 
 def changed(message: Any, **changes: Any) -> Any:
-    """A record of any class with some fields changed."""
+    """Return a copy of a dataclass with some fields changed."""
     return replace(message, **changes)
 
 
 def position_of(record: type[Message] | type[BodyDescriptor], name: str) -> int:
-    """Where a named field stands in a record's values."""
+    """Return the position of a named field among a record's wire values."""
     return [field.name for field in record.LAYOUT].index(name)

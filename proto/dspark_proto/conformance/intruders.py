@@ -1,6 +1,7 @@
-"""Checks that a drafter which encrypts with the shared secret answers nobody else (REQ-ENC-3 and REQ-ENC-4).
+"""Checks that a drafter which encrypts with the shared secret answers nobody else (REQ-ENC-3 and -4 in SPEC.md).
 
-The cases cannot show that, since each of them runs on a link that the drafter has admitted.
+An *intruder* sends a HELLO unencrypted, or with a CURVE or TLS key that is not derived from the secret. Ordinary
+conformance cases cannot check this, since each of them runs on a link that the drafter has admitted.
 """
 
 import socket

@@ -1,6 +1,7 @@
-"""Judging a drafter's reply by the standard: every rule of ROW and COMPLETION, on the bytes that came.
+"""Checks a drafter's reply against every rule of SPEC.md 7.5 and 7.6, for the conformance harness.
 
-It sends nothing. Spec: SPEC.md 7.5, 7.6.
+A reply is one or more ROW messages and a COMPLETION. Each row holds a drafted token and the distribution q that it was
+drawn from, as integer counts that add up to 2^24. A broken rule raises `Unmet`. This module sends nothing.
 """
 
 from dataclasses import dataclass, field
@@ -21,7 +22,10 @@ from .verdicts import Unmet
 
 @dataclass(frozen=True)
 class JudgedReply:
-    """A whole, judged proposal. ``frames`` are its bytes as they came; ``block`` is RECORDS, IDS and Q."""
+    """A complete reply that has passed all checks.
+
+    ``frames`` are the received frames, and ``block`` is their bodies RECORDS, IDS and Q, joined.
+    """
 
     item: StepItem
     tokens: tuple[int, ...]
@@ -34,8 +38,10 @@ class JudgedReply:
 
 @dataclass
 class SlotBook:
-    """What the harness knows of one slot. ``tokens`` are by position; ``end`` is the context's end; ``opened`` is the
-    generation of OPEN.
+    """The harness's record of one slot, which holds one request on the drafter.
+
+    ``tokens`` maps positions to tokens. The drafter's context covers the positions ``start`` to ``end`` - 1.
+    ``generation`` grows with each reset of the slot, and ``opened`` was its value at OPEN.
     """
 
     index: int
@@ -60,7 +66,7 @@ class SlotBook:
 
 
 def shown(frame: Frame) -> str:
-    """A frame in a few words."""
+    """Describe a frame in a few words, for a failure message."""
     message = frame.message
     if isinstance(message, ErrorMessage):
         return f"ERROR {message.code.name} scope {message.scope.name} at {message.where!r}"
@@ -76,7 +82,7 @@ def same(what: str, expected: Any, actual: Any, frame: bytes = b"") -> None:
 def judged(
     facts: Facts, terms: Accept, book: SlotBook, item: StepItem, frames: list[tuple[Frame, bytes]]
 ) -> JudgedReply:
-    """The reply that ``frames`` (ROWs, then COMPLETION) make; raises :class:`Unmet` for the first broken rule."""
+    """Check and return the reply in ``frames``. Raises :class:`Unmet` for the first broken rule."""
     completion = frames[-1][0].message
     assert isinstance(completion, Completion)
     if completion.status != STATUS_OK:
@@ -145,6 +151,7 @@ def _check_values(facts: Facts, block: memoryview, layout: ReplyLayout, book: Sl
 
 
 def _check_fillers(block: memoryview, layout: ReplyLayout, confidences: tuple[int, ...]) -> None:
+    """Check the fillers: padding rows of confidence 0, which must come last and have a single entry each."""
     first = confidences.index(0)
     if any(confidences[first:]):
         raise Unmet(f"fillers from row {first} to the end", f"confidences {confidences}")

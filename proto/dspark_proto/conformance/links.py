@@ -1,7 +1,7 @@
-"""The harness's end of a connection to the testee, the same for every transport and both roles.
+"""The conformance harness's end of a connection to the *testee*, which is the drafter or verifier under test.
 
-`receive` waits on the harness's clock. With a pumped link the testee lives in this process and turns whenever the
-harness waits, on virtual time; else it is a peer on the other side of a real transport. It knows no message.
+A link carries raw frames over any transport. A testee in this process is stepped through its `MachineHost` whenever the
+harness waits, and a virtual clock advances when both are idle. A remote testee is polled on the real clock.
 """
 
 from collections import deque
@@ -27,7 +27,7 @@ class TesteeLink(Protocol):
 
     @property
     def clock(self) -> Clock:
-        """The time of both ends, or the machine's."""
+        """The virtual clock that both ends share, or the real clock for a remote testee."""
 
     def begin_case(self, limit_ms: int) -> None:
         """Start a case. On the real clock, `receive` raises :class:`TimedOut` after ``limit_ms``, whatever arrives."""
@@ -36,25 +36,25 @@ class TesteeLink(Protocol):
         """Send whole frames in order. Raises :class:`Unreachable`."""
 
     def receive(self, timeout_ms: int) -> bytes | None:
-        """The next frame, or None when none came in time."""
+        """Return the next frame, or None if none arrives in time."""
 
     def held(self) -> dict[str, int]:
-        """What an in-process testee holds beyond what it should; empty when it cannot be asked."""
+        """Return the resources that an in-process testee has leaked, or nothing if it cannot be asked."""
 
     def close(self) -> None:
         """End the connection."""
 
 
 def fits_a_stream(frame: Buffer) -> bool:
-    """Whether a stream transport can carry ``frame``: there its own prefix is all that tells where it ends."""
+    """Return whether a byte stream can carry ``frame``, which needs a valid prefix with the true length."""
     try:
         return frame_bytes(byte_view(frame), 0, len(frame)) == len(frame)
     except RemoteProtocolError:
         return False
 
 
-class _Waiting:
-    """Frames that have arrived and have not been asked for. ``stream``: frames with a wrong prefix cannot be sent."""
+class _QueuedLink:
+    """The base of both links, which waits for frames and queues them. ``stream`` is true over a byte stream."""
 
     stream = False
 
@@ -74,8 +74,8 @@ class _Waiting:
         self._limit_ns = self.clock.now_ns() + limit_ms * NS_PER_MS if self.clock.real else None
         self.clock.stall_ns = 0
 
-    def _turn(self) -> bool:
-        """Let an in-process testee work; whether it did anything."""
+    def _step_testee(self) -> bool:
+        """Step an in-process testee, and return whether it did anything."""
         return self._host is not None and self._host.turn(self.clock.now_ns(), 0)
 
     def _wait(self, timeout_ms: int, poll: Callable[[int], list[bytes]]) -> bytes | None:
@@ -84,9 +84,9 @@ class _Waiting:
         end_ns = self.clock.now_ns() + timeout_ms * NS_PER_MS
         tick_ms = _TICK_MS
         while not self._arrived:
-            # The time is read first: after a stall the harness looks once more before it says that nothing came.
+            # Read the time before polling, so that a stalled harness polls once more before it reports a timeout.
             left_ns = end_ns - self.clock.now_ns()
-            busy = self._turn()
+            busy = self._step_testee()
             self._arrived.extend(poll(0 if self._host or left_ns <= 0 else min(_POLL_MS, left_ns // NS_PER_MS + 1)))
             if self._arrived:
                 break
@@ -98,7 +98,7 @@ class _Waiting:
         return self._arrived.popleft()
 
 
-class ClientLink(_Waiting):
+class ClientLink(_QueuedLink):
     """A link on which the harness connects to a drafter."""
 
     def __init__(self, client: ClientTransport, clock: Clock, host: MachineHost | None = None) -> None:
@@ -124,16 +124,16 @@ class ClientLink(_Waiting):
         return self._wait(timeout_ms, lambda wait: [bytes(frame) for frame in self._client.poll(wait)])
 
     def held(self) -> dict[str, int]:
-        """A drafter is asked by STATS."""
+        """Report nothing, since the harness asks a drafter with STATS."""
         return {}
 
     def close(self) -> None:
-        """Leave the testee."""
+        """Close the connection."""
         self._client.close()
 
 
-class ServerLink(_Waiting):
-    """A link on which a verifier connects to the harness. The newest of the ``peers`` that spoke is the testee."""
+class ServerLink(_QueuedLink):
+    """A link on which a verifier connects to the harness. The testee is the connection that sent the last frame."""
 
     def __init__(
         self,
@@ -172,10 +172,10 @@ class ServerLink(_Waiting):
         return self._held()
 
     def close(self) -> None:
-        """End what belongs to this case only."""
+        """Release the resources of the current case. The server stays open."""
         self._close()
 
 
 def joined(frames: Sequence[bytes]) -> bytes:
-    """Frames one after the other, for a hex dump."""
+    """Concatenate frames for a hex dump."""
     return b"".join(frames)

@@ -1,7 +1,7 @@
-"""Both ends of a real transport in one thread, for testees on the virtual clock.
+"""Drives both ends of a real transport from one thread, so that conformance cases can use it on a virtual clock.
 
-`send` returns when the frames have come out of the other socket. Nothing is under way while virtual time passes, so a
-case takes the same course on a busy machine as on an idle one.
+`send` returns only when the frames have come out of the other socket. So no frame is in flight while virtual time
+passes, and a case takes the same course on a busy machine as on an idle machine.
 """
 
 from collections.abc import Callable, Sequence
@@ -15,11 +15,11 @@ from .verdicts import Unreachable
 
 _POLL_MS: Final = 2
 _POLLS: Final = 30_000
-"""A transport has lost a frame after so many. Counted, not timed: a process that does not run uses none up."""
+"""The number of polls after which a frame counts as lost. Unlike a timeout, it cannot expire in a stalled process."""
 
 
 class LockstepServer:
-    """A `ServerTransport` on loopback that makes its own clients."""
+    """A `ServerTransport` on loopback that creates its own clients, so that it can drive them."""
 
     def __init__(self, transport: str) -> None:
         self.real = open_server(LOOPBACK[transport])
@@ -28,7 +28,7 @@ class LockstepServer:
         self.clients: list[LockstepClient] = []
 
     def connect(self) -> LockstepClient:
-        """A new connection."""
+        """Create a client that is connected to this server."""
         self.clients.append(LockstepClient(self))
         return self.clients[-1]
 
@@ -42,7 +42,7 @@ class LockstepServer:
         return True
 
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
-        """Never waits: what was sent has arrived."""
+        """Return the received frames. There is no need to wait, since `send` has delivered them."""
         arrived = self.arrived
         self.arrived = []
         return arrived
@@ -84,7 +84,7 @@ class LockstepClient:
         raise Unreachable("the transport did not deliver a frame")
 
     def poll(self, timeout_ms: int) -> list[memoryview]:
-        """Never waits: what was sent has arrived."""
+        """Return the received frames. There is no need to wait, since `send` has delivered them."""
         arrived = self.arrived
         self.arrived = []
         return arrived

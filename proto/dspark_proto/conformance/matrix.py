@@ -1,7 +1,7 @@
-"""The HTML report: one file, a row for each case, a column for each testee and transport, failures with a hex diff.
+"""Renders a conformance report as one HTML page, with a row per case and a column per tested peer and transport.
 
-Failures come first, then what a testee does not offer, then what passed with a remark, then the rest. Everything that
-came from the testee is escaped.
+Failures come first, with a hex diff of the frames. Then come skipped cases, passes with a remark, and plain passes.
+*Residue* is what the tested peer leaked in a case. All text from that peer is escaped.
 """
 
 from html import escape
@@ -50,7 +50,7 @@ by the testee or skipped, {_count(report, NOTED)} passed with a remark.</p>{unav
 
 
 def _standing(result: CaseResult) -> int:
-    """Where a result stands: the lower, the earlier it is shown."""
+    """Classify a result as BAD, SKIPPED, NOTED or GOOD, which is also the order on the page."""
     if not result.good:
         return BAD
     if result.left_out:
@@ -59,7 +59,7 @@ def _standing(result: CaseResult) -> int:
 
 
 def _ordered(report: Report) -> list[Case]:
-    """Cases by their worst result."""
+    """Return the cases, sorted by their worst result."""
     cases = {result.case.id: result.case for result in report.results}
     worst: dict[str, int] = {}
     for result in report.results:
@@ -106,7 +106,7 @@ def _diff(result: CaseResult) -> str:
 
 
 def hex_lines(frame: bytes, other: bytes) -> str:
-    """A hex dump in which the bytes that differ from ``other`` are marked; nothing is marked against nothing."""
+    """Return a hex dump that marks the bytes that differ from ``other``, unless ``other`` is empty."""
     lines = []
     for start in range(0, len(frame), _BYTES_PER_LINE):
         ours = frame[start : start + _BYTES_PER_LINE]

@@ -1,4 +1,7 @@
-"""Opening transports by name. Unavailable ones are named with the reason, never silently replaced."""
+"""Opens the conformance harness's transports by name, and diagnoses an address that does not answer.
+
+A transport that is not available is reported with the reason, and never silently replaced.
+"""
 
 import socket
 from contextlib import suppress
@@ -14,13 +17,13 @@ LOOPBACK: Final = {
     "tcp": "plain+tcp://127.0.0.1:0",
     "ucx": "ucx://127.0.0.1:0",
 }
-"""Name of a transport -> the address at which a testee of this process listens."""
+"""Maps a transport's name to the address at which a peer in this process listens."""
 
 STREAMS: Final = frozenset({"tcp"})
-"""Transports without message borders of their own."""
+"""The transports that are plain byte streams, without message boundaries."""
 
 SCHEMES: Final = ("inproc", *LOOPBACK)
-"""``inproc`` is pumped (see `testees.InProcess`); the others are opened here."""
+"""All transport names. ``inproc`` uses no sockets (see `testees.InProcess`)."""
 
 _GREETING_S: Final = 2.0
 _GREETINGS: Final = {
@@ -28,10 +31,11 @@ _GREETINGS: Final = {
     b"D": ("ucx", "speaks UCX"),
     b"": ("plain+tcp", "speaks neither ZeroMQ (tcp://) nor UCX"),
 }
+"""Maps the first byte that a server sends on a new connection to its address scheme and a description."""
 
 
 def transport_of(address: str) -> str:
-    """The transport that an address belongs to. Raises :class:`Unreachable` for an unknown scheme."""
+    """Return the name of an address's transport. Raises :class:`Unreachable` for an unknown scheme."""
     scheme = address.partition("://")[0]
     if scheme == TLS_TCP:
         return "tcp"  # the same stream, inside TLS
@@ -42,7 +46,7 @@ def transport_of(address: str) -> str:
 
 
 def why_silent(address: str) -> str:
-    """What is at an address that gave no answer. ZeroMQ and UCX greet a new connection; a plain stream waits."""
+    """Explain why an address gave no answer. ZeroMQ and UCX greet a new connection, while a plain stream waits."""
     where = parse_address(address)
     try:
         connection = socket.create_connection((where.host, where.port), _GREETING_S)
@@ -68,7 +72,7 @@ def why_silent(address: str) -> str:
 
 
 def unavailable(transport: str) -> str:
-    """Why a transport cannot be used here; empty when it can."""
+    """Return why a transport cannot be used here, or an empty string if it can."""
     if transport == "inproc":
         return ""
     if transport not in LOOPBACK:

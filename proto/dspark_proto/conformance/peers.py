@@ -1,7 +1,7 @@
-"""What a testee is made of when it lives in this process: a sans-IO machine, and a host that puts it on a transport.
+"""Runs a drafter or a verifier inside the conformance harness's process.
 
-A machine serves one connection. Hosts own a transport end, keep one machine per peer, and run in the caller's thread
-(`turn`). The reference machines are in `reference_drafter` and `reference_verifier`; mutants wrap them.
+A *machine* is a sans-IO peer that serves one connection. A *host* connects machines to a transport, and steps them in
+the caller's thread whenever `turn` is called. `reference_drafter` and `reference_verifier` have correct machines.
 """
 
 from collections.abc import Callable, Sequence
@@ -15,30 +15,30 @@ class PeerMachine(Protocol):
     """One protocol peer without sockets or clock. Frames are whole; every method returns frames to send."""
 
     def start(self, now_ns: int) -> list[bytes]:
-        """What the peer says first; a drafter says nothing."""
+        """Return the peer's first frames. A drafter has none."""
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
-        """One received frame."""
+        """Process one received frame."""
 
     def expire(self, now_ns: int) -> list[bytes]:
-        """Deadlines up to now."""
+        """Run the timers that are due."""
 
     def held(self) -> dict[str, int]:
-        """What the peer holds that should be zero or constant when idle; empty when it does not tell."""
+        """Count the resources that the peer has leaked, by kind. It may report nothing."""
 
 
 class MachineHost(Protocol):
-    """Machines on a transport end."""
+    """Connects machines to one end of a transport."""
 
     def turn(self, now_ns: int, wait_ms: int) -> bool:
-        """Take what has arrived, let timers run, send; whether anything was received or sent."""
+        """Deliver received frames, run timers, and send. Return whether anything was received or sent."""
 
     def close(self) -> None:
         """Close the transport end."""
 
 
 class CrashableMachine:
-    """A machine that may crash, as a process may: from then on it says nothing. ``crash`` tells why."""
+    """Wraps a machine so that an exception silences it, like a crashed process. ``crash`` holds the reason."""
 
     def __init__(self, machine: PeerMachine) -> None:
         self._machine = machine
@@ -49,7 +49,7 @@ class CrashableMachine:
             return []
         try:
             return action()
-        except Exception as error:  # whatever it was, this peer is gone and the run goes on
+        except Exception as error:  # any exception ends only this peer, not the run
             self.crash = f"{type(error).__name__}: {error}"
             return []
 
@@ -100,7 +100,7 @@ class DrafterHost:
 
 
 class VerifierHost:
-    """One verifier machine that connects to a drafter."""
+    """Connects one verifier machine to a drafter."""
 
     def __init__(self, client: ClientTransport, machine: PeerMachine) -> None:
         self._client = client
@@ -122,9 +122,9 @@ class VerifierHost:
         return bool(outgoing)
 
     def held(self) -> dict[str, int]:
-        """What the machine holds."""
+        """Return the resources that the machine has leaked."""
         return self._machine.held()
 
     def close(self) -> None:
-        """Leave the drafter."""
+        """Close the connection to the drafter."""
         self._client.close()

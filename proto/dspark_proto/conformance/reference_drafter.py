@@ -1,9 +1,8 @@
-"""The reference drafter: a worker without a model, on `DrafterConnection`.
+"""A correct drafter without a model, which the conformance harness tests itself against. Mutants add bugs to it.
 
-It draws every token from the row that it sends, by the key of the standard (`philox`), so that equal keys give equal
-proposals and a retry would show a second draw. As a real worker it takes every frame that has arrived before it drafts
-(in `expire`). Invariant: every STEP that arrives is answered. Where it may, it ends some chains early. The mutants
-wrap it.
+For each drafted position it invents a small distribution (a *row*), and draws the token from it with the spec's Philox
+key. So equal keys give equal drafts, and a redraw after a retry would be visible. Like a real worker, it reads all
+received frames before it drafts, in `expire`. It answers every STEP. SPEC.md 1 defines the terms.
 """
 
 from dataclasses import dataclass
@@ -24,7 +23,7 @@ _KEY = Struct("<QIIQQQ")
 
 @dataclass(frozen=True)
 class _Policy:
-    """How an open slot drafts."""
+    """The drafting settings from a slot's OPEN. ``support`` is the most entries per row, or 0 for dense rows."""
 
     seed: int
     choice: int
@@ -33,7 +32,7 @@ class _Policy:
 
 
 class ReferenceDrafter:
-    """A `PeerMachine`."""
+    """The drafter, as a `PeerMachine`: each method returns the frames to send."""
 
     def __init__(self, parameters: HelloParameters) -> None:
         self.connection = DrafterConnection(parameters)
@@ -42,7 +41,7 @@ class ReferenceDrafter:
         self._unused_rows = 0
 
     def start(self, now_ns: int) -> list[bytes]:
-        """A drafter waits."""
+        """Send nothing, since the verifier speaks first."""
         return []
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
@@ -50,12 +49,13 @@ class ReferenceDrafter:
         frames: list[bytes] = []
         for event in self.connection.receive(frame, now_ns):
             frames += [bytes(one) for one in self._on(event, now_ns)]
-        if self.connection.state is DrafterState.CHALLENGED:  # a HELLO has ended the connection, and had no event yet
+        # A new HELLO has ended the connection, but gives no event until it is proven.
+        if self.connection.state is DrafterState.CHALLENGED:
             self._unused_rows = 0
         return [bytes(one) for one in self.connection.frames_to_send()] + frames
 
     def expire(self, now_ns: int) -> list[bytes]:
-        """Use the context, draft what is pending, and free what a silent verifier held."""
+        """Consume the received context, draft the pending rounds, and free the slots of a silent verifier."""
         rows = self._unused_rows
         self._unused_rows = 0
         if rows:
@@ -67,7 +67,7 @@ class ReferenceDrafter:
         return frames + [bytes(one) for one in self.connection.frames_to_send()]
 
     def held(self) -> dict[str, int]:
-        """STATS tells; nothing beyond it."""
+        """Report nothing, since the harness asks a drafter with STATS."""
         return {}
 
     def _on(self, event: DrafterEvent, now_ns: int) -> list[memoryview]:
@@ -95,12 +95,12 @@ class ReferenceDrafter:
         return self.connection.reply(item, packed.tokens, packed.entries, packed.ids, packed.q, 0, confidences)
 
     def _rows(self, item: StepItem, policy: _Policy) -> list[DraftedRow]:
-        """Where there may be fillers, the anchor says after how many rows they begin."""
+        """Return a round's rows. If the protocol allows it, stop after 1 to 8 drafts and pad with filler rows."""
         real = 1 + item.anchor_token % 8 if self.connection.parameters.compatibility.reads_tokens else item.depth
         return [self._row(item, policy, index) if index < real else filler(0) for index in range(item.depth)]
 
     def _row(self, item: StepItem, policy: _Policy, index: int) -> DraftedRow:
-        """The row of one position, and a draw from it keyed by seed, position, round, generation and choice."""
+        """Invent the row of one position, and draw its token by seed, position, round, reset count and choice."""
         vocab_size = self.connection.parameters.compatibility.vocab_size
         position = item.anchor_position + 1 + index
         anchored = _KEY.pack(position, item.anchor_token, 0, 0, 0, 0)
@@ -117,5 +117,5 @@ class ReferenceDrafter:
         return DraftedRow(ids, tuple(counts), drawn(ids, counts, uniform))
 
     def _uniform(self, key: DrawKey) -> int:
-        """The 24-bit number of a draw."""
+        """Return the 24-bit uniform random number of a draw."""
         return key.uniform()

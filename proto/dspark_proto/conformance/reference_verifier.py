@@ -1,11 +1,13 @@
-"""The reference verifier: a driver without a model, on `VerifierConnection`, that keeps rounds going.
+"""A correct verifier without a model, which the conformance harness tests itself against. Mutants add bugs to it.
 
-What a third party's verifier must do while it is tested is what this one does: say HELLO, keep sessions open and
-stepping, commit accepted rounds, go on after a refused one, RESET after a lost generation, say HELLO again when the
-connection ends. Where the drafter refuses version 2 it asks for version 1, and goes back to version 2 after that
-connection; where dense rows were agreed on it asks for them. It accepts a varying number of drafts, checks that rows
-are dyadic before it uses one, and ends a session now and then. From 2.1 on each session has a scope of its own. The
-mutants wrap it.
+It behaves as any verifier must while it is tested. SPEC.md 1 defines the terms.
+
+- It keeps a few sessions running rounds, accepts a varying number of drafts, and closes a session now and then.
+- It checks that each row of q is *dyadic*: integer counts that add up to 2^24. It goes on after an invalid reply.
+- It sends RESET after a slot has failed, and HELLO after the connection has ended.
+- If the drafter refuses version 2, it asks for version 1, for that connection only.
+- It asks for dense rows if they were negotiated.
+- From version 2.1 on, each session has its own *scope*, which is a salt for the drafter's prefix cache.
 """
 
 from collections.abc import Sequence
@@ -44,7 +46,7 @@ _TAP_BYTE = b"\x01"
 
 @dataclass
 class _Session:
-    """One request: its tokens by position, and the round that waits to be committed."""
+    """A request. ``accepted`` is the pending commit: the number of accepted drafts, and the token after them."""
 
     slot: int
     number: int
@@ -55,7 +57,7 @@ class _Session:
 
 
 class ReferenceVerifier:
-    """A `PeerMachine`. ``checks_rows`` False accepts any row, which is a fault."""
+    """The verifier, as a `PeerMachine`. A mutant turns ``checks_rows`` off to accept invalid rows."""
 
     def __init__(self, parameters: HelloParameters) -> None:
         self.connection = VerifierConnection(parameters)
@@ -67,7 +69,7 @@ class ReferenceVerifier:
         self._version = parameters.versions[0]
 
     def start(self, now_ns: int) -> list[bytes]:
-        """HELLO."""
+        """Return the HELLO."""
         return [bytes(self.connection.hello(now_ns, self._version))]
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
@@ -75,14 +77,14 @@ class ReferenceVerifier:
         return self._react(self.connection.receive(frame, now_ns), now_ns)
 
     def expire(self, now_ns: int) -> list[bytes]:
-        """Deadlines, and HELLO again after a lost connection."""
+        """Run the timers, and repeat HELLO after a lost connection."""
         if self._hello_again_ns is not None and now_ns >= self._hello_again_ns:
             self._hello_again_ns = None
             return self.start(now_ns)
         return self._react(self.connection.expire(now_ns), now_ns)
 
     def held(self) -> dict[str, int]:
-        """Staging that no unresolved round owns."""
+        """Count the leaked reply buffers: those that are taken, but belong to no round in flight."""
         staging = self.connection.staging
         if staging is None:
             return {}
@@ -112,7 +114,7 @@ class ReferenceVerifier:
                 count = min(self.session_count_wanted, event.negotiated.max_slots)
                 self._sessions = []
                 return [frame for slot in range(count) for frame in self._open(slot)]
-            case Rejected(code=ErrorCode.BAD_VERSION) if self._older():
+            case Rejected(code=ErrorCode.BAD_VERSION) if self._fall_back_to_older_version():
                 self._hello_again_ns = now_ns
             case Rejected() | PeerSilent() | PeerError(scope=Scope.CONNECTION):
                 self._sessions = []
@@ -128,8 +130,8 @@ class ReferenceVerifier:
                 pass
         return []
 
-    def _older(self) -> bool:
-        """Take the next of the parameters' versions; whether there is one."""
+    def _fall_back_to_older_version(self) -> bool:
+        """Fall back to the next older wire version. Return False if there is none."""
         versions = self.connection.parameters.versions
         following = versions.index(self._version) + 1
         if following == len(versions):
@@ -164,7 +166,7 @@ class ReferenceVerifier:
         return next((session for session in self._sessions if session.slot == slot), None)
 
     def _revive(self, slot: int) -> list[memoryview]:
-        """A new generation for the session, from the start; or the session ends."""
+        """Reset a failed slot, so that its session starts again from the prompt."""
         session = self._session(slot)
         if session is None or self.connection.slot_state(slot) is not SlotState.DORMANT:
             return []
@@ -174,7 +176,7 @@ class ReferenceVerifier:
         return [self.connection.reset(slot, Cause.ROUND_TIMED_OUT, 0, self._scope(session.number))]
 
     def _go_on_alone(self, slot: int) -> None:
-        """The round is target-only: one token of our own follows the anchor."""
+        """Advance a session without drafts, by one token of the imaginary target."""
         session = self._session(slot)
         if session is not None:
             session.tokens.append(self._own_token(session))
@@ -203,7 +205,7 @@ class ReferenceVerifier:
         session.tokens.append(session.accepted[1])
 
     def _prepare(self, session: _Session) -> list[memoryview]:
-        """What precedes the next STEP: the prompt of a new generation, or the end of a long session."""
+        """Return the frames that precede the next STEP: a prompt after OPEN or RESET, or a long session's CLOSE."""
         if session.round >= ROUNDS_PER_SESSION:
             self._sessions.remove(session)
             closed = self.connection.close(session.slot)
@@ -229,7 +231,7 @@ class ReferenceVerifier:
         return _TAP_BYTE * (rows * terms.tap_row_bytes)
 
     def _item(self, session: _Session) -> StepItem:
-        """The next round; it carries the commit of the last one."""
+        """Build the STEP item of the next round, which also commits the previous round."""
         session.round += 1
         terms = self.connection.negotiated
         assert terms is not None
@@ -257,7 +259,7 @@ class ReferenceVerifier:
 
 
 def _support(terms: Negotiated) -> SupportPolicy:
-    """Dense rows where they were agreed on, else the largest policy."""
+    """Choose dense rows if they were negotiated, and otherwise the widest sparse rows."""
     if terms.dense_rows:
         return SupportPolicy.DENSE
     return max(policy for policy in SupportPolicy if policy is not SupportPolicy.DENSE and terms.takes(policy))

@@ -1,7 +1,9 @@
-"""Simulates peers that overlook a fault: each repair fixes one kind of fault before correct code sees the frame.
+"""Simulates peers that skip a validity check, to test that the conformance cases notice.
 
-A mutant is an honest peer behind a repair: exactly as if it did not check for that fault. Repairs take any bytes and
-change only what their fault is. For mutants only, never for a case.
+Each *repair* fixes one kind of fault in a received frame before a correct peer sees it. That peer then behaves as if it
+did not check for the fault. A repair takes any bytes, and changes nothing else. Only mutants use repairs.
+
+A frame is a 48-byte *prefix*, the *control* (the message's fields in msgpack), and raw *bodies* (SPEC.md 4).
 """
 
 from collections.abc import Callable
@@ -29,39 +31,39 @@ def has_valid_prefix(frame: bytes) -> bool:
 
 
 def any_magic(frame: bytes) -> bytes:
-    """The magic is not compared."""
+    """Repair a wrong magic."""
     return patched(frame, "magic", b"DSPK") if len(frame) >= PREFIX_BYTES else frame
 
 
 def prefix_crc(frame: bytes) -> bytes:
-    """The prefix crc is not compared."""
+    """Repair a wrong prefix CRC."""
     if len(frame) < PREFIX_BYTES or frame[:4] != b"DSPK":
         return frame
     return sealed_prefix(frame) + frame[PREFIX_BYTES:]
 
 
 def any_major(frame: bytes) -> bytes:
-    """The major version is not compared."""
+    """Repair a wrong major version."""
     return patched(frame, "major", 2) if has_valid_prefix(frame) else frame
 
 
 def known_type(frame: bytes) -> bytes:
-    """An unknown type is taken for PING."""
+    """Turn an unknown message type into PING."""
     return patched(frame, "type", MessageType.PING) if has_valid_prefix(frame) and frame[6] not in _TYPES else frame
 
 
 def no_flags(frame: bytes) -> bytes:
-    """Flags are ignored."""
+    """Clear the flags."""
     return patched(frame, "flags", 0) if has_valid_prefix(frame) else frame
 
 
 def no_reserved(frame: bytes) -> bytes:
-    """The reserved field is ignored."""
+    """Clear the reserved field."""
     return patched(frame, "reserved", 0) if has_valid_prefix(frame) else frame
 
 
 def true_lengths(frame: bytes) -> bytes:
-    """Lengths of the prefix are not believed: they are taken from the frame."""
+    """Replace the prefix's lengths with values that are within the limits and fit the frame's real size."""
     if not has_valid_prefix(frame):
         return frame
     control = field_of(frame, "control_length")
@@ -72,7 +74,7 @@ def true_lengths(frame: bytes) -> bytes:
 
 
 def exact_size(frame: bytes) -> bytes:
-    """Missing bytes are taken for zero, and bytes after the frame are ignored."""
+    """Pad the frame with zeros, or cut it, to the length that its prefix declares."""
     if not has_valid_prefix(frame):
         return frame
     body = field_of(frame, "body_length")
@@ -84,12 +86,12 @@ def exact_size(frame: bytes) -> bytes:
 
 
 def control_crc(frame: bytes) -> bytes:
-    """The control crc is not compared."""
+    """Repair a wrong control CRC."""
     return patched(frame, "control_crc", crc32c(control_of(frame))) if has_valid_prefix(frame) else frame
 
 
 def padding(frame: bytes) -> bytes:
-    """Padding is not looked at."""
+    """Zero all padding bytes."""
     if not has_valid_prefix(frame) or field_of(frame, "control_length") > 4096:
         return frame
     out = bytearray(frame)
@@ -104,7 +106,7 @@ def padding(frame: bytes) -> bytes:
 
 
 def values_of(frame: bytes) -> list[Any] | None:
-    """The wire values of control, decoded loosely."""
+    """Decode the control leniently. Return None if it is not a msgpack array."""
     try:
         values = msgpack.unpackb(control_of(frame), raw=False, strict_map_key=False)
     except Exception:  # a repair leaves alone what it cannot read
@@ -113,7 +115,11 @@ def values_of(frame: bytes) -> list[Any] | None:
 
 
 def described_bodies(frame: bytes) -> list[list[Any]]:
-    """The descriptors of a frame, as wire values; none where they are not whole."""
+    """Return a frame's body descriptors as raw lists, or an empty list if any is malformed.
+
+    Only CONTEXT, STEP and ROW (types 17 to 19) have bodies. A descriptor has seven fields, of which index 4 is the
+    body's length in bytes, 5 its checksum kind, and 6 its checksum.
+    """
     values = values_of(frame) if frame[6] in (17, 18, 19) else None
     found = values[-1] if values and isinstance(values[-1], list) else []
     whole = [one for one in found if isinstance(one, list) and len(one) == 7 and isinstance(one[4], int)]
@@ -121,7 +127,7 @@ def described_bodies(frame: bytes) -> list[list[Any]]:
 
 
 def redescribed(frame: bytes, kind: int | None = None) -> bytes:
-    """Body checksums are not compared; with ``kind`` the kind neither."""
+    """Recompute the body checksums. With ``kind``, also replace their kind."""
     if not has_valid_prefix(frame) or not (bodies := described_bodies(frame)):
         return frame
     values = values_of(frame)
@@ -139,7 +145,7 @@ def redescribed(frame: bytes, kind: int | None = None) -> bytes:
 
 
 def reencoded(frame: bytes) -> bytes:
-    """Any msgpack of the right values will do."""
+    """Re-encode any msgpack control in the canonical form."""
     if not has_valid_prefix(frame) or crc32c(control_of(frame)) != field_of(frame, "control_crc"):
         return frame
     values = values_of(frame)
@@ -155,12 +161,12 @@ def reencoded(frame: bytes) -> bytes:
 
 
 def _encoded(values: list[Any]) -> bytes:
-    """Wire values, whatever they are."""
+    """Encode values without validating them."""
     return encode_canonical(values)
 
 
 def _plain(value: Any) -> Any:
-    """Maps become lists, floats and booleans integers, nil 0."""
+    """Reduce a value to the allowed types: maps become lists, floats and booleans become integers, and nil 0."""
     if isinstance(value, list):
         return [_plain(one) for one in value]
     if isinstance(value, dict):
@@ -171,7 +177,7 @@ def _plain(value: Any) -> Any:
 
 
 def clamped(frame: bytes) -> bytes:
-    """Fields out of range, of another type, missing or too many are taken for the nearest value."""
+    """Replace each invalid or missing field with the nearest valid value, and drop surplus fields."""
     if (
         not has_valid_prefix(frame)
         or frame[6] not in _TYPES
@@ -220,13 +226,13 @@ def _nearest_records(field: Records, value: Any) -> Any:
 
 
 def with_key(frame: bytes, key: Key) -> bytes:
-    """The frame under another key, prefix only."""
+    """Return the frame with another slot, generation and round in its prefix."""
     moved = patched(patched(frame, "slot", key.slot), "generation", key.generation)
     return patched(moved, "round", key.round)
 
 
 def counted_bodies(frame: bytes) -> bytes:
-    """The number and sizes of bodies are taken from the prefix, whatever the descriptors say."""
+    """Repair descriptors that contradict the prefix's body count or length, by keeping only the first body."""
     if not has_valid_prefix(frame) or frame[6] not in (17, 18, 19):
         return frame
     values = values_of(frame)
@@ -243,5 +249,5 @@ def counted_bodies(frame: bytes) -> bytes:
 
 
 def key_of(frame: bytes) -> Key:
-    """The prefix's key."""
+    """Return the slot, generation and round in the prefix."""
     return Key(field_of(frame, "slot"), field_of(frame, "generation"), field_of(frame, "round"))

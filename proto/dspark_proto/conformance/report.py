@@ -1,6 +1,8 @@
-"""Reports of a run: JSON (the source of truth, see `report.schema.json`), JUnit XML, and what the process exits with.
+"""Turns the results of a conformance run into JSON, JUnit XML, a terminal summary and an exit code.
 
-It judges nothing but the exit code. The HTML page is in `matrix`.
+The JSON is the source of truth, and `report.schema.json` describes it. `matrix` renders the HTML page. The *testee* is
+the implementation under test. Each result has three verdicts: the testee's *behaviour*, the connection's state
+afterwards (*closure*), and leaked resources (*residue*). An *anchor* is the id of a requirement in SPEC.md.
 """
 
 from collections import Counter
@@ -43,7 +45,7 @@ class KnownFailures:
         return not {(result.case.id, result.transport), (result.case.id, "*")}.isdisjoint(self.entries)
 
     def outdated(self, results: Iterable[CaseResult]) -> list[str]:
-        """Entries whose case was run and did not fail: they must be taken off the list."""
+        """Return the entries whose case ran and passed, which must be taken off the list."""
         seen = [result for result in results if result.behaviour is not Behaviour.SKIPPED]
         old = []
         for case, transport in sorted(self.entries):
@@ -54,9 +56,9 @@ class KnownFailures:
 
 
 def read_known_failures(text: str) -> KnownFailures:
-    """One entry a line: a case id and, if it fails on one transport only, its name; ``#`` begins a comment.
+    """Parse a file of known failures. Raises ``ValueError`` for a malformed line.
 
-    Raises ``ValueError`` for a line that is neither.
+    Each line has a case id, and a transport's name if the case fails only there. ``#`` begins a comment.
     """
     entries = set()
     for number, line in enumerate(text.splitlines(), 1):
@@ -70,7 +72,7 @@ def read_known_failures(text: str) -> KnownFailures:
 
 
 def exit_code(report: Report, known: KnownFailures | None = None, *, strict: bool = False) -> ExitCode:
-    """The first that applies: a MUST failed, an entry of the known failures is outdated, residue, a SHOULD failed."""
+    """Return the exit code of the worst finding: a failed MUST, an outdated known failure, a leak, a failed SHOULD."""
     listed = known or KnownFailures(frozenset())
     if any(not listed.covers(result) for result in report.must_failed):
         return ExitCode.MUST_FAILED
@@ -166,17 +168,17 @@ def _seconds(results: Iterable[CaseResult]) -> float:
 
 
 def _printable(text: str) -> str:
-    """XML cannot hold most control characters."""
+    """Replace the control characters, most of which XML cannot hold."""
     return "".join(char if char.isprintable() or char == "\n" else "?" for char in text)
 
 
 def where(result: CaseResult) -> str:
-    """Testee and transport of a result."""
+    """Return the testee's name and the transport of a result."""
     return f"{result.testee} {result.transport}".strip()
 
 
 def summary(report: Report) -> str:
-    """A few lines for a terminal: what failed, and the sentence of the standard that it breaks."""
+    """Return a few lines for a terminal: each failure, and the requirement that it breaks."""
     lines = [
         f"{result.case.id} [{where(result)}] {result.behaviour.value}, {result.closure.value}, residue "
         f"{result.residue.value}: {result.case.title}\n    {result.case.anchor} ({result.case.level.value}): "

@@ -1,7 +1,10 @@
-"""Runs cases against testees and collects the three verdicts of each.
+"""Runs conformance cases against a *testee*, which is the drafter, verifier or codec under test.
 
-Nothing that a testee sends ends the run: an unforeseen exception of the harness is the verdict ERROR. On the real
-clock a failure that a busy machine can cause counts only when it repeats (`run_case`).
+A case's script drives the testee through a *handle*, such as `DrafterUnderTest`. Each case gets three verdicts: the
+testee's *behaviour*, the connection's state afterwards (*closure*), and leaked resources (*residue*).
+
+Nothing that a testee sends ends the run: an unexpected exception in the harness becomes the verdict ERROR. On the real
+clock, a failure that a busy machine can cause counts only if it repeats (`run_case`).
 """
 
 import time
@@ -39,7 +42,7 @@ FRAME_BYTES_SHOWN = 1024
 PACES = (1, 3, 9)
 """The factors by which a case's short intervals are stretched in successive attempts."""
 STALL_MS = 250
-"""An attempt at pace 1 is in doubt when the harness itself did not run for so long."""
+"""An attempt is repeated if the harness itself was stalled for longer than this, times the attempt's pace."""
 CASE_DEADLINES = 24
 """The time limit of an attempt, as a number of answer deadlines, in addition to its longest silence."""
 
@@ -59,23 +62,27 @@ class Report:
 
     @property
     def must_failed(self) -> tuple[CaseResult, ...]:
-        """Broken MUSTs."""
+        """The failed results of MUST requirements."""
         return tuple(result for result in self.results if result.must_failed)
 
     @property
     def should_failed(self) -> tuple[CaseResult, ...]:
-        """Broken SHOULDs."""
+        """The failed results of SHOULD requirements."""
         return tuple(r for r in self.results if r.failed and r.case.level is Level.SHOULD)
 
     @property
     def residue(self) -> tuple[CaseResult, ...]:
-        """Cases that left something behind."""
+        """The results in which the testee leaked a resource."""
         return tuple(result for result in self.results if result.residue is Residue.LEAKED)
 
 
 @dataclass
 class _Findings:
-    """What has been found of one case so far."""
+    """The verdicts of one attempt at a case, while it runs.
+
+    ``code`` says whether the testee refused with the right error code. ``real`` is true on the real clock, and
+    ``timed`` if the case relies on a short interval.
+    """
 
     behaviour: Behaviour = Behaviour.PASS
     closure: Closure = Closure.NOT_JUDGED
@@ -135,7 +142,7 @@ def run(
 
 
 def _is_gone(testee: Testee) -> bool:
-    """Asks a drafter. A verifier's absence shows in the next case, which begins with its HELLO."""
+    """Return whether a drafter has stopped answering. A missing verifier shows when the next case awaits its HELLO."""
     try:
         if testee.role is Role.DRAFTER:
             reach(testee)
@@ -145,9 +152,9 @@ def _is_gone(testee: Testee) -> bool:
 
 
 def reach(testee: Testee) -> None:
-    """A drafter must answer a first HELLO with anything.
+    """Check that a drafter answers a HELLO at all.
 
-    Raises `TransportError` if it differs from the harness in its secret or in encryption, and else `Unreachable`.
+    Raises `TransportError` if its secret or its encryption differs from the harness's, and otherwise `Unreachable`.
     """
     link = testee.connect()
     try:
@@ -164,22 +171,28 @@ def reach(testee: Testee) -> None:
 
 def run_codec(codec: Codec, cases: Iterable[Case], transport: str = "none") -> list[CaseResult]:
     """Run the codec cases."""
-    return [_unconnected(case, CodecUnderTest(codec), transport) for case in cases if case.role is Role.CODEC]
+    return [
+        _run_without_connection(case, CodecUnderTest(codec), transport) for case in cases if case.role is Role.CODEC
+    ]
 
 
 def run_joiner(joiner: Joiner, cases: Iterable[Case]) -> list[CaseResult]:
     """Run the cases for a host and for a guest."""
-    return [_unconnected(case, JoinerUnderTest(joiner, case.role), "none") for case in cases if case.role in JOINING]
+    return [
+        _run_without_connection(case, JoinerUnderTest(joiner, case.role), "none")
+        for case in cases
+        if case.role in JOINING
+    ]
 
 
-def _unconnected(case: Case, handle: Remarks, transport: str) -> CaseResult:
+def _run_without_connection(case: Case, handle: Remarks, transport: str) -> CaseResult:
     findings = _Findings()
-    _script(case, handle, findings)
+    _run_script(case, handle, findings)
     return findings.result(case, transport)
 
 
 def run_case(testee: Testee, case: Case) -> CaseResult:
-    """One case on a fresh connection; again, with longer intervals, while its verdict is in doubt."""
+    """Run a case on a new connection. Repeat it with longer intervals while its verdict is in doubt."""
     if case.needs_secret and not testee.facts.secret:
         nothing = _Findings(Behaviour.UNSUPPORTED, note="the testee does not offer a secret")
         return nothing.result(case, testee.transport)
@@ -204,7 +217,7 @@ def run_case(testee: Testee, case: Case) -> CaseResult:
 
 
 def _in_doubt(result: CaseResult, findings: _Findings, pace: int) -> bool:
-    """Whether the machine's load may have decided. A harness that oversleeps can also let a late timer pass."""
+    """Return whether machine load may have decided the verdict. A stalled harness can also let a late timer pass."""
     if not findings.real:
         return False
     if findings.timed:
@@ -231,7 +244,7 @@ def _attempt(testee: Testee, case: Case, pace: int) -> _Findings:
     return findings
 
 
-def _script(case: Case, handle: Remarks, findings: _Findings) -> None:
+def _run_script(case: Case, handle: Remarks, findings: _Findings) -> None:
     try:
         if case.without_taps and _compatibility(handle).reads_taps:
             raise Unsupported("drafting without taps (wire 2.1)")
@@ -268,7 +281,7 @@ def _script(case: Case, handle: Remarks, findings: _Findings) -> None:
 
 
 def _compatibility(handle: Remarks) -> Compatibility:
-    """The facts tell it of a drafter, its HELLO of a verifier."""
+    """Return the testee's model identities: from the facts for a drafter, and from its HELLO for a verifier."""
     if isinstance(handle, VerifierUnderTest):
         return compatibility_of(handle.peer.hello or handle.peer.await_hello())
     assert isinstance(handle, DrafterUnderTest)
@@ -277,7 +290,7 @@ def _compatibility(handle: Remarks) -> Compatibility:
 
 def _run_drafter_case(handle: DrafterUnderTest, case: Case, findings: _Findings) -> None:
     try:
-        _script(case, handle, findings)
+        _run_script(case, handle, findings)
         _close_drafter(handle, findings)
     finally:
         for link in (handle.link, *handle.opened):
@@ -309,7 +322,7 @@ def _close_drafter(handle: DrafterUnderTest, findings: _Findings) -> None:
 def _run_verifier_case(handle: VerifierUnderTest, case: Case, findings: _Findings) -> None:
     try:
         _begin(handle)
-        _script(case, handle, findings)
+        _run_script(case, handle, findings)
         _close_verifier(handle, findings)
     except TimedOut as fault:
         raise Unreachable(f"no HELLO from the verifier: {fault}") from None
@@ -318,7 +331,7 @@ def _run_verifier_case(handle: VerifierUnderTest, case: Case, findings: _Finding
 
 
 def _begin(handle: VerifierUnderTest) -> None:
-    """A verifier of an earlier case is told that its drafter was restarted."""
+    """Wait for the verifier's HELLO. If it is still connected from an earlier case, simulate a restart first."""
     if getattr(handle.link, "peer", None) is None:
         handle.peer.await_hello(HELLO_MS + handle.wire.absence_ms)
     else:
@@ -326,7 +339,7 @@ def _begin(handle: VerifierUnderTest) -> None:
 
 
 def _close_verifier(handle: VerifierUnderTest, findings: _Findings) -> None:
-    """The verifier must still answer PING, and own no staging beyond its unresolved rounds."""
+    """Check that the verifier still answers PING, and has leaked no reply buffer."""
     if findings.behaviour not in (Behaviour.PASS, Behaviour.PASS_NONSTRICT, Behaviour.INFO):
         return
     try:
@@ -347,5 +360,5 @@ def _close_verifier(handle: VerifierUnderTest, findings: _Findings) -> None:
 
 
 def merged(testee: str, parts: Sequence[list[CaseResult]], unavailable: dict[str, str]) -> Report:
-    """One report of several runs."""
+    """Merge the results of several runs into one report."""
     return Report(testee, tuple(result for part in parts for result in part), unavailable)

@@ -1,6 +1,6 @@
-"""`run --self`: peers of this process under all cases of their side, in process and over transports.
+"""Runs the conformance cases against peers in this process, on every transport, for `dspark conformance run --self`.
 
-Time is virtual on every transport (`lockstep`). One that is not available here is named with its reason.
+The clock is virtual even over real sockets (see `lockstep`). An unavailable transport is reported with the reason.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -23,7 +23,7 @@ Open = Callable[[str, Facts], Testee]
 
 @dataclass(frozen=True)
 class Peer:
-    """One of the run's testees. ``transports``: where it can be run."""
+    """A drafter or verifier to test. ``facts`` are its model identities, and ``transports`` those that it supports."""
 
     name: str
     role: Role
@@ -36,7 +36,7 @@ class Peer:
         return [case for case in cases if is_for(case, self.role, self.facts) and transport in self.transports]
 
     def run(self, cases: Iterable[Case], transport: str, on_result: Callable[[CaseResult], None]) -> list[CaseResult]:
-        """Its results on one transport. Raises `Unreachable`."""
+        """Run the cases that apply to this peer on one transport. Raises `Unreachable`."""
         mine = self.cases(cases, transport)
         if not mine:
             return []
@@ -48,7 +48,7 @@ class Peer:
 
 
 def reference_peers() -> tuple[Peer, ...]:
-    """The peers of this package: each role, plain, with a secret, without taps, and with the final norm."""
+    """Return this package's model-free peers: for each role, one per optional feature that cases need."""
     found = []
     for role, facts in PEERS:
         make = reference_factory(role, facts)
@@ -67,7 +67,7 @@ def run_self(
     peers: Sequence[Peer] | None = None,
     name: str = "reference peers",
 ) -> Report:
-    """All ``peers`` on all ``transports``, the codec, and both ends of the join protocol."""
+    """Test all ``peers`` on all ``transports``, the codec, and both ends of the join protocol."""
     chosen = list(all_cases() if cases is None else cases)
     asked = reference_peers() if peers is None else peers
     missing = {transport: reason for transport in transports if (reason := unavailable(transport))}

@@ -1,8 +1,9 @@
-"""Tests the harness itself: every mutant must be found, and every case must find one.
+"""Tests the conformance harness by mutation: every mutant must fail a case, and every case must catch a mutant.
 
-A mutant vouches for a case only when it passes at least half of a sample of the cases of its role; a peer that is
-simply dead would otherwise vouch for every case. Not the whole matrix is run: for each case mutants are tried until
-one is found, those first that were found by its family.
+A *mutant* is a correct reference peer with one planted bug. A mutant that fails more than half of a sample of cases is
+*dead*. It proves nothing about a case, since every case would catch it.
+
+To save time, each case tries mutants only until it catches one, and begins with the most recently caught.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -31,16 +32,18 @@ PEERS = tuple(
         reference_facts(final_norm=True),
     )
 )
-"""Role and facts of each reference peer: a plain one, one with a secret, one without taps, one with the final norm."""
+"""The role and facts of each reference peer: plain, with a secret, without taps, and with the final norm."""
 
 SAMPLE = 24
-"""About how many cases of each role a mutant is judged specific by."""
+"""The approximate number of cases per role that decide whether a mutant is dead."""
 
 
 @dataclass(frozen=True)
 class SelfTest:
-    """``survivors``: mutants that no case found. ``idle``: cases that found no specific mutant. ``dead``: found
-    mutants that fail more than half of a sample. ``wrong``: cases that the reference peers fail.
+    """The findings of a self-test.
+
+    ``survivors`` are the mutants that no case caught, and ``dead`` those that fail too many cases. ``idle`` are the
+    cases that caught no mutant but dead ones. ``wrong`` are the results in which a correct reference peer failed.
     """
 
     cases: tuple[Case, ...]
@@ -57,12 +60,12 @@ class SelfTest:
 
     @property
     def holds(self) -> bool:
-        """The harness can be trusted."""
+        """Whether the harness has passed its self-test."""
         return not self.survivors and not self.idle_must and not self.wrong
 
 
 def reference_factory(role: Role, facts: Facts) -> MachineFactory:
-    """Fresh reference peers of a role, with the secret of ``facts``."""
+    """Return a factory of reference peers with this role and these facts."""
     if role is Role.DRAFTER:
         return lambda: ReferenceDrafter(drafter_parameters(facts))
     return lambda: ReferenceVerifier(verifier_parameters(facts))
@@ -78,7 +81,7 @@ def is_for(case: Case, role: Role, facts: Facts) -> bool:
 
 
 def reference_results(cases: Iterable[Case]) -> list[CaseResult]:
-    """All cases against the reference peers, in process."""
+    """Run the cases against the reference peers, in process."""
     chosen = list(cases)
     results = run_codec(ReferenceCodec(), chosen) + run_joiner(Joiner(), chosen)
     for role, facts in PEERS:
@@ -89,7 +92,7 @@ def reference_results(cases: Iterable[Case]) -> list[CaseResult]:
 
 
 def finds(case: Case, mutant: Mutant) -> bool:
-    """Whether the case tells the mutant from an honest peer."""
+    """Return whether the case catches the mutant."""
     return not _passes(mutant, case)
 
 
@@ -111,18 +114,18 @@ def _passes(mutant: Mutant, case: Case) -> bool:
         except Unreachable:
             return False
     assert result.behaviour is not Behaviour.ERROR, f"{mutant.name} {case.id}: {result.note}"
-    # An honest peer that lacks version 2.0 has an excuse for some cases; any other has none.
+    # Only a peer that lacks version 2.0 may legitimately leave a case unsupported.
     return result.good and (result.behaviour is not Behaviour.UNSUPPORTED or not mutant.reads_taps or mutant.final_norm)
 
 
 class _Matrix:
-    """Which case found which mutant, as far as it has been tried."""
+    """A lazily filled table of which case catches which mutant."""
 
     def __init__(self, role: Role, cases: Sequence[Case], mutants: Sequence[Mutant]) -> None:
         self._chosen = {case.id for case in cases}
         self._found: dict[tuple[str, str], bool] = {}
         self._order = list(mutants)
-        # Few mutants can fail the cases that are left out.
+        # The sample leaves out the cases for optional features, which few mutants can fail.
         whole = [case for case in all_cases() if case.role is role and not (case.without_taps or case.final_norm)]
         step = max(1, len(whole) // SAMPLE)
         self._sample = whole[step // 2 :: step]
@@ -130,7 +133,7 @@ class _Matrix:
         self.dead: dict[str, bool] = {}
 
     def finds(self, case: Case, mutant: Mutant) -> bool:
-        """Try, once."""
+        """Return whether the case catches the mutant. The result is cached."""
         key = case.id, mutant.name
         if key not in self._found:
             self._found[key] = finds(case, mutant)
@@ -146,7 +149,7 @@ class _Matrix:
         return self.dead[mutant.name]
 
     def is_idle(self, case: Case) -> bool:
-        """Whether no specific mutant is found; the one that is goes to the front of the queue."""
+        """Return whether the case catches no mutant but dead ones. A caught mutant moves to the front of the queue."""
         for mutant in self._order:
             if self.finds(case, mutant) and not self.is_dead(mutant):
                 self._order.remove(mutant)
@@ -158,7 +161,7 @@ class _Matrix:
 def _run_role(
     role: Role, cases: Sequence[Case], mutants: Sequence[Mutant], tell: Callable[[str], None]
 ) -> tuple[list[Mutant], list[Case], list[Mutant]]:
-    """(survivors, idle cases, dead mutants) of one role."""
+    """Return the surviving mutants, the idle cases and the dead mutants of one role."""
     mine = [case for case in cases if case.role is role]
     peers = [mutant for mutant in mutants if mutant.role is role]
     matrix = _Matrix(role, mine, peers)
@@ -181,7 +184,7 @@ def run_selftest(
     mutants: Iterable[Mutant] | None = None,
     tell: Callable[[str], None] = lambda text: None,
 ) -> SelfTest:
-    """Every mutant and every case."""
+    """Run the self-test, by default with every case and every mutant."""
     chosen = tuple(all_cases() if cases is None else cases)
     peers = tuple(gallery() if mutants is None else mutants)
     wrong = tuple(r for r in reference_results(chosen) if not r.good or r.behaviour is not Behaviour.PASS)

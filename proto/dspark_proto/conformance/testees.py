@@ -1,7 +1,7 @@
-"""Testees: how the harness gets a fresh connection to one, for each case.
+"""The kinds of *testee*, the drafter or verifier under conformance test. Each gives a case a new connection.
 
-`InProcess` pumps a machine on virtual time, in memory or behind a real transport; `RemoteDrafter` and
-`RemoteVerifier` are somebody else's processes.
+`InProcess` steps a sans-IO peer (a *machine*) on a virtual clock, in memory or over a real transport. `RemoteDrafter`
+and `RemoteVerifier` are other processes.
 """
 
 from collections.abc import Callable
@@ -26,28 +26,28 @@ class Testee(Protocol):
 
     @property
     def role(self) -> Role:
-        """What it plays."""
+        """Whether it is a drafter or a verifier."""
 
     @property
     def transport(self) -> str:
-        """Scheme, for reports."""
+        """The transport's name, for reports."""
 
     @property
     def facts(self) -> Facts:
-        """What the harness knows of it."""
+        """The testee's model identities, secret and timeouts."""
 
     def connect(self) -> TesteeLink:
-        """A connection for one case. Raises `Unreachable`."""
+        """Return a connection for one case. Raises `Unreachable`."""
 
     def another(self) -> TesteeLink | None:
-        """A second connection beside the last one; None when the testee has only one (a verifier)."""
+        """Open a second connection. Return None for a verifier, which has only one."""
 
     def close(self) -> None:
         """End everything that the harness started."""
 
 
 class InProcess:
-    """A machine in this process, on virtual time; each case gets a new one."""
+    """A peer in this process, on a virtual clock. Each case gets a new instance."""
 
     def __init__(self, role: Role, facts: Facts, make: MachineFactory, transport: str = "inproc") -> None:
         self.role = role
@@ -107,7 +107,7 @@ class RemoteDrafter:
 
     @property
     def security(self) -> Security:
-        """What protects the link."""
+        """The link's keys and certificates, with the shared secret."""
         return _with_secret(self._security, self.facts)
 
     def connect(self) -> TesteeLink:
@@ -125,8 +125,10 @@ class RemoteDrafter:
 
 
 class RemoteVerifier:
-    """A verifier that connects to the harness, which listens at ``address``. Cases share the connection: between them
-    the harness behaves as a drafter that has been restarted, and the verifier says HELLO again.
+    """A verifier that connects to the harness, which listens at ``address``.
+
+    All cases share the connection. Between cases the harness acts as a restarted drafter, so that the verifier sends a
+    new HELLO.
     """
 
     role = Role.VERIFIER
@@ -148,7 +150,7 @@ class RemoteVerifier:
         return self._link
 
     def another(self) -> TesteeLink | None:
-        """A verifier has one connection."""
+        """Return None, since a verifier has only one connection."""
         return None
 
     def close(self) -> None:

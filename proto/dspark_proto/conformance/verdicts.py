@@ -1,7 +1,7 @@
-"""Three verdicts per case: how the testee behaved, how the connection ended, and what was left behind.
+"""Defines the result of a conformance case, and the exceptions with which a case's script reports it.
 
-Scripts raise `Unmet`, `TimedOut` or `Unsupported`; `runner` turns them into a `CaseResult`. Nothing here talks to a
-testee.
+The *testee* is the implementation under test. A result has three verdicts: how the testee behaved, the state of the
+connection afterwards, and what the testee leaked. `runner` turns the exceptions into a `CaseResult`.
 """
 
 from dataclasses import dataclass
@@ -13,8 +13,9 @@ from .record import Case, Level
 class Behaviour(StrEnum):
     """What the testee did.
 
-    PASS_NONSTRICT: the requirement holds, a SHOULD beside it does not. INFO: the requirement holds, and the note says
-    in which of the ways that the standard leaves open. SKIPPED: the case needs a longer wait than the run allows.
+    - PASS_NONSTRICT: the requirement holds, but a related SHOULD does not.
+    - INFO: the requirement holds, and the note says which of the permitted behaviours the testee chose.
+    - SKIPPED: the case needs a longer wait than the run allows.
     """
 
     PASS = "PASS"
@@ -28,10 +29,10 @@ class Behaviour(StrEnum):
 
 
 class Closure(StrEnum):
-    """How the connection stood after the case.
+    """The state of the connection after the case.
 
-    RIGHT_CODE: clean, and what had to be refused was refused with the code that the standard names. WRONG_CODE: it was
-    refused with another code, which breaks the requirement.
+    - RIGHT_CODE: it is clean, and the testee refused the invalid input with the error code that the spec names.
+    - WRONG_CODE: the testee refused it with another code, which breaks the requirement.
     """
 
     CLEAN = "clean"
@@ -62,7 +63,7 @@ class Unmet(Exception):
 
 
 class WrongCode(Unmet):
-    """The testee refused, as it must, with another code than the standard's."""
+    """The testee refused invalid input, as it must, but with the wrong error code."""
 
 
 class TimedOut(Exception):
@@ -70,7 +71,7 @@ class TimedOut(Exception):
 
 
 class Unsupported(Exception):
-    """The testee does not offer what the case needs; no fault."""
+    """The testee lacks an optional feature that the case needs, which is no fault."""
 
 
 class Skipped(Exception):
@@ -82,7 +83,10 @@ class Unreachable(Exception):
 
 
 class Remarks:
-    """What a handle found beside pass and fail. ``refused``: something was refused with the right code."""
+    """The base of the handles through which cases drive a testee. It records findings other than pass and fail.
+
+    ``refused`` is true once the testee has refused something with the right code. ``pace`` stretches short intervals.
+    """
 
     behaviour = Behaviour.PASS
     note = ""
@@ -91,17 +95,17 @@ class Remarks:
     timed = False
 
     def paced(self, ms: int) -> int:
-        """An interval that a busy machine may miss. The runner repeats the case with longer ones before it fails."""
+        """Scale an interval that a busy machine may miss. The runner repeats a failed case with longer intervals."""
         self.timed = True
         return ms * self.pace
 
     def tolerate(self, note: str) -> None:
-        """A SHOULD does not hold."""
+        """Record that the testee breaks a SHOULD, without failing the case."""
         self.behaviour = Behaviour.PASS_NONSTRICT
         self.note = note
 
     def inform(self, note: str) -> None:
-        """The standard leaves this open."""
+        """Record which of several permitted behaviours the testee chose."""
         if self.behaviour is Behaviour.PASS:
             self.behaviour = Behaviour.INFO
             self.note = note
@@ -109,7 +113,7 @@ class Remarks:
 
 @dataclass(frozen=True)
 class CaseResult:
-    """What one case found on one transport. Frames are cut to the first kilobyte; ``testee`` is for runs of several."""
+    """The result of one case on one transport. Frames are cut to 1 KiB, and ``testee`` is the peer's name."""
 
     case: Case
     transport: str
@@ -127,21 +131,21 @@ class CaseResult:
 
     @property
     def left_out(self) -> bool:
-        """The case says nothing about the testee."""
+        """Whether the case was skipped or unsupported, and so says nothing about the testee."""
         return self.behaviour in (Behaviour.UNSUPPORTED, Behaviour.SKIPPED)
 
     @property
     def good(self) -> bool:
-        """Nothing to complain about on any of the three axes."""
+        """Whether the testee neither failed nor leaked."""
         return not self.failed and self.residue is not Residue.LEAKED
 
     @property
     def failed(self) -> bool:
-        """The behaviour or the closure broke the requirement."""
+        """Whether the behaviour or the closure broke the requirement."""
         bad_behaviour = self.behaviour in (Behaviour.FAIL, Behaviour.ERROR, Behaviour.TIMEOUT)
         return bad_behaviour or self.closure in (Closure.WRONG_CODE, Closure.UNCLEAN, Closure.HUNG)
 
     @property
     def must_failed(self) -> bool:
-        """A MUST is broken."""
+        """Whether a MUST is broken."""
         return self.failed and self.case.level is Level.MUST

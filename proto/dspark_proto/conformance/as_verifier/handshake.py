@@ -1,4 +1,8 @@
-"""The harness's side of the handshake with a drafter under test, with and without a secret."""
+"""Performs the verifier's side of the handshake, for conformance cases that test a drafter (the *testee*).
+
+The verifier sends HELLO, and the drafter answers with ACCEPT or REJECT. With a shared secret, a CHALLENGE and a second
+HELLO come in between (SPEC.md 6). The testee's *facts* are its model identities and its secret.
+"""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -17,7 +21,7 @@ from .traffic import VerifierSideTraffic
 
 
 class HarnessHandshake:
-    """HELLO and its answers. Each HELLO empties ``slots``."""
+    """Sends HELLO and checks the answer. A HELLO frees all of the drafter's slots, so it also empties ``slots``."""
 
     def __init__(self, wire: VerifierSideTraffic, slots: dict[int, SlotBook]) -> None:
         self._wire = wire
@@ -27,18 +31,18 @@ class HarnessHandshake:
         self.accept: Accept | None = None
 
     def offer(self, **changes: Any) -> Hello:
-        """A HELLO that the testee should like; ``changes`` are fields of the message."""
+        """Build a HELLO that the testee should accept. ``changes`` overrides its fields."""
         self.serial += 1
         return replace(hello_message(self.parameters(), self.serial), **changes)
 
     def parameters(self) -> HelloParameters:
-        """What the harness offers."""
+        """Return the harness's handshake parameters."""
         return self.facts.parameters(self._wire.epoch)
 
     def answer_to(self, hello: Hello | bytes, encode: Callable[[Hello], Buffer] = encode_frame) -> Accept | Reject:
-        """Send a HELLO, with a proof where the facts have a secret, and take what comes; every older slot is dead.
+        """Send a HELLO, with a proof if there is a secret, and return the answer.
 
-        A HELLO that is given as bytes goes out as it is. ``encode`` makes the frames of any other.
+        A HELLO that is given as bytes is sent unchanged. Otherwise ``encode`` builds its frames.
         """
         self.slots.clear()
         if self.facts.secret and isinstance(hello, Hello) and not hello.auth:
@@ -68,7 +72,7 @@ class HarnessHandshake:
         return challenge.nonce
 
     def _proven_answer(self, hello: Hello, encode: Callable[[Hello], Buffer]) -> Accept | Reject:
-        """The whole of SPEC.md 6.1, the drafter's proof checked."""
+        """Run the challenge and response of SPEC.md 6.1, and check the drafter's proof."""
         nonce = self.challenged(hello, encode)
         answer = self.answer_to(bytes(encode(self.authentication.proven(hello, nonce))))
         if isinstance(answer, Accept) and not self.authentication.drafter_is_genuine(answer, hello, nonce):
@@ -76,7 +80,7 @@ class HarnessHandshake:
         return answer
 
     def greet(self, hello: Hello) -> Accept:
-        """Connect with this HELLO."""
+        """Send ``hello``, and require an ACCEPT."""
         answer = self.answer_to(hello)
         if not isinstance(answer, Accept):
             raise Unmet("ACCEPT", f"REJECT {answer.code.name} for {answer.field or 'no field'}")
@@ -87,7 +91,7 @@ class HarnessHandshake:
 
     @staticmethod
     def check_echo(hello: Hello, answer: Accept | Reject) -> None:
-        """The answer names its HELLO."""
+        """Require that the answer repeats the HELLO's epoch and serial number."""
         if (answer.verifier_epoch, answer.serial) != (hello.epoch, hello.serial):
             raise Unmet(f"the HELLO's epoch and serial {hello.serial}", f"{answer.verifier_epoch}, {answer.serial}")
 

@@ -1,4 +1,8 @@
-"""Builds the messages that a verifier may send next, from the recorded state of its slots."""
+"""Builds the messages that a verifier may send next, for conformance cases that test a drafter.
+
+A `SlotBook` is the harness's record of one slot, which holds one request on the drafter. *Taps* are the target's hidden
+states, one row per position, and the *anchor* is the last committed token. SPEC.md 1 and 7 define the rest.
+"""
 
 from typing import Any
 
@@ -31,7 +35,7 @@ SESSION = 1000
 
 
 class MessageMaker:
-    """Legal messages for the slots as they stand, for a case to send or to spoil. Sends nothing."""
+    """Builds valid messages from the slots' current state. The case sends them, possibly after corrupting them."""
 
     def __init__(self, handshake: HarnessHandshake, slots: dict[int, SlotBook]) -> None:
         self._handshake = handshake
@@ -41,12 +45,12 @@ class MessageMaker:
         self._sessions = SESSION
 
     def new_generation(self) -> int:
-        """A generation above every earlier one."""
+        """Return a generation number above all earlier ones. Each OPEN, RESET, CANCEL and CLOSE needs a new number."""
         self.generation += 1
         return self.generation
 
     def open_message(self, slot: int = 0, **changes: Any) -> tuple[Open, Key]:
-        """An OPEN in the ratio lane with a fresh session and generation."""
+        """Build an OPEN with a new session and generation, by default in the first lane that both sides allow."""
         self.generation += 1
         self._sessions += 1
         tokens_only = self._handshake.terms.wire_version == WireVersion.V1_0
@@ -69,7 +73,7 @@ class MessageMaker:
         return Open(**(values | changes)), Key(slot, self.generation)
 
     def token_at(self, book: SlotBook, position: int) -> int:
-        """The token at ``position``, invented where nothing was decided."""
+        """Return the token at ``position``, and invent it if it is not yet decided."""
         return book.tokens.setdefault(position, (3 + 7 * position) % min(97, self.facts.compatibility.vocab_size))
 
     def digest(self, book: SlotBook, end: int) -> bytes:
@@ -77,7 +81,7 @@ class MessageMaker:
         return prefix_digest([self.token_at(book, p) for p in range(book.start, end)], book.start_digest)
 
     def taps(self, rows: int, fill: int = 1) -> bytes:
-        """Raw tap rows: small, finite numbers. For a drafter without taps, token ids of the value ``fill``."""
+        """Return tap rows of small, finite numbers. A drafter without taps gets token ids of the value ``fill``."""
         if not self.facts.compatibility.reads_taps:
             return token_bytes_of([fill] * rows)
         return bytes([fill]) * (rows * self._handshake.terms.tap_row_bytes)
@@ -86,11 +90,11 @@ class MessageMaker:
         return token_bytes_of([self.token_at(book, book.end + row) for row in range(rows)])
 
     def _body(self, book: SlotBook, rows: int, fill: int) -> bytes:
-        """What the drafter reads of the next ``rows`` positions: their taps, or their token ids."""
+        """Return the drafter's input for the next ``rows`` positions: their taps, or their token ids."""
         return self.taps(rows, fill) if self.facts.compatibility.reads_taps else self._token_ids(book, rows)
 
     def context_frame(self, slot: int, rows: int, *, tokens: bool = True, fill: int = 1, **changes: Any) -> bytes:
-        """A CONTEXT that continues the slot's context; the book is not touched."""
+        """Build a CONTEXT that continues the slot's context, without updating the `SlotBook`."""
         book = self.slots[slot]
         bodies: list[bytes] = [self._body(book, rows, fill)]
         descriptors = [self.describe_taps(bodies[0], rows)]
@@ -110,7 +114,7 @@ class MessageMaker:
         return describe(BodyKind.TOKENS, Dtype.INT32, rows, 1, ids, checksum or self._handshake.terms.checksum_kind)
 
     def describe_taps(self, taps: Buffer, rows: int, checksum: Checksum | None = None) -> Any:
-        """Descriptor of a TAPS body, or of the TOKENS that stand in its place."""
+        """Return the descriptor of a TAPS body, or of a TOKENS body for a drafter without taps."""
         if not self.facts.compatibility.reads_taps:
             return self._describe_tokens(taps, rows, checksum)
         dtype = self.facts.compatibility.tap_dtype
@@ -118,9 +122,9 @@ class MessageMaker:
         return describe(BodyKind.TAPS, dtype, rows, entries, taps, checksum or self._handshake.terms.checksum_kind)
 
     def item(self, slot: int = 0, *, accept: int | None = 0, fill: int = 1, **changes: Any) -> StepItem:
-        """The next STEP item of a slot. ``accept``: how many drafts of the last reply to commit, None for no commit.
+        """Build a slot's next STEP item. It commits ``accept`` drafts of the last reply, or nothing if that is None.
 
-        Its body is in ``taps`` also where that is token ids, so that one case serves both kinds of drafter.
+        Its body is in ``taps`` even if it holds token ids, so that one case serves both kinds of drafter.
         """
         book = self.slots[slot]
         accepted = NO_COMMIT
@@ -155,7 +159,7 @@ class MessageMaker:
         return StepItem(**(values | changes))
 
     def step_frame(self, *items: StepItem) -> bytes:
-        """The STEP of these items; the books are not touched."""
+        """Encode a STEP with these items, without updating any `SlotBook`."""
         bodies = []
         described = []
         for item in (item for item in items if item.tap_rows):

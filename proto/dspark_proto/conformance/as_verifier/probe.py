@@ -1,7 +1,7 @@
-"""What a drafter under test holds and has dropped.
+"""Inspects the state of a drafter under conformance test (the *testee*), through the protocol alone.
 
-"Nothing came" is proved by a PING, which must be answered at once and in order, not by waiting. STATS shows under which
-code a frame was dropped.
+A drafter must answer PING at once and in order. So a PING proves, without a wait, that the drafter has sent nothing
+before the PONG. STATS reports the resources that it holds, and how many frames it has dropped under each error code.
 """
 
 from ...frame import Frame, encode_frame
@@ -33,7 +33,7 @@ class TesteeProbe:
         self._nonce = 1000
 
     def barrier(self) -> list[tuple[Frame, bytes]]:
-        """PING, and everything that came before its PONG, credit updates left out."""
+        """Send PING, and return all frames that arrive before its PONG, except for flow-control updates."""
         self._nonce += 1
         self._wire.say(Ping(self._wire.epoch, self._nonce))
         before: list[tuple[Frame, bytes]] = []
@@ -48,7 +48,7 @@ class TesteeProbe:
             before.append((frame, raw))
 
     def _stragglers(self) -> list[tuple[Frame, bytes]]:
-        """Frames that a testee with work in the background may still send."""
+        """Collect the frames that a testee with background work sends after its PONG, until it is quiet."""
         late: list[tuple[Frame, bytes]] = []
         if not self.facts.quiet_ms:
             return late
@@ -61,16 +61,16 @@ class TesteeProbe:
         return late
 
     def stay_silent(self, heartbeats: int) -> None:
-        """Say nothing for so many of the agreed intervals."""
+        """Send nothing for this many heartbeat intervals."""
         self._wire.wait(heartbeats * self._handshake.terms.heartbeat_ms)
 
     def silence(self) -> None:
-        """The testee must have sent nothing."""
+        """Require that the testee has sent nothing."""
         for frame, raw in self.barrier():
             raise Unmet("no frame", shown(frame), actual_frame=raw)
 
     def stats(self) -> Stats:
-        """What the testee holds."""
+        """Ask for the testee's STATS report."""
         self._wire.say(Stats(self._wire.epoch))
         frame, raw = self._wire.expect(Stats, "a STATS report")
         report = frame.message
@@ -80,7 +80,10 @@ class TesteeProbe:
         return report
 
     def is_disconnected(self) -> None:
-        """A PING must get no PONG before the answer to the next HELLO. Ends with a new, empty connection."""
+        """Require that the testee has ended the connection, and then connect again.
+
+        A PING must get no PONG. A HELLO that is sure to be rejected marks the end of the wait.
+        """
         refused = self._handshake.offer(auth=b"x")
         self._wire.send(encode_frame(Ping(self._wire.epoch, 5)), encode_frame(refused))
         frame, raw = self._wire.next("REJECT")
@@ -92,11 +95,11 @@ class TesteeProbe:
         self.holds_nothing()
 
     def holds_nothing(self) -> None:
-        """STATS must show no slot, round, reply or credit."""
+        """Require that STATS shows no open slot, unresolved round, cached reply or outstanding credit."""
         report = self.stats()
         held = (report.slots_open, report.rounds_unresolved, report.replies_cached, report.credit_outstanding_rows)
         same("slots, rounds, replies and credit held", (0, 0, 0, 0), held)
 
     def counters(self) -> dict[ErrorCode, int]:
-        """Drops and refusals by code."""
+        """Return the number of dropped or refused frames for each error code."""
         return {counter.code: counter.count for counter in self.stats().counters}

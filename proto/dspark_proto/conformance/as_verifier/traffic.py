@@ -1,4 +1,8 @@
-"""Frames to and from a drafter under test, with the housekeeping that no case should have to do."""
+"""Exchanges frames with a drafter under conformance test (the *testee*), in the role of the verifier.
+
+It hides *housekeeping* from the cases: it answers the drafter's PINGs, and tracks its *credit*, which is the number of
+context rows that the verifier may send. A PONG with nonce 0 is an unsolicited credit update.
+"""
 
 import math
 from collections.abc import Sequence
@@ -25,7 +29,7 @@ EPOCH = 0x1122334455667788
 
 
 class VerifierSideTraffic:
-    """Frames to and from the testee. ``epoch`` is the harness's own, ``credit_limit`` the testee's latest."""
+    """Sends and receives frames. ``epoch`` identifies the harness's process, as in HELLO and PING."""
 
     def __init__(self, link: TesteeLink, facts: Facts) -> None:
         self.link = link
@@ -34,24 +38,24 @@ class VerifierSideTraffic:
         self.credit_limit = 0
 
     def send(self, *frames: Buffer) -> None:
-        """Whole frames, in order."""
+        """Send whole frames in order."""
         self.link.send(*frames)
 
     def say(self, message: Message, key: Key = NO_KEY, bodies: Sequence[Buffer] = ()) -> bytes:
-        """Encode and send; returns the frame."""
+        """Encode and send a message, and return its frame."""
         frame = bytes(encode_frame(message, key, bodies))
         self.send(frame)
         return frame
 
     def next_raw(self, timeout_ms: int | None = None, what: str = "an answer") -> bytes:
-        """The next frame as bytes. Raises :class:`TimedOut`."""
+        """Return the next frame undecoded. Raises :class:`TimedOut`."""
         frame = self.link.receive(self.facts.deadline_ms if timeout_ms is None else timeout_ms)
         if frame is None:
             raise TimedOut(f"{what} did not come")
         return frame
 
     def next(self, what: str = "an answer") -> tuple[Frame, bytes]:
-        """The next frame that is not housekeeping."""
+        """Return the next frame that is not housekeeping, both decoded and as bytes."""
         end_ns = self.link.clock.now_ns() + self.facts.deadline_ms * NS_PER_MS
         while self.link.clock.now_ns() <= end_ns:
             raw = self.next_raw(what=what)
@@ -61,7 +65,7 @@ class VerifierSideTraffic:
         raise TimedOut(f"{what} did not come")
 
     def housekeeping(self, message: Message) -> bool:
-        """Answer a PING, or note the credit of a PONG 0; False for any other message."""
+        """Handle a PING or a credit update. Return False for any other message."""
         if isinstance(message, Ping):
             self.say(Pong(self.epoch, message.nonce, 0, 0))
         elif isinstance(message, Pong) and message.nonce == 0:
@@ -71,14 +75,14 @@ class VerifierSideTraffic:
         return True
 
     def expect(self, kind: type[Message], what: str = "") -> tuple[Frame, bytes]:
-        """The next frame must be of ``kind``."""
+        """Return the next frame, and require that it is of type ``kind``."""
         frame, raw = self.next(what or kind.NAME)
         if not isinstance(frame.message, kind):
             raise Unmet(what or kind.NAME, shown(frame), actual_frame=raw)
         return frame, raw
 
     def drafted(self) -> bool:
-        """Whether the next reply is a proposal; a COMPLETION with an error code is the other answer."""
+        """Read the reply to a STEP. Return True if it has drafts, and False if it is a COMPLETION with an error."""
         frame, raw = self.next("the reply to a STEP")
         if isinstance(frame.message, Completion) and frame.message.status != STATUS_OK:
             return False
@@ -99,7 +103,7 @@ class VerifierSideTraffic:
                 raise Unmet("no frame", shown(self.decoded(raw)), actual_frame=raw)
 
     def decoded(self, raw: bytes) -> Frame:
-        """The frame, which must be well-formed."""
+        """Decode a frame, and require that it is well-formed."""
         try:
             return decode_frame(raw)
         except ProtocolError as error:

@@ -1,6 +1,8 @@
-"""What a case for a drafter drives.
+"""Plays the verifier, so that conformance cases can test a drafter (the *testee*) through `DrafterUnderTest`.
 
-Helpers do the legal thing and judge the answer by the standard; a case deviates where it wants to.
+A verifier opens a slot for each request, sends its context, and then runs *rounds*: a STEP item asks for drafts, and
+ROW and COMPLETION messages bring them. RESET restarts a slot under a new *generation* number. The harness tracks each
+slot in a `SlotBook`. SPEC.md 1 defines the protocol's terms.
 """
 
 from collections.abc import Callable, Sequence
@@ -39,7 +41,10 @@ PROMPT = 4
 
 
 class DrafterUnderTest(Remarks):
-    """Whole legal steps and verdicts; a case that deviates uses ``wire``, ``handshake``, ``make`` and ``probe``."""
+    """The handle of a drafter's case. Its methods take valid steps, and check the answers against the spec.
+
+    A case that sends something invalid uses the lower-level ``wire``, ``handshake``, ``make`` and ``probe``.
+    """
 
     def __init__(self, link: TesteeLink, facts: Facts, another: Callable[[], TesteeLink | None] = lambda: None) -> None:
         self.link = link
@@ -60,7 +65,7 @@ class DrafterUnderTest(Remarks):
     # Legal steps
 
     def hello(self, **changes: Any) -> Accept:
-        """Connect."""
+        """Perform the handshake. ``changes`` overrides fields of HELLO."""
         return self.handshake.greet(self.handshake.offer(**changes))
 
     def open(self, slot: int = 0, *, prompt: int = PROMPT, **changes: Any) -> SlotBook:
@@ -84,7 +89,7 @@ class DrafterUnderTest(Remarks):
         self.slots[slot].end += rows
 
     def step(self, *items: StepItem) -> bytes:
-        """Send a STEP and book it."""
+        """Send a STEP, and update the slots' books."""
         frame = self.make.step_frame(*items)
         self.wire.send(frame)
         for item in items:
@@ -95,13 +100,13 @@ class DrafterUnderTest(Remarks):
         return frame
 
     def round(self, slot: int = 0, **changes: Any) -> JudgedReply:
-        """A whole legal round."""
+        """Run a valid round, and return its checked reply."""
         item = self.make.item(slot, **changes)
         self.step(item)
         return self.reply(item)
 
     def commit(self, slot: int = 0, accepted: int = 0, **changes: Any) -> bytes:
-        """Commit the last reply by message; returns the frame."""
+        """Send a COMMIT for the last reply, and return its frame."""
         book = self.slots[slot]
         assert book.reply is not None
         last = book.reply.item
@@ -140,7 +145,7 @@ class DrafterUnderTest(Remarks):
         return fresh
 
     def cancel(self, slot: int = 0) -> None:
-        """CANCEL."""
+        """Send CANCEL, which suspends the slot until RESET."""
         book = self.slots[slot]
         book.generation = self.make.new_generation()
         self.wire.say(Cancel(book.session, Cause.CLIENT_GONE), Key(slot, book.generation))
@@ -152,7 +157,7 @@ class DrafterUnderTest(Remarks):
         self.wire.say(Close(book.session, Cause.FINISHED), Key(slot, generation))
 
     def second(self) -> DrafterUnderTest:
-        """Another verifier beside this one."""
+        """Open a second connection, as another verifier would."""
         link = self._another()
         if link is None:
             raise Unsupported("a second connection")
@@ -173,12 +178,12 @@ class DrafterUnderTest(Remarks):
         return answer
 
     def reply(self, item: StepItem) -> JudgedReply:
-        """The reply to ``item``, every rule of ROW and COMPLETION checked."""
+        """Receive the reply to ``item``, and check it against every rule for ROW and COMPLETION."""
         (found,) = self.replies(item)
         return found
 
     def replies(self, *items: StepItem) -> list[JudgedReply]:
-        """The replies to all ``items``, in the order of the items; other frames are a fault."""
+        """Receive and check the replies to all ``items``, and return them in that order. Any other frame is a fault."""
         wanted = {Key(item.slot, item.generation, item.round): item for item in items}
         rows: dict[Key, list[tuple[Frame, bytes]]] = {key: [] for key in wanted}
         done: dict[Key, JudgedReply] = {}
@@ -194,7 +199,7 @@ class DrafterUnderTest(Remarks):
         return [done[key] for key in wanted]
 
     def drops(self, code: ErrorCode, *frames: Buffer) -> None:
-        """``frames`` must be dropped: counted under ``code``, answered by nothing."""
+        """Send ``frames``, and require that each is counted under ``code`` and gets no answer."""
         before = self.probe.counters()
         self.wire.send(*frames)
         self.probe.silence()
@@ -209,7 +214,7 @@ class DrafterUnderTest(Remarks):
         self.refused = True
 
     def refuses(self, code: ErrorCode, frame: Buffer, key: Key, scope: Scope = Scope.SLOT) -> None:
-        """``frame`` must be answered by ERROR with that code, key and at least that scope, and counted."""
+        """Send ``frame``, and require that it is counted and answered by ERROR, with at least this scope."""
         before = self.probe.counters()
         self.wire.send(frame)
         self.told(code, key, scope)
@@ -217,7 +222,7 @@ class DrafterUnderTest(Remarks):
         self._counted(code, before, 1)
 
     def told(self, code: ErrorCode, key: Key, scope: Scope = Scope.SLOT) -> None:
-        """The next frame must be this ERROR."""
+        """Require that the next frame is an ERROR with this code and key, and at least this scope."""
         frame, raw = self.wire.expect(ErrorMessage, f"ERROR {code.name}")
         error = frame.message
         assert isinstance(error, ErrorMessage)
@@ -231,11 +236,11 @@ class DrafterUnderTest(Remarks):
         self.refused = True
 
     def alive(self, slot: int = 0) -> None:
-        """The slot still drafts; its last round is not committed."""
+        """Require that the slot still drafts. Its previous round is not committed."""
         self.round(slot, accept=None)
 
     def is_dead(self, slot: int = 0) -> None:
-        """The slot's generation must be dead: a STEP is dropped until RESET, which revives it."""
+        """Require that the slot has failed: it drops a STEP, and works again after RESET."""
         self.drops(ErrorCode.SLOT_NEEDS_RESET, self.make.step_frame(self.make.item(slot, accept=None)))
         self.reset(slot)
         self.alive(slot)
