@@ -1,7 +1,10 @@
-"""CAN: the control profile. Every legal msgpack encoding that is not the one legal encoding here, and every field's
-range.
+"""Conformance cases (family CAN, "canonical") for how a codec decodes a frame's *control*. Spec: SPEC.md 5.
 
-Spec: SPEC.md 5.
+The control is one msgpack array of a message's fields. Only the shortest encoding of integers, bytes, strings and
+arrays is allowed, and every field has a range. These cases give the codec `t` every other form, and require the right
+error code.
+
+Each case gives its number, title, requirement, and the bug that it would catch.
 """
 
 import struct
@@ -18,8 +21,8 @@ from ..record import CaseFamily, Role
 
 CAN = CaseFamily("CAN", Role.CODEC)
 E = ErrorCode
-_LONG = "accepting a longer encoding of the same value"
-_TYPE = "a type outside the profile"
+_BUG_LONG_FORM = "accepting a longer encoding of the same value"
+_BUG_WRONG_TYPE = "a type outside the profile"
 
 
 def _ping(control: bytes, *codes: ErrorCode) -> partial[None]:
@@ -31,33 +34,33 @@ def _control(name: str, control: bytes, codes: tuple[ErrorCode, ...], t: CodecUn
 
 
 _FORMS = (
-    (1, "uint8 for a small number", b"\x92\xcc\x01\x02", _LONG),
-    (2, "uint16 for a small number", b"\x92\xcd\x00\x01\x02", _LONG),
-    (3, "uint32 for a small number", b"\x92\xce\x00\x00\x00\x01\x02", _LONG),
-    (4, "uint64 for a small number", b"\x92\xcf" + bytes(7) + b"\x01\x02", _LONG),
-    (5, "uint16 for 200", b"\x92\xcd\x00\xc8\x02", _LONG),
-    (6, "uint32 for 300", b"\x92\xce\x00\x00\x01\x2c\x02", _LONG),
-    (7, "uint64 for 2^20", b"\x92\xcf" + (2**20).to_bytes(8, "big") + b"\x02", _LONG),
-    (8, "int8 for a positive number", b"\x92\xd0\x01\x02", _LONG),
-    (9, "int16 for a positive number", b"\x92\xd1\x01\x2c\x02", _LONG),
-    (10, "int32 for a positive number", b"\x92\xd2\x00\x01\x00\x00\x02", _LONG),
-    (11, "int64 for a positive number", b"\x92\xd3" + (2**40).to_bytes(8, "big") + b"\x02", _LONG),
-    (12, "array16 for two fields", b"\xdc\x00\x02\x01\x02", _LONG),
-    (13, "array32 for two fields", b"\xdd\x00\x00\x00\x02\x01\x02", _LONG),
-    (14, "a map at the top", b"\x81\x01\x02", _TYPE),
-    (15, "a map as a field", b"\x92\x80\x02", _TYPE),
-    (16, "a map with a key twice", b"\x82\x01\x02\x01\x03", _TYPE),
-    (17, "nil", b"\x92\xc0\x02", _TYPE),
-    (18, "false for 0", b"\x92\xc2\x02", _TYPE),
-    (19, "true for 1", b"\x92\xc3\x02", _TYPE),
-    (20, "float32 for an integer", b"\x92\xca" + struct.pack(">f", 1.0) + b"\x02", _TYPE),
-    (21, "float64 for an integer", b"\x92\xcb" + struct.pack(">d", 1.0) + b"\x02", _TYPE),
-    (22, "float64 -0.0", b"\x92\xcb" + struct.pack(">d", -0.0) + b"\x02", _TYPE),
-    (23, "float64 not a number", b"\x92\xcb" + struct.pack(">d", float("nan")) + b"\x02", _TYPE),
-    (24, "a fixed extension", b"\x92\xd4\x05\x01\x02", _TYPE),
-    (25, "an extension of 8 bits of length", b"\x92\xc7\x01\x05\x01\x02", _TYPE),
-    (26, "a timestamp", b"\x92\xd6\xff\x00\x00\x00\x00\x02", _TYPE),
-    (27, "the byte that msgpack never uses", b"\x92\xc1\x02", _TYPE),
+    (1, "uint8 for a small number", b"\x92\xcc\x01\x02", _BUG_LONG_FORM),
+    (2, "uint16 for a small number", b"\x92\xcd\x00\x01\x02", _BUG_LONG_FORM),
+    (3, "uint32 for a small number", b"\x92\xce\x00\x00\x00\x01\x02", _BUG_LONG_FORM),
+    (4, "uint64 for a small number", b"\x92\xcf" + bytes(7) + b"\x01\x02", _BUG_LONG_FORM),
+    (5, "uint16 for 200", b"\x92\xcd\x00\xc8\x02", _BUG_LONG_FORM),
+    (6, "uint32 for 300", b"\x92\xce\x00\x00\x01\x2c\x02", _BUG_LONG_FORM),
+    (7, "uint64 for 2^20", b"\x92\xcf" + (2**20).to_bytes(8, "big") + b"\x02", _BUG_LONG_FORM),
+    (8, "int8 for a positive number", b"\x92\xd0\x01\x02", _BUG_LONG_FORM),
+    (9, "int16 for a positive number", b"\x92\xd1\x01\x2c\x02", _BUG_LONG_FORM),
+    (10, "int32 for a positive number", b"\x92\xd2\x00\x01\x00\x00\x02", _BUG_LONG_FORM),
+    (11, "int64 for a positive number", b"\x92\xd3" + (2**40).to_bytes(8, "big") + b"\x02", _BUG_LONG_FORM),
+    (12, "array16 for two fields", b"\xdc\x00\x02\x01\x02", _BUG_LONG_FORM),
+    (13, "array32 for two fields", b"\xdd\x00\x00\x00\x02\x01\x02", _BUG_LONG_FORM),
+    (14, "a map at the top", b"\x81\x01\x02", _BUG_WRONG_TYPE),
+    (15, "a map as a field", b"\x92\x80\x02", _BUG_WRONG_TYPE),
+    (16, "a map with a key twice", b"\x82\x01\x02\x01\x03", _BUG_WRONG_TYPE),
+    (17, "nil", b"\x92\xc0\x02", _BUG_WRONG_TYPE),
+    (18, "false for 0", b"\x92\xc2\x02", _BUG_WRONG_TYPE),
+    (19, "true for 1", b"\x92\xc3\x02", _BUG_WRONG_TYPE),
+    (20, "float32 for an integer", b"\x92\xca" + struct.pack(">f", 1.0) + b"\x02", _BUG_WRONG_TYPE),
+    (21, "float64 for an integer", b"\x92\xcb" + struct.pack(">d", 1.0) + b"\x02", _BUG_WRONG_TYPE),
+    (22, "float64 -0.0", b"\x92\xcb" + struct.pack(">d", -0.0) + b"\x02", _BUG_WRONG_TYPE),
+    (23, "float64 not a number", b"\x92\xcb" + struct.pack(">d", float("nan")) + b"\x02", _BUG_WRONG_TYPE),
+    (24, "a fixed extension", b"\x92\xd4\x05\x01\x02", _BUG_WRONG_TYPE),
+    (25, "an extension of 8 bits of length", b"\x92\xc7\x01\x05\x01\x02", _BUG_WRONG_TYPE),
+    (26, "a timestamp", b"\x92\xd6\xff\x00\x00\x00\x00\x02", _BUG_WRONG_TYPE),
+    (27, "the byte that msgpack never uses", b"\x92\xc1\x02", _BUG_WRONG_TYPE),
     (28, "a byte after the array", b"\x92\x01\x02\x00", "reading one object and ignoring the rest"),
     (29, "a second array after the first", b"\x92\x01\x02\x92\x01\x02", "reading one object and ignoring the rest"),
     (30, "an array that promises more than there is", b"\x93\x01\x02", "reading past the end"),
@@ -67,27 +70,30 @@ _FORMS = (
     (34, "a map of 2^32 - 1", b"\xdf\xff\xff\xff\xff", "allocating what a header promises"),
     (35, "a bin of 2^32 - 1 bytes", b"\x92\xc6\xff\xff\xff\xff\x02", "allocating what a header promises"),
     (36, "a string of 2^32 - 1 bytes", b"\x92\xdb\xff\xff\xff\xff\x02", "allocating what a header promises"),
-    (37, "an integer at the top", b"\x01", _TYPE),
-    (38, "a string at the top", b"\xa2ab", _TYPE),
-    (39, "a bin at the top", b"\xc4\x02ab", _TYPE),
+    (37, "an integer at the top", b"\x01", _BUG_WRONG_TYPE),
+    (38, "a string at the top", b"\xa2ab", _BUG_WRONG_TYPE),
+    (39, "a bin at the top", b"\xc4\x02ab", _BUG_WRONG_TYPE),
     (40, "1,000 nested arrays", b"\x91" * 1000 + b"\x01", "recursion that the peer controls"),
     (41, "4,000 nested arrays", b"\x91" * 4000 + b"\x01", "recursion that the peer controls"),
     (42, "a fourth level of arrays", b"\x92\x91\x91\x91\x01\x02", "no limit of depth"),
 )
+"""Invalid controls of a PING, as (number, title, control, bug). 0x92 begins its array of two fields."""
 for _number, _title, _bytes, _bug in _FORMS:
     _anchor = "REQ-CAN-2" if _number in (40, 41, 42) else "REQ-LIM-1" if 33 <= _number <= 36 else "REQ-CAN-1"
     CAN.add(_number, _title, _anchor, _bug, _ping(_bytes))
 
 
-def _reform(name: str, old: bytes, new: bytes, codes: tuple[ErrorCode, ...], t: CodecUnderTest) -> None:
-    """Replace one encoded value of an example by another encoding."""
+def _refuses_replaced_value(name: str, old: bytes, new: bytes, codes: tuple[ErrorCode, ...], t: CodecUnderTest) -> None:
+    """Require a refusal of the example message ``name`` when its encoded value ``old`` is replaced by ``new``."""
     control = control_of(frame_of(name))
     assert control.count(old) == 1, (name, control.hex())
     t.refuses(with_control(frame_of(name), control.replace(old, new)), *codes)
 
 
 _DIGEST = b"\xc4\x08" + bytes(range(8))
+"""The encoded digest in the example COMMIT."""
 _TEXT = b"\xaeSTEP.tap_first"
+"""The encoded text in the example ERROR."""
 _STRINGS = (
     (
         50,
@@ -97,7 +103,7 @@ _STRINGS = (
         b"\xc5\x00\x08" + bytes(range(8)),
         (E.NONCANONICAL,),
         "REQ-CAN-1",
-        _LONG,
+        _BUG_LONG_FORM,
     ),
     (
         51,
@@ -107,9 +113,18 @@ _STRINGS = (
         b"\xc6\x00\x00\x00\x08" + bytes(range(8)),
         (E.NONCANONICAL,),
         "REQ-CAN-1",
-        _LONG,
+        _BUG_LONG_FORM,
     ),
-    (52, "str8 for a short string", "ERROR", _TEXT, b"\xd9\x0e" + _TEXT[1:], (E.NONCANONICAL,), "REQ-CAN-1", _LONG),
+    (
+        52,
+        "str8 for a short string",
+        "ERROR",
+        _TEXT,
+        b"\xd9\x0e" + _TEXT[1:],
+        (E.NONCANONICAL,),
+        "REQ-CAN-1",
+        _BUG_LONG_FORM,
+    ),
     (
         53,
         "str16 for a short string",
@@ -118,7 +133,7 @@ _STRINGS = (
         b"\xda\x00\x0e" + _TEXT[1:],
         (E.NONCANONICAL,),
         "REQ-CAN-1",
-        _LONG,
+        _BUG_LONG_FORM,
     ),
     (
         54,
@@ -128,7 +143,7 @@ _STRINGS = (
         b"\xdb\x00\x00\x00\x0e" + _TEXT[1:],
         (E.NONCANONICAL,),
         "REQ-CAN-1",
-        _LONG,
+        _BUG_LONG_FORM,
     ),
     (
         55,
@@ -138,7 +153,7 @@ _STRINGS = (
         b"\xa2\xff\xfe",
         (E.NONCANONICAL, E.BAD_FIELD),
         "REQ-CAN-1",
-        _TYPE,
+        _BUG_WRONG_TYPE,
     ),
     (
         56,
@@ -231,8 +246,9 @@ _STRINGS = (
         "signed integers",
     ),
 )
+"""Invalid values, as (number, title, example message, old bytes, new bytes, error codes, requirement, bug)."""
 for _number, _title, _name, _old, _new, _codes, _anchor, _bug in _STRINGS:
-    CAN.add(_number, _title, _anchor, _bug, partial(_reform, _name, _old, _new, _codes))
+    CAN.add(_number, _title, _anchor, _bug, partial(_refuses_replaced_value, _name, _old, _new, _codes))
 
 
 @CAN.case(65, "the largest numbers of each width", "REQ-CAN-1", bug="a width that is not implemented")
@@ -250,7 +266,7 @@ def texts(t: CodecUnderTest) -> None:
 
 
 def _count(name: str, t: CodecUnderTest) -> None:
-    """One field less, one more."""
+    """Require a refusal of a message with one field too few, and with one too many."""
     message, key, bodies = examples()[name]
     values = message.values()
     less = list(values[:-1])
@@ -263,7 +279,7 @@ def _count(name: str, t: CodecUnderTest) -> None:
 
 
 def _types(name: str, t: CodecUnderTest) -> None:
-    """Each field with a value of another type."""
+    """Require a refusal of a value of the wrong type in each field."""
     message, key, bodies = examples()[name]
     for position, field in enumerate(message.LAYOUT):
         wrong: Value = b"x" if isinstance(field, UInt | Choice) else 7

@@ -1,6 +1,11 @@
-"""AUT for drafters that hold a secret: proofs that are missing, wrong, replayed, reflected, or made for something else.
+"""Conformance cases (family AUT) for how a drafter authenticates a verifier. Spec: SPEC.md 6.1.
 
-Every case needs `Facts.secret`; without it a testee is UNSUPPORTED. Spec: SPEC.md 6.1.
+The drafter answers HELLO with a CHALLENGE that holds a nonce. The verifier repeats its HELLO with a *proof*, which is
+an HMAC under the shared secret. These cases send proofs that are missing, wrong, replayed, reflected, or made for
+another HELLO. They are skipped for a drafter without a secret.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the verifier through
+`t`.
 """
 
 from dataclasses import replace
@@ -23,15 +28,15 @@ AUT = CaseFamily("AUT", Role.DRAFTER, tags=("secret",))
 E = ErrorCode
 
 
-def _asked(t: DrafterUnderTest) -> tuple[Hello, bytes, Hello]:
-    """A HELLO that was challenged, the drafter's nonce, and the HELLO with the right proof, not yet sent."""
+def _get_challenged(t: DrafterUnderTest) -> tuple[Hello, bytes, Hello]:
+    """Get a HELLO challenged. Return it, the drafter's nonce, and the unsent HELLO with the right proof."""
     hello = t.handshake.offer(auth=token_bytes(AUTH_NONCE_BYTES))
     nonce = t.handshake.challenged(hello)
     return hello, nonce, t.handshake.authentication.proven(hello, nonce)
 
 
 def _refused(t: DrafterUnderTest, hello: Hello, code: ErrorCode) -> None:
-    """REJECT with ``code``, which tells no value of the drafter's."""
+    """Send ``hello``, and require a REJECT with ``code`` that reveals none of the drafter's values."""
     answer = t.handshake.answer_to(bytes(encode_frame(hello)))
     if isinstance(answer, Accept):
         raise Unmet(f"REJECT {code.name}", "ACCEPT")
@@ -57,7 +62,7 @@ def missing(t: DrafterUnderTest) -> None:
 
 
 def _damaged(offset: int, t: DrafterUnderTest) -> None:
-    _, _, right = _asked(t)
+    _, _, right = _get_challenged(t)
     _refused(t, replace(right, auth=flipped(right.auth, offset)), E.AUTH_FAILED)
     t.hello()
 
@@ -74,7 +79,7 @@ for _number, _title, _offset in ((3, "first", AUTH_NONCE_BYTES), (4, "last", -1)
 
 @AUT.case(5, "the proof of an earlier connection again", "REQ-AUT-3", bug="a recorded HELLO that opens the door")
 def replayed(t: DrafterUnderTest) -> None:
-    _, _, right = _asked(t)
+    _, _, right = _get_challenged(t)
     answer = t.handshake.answer_to(bytes(encode_frame(right)))
     if not isinstance(answer, Accept):
         raise Unmet("ACCEPT", f"REJECT {answer.code.name}")
@@ -83,7 +88,7 @@ def replayed(t: DrafterUnderTest) -> None:
 
 @AUT.case(6, "an old proof for a new challenge", "REQ-AUT-3", bug="a proof that does not depend on the drafter's nonce")
 def stale(t: DrafterUnderTest) -> None:
-    hello, _, right = _asked(t)
+    hello, _, right = _get_challenged(t)
     t.handshake.challenged(hello)
     _refused(t, right, E.AUTH_FAILED)
 
@@ -91,20 +96,20 @@ def stale(t: DrafterUnderTest) -> None:
 @AUT.case(7, "the drafter's own proof sent back", "REQ-AUT-1", bug="a proof that serves both sides")
 def reflected(t: DrafterUnderTest) -> None:
     own = t.hello().auth
-    hello, _, _ = _asked(t)
+    hello, _, _ = _get_challenged(t)
     _refused(t, replace(hello, auth=hello.auth + own), E.AUTH_FAILED)
     t.hello()
 
 
 @AUT.case(8, "a right proof on another HELLO", "REQ-AUT-2", bug="terms that nobody proved")
 def other_hello(t: DrafterUnderTest) -> None:
-    _, _, right = _asked(t)
+    _, _, right = _get_challenged(t)
     _refused(t, replace(right, max_slots=right.max_slots + 1), E.AUTH_FAILED)
 
 
 @AUT.case(9, "a CHALLENGE serves one proof", "REQ-AUT-3", bug="a nonce that lets proofs be tried one after the other")
 def one_try(t: DrafterUnderTest) -> None:
-    _, _, right = _asked(t)
+    _, _, right = _get_challenged(t)
     _refused(t, replace(right, auth=right.auth[:AUTH_NONCE_BYTES] + bytes(AUTH_PROOF_BYTES)), E.AUTH_FAILED)
     _refused(t, right, E.AUTH_FAILED)
 
@@ -128,7 +133,7 @@ def fresh_nonces(t: DrafterUnderTest) -> None:
 def unproven(t: DrafterUnderTest) -> None:
     t.hello()
     message, key = t.make.open_message()
-    _, _, right = _asked(t)
+    _, _, right = _get_challenged(t)
     t.wire.send(encode_frame(Ping(t.wire.epoch, 9)), encode_frame(message, Key(0, key.generation)))
     answer = t.handshake.answer_to(bytes(encode_frame(right)))
     if not isinstance(answer, Accept):

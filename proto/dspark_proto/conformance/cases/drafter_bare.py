@@ -1,4 +1,12 @@
-"""BAR for drafters that offer BARE_TOKENS; any other is UNSUPPORTED, but for the last case. Spec: SPEC.md 7.12."""
+"""Conformance cases (family BAR) for drafters that offer the capability BARE_TOKENS. Spec: SPEC.md 7.12.
+
+A CONTEXT message normally carries the target's hidden states (*taps*) for a run of positions. A *bare* CONTEXT carries
+only their token ids, and uses no flow-control *credit*. All cases but the last are skipped for a drafter without the
+capability.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the verifier through
+`t`.
+"""
 
 from dataclasses import replace
 from typing import Any
@@ -28,6 +36,7 @@ def _ready(t: DrafterUnderTest, **changes: Any) -> None:
 
 
 def _frame(t: DrafterUnderTest, rows: int, gap: int = 0) -> memoryview:
+    """Build a bare CONTEXT of ``rows`` tokens, which starts ``gap`` positions after the end of slot 0's context."""
     book = t.slots[0]
     described, body = tok.tokens_body(t, *(t.make.token_at(book, book.end + row) for row in range(rows)))
     return encode_frame(Context(book.session, book.end + gap, rows, (described,)), Key(0, book.generation), [body])

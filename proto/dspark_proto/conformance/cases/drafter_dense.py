@@ -1,6 +1,11 @@
-"""ROW, OPN and HEL for drafters that offer dense rows: a value for every token, and what was agreed on before them.
+"""Conformance cases (families ROW, OPN and HEL) for drafters that offer dense rows. Spec: SPEC.md 6, 7.1, 7.5.
 
-A drafter without DENSE_ROWS is UNSUPPORTED, but for the last two. Spec: SPEC.md 6, 7.1, 7.5.
+A *row* is the distribution that one draft was drawn from. A sparse row lists only the top tokens, up to the *support*.
+A *dense* row has a value for every token of the vocabulary, and needs the capability DENSE_ROWS on both sides. All
+cases but the last two are skipped for a drafter without it.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the verifier through
+`t`.
 """
 
 from dataclasses import replace
@@ -21,13 +26,13 @@ DENSE = Capability.DENSE_ROWS.mask
 
 
 def connect_dense(t: DrafterUnderTest) -> None:
-    """Connect with dense rows; skips the case where the drafter has none."""
+    """Connect with dense rows. Skips the case if the drafter does not offer them."""
     offer = hello_message(replace(t.handshake.parameters(), dense_rows=True), 0)
     accept = t.hello(capabilities=DENSE, reply_bytes=offer.reply_bytes)
     t.require(bool(accept.capabilities & DENSE), "dense rows")
 
 
-def _wide(t: DrafterUnderTest) -> int:
+def _vocab_size(t: DrafterUnderTest) -> int:
     return t.facts.compatibility.vocab_size
 
 
@@ -37,8 +42,8 @@ def dense(t: DrafterUnderTest) -> None:
     t.open(support=SupportPolicy.DENSE)
     for accepted in range(3):
         reply = t.round(accept=accepted)
-        if set(reply.entries) != {_wide(t)}:
-            raise Unmet(f"{_wide(t)} entries in each row", str(reply.entries))
+        if set(reply.entries) != {_vocab_size(t)}:
+            raise Unmet(f"{_vocab_size(t)} entries in each row", str(reply.entries))
 
 
 @ROW.case(21, "a retry of dense rows has the same bytes", "REQ-STP-7", bug="a second draw under one key")
@@ -101,7 +106,8 @@ def named(t: DrafterUnderTest) -> None:
 def sizes(t: DrafterUnderTest) -> None:
     connect_dense(t)
     terms = t.terms
-    wanted = terms.max_depth * (16 + max(8 * terms.max_support, 4 * _wide(t)))
+    # Each row has a 16-byte record, and 8 bytes per sparse entry or 4 bytes per dense entry.
+    wanted = terms.max_depth * (16 + max(8 * terms.max_support, 4 * _vocab_size(t)))
     if terms.reply_bytes != wanted:
         raise Unmet(f"{wanted} reply bytes", str(terms.reply_bytes))
 

@@ -1,7 +1,12 @@
-"""RNG for drafters, second part: every drafted token is the one that its key draws from its row.
+"""Conformance cases (family RNG) which check that a drafter samples with the specified random numbers.
 
-The harness knows seed, choice, generation, round and position, and the counts have travelled, so it repeats each draw.
-Rows of one entry tell nothing, so a case needs some with more. Spec: SPEC.md 10.
+Each draft's random number follows from a `DrawKey`: the seed, position, round, number of generations (slot resets)
+since OPEN, and `choice`, which is the index among a request's n completions (SPEC.md 10). The reply includes each
+draft's distribution (*row*), so the harness can repeat the draw. A row with a single entry proves nothing, so these
+cases need the *ratio lane*, the mode with full rejection sampling.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the verifier through
+`t`.
 """
 
 from ...codec_pipe.dyadic import read_rows
@@ -16,13 +21,13 @@ from .drafter_dense import connect_dense
 
 RNG = CaseFamily("RNG", Role.DRAFTER)
 _ROUNDS = 16
-"""A wrong number often draws the right token: the likeliest. So many rounds leave no room for luck."""
+"""Enough rounds to rule out luck, since even a wrong random number often draws the likeliest token."""
 _PAUSE_MS = 100
-"""Time for a drafter to work ahead."""
+"""A pause that is long enough for a drafter to precompute its next round."""
 
 
 def repeat_draws(t: DrafterUnderTest, book: SlotBook, reply: JudgedReply) -> int:
-    """Draw every token of a reply again. Returns how many rows had a choice. Raises `Unmet` for a wrong token."""
+    """Repeat a reply's draws, and return how many rows had several entries. Raises `Unmet` for a wrong token."""
     item = reply.item
     choices = 0
     layout = ReplyLayout(item.depth, int(book.support), t.facts.compatibility.vocab_size)
@@ -43,10 +48,10 @@ def repeat_draws(t: DrafterUnderTest, book: SlotBook, reply: JudgedReply) -> int
 
 def _connect(t: DrafterUnderTest) -> None:
     t.hello()
-    _has_rows(t)
+    _require_ratio_lane(t)
 
 
-def _has_rows(t: DrafterUnderTest) -> None:
+def _require_ratio_lane(t: DrafterUnderTest) -> None:
     t.require(bool(t.facts.compatibility.lanes & 1 << (Lane.RATIO - 1)), "the ratio lane")
 
 
@@ -116,6 +121,6 @@ def after_a_pause(t: DrafterUnderTest) -> None:
 @RNG.case(10, "dense rows are drawn from in the same way", "REQ-RNG-4", bug="another draw for dense rows")
 def dense(t: DrafterUnderTest) -> None:
     connect_dense(t)
-    _has_rows(t)
+    _require_ratio_lane(t)
     t.open(seed=7, support=SupportPolicy.DENSE, lane=Lane.RATIO)
     _draw_rounds(t, rounds=8)

@@ -1,6 +1,11 @@
-"""Edge cases for drafters: frames to which two rules could apply, and the smallest and largest numbers of a key.
+"""Conformance cases for a drafter's edge cases: frames to which two rules could apply, and extreme numbers.
 
-Spec: SPEC.md 6 to 8, 11, 12, 16.
+A frame's *key* is its slot, the slot's *generation*, which rises with each reset, and its round. An *epoch* identifies
+a process. The families are CTX (context), GEN (generations), HEL (handshake), LIV (liveness), OPN (OPEN), STP (STEP)
+and VER (versions). Spec: SPEC.md 6 to 8, 11, 12, 16.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the verifier through
+`t`. `t.drops` requires that a frame is counted and ignored, and `t.refuses` that it gets an ERROR.
 """
 
 from functools import partial
@@ -72,7 +77,7 @@ def error_counted(t: DrafterUnderTest) -> None:
 
 @LIV.case(18, "PING 0 is answered like any other", "REQ-PNG-1", bug="a refusal of nonce 0")
 def nonce_zero(t: DrafterUnderTest) -> None:
-    """STATS follows the PING, so that a missing PONG shows without a wait."""
+    """Send STATS after the PING, so that a missing PONG shows without a wait."""
     t.hello()
     t.wire.send(encode_frame(Ping(t.wire.epoch, 0)), encode_frame(Stats(t.wire.epoch)))
     nonces = []
@@ -125,6 +130,7 @@ def generation_exhausted(t: DrafterUnderTest) -> None:
 
 
 def _busy_and_faulty(t: DrafterUnderTest, code: ErrorCode, **fault: Any) -> None:
+    """Send a faulty OPEN for an occupied slot. The ERROR should name the fault, and the slot must keep working."""
     t.open()
     message, key = t.make.open_message(**fault)
     t.wire.say(message, key)
@@ -189,6 +195,7 @@ def keyed_batch(t: DrafterUnderTest) -> None:
 
 
 def _rows_come_back(code: ErrorCode, t: DrafterUnderTest) -> None:
+    """Require that the rows of a CONTEXT which is refused with ``code`` are returned as flow-control credit."""
     window = t.hello(context_credit_rows=8).context_credit_rows
     book = t.open(prompt=0)
     if code is E.CREDIT_EXCEEDED:

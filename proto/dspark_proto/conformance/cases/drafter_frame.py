@@ -1,7 +1,11 @@
-"""PFX, CAN and SEC for drafters: damaged and hostile frames on a live connection.
+"""Conformance cases that send damaged and hostile frames to a connected drafter. Spec: SPEC.md 4, 5, 12, 13.
 
-A frame without a usable key is only counted; one of a live slot is answered by ERROR and ends the generation;
-either way everything else goes on. Spec: SPEC.md 4, 5, 12, 13.
+A frame has a 48-byte *prefix* (family PFX), a msgpack *control* (family CAN) and bodies. Family SEC checks limits. A
+bad frame that names no open slot must only be counted (`t.drops`). A bad frame for an open slot must get an ERROR
+(`t.refuses`), and fail that slot until it is reset (`t.is_dead`). Other slots keep drafting (`t.alive`).
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the verifier through
+`t`.
 """
 
 from dataclasses import replace
@@ -21,7 +25,7 @@ PFX = CaseFamily("PFX", Role.DRAFTER)
 CAN = CaseFamily("CAN", Role.DRAFTER)
 SEC = CaseFamily("SEC", Role.DRAFTER)
 E = ErrorCode
-_IGNORED = "a fault that nobody counts, or that ends more than the frame"
+_BUG_NOT_DROPPED = "a fault that nobody counts, or that ends more than the frame"
 
 
 def _ping(t: DrafterUnderTest) -> bytes:
@@ -29,7 +33,7 @@ def _ping(t: DrafterUnderTest) -> bytes:
 
 
 def _dropped(field: str, value: int, code: ErrorCode, t: DrafterUnderTest) -> None:
-    """A PING with one prefix field changed is counted and nothing else happens."""
+    """Require that a PING with one prefix field changed is counted, and has no other effect."""
     t.hello()
     t.open()
     t.drops(code, patched(_ping(t), field, value))
@@ -50,7 +54,9 @@ for _number, _title, _anchor, _field, _value, _code in (
     (110, "a body of 2^63 bytes", "REQ-PFX-7", "body_length", 2**63, E.LIMIT_EXCEEDED),
     (111, "a body count without bodies", "REQ-PFX-8", "body_count", 1, E.WRONG_SIZE),
 ):
-    PFX.add(_number, f"{_title} is counted and dropped", _anchor, _IGNORED, partial(_dropped, _field, _value, _code))
+    PFX.add(
+        _number, f"{_title} is counted and dropped", _anchor, _BUG_NOT_DROPPED, partial(_dropped, _field, _value, _code)
+    )
 
 
 @PFX.case(112, "frames of 0, 1 and 47 bytes", "REQ-PFX-1", bug="a short frame that ends the reader")
@@ -98,31 +104,31 @@ def garbage(t: DrafterUnderTest) -> None:
         t.alive()
 
 
-def _live(t: DrafterUnderTest) -> tuple[bytes, Key]:
-    """A right STEP of an open slot, not yet sent, and its key."""
+def _valid_step(t: DrafterUnderTest) -> tuple[bytes, Key]:
+    """Open a slot, and return a valid, unsent STEP for it with its key (slot, generation, round)."""
     t.hello()
     t.open()
     item = t.make.item()
     return t.make.step_frame(item), Key(item.slot, item.generation, item.round)
 
 
-def _hurts(code: ErrorCode, frame: bytes, key: Key, t: DrafterUnderTest) -> None:
-    """The frame is refused under its key, the generation is dead, and the slot serves again after RESET."""
+def _fails_slot(code: ErrorCode, frame: bytes, key: Key, t: DrafterUnderTest) -> None:
+    """Require that the frame gets an ERROR under ``key``, and that its slot fails until RESET."""
     t.refuses(code, frame, key)
     t.is_dead()
 
 
 @PFX.case(120, "STEP with damaged control", "REQ-CRC-2", bug="decoding control before its checksum")
 def step_control(t: DrafterUnderTest) -> None:
-    frame, key = _live(t)
-    _hurts(E.BAD_CONTROL_CRC, flipped(frame, PREFIX_BYTES + 3), key, t)
+    frame, key = _valid_step(t)
+    _fails_slot(E.BAD_CONTROL_CRC, flipped(frame, PREFIX_BYTES + 3), key, t)
 
 
 @PFX.case(121, "STEP with a damaged tap", "REQ-CRC-3", bug="a body that is used although damaged")
 def step_body(t: DrafterUnderTest) -> None:
-    frame, key = _live(t)
+    frame, key = _valid_step(t)
     start = len(frame) - field_of(frame, "body_length")
-    _hurts(E.BAD_BODY_CHECKSUM, flipped(frame, start + 1, 4), key, t)
+    _fails_slot(E.BAD_BODY_CHECKSUM, flipped(frame, start + 1, 4), key, t)
 
 
 @PFX.case(122, "CONTEXT with padding that is not zero", "REQ-FRM-3", bug="left-over memory in padding")
@@ -130,34 +136,34 @@ def context_padding(t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()
     frame = t.make.context_frame(0, 1)
-    _hurts(E.BAD_PADDING, flipped(frame, len(frame) - 1), Key(0, book.generation), t)
+    _fails_slot(E.BAD_PADDING, flipped(frame, len(frame) - 1), Key(0, book.generation), t)
 
 
 @PFX.case(123, "STEP with padding after control that is not zero", "REQ-FRM-3", bug="left-over memory in padding")
 def step_padding(t: DrafterUnderTest) -> None:
-    frame, key = _live(t)
+    frame, key = _valid_step(t)
     end = PREFIX_BYTES + field_of(frame, "control_length")
     t.require(aligned(end) > end, "a STEP with padding")
-    _hurts(E.BAD_PADDING, flipped(frame, end), key, t)
+    _fails_slot(E.BAD_PADDING, flipped(frame, end), key, t)
 
 
 @PFX.case(124, "STEP that is one block too long", "REQ-FRM-1", bug="a frame length that is not recomputed")
 def step_long(t: DrafterUnderTest) -> None:
-    frame, key = _live(t)
-    _hurts(E.WRONG_SIZE, frame + bytes(64), key, t)
+    frame, key = _valid_step(t)
+    _fails_slot(E.WRONG_SIZE, frame + bytes(64), key, t)
 
 
 def _described(change: dict[str, Any], t: DrafterUnderTest) -> None:
-    """A CONTEXT whose TAPS descriptor does not fit the message."""
+    """Send a CONTEXT in which the descriptor of the hidden states (TAPS) does not fit the message."""
     t.hello()
     book = t.open()
     taps = t.make.taps(2)
     right = t.make.describe_taps(taps, 2)
     body = replace(right, **change)
-    if body == right:  # token ids are one int32 a row
+    if body == right:  # a body of token ids already has one int32 per row
         body = replace(right, **{name: {"entries": 2, "dtype": Dtype.FP32}[name] for name in change})
     frame = encode_frame(Context(book.session, book.end, 2, (body,)), Key(0, book.generation), [taps])
-    _hurts(E.BAD_DESCRIPTOR, bytes(frame), Key(0, book.generation), t)
+    _fails_slot(E.BAD_DESCRIPTOR, bytes(frame), Key(0, book.generation), t)
 
 
 _CHANGES: tuple[tuple[int, str, dict[str, Any]], ...] = (
@@ -184,7 +190,7 @@ def other_checksum(t: DrafterUnderTest) -> None:
     taps = t.make.taps(1)
     body = t.make.describe_taps(taps, 1, other)
     frame = encode_frame(Context(book.session, book.end, 1, (body,)), Key(0, book.generation), [taps])
-    _hurts(E.BAD_DESCRIPTOR, bytes(frame), Key(0, book.generation), t)
+    _fails_slot(E.BAD_DESCRIPTOR, bytes(frame), Key(0, book.generation), t)
 
 
 @PFX.case(130, "fewer bodies than descriptors", "REQ-FRM-4", bug="a body count that is not compared with control")
@@ -196,14 +202,14 @@ def missing_body(t: DrafterUnderTest) -> None:
     first = aligned(len(t.make.taps(1)))
     cut = patched(patched(frame, "body_count", 1), "body_length", first)
     cut = cut[: len(frame) - field_of(frame, "body_length") + first]
-    _hurts(E.BAD_DESCRIPTOR, cut, Key(0, book.generation), t)
+    _fails_slot(E.BAD_DESCRIPTOR, cut, Key(0, book.generation), t)
 
 
 @CAN.case(200, "STEP in a longer encoding", "REQ-CAN-1", bug="a decoder that takes any msgpack")
 def overlong(t: DrafterUnderTest) -> None:
-    frame, key = _live(t)
+    frame, key = _valid_step(t)
     control = frame[PREFIX_BYTES : PREFIX_BYTES + field_of(frame, "control_length")]
-    _hurts(E.NONCANONICAL, with_control(frame, b"\xdc\x00\x02" + control[1:]), key, t)
+    _fails_slot(E.NONCANONICAL, with_control(frame, b"\xdc\x00\x02" + control[1:]), key, t)
 
 
 @CAN.case(201, "control that is not msgpack", "REQ-CAN-1", bug="a decoder whose exceptions get out")

@@ -1,6 +1,11 @@
-"""HEL and VER for drafters: who may connect, under which terms, and what a restart looks like.
+"""Conformance cases for a drafter's handshake (family HEL) and version choice (VER). Spec: SPEC.md 3, 6, 16.
 
-Spec: SPEC.md 3, 6, 16.
+The verifier's HELLO has its *capacities* (limits such as slots and draft depth), `compat` (the model identities that
+must match), and an *epoch* and *serial* that identify its process and this attempt. The drafter answers with REJECT, or
+with ACCEPT and the minimum of each capacity. *Taps* are the target's hidden states.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the verifier through
+`t`.
 """
 
 from dataclasses import replace
@@ -47,7 +52,7 @@ def echo(t: DrafterUnderTest) -> None:
 
 
 def _minimum(name: str, t: DrafterUnderTest) -> None:
-    """Offer less and then more of one capacity: ACCEPT has the minimum, and exact sizes."""
+    """Offer the lowest and the highest value of one capacity, and require the minimum of both sides in ACCEPT."""
     usual = getattr(t.hello(), name)
     field = next(capacity for capacity in CAPACITIES if capacity.name == name)
     for value in (field.minimum, field.maximum):
@@ -61,6 +66,7 @@ def _minimum(name: str, t: DrafterUnderTest) -> None:
             raise Unmet(f"{name} at most {value}", str(got))
         if value == field.maximum and got < usual:
             raise Unmet(f"{name} at least {usual}", str(got))
+        # Each drafted row has a 16-byte record, and 8 bytes per entry.
         if answer.reply_bytes != answer.max_depth * (16 + 8 * answer.max_support):
             raise Unmet("reply bytes that follow from depth and support", str(answer.reply_bytes))
 
@@ -86,7 +92,7 @@ def tap_bytes(t: DrafterUnderTest) -> None:
             raise Unmet(f"{wanted} tap row bytes", str(accept.tap_row_bytes))
 
 
-_OTHER: dict[str, Any] = {
+_OTHER_VALUE_OF: dict[str, Any] = {
     "vocab_size": lambda c: c.vocab_size + 1,
     "token_map_hash": lambda c: bytes(32),
     "draft_identity": lambda c: c.draft_identity[:90] + "x",
@@ -99,6 +105,7 @@ _OTHER: dict[str, Any] = {
     "lanes": lambda c: c.lanes ^ 1 << (Lane.GREEDY - 1) or 1,
     "wire_major": lambda c: 3,
 }
+"""Maps each field of `compat` to a function that returns a different value for it."""
 
 
 def _hello_with(t: DrafterUnderTest, compatibility: Compatibility) -> Hello:
@@ -107,11 +114,14 @@ def _hello_with(t: DrafterUnderTest, compatibility: Compatibility) -> Hello:
 
 
 def _incompatible(name: str, t: DrafterUnderTest) -> None:
-    """One field differs: REJECT names it and shows both values; the next good HELLO is accepted."""
+    """Change one field of `compat`, and require a REJECT with its name and both values.
+
+    A valid HELLO must then work.
+    """
     ours = t.facts.compatibility
     if name.startswith("tap_"):
         t.require(t.facts.compatibility.reads_taps, "drafting from taps")
-    other = replace(ours, **{name: _OTHER[name](ours)})
+    other = replace(ours, **{name: _OTHER_VALUE_OF[name](ours)})
     reject = t.rejected(_hello_with(t, other), E.INCOMPATIBLE)
     if reject.field != name or not reject.drafter_value or not reject.verifier_value:
         raise Unmet(f"field {name} with both values", f"{reject.field} {reject.drafter_value} {reject.verifier_value}")
@@ -120,7 +130,7 @@ def _incompatible(name: str, t: DrafterUnderTest) -> None:
     t.hello()
 
 
-for _number, _name in enumerate(_OTHER, 11):
+for _number, _name in enumerate(_OTHER_VALUE_OF, 11):
     HEL.add(
         _number,
         f"another {_name} is rejected by name",
@@ -213,7 +223,7 @@ def auth(t: DrafterUnderTest) -> None:
 
 
 def _absurd(name: str, value: int, t: DrafterUnderTest) -> None:
-    """A HELLO with a field out of range is no HELLO: it is counted, and the connection goes on."""
+    """Require that a HELLO with a field out of range is only counted, and that the connection goes on."""
     t.hello()
     t.open()
     hello = t.handshake.offer()
@@ -340,7 +350,10 @@ def epoch(t: DrafterUnderTest) -> None:
 
 
 def _versions(versions: tuple[int, ...], t: DrafterUnderTest) -> None:
-    """The HELLO is version 2's in all else: a drafter of version 1 too finds it incompatible (REQ-HEL-15)."""
+    """Offer ``versions`` in a HELLO that is otherwise of version 2, and require a REJECT.
+
+    A drafter that also speaks version 1 finds such a HELLO incompatible (REQ-HEL-15).
+    """
     known = t.facts.version_1 and 0x0100 in versions
     t.rejected(t.handshake.offer(wire_versions=versions), E.INCOMPATIBLE if known else E.BAD_VERSION)
     t.hello()

@@ -1,6 +1,10 @@
-"""LIV, TMO and TRN for drafters: heartbeats, reports, errors, silence, and what the transport must keep apart.
+"""Conformance cases for a drafter's connection as a whole. Spec: SPEC.md 8, 12, 14.
 
-Spec: SPEC.md 8, 12, 14.
+Family LIV covers PING, STATS and ERROR, TMO the timeout of a silent verifier, and TRN the transport, which must keep
+connections apart. An *epoch* identifies a process, and an ERROR's *scope* says how much it ends.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the verifier through
+`t`. `t.drops` requires that a frame is counted and ignored, and `t.alive` that the open slot still drafts.
 """
 
 from functools import partial
@@ -19,6 +23,7 @@ TMO = CaseFamily("TMO", Role.DRAFTER)
 TRN = CaseFamily("TRN", Role.DRAFTER)
 E = ErrorCode
 FAST_MS = 5
+"""A short heartbeat interval, so that a timeout of 60 intervals passes quickly."""
 
 
 def _nonce(nonce: int, t: DrafterUnderTest) -> None:
@@ -117,7 +122,7 @@ def counted(t: DrafterUnderTest) -> None:
 
 
 def _error(scope: Scope, t: DrafterUnderTest) -> None:
-    """Whatever a verifier reports, it gets no ERROR back."""
+    """Require that a verifier's ERROR of this scope gets no answer."""
     t.hello()
     t.open()
     t.wire.say(ErrorMessage(E.BAD_BODY_CHECKSUM, scope, t.slots[0].session, "ROW"), t.slots[0].key)
@@ -141,7 +146,7 @@ for _number, _scope in enumerate((Scope.FRAME, Scope.ROUND, Scope.SLOT, Scope.SE
 def bad_error(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
-    t.wire.send(raw_frame(35, b"\xc1", t.slots[0].key), raw_frame(35, b"\x90", t.slots[0].key))
+    t.wire.send(raw_frame(35, b"\xc1", t.slots[0].key), raw_frame(35, b"\x90", t.slots[0].key))  # 35 is ERROR
     for frame, raw in t.probe.barrier():
         raise Unmet("no answer to ERROR", frame.message.NAME, actual_frame=raw)
     t.alive()

@@ -1,6 +1,12 @@
-"""STP, ROW, CMT and RNG for drafters: rounds, retries, rows, commits and replay.
+"""Conformance cases for a drafter's rounds. Spec: SPEC.md 7.4 to 7.7, 10.
 
-Spec: SPEC.md 7.4 to 7.7, 10.
+In a *round*, a STEP item (family STP) asks for `depth` drafts after the *anchor*, the last committed token. It brings
+the target's hidden states (*taps*) for the new positions, and may commit the previous round (CMT). The reply has one
+*row* per draft (ROW), which is the distribution that it was drawn from (RNG). A *lane* is an acceptance rule, and a
+*key* is a slot, its generation and a round.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the verifier through
+`t`. `t.refuses` requires an ERROR, and `t.is_dead` that the slot has failed until it is reset.
 """
 
 from collections.abc import Callable
@@ -51,7 +57,7 @@ for _value in range(1, 6):
 def _broken(
     code: ErrorCode, change: Callable[[DrafterUnderTest, StepItem], dict[str, Any]], t: DrafterUnderTest
 ) -> None:
-    """A STEP with one wrong field is refused under its key, and the generation is dead."""
+    """Require that a STEP with one wrong field gets an ERROR, and fails its slot."""
     _ready(t)
     item = t.make.item()
     wrong = replace(item, **change(t, item))
@@ -142,6 +148,7 @@ _BROKEN: tuple[tuple[int, str, str, ErrorCode, str, _Change], ...] = (
         lambda t, item: {"accepted_count": 0, "commit_token": t.facts.compatibility.vocab_size},
     ),
 )
+"""Invalid STEP items, as (number, title, requirement, error code, bug, changed fields)."""
 for _number, _title, _anchor, _code, _bug, _alter in _BROKEN:
     STP.add(_number, _title, _anchor, _bug, partial(_broken, _code, _alter))
 
@@ -152,7 +159,7 @@ def depth_zero(t: DrafterUnderTest) -> None:
     item = t.make.item()
     key = Key(item.slot, item.generation, item.round)
     values = item.values()
-    values[7] = 0
+    values[7] = 0  # the depth
     message = Step((item,), (t.make.describe_taps(item.taps, 1),))
     t.refuses(E.BAD_FIELD, with_values(message, {0: [values]}, key, [item.taps]), key)
     t.is_dead()
@@ -407,7 +414,7 @@ def greedy(t: DrafterUnderTest) -> None:
 
 
 def _commit(accepted: int, t: DrafterUnderTest) -> None:
-    """A commit by message, then one in the next STEP."""
+    """Commit one round with a COMMIT message, and later rounds within the next STEP."""
     _ready(t)
     t.require(accepted <= t.terms.max_depth, f"depth {accepted}")
     t.round()
@@ -493,7 +500,7 @@ def other_round(t: DrafterUnderTest) -> None:
 
 
 def _step_commit(code: ErrorCode, change: _Change, t: DrafterUnderTest) -> None:
-    """A commit in a STEP that contradicts the round or the anchor."""
+    """Require an ERROR for a STEP whose commit contradicts the previous round or the anchor."""
     _ready(t)
     t.round(depth=min(4, t.terms.max_depth))
     item = t.make.item(accept=1)

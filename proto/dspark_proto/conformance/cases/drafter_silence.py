@@ -1,6 +1,11 @@
-"""TMO for drafters: which frames of a verifier are life, from when silence counts, and whose slots it ends.
+"""Conformance cases (family TMO, "timeouts") for how a drafter detects a dead verifier. Spec: SPEC.md 3.3, 8.
 
-The intervals are short, and stretched when a case is repeated on the real clock. Spec: SPEC.md 3.3, 8.
+After 60 heartbeat intervals of silence, a drafter must end the connection and free its slots. Any frame with a valid
+header (*prefix*) is a sign of life, which restarts the timer of its own connection. `t.paced` stretches the short
+intervals when a case is repeated on a busy machine.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the verifier through
+`t`.
 """
 
 from collections.abc import Callable
@@ -18,7 +23,7 @@ from ..verdicts import Unmet
 TMO = CaseFamily("TMO", Role.DRAFTER)
 E = ErrorCode
 SHORT_MS, LONG_MS = 5, 50
-"""Heartbeat intervals: of cases that wait far less or more than 60 of them, and of those that wait about as long."""
+"""Heartbeat intervals. Cases that wait close to 60 intervals use the longer value, for precision."""
 
 
 def _greet(t: DrafterUnderTest, heartbeat_ms: int) -> None:
@@ -27,8 +32,8 @@ def _greet(t: DrafterUnderTest, heartbeat_ms: int) -> None:
     t.round()
 
 
-def _gone(t: DrafterUnderTest) -> None:
-    """The drafter has ended the connection, with all that it held."""
+def _require_disconnected(t: DrafterUnderTest) -> None:
+    """Require that the drafter has ended the connection, and freed all its slots."""
     t.wire.say(Ping(t.wire.epoch, 1))
     t.told(E.HELLO_REQUIRED, NO_KEY, Scope.CONNECTION)
     t.hello()
@@ -48,22 +53,22 @@ def too_few(t: DrafterUnderTest) -> None:
 def enough(t: DrafterUnderTest) -> None:
     _greet(t, t.paced(LONG_MS))
     t.probe.stay_silent(66)
-    _gone(t)
+    _require_disconnected(t)
 
 
 @TMO.case(6, "junk is no life", "REQ-PNG-2", bug="a connection that noise keeps alive")
 def junk(t: DrafterUnderTest) -> None:
-    """Frames with a wrong prefix are not usable."""
+    """Frames with an invalid prefix must not restart the timer."""
     _greet(t, t.paced(SHORT_MS))
     ping = bytes(encode_frame(Ping(t.wire.epoch, 1)))
     for frame in (b"junk", patched(ping, "magic", b"HTTP"), flipped(ping, 30), patched(ping, "flags", 1)):
         t.probe.stay_silent(25)
         t.wire.send(frame)
-    _gone(t)
+    _require_disconnected(t)
 
 
-def _lives_by(make: Callable[[DrafterUnderTest], bytes], t: DrafterUnderTest) -> None:
-    """Nothing but one sort of frame, for 120 heartbeats."""
+def _stays_alive_on(make: Callable[[DrafterUnderTest], bytes], t: DrafterUnderTest) -> None:
+    """Send only the frames of ``make`` for 120 heartbeats, and require that the connection survives."""
     _greet(t, t.paced(SHORT_MS))
     for _ in range(4):
         t.probe.stay_silent(30)
@@ -89,7 +94,7 @@ for _number, _title, _bug, _make in (
     (8, "stale frames", "life that needs a key that is alive", _stale),
     (9, "PONGs that nobody asked for", "life that is inferred from questions only", _pong),
 ):
-    TMO.add(_number, f"{_title} are life", "REQ-PNG-2", _bug, partial(_lives_by, _make), level=Level.SHOULD)
+    TMO.add(_number, f"{_title} are life", "REQ-PNG-2", _bug, partial(_stays_alive_on, _make), level=Level.SHOULD)
 
 
 @TMO.case(10, "another verifier's frames are no life", "REQ-ROL-1", bug="one clock for all connections")
@@ -101,7 +106,7 @@ def others_life(t: DrafterUnderTest) -> None:
     for _ in range(4):
         t.probe.stay_silent(25)
         other.probe.barrier()
-    _gone(t)
+    _require_disconnected(t)
 
 
 @TMO.case(11, "a silent verifier ends its own slots only", "REQ-ROL-1", bug="a clean-up that takes others along")
@@ -111,7 +116,7 @@ def others_end(t: DrafterUnderTest) -> None:
     other.wire.epoch ^= 0xFF
     _greet(other, t.paced(SHORT_MS) * 100)
     t.probe.stay_silent(100)
-    _gone(t)
+    _require_disconnected(t)
     other.round(accept=2)
     if other.probe.stats().slots_open != 1:
         raise Unmet("the other verifier's slot", f"{other.probe.stats().slots_open} slots")
@@ -146,14 +151,14 @@ def agreed_interval(t: DrafterUnderTest) -> None:
     _greet(t, 600_000)
     t.require(t.terms.heartbeat_ms <= 10_000, "a heartbeat interval of its own")
     t.wire.wait(t.terms.heartbeat_ms * 60 + max(t.terms.heartbeat_ms * 6, t.facts.deadline_ms))
-    _gone(t)
+    _require_disconnected(t)
 
 
 @TMO.case(14, "silence counts from ACCEPT on", "REQ-PNG-2", bug="a connection that never began and never ends")
 def from_accept(t: DrafterUnderTest) -> None:
     t.hello(heartbeat_ms=t.paced(SHORT_MS))
     t.probe.stay_silent(90)
-    _gone(t)
+    _require_disconnected(t)
 
 
 @TMO.case(

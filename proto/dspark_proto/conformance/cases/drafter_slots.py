@@ -1,6 +1,13 @@
-"""OPN, CTX and GEN for drafters: leases, context and generations of a slot.
+"""Conformance cases for the life cycle of a drafter's slots. Spec: SPEC.md 7.1 to 7.3, 7.8, 11.
 
-Spec: SPEC.md 7.1 to 7.3, 7.8, 11.
+OPEN (family OPN) leases a *slot* to a *session*, which is one request. CONTEXT (CTX) fills it with one *row* of the
+target's hidden states (*taps*) per position, within a flow-control *credit*. OPEN, RESET, CANCEL and CLOSE each start a
+new *generation* of the slot (GEN), which makes older frames stale. A *lane* is an acceptance rule, and the *support* is
+the most entries of a draft distribution.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the verifier through
+`t`. `t.drops` requires that a frame is counted and ignored, `t.refuses` that it gets an ERROR, and `t.is_dead` that the
+slot has failed.
 """
 
 from dataclasses import replace
@@ -119,7 +126,7 @@ def sessions(t: DrafterUnderTest) -> None:
 
 
 def _lane(lane: Lane, t: DrafterUnderTest) -> None:
-    """Rounds in one lane; the handle checks that other lanes than RATIO have rows of one entry."""
+    """Run rounds in one lane. `t.round` checks that every lane but RATIO gets one-hot distributions."""
     t.require(bool(t.facts.compatibility.lanes & 1 << (lane - 1)), f"lane {lane.name}")
     t.hello()
     t.open(lane=lane)
@@ -181,7 +188,7 @@ def granted(t: DrafterUnderTest) -> None:
     t.open(prompt=0)
     sent = 0
     for _ in range(8):
-        for _ in range(50):  # a drafter may take rows in after it has answered the PING after them
+        for _ in range(50):  # a drafter may consume rows only after it has answered the next PING
             if t.wire.credit_limit <= sent:
                 t.wire.wait(t.facts.deadline_ms // 50)
                 t.probe.barrier()
@@ -335,7 +342,7 @@ _ENDS: dict[str, type[Reset] | type[Cancel] | type[Close]] = {"RESET": Reset, "C
 
 
 def _stale_end(name: str, t: DrafterUnderTest) -> None:
-    """RESET, CANCEL and CLOSE need a generation above the current one."""
+    """Require that a RESET, CANCEL or CLOSE is dropped unless its generation is above the current one."""
     t.hello()
     book = t.open()
     for generation in (0, book.generation - 1, book.generation):
@@ -453,7 +460,7 @@ def cancel_race(t: DrafterUnderTest) -> None:
 
 
 def _dead_key(kind: MessageType, t: DrafterUnderTest) -> None:
-    """A message of the slot's previous generation is dropped from its prefix alone."""
+    """Require that a message of another generation is dropped without being decoded."""
     t.hello()
     old = t.open().generation
     t.reset()

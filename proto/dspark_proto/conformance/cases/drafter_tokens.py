@@ -1,6 +1,12 @@
-"""TOK for drafters without taps, and VER for what version 2.1 asks of drafters with taps.
+"""Conformance cases for wire version 2.1, in which a drafter may read token ids only. Spec: SPEC.md 7.10.
 
-The facts say whether a drafter reads taps, its answer to a HELLO whether it speaks 2.1. Spec: SPEC.md 7.10.
+Family TOK is for drafters without *taps* (the target's hidden states), and VER for what 2.1 asks of the others. The
+`tap_*` fields then count tokens. A *digest* is a running hash of the committed tokens, which starts from a *scope*, the
+salt of the prefix cache. A *filler* is a padding row after a drafter has stopped early. `compat` holds the model
+identities that both sides must share.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the verifier through
+`t`.
 """
 
 from collections.abc import Callable
@@ -34,7 +40,7 @@ Body = tuple[BodyDescriptor, bytes]
 
 
 def offer(t: DrafterUnderTest, version: int, **changes: Any) -> Hello:
-    """A HELLO of one version; ``changes`` are wire values of `compat`, which need not be legal."""
+    """Build a HELLO that offers one version. ``changes`` overrides fields of `compat`, even with invalid values."""
     names = [field.name for field in Compatibility.LAYOUT]
     values = dict(zip(names, t.facts.compatibility.values(), strict=True)) | changes
     compat = encode_canonical(list(values.values()))
@@ -47,7 +53,7 @@ def tokens_body(t: DrafterUnderTest, *tokens: int) -> Body:
 
 
 def _as_taps(t: DrafterUnderTest, token: int) -> Body:
-    """The bytes of a token id, described as one row of taps."""
+    """Return a token id's bytes, falsely described as one row of taps."""
     body = token_bytes_of([token])
     return describe(BodyKind.TAPS, Dtype.BF16, 1, 2, body, t.terms.checksum_kind), body
 
@@ -173,7 +179,7 @@ def wrong_digest(t: DrafterUnderTest) -> None:
 
 @TOK.case(14, "tokens that are not the accepted drafts", "REQ-TOK-6", bug="keys and values of drafts that nobody kept")
 def other_story(t: DrafterUnderTest) -> None:
-    """The digest is that of the body, so only the drafter's memory of its reply can tell."""
+    """The digest matches the false tokens, so only the drafter's memory of its own drafts can detect them."""
     ready(t)
     reply = t.round()
     book = t.slots[0]
@@ -220,7 +226,7 @@ def scope_of_reset(t: DrafterUnderTest) -> None:
 
 @TOK.case(18, "fillers have one count and end the reply", "REQ-FIL-1", bug="drafts that a verifier drops or waits for")
 def fillers(t: DrafterUnderTest) -> None:
-    """Every reply of a drafter that gets all tokens is judged for this; here are enough for a chain to end early."""
+    """Run enough rounds for the drafter to stop early in some. `t.round` checks the fillers of every reply."""
     ready(t)
     for number in range(24):
         t.round(accept=number % 3)

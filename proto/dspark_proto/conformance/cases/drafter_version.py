@@ -1,6 +1,11 @@
-"""VER for drafters that speak version 1 too: whom they take, with which terms, and what their rounds look like.
+"""Conformance cases (family VER) for drafters that speak wire version 1 as well as 2. Spec: SPEC.md 6, 7.9, 16.
 
-The facts say whether a drafter does; one that does not is UNSUPPORTED here. Spec: SPEC.md 6, 7.9, 16.
+Version 1 allows only the greedy *lane* (acceptance rule). Its replies hold a 16-byte *record* with each drafted token,
+and no distributions (*rows*). `compat` holds the model identities in HELLO that both sides must share. These cases are
+skipped unless the drafter's facts file declares version 1.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the verifier through
+`t`.
 """
 
 from dataclasses import replace
@@ -26,7 +31,7 @@ V2 = WireVersion.V2_0
 
 
 def _offer(t: DrafterUnderTest, **changes: Any) -> Hello:
-    """A HELLO of version 1; ``changes`` are fields of the message."""
+    """Build a HELLO of version 1. ``changes`` overrides its fields."""
     t.require(t.facts.version_1, "version 1")
     t.handshake.serial += 1
     return replace(hello_message(t.handshake.parameters(), t.handshake.serial, V1), **changes)
@@ -39,7 +44,7 @@ def _version_one(t: DrafterUnderTest, **changes: Any) -> Accept:
 
 
 def _compat(t: DrafterUnderTest, **changes: Any) -> dict[str, Any]:
-    """Fields of a HELLO whose compatibility is version 1's but for ``changes``."""
+    """Return the HELLO fields for version 1's `compat`, with ``changes`` applied."""
     encoded = replace(compatibility_for(t.facts.compatibility, V1), **changes).encoded()
     return {"compat": encoded, "compat_hash": sha256(encoded).digest()}
 

@@ -1,6 +1,10 @@
-"""PFX for decoders: prefix and framing, one fault at a time and in the order in which faults count.
+"""Conformance cases (family PFX, "prefix") for how a codec checks a frame's structure. Spec: SPEC.md 4.
 
-Spec: SPEC.md 4.
+A frame is a 48-byte *prefix*, the *control* (the message's fields in msgpack), and *bodies*, each padded to 64 bytes.
+The control describes each body with a *descriptor*. Most cases give the codec `t` a valid example with one fault, and
+require the right error code. The last cases have two faults, to check the order of the checks.
+
+Each case gives its number, title, requirement, and the bug that it would catch.
 """
 
 from dataclasses import replace
@@ -274,7 +278,7 @@ for _number, _title, _frame, _code in _PRECEDENCE:
 
 
 def control(message: Message) -> bytes:
-    """Canonical control of a message."""
+    """Encode a message's control."""
     from ...canonical import encode_canonical
 
     return encode_canonical(message.values())

@@ -1,4 +1,12 @@
-"""LNK: the link of a host and a guest. Each case exists for both, the guest's 100 higher. Spec: SPEC.md 19."""
+"""Conformance cases (family LNK) for the link of the join protocol. Spec: SPEC.md 19.
+
+The link connects a *guest*, which runs `dspark join`, to a *host*, which runs `dspark serve`. It carries numbered
+frames: heartbeats, the host's TASK, the guest's STATUS, and multiplexed streams to each side's services. A stream's
+*room* is what is left of its flow-control window.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the other end through
+`t`. `t.takes` requires that the link survives a message, and `t.refuses` that it ends.
+"""
 
 from collections.abc import Callable
 
@@ -8,14 +16,18 @@ from ..record import CaseFamily, Role, Script
 HOST = CaseFamily("LNK", Role.HOST)
 GUEST = CaseFamily("LNK", Role.GUEST)
 WINDOW = 1 << 22
+"""A stream's flow-control window, in bytes."""
 DATA_MAX = 1 << 17
+"""The most bytes in one DATA message."""
 STREAMS = 64
+"""The most open streams."""
 PING = message("PING", number=5)
 TASK = message("TASK", number=1, target="model")
 STATUS = message("STATUS", task=1, phase="ready")
 
 
 def both(number: int, title: str, anchor: str, bug: str) -> Callable[[Script], Script]:
+    """Register a case for the host, and again for the guest under a number that is 100 higher."""
     return lambda script: GUEST.case(100 + number, title, anchor, bug)(HOST.case(number, title, anchor, bug)(script))
 
 

@@ -1,4 +1,12 @@
-"""PAI: from a code to a pairing, for a host and for a guest. Spec: SPEC.md 19."""
+"""Conformance cases (family PAI) for pairing in the join protocol. Spec: SPEC.md 19.
+
+A *guest* (`dspark join`) pairs with a *host* (`dspark serve`) that has shown a short code as its *invitation*. They run
+a SPAKE2 exchange: the guest's KNOCK, the host's OFFER, the guest's PROOF, and the host's CONFIRM or REFUSE. A *share*
+is one side's curve point, which must lie in the Ed25519 subgroup of prime order L.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the other end through
+`t`. TESTEE is the end under test, and HARNESS the other.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -23,7 +31,7 @@ def _last_bit_flipped(proof: bytes) -> bytes:
 
 @dataclass(frozen=True)
 class _Offered:
-    """An attempt after its OFFER. proof, confirm: as they follow from the harness's code."""
+    """A pairing attempt after the host's OFFER. `proof` and `confirm` are the proofs that the harness's code gives."""
 
     say: Callable[..., bytes | None]
     share: bytes
@@ -136,7 +144,7 @@ def unknown_field(t: JoinerUnderTest) -> None:
 
 
 def _proved(t: JoinerUnderTest, **changes: object) -> tuple[GuestPairingAttempt, bytes, bytes, bytes]:
-    """A guest after an OFFER with these changes, its proof, and the two proofs that the harness expects."""
+    """Give a guest an OFFER with these changes. Return the guest, its proof, and both expected proofs."""
     guest = t.joiner.guest(CODE, TESTEE)
     expect(guest.knock, "KNOCK", version=1, number=CODE.number, key=TESTEE.key, name=TESTEE.name)
     fields = {"key": HARNESS.key, "name": HARNESS.name, "share": (side := spake(guest.knock, HARNESS)).start()}

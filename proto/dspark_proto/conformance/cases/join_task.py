@@ -1,4 +1,12 @@
-"""TSK: the tasks that a guest must refuse, each beside one that it must take. Spec: SPEC.md 19."""
+"""Conformance cases (family TSK) for how a guest of the join protocol validates a task. Spec: SPEC.md 19.
+
+A host (`dspark serve`) sends its guest (`dspark join`) a TASK that lists model files to fetch. Each file has *pieces*,
+which are hashed byte ranges, and may have an *origin* on the model hub. A *description* is a file that holds no
+weights, such as config.json. The guest must refuse any task that could make it write elsewhere, or download without
+bound.
+
+Each case gives its number, title, requirement, and the bug that it would catch.
+"""
 
 from collections.abc import Sequence
 from functools import partial
@@ -9,7 +17,9 @@ from ..record import CaseFamily, Role
 TSK = CaseFamily("TSK", Role.GUEST)
 Files = Sequence[dict[str, object]]
 BLOCK = 4096
+"""The alignment of pieces, in bytes."""
 PIECE = 1 << 24
+"""The size of the largest piece, in bytes."""
 
 
 def _file(
@@ -19,15 +29,16 @@ def _file(
     return {"name": name, "size": size, "pieces": listed, **more}
 
 
-def _from(**changes: str) -> Files:
+def _with_origin(**changes: str) -> Files:
     return [_file(origin={"repository": "org/name", "commit": "c" * 40, "name": "Q8/a.gguf"} | changes)]
 
 
-def _whole(name: str, size: int, step: int) -> dict[str, object]:
+def _complete_file(name: str, size: int, step: int) -> dict[str, object]:
     return _file(name, size, [(offset, min(step, size - offset)) for offset in range(0, size, step)])
 
 
 def _judge(t: JoinerUnderTest, good: Files, *bad: Files) -> None:
+    """Require that the guest refuses each list of ``bad`` files and accepts ``good``, for target and drafter."""
     for model in ("target_files", "drafter_files"):
         task = partial(message, "TASK", number=1, target="model")
         for files in bad:
@@ -52,20 +63,33 @@ def one_model(t: JoinerUnderTest) -> None:
 
 @TSK.case(3, "an origin that leads elsewhere", "REQ-TSK-1", "a host that chooses an address")
 def origins(t: JoinerUnderTest) -> None:
-    repositories = (_from(repository=one) for one in ("http://a/b", "../b", "a/b/c"))
-    _judge(t, _from(), *repositories, _from(name="a/../b"), _from(name="/a"), _from(commit="main"))
+    repositories = (_with_origin(repository=one) for one in ("http://a/b", "../b", "a/b/c"))
+    _judge(
+        t,
+        _with_origin(),
+        *repositories,
+        _with_origin(name="a/../b"),
+        _with_origin(name="/a"),
+        _with_origin(commit="main"),
+    )
 
 
 @TSK.case(4, "too many files or pieces", "REQ-TSK-2", "a task without bound")
 def counts(t: JoinerUnderTest) -> None:
-    files = [_whole(f"{number}.gguf", 32 * BLOCK, BLOCK) for number in range(256)]
-    _judge(t, files, [*files[1:], _whole("a.gguf", 33 * BLOCK, BLOCK)], [_file(f"{n}.gguf") for n in range(257)])
+    files = [_complete_file(f"{number}.gguf", 32 * BLOCK, BLOCK) for number in range(256)]
+    _judge(
+        t, files, [*files[1:], _complete_file("a.gguf", 33 * BLOCK, BLOCK)], [_file(f"{n}.gguf") for n in range(257)]
+    )
 
 
 @TSK.case(5, "too long a file, piece or description", "REQ-TSK-2", "a download without bound")
 def sizes(t: JoinerUnderTest) -> None:
-    long = _file(size=2**40 + 1), _whole("a.gguf", PIECE + 1, 2 * PIECE), _whole("config.json", 2**26 + 1, PIECE)
-    _judge(t, [_file(size=2**40), _whole("config.json", 2**26, PIECE)], *([file] for file in long))
+    long = (
+        _file(size=2**40 + 1),
+        _complete_file("a.gguf", PIECE + 1, 2 * PIECE),
+        _complete_file("config.json", 2**26 + 1, PIECE),
+    )
+    _judge(t, [_file(size=2**40), _complete_file("config.json", 2**26, PIECE)], *([file] for file in long))
 
 
 @TSK.case(6, "pieces that are out of place, and a description with holes", "REQ-TSK-2", "bytes that no digest covers")

@@ -1,6 +1,11 @@
-"""AUT for verifiers: a drafter that does not hold the secret, or proves it for something else.
+"""Conformance cases (family AUT) for how a verifier authenticates a drafter. Spec: SPEC.md 6.1.
 
-All but the last two need `Facts.secret`; without it a testee is UNSUPPORTED. Spec: SPEC.md 6.1.
+The drafter answers HELLO with a CHALLENGE, and the verifier repeats its HELLO with a *proof*, an HMAC under the shared
+secret. The drafter's ACCEPT is then *sealed* with a proof in return. These cases forge that seal. All but the last two
+are skipped for a verifier without a secret.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the drafter through
+`t`, which fails the case on any invalid frame. `t.serves` requires that a valid round of drafts is committed.
 """
 
 from collections.abc import Callable
@@ -25,8 +30,8 @@ E = ErrorCode
 
 
 @dataclass(frozen=True)
-class _Asked:
-    """A HELLO, the nonce that it was challenged with (zeros where it was not), and the right ACCEPT, unsealed."""
+class _PendingAccept:
+    """A handshake just before ACCEPT: the HELLO, the CHALLENGE's nonce (or zeros), and the unsealed ACCEPT."""
 
     hello: Hello
     nonce: bytes
@@ -54,7 +59,7 @@ def _challenge(t: VerifierUnderTest, hello: Hello, nonce: bytes) -> bytes:
     return bytes(encode_frame(Challenge(t.peer.epoch, hello.epoch, hello.serial, nonce)))
 
 
-def _asked(t: VerifierUnderTest, *, challenged: bool = True) -> _Asked:
+def _run_until_accept(t: VerifierUnderTest, *, challenged: bool = True) -> _PendingAccept:
     hello = t.peer.hello or t.peer.await_hello()
     nonce = bytes(AUTH_NONCE_BYTES)
     if challenged:
@@ -62,7 +67,7 @@ def _asked(t: VerifierUnderTest, *, challenged: bool = True) -> _Asked:
         t.wire.send(_challenge(t, hello, nonce))
         first = hello
         hello = t.peer.await_hello()
-        while hello.serial != first.serial:  # it crossed the CHALLENGE, which is void now
+        while hello.serial != first.serial:  # a newer HELLO crossed the CHALLENGE, which is now void
             t.wire.send(_challenge(t, hello, nonce))
             first = hello
             hello = t.peer.await_hello()
@@ -70,12 +75,12 @@ def _asked(t: VerifierUnderTest, *, challenged: bool = True) -> _Asked:
             raise Unmet(
                 "the verifier's proof in HELLO", hello.auth.hex() or "no proof", actual_frame=t.peer.hello_frame
             )
-    return _Asked(hello, nonce, t.peer.accept_for(hello), _secret(t))
+    return _PendingAccept(hello, nonce, t.peer.accept_for(hello), _secret(t))
 
 
-def _refused(make: Callable[[_Asked], Accept], t: VerifierUnderTest, *, challenged: bool = True) -> None:
-    """An ACCEPT whose proof is not right opens nothing; a genuine drafter is served after it."""
-    asked = _asked(t, challenged=challenged)
+def _refused(make: Callable[[_PendingAccept], Accept], t: VerifierUnderTest, *, challenged: bool = True) -> None:
+    """Require that a forged ACCEPT opens no session, and that a genuine drafter works afterwards."""
+    asked = _run_until_accept(t, challenged=challenged)
     t.wire.say(make(asked))
     no_session(t)
     t.peer.restart()
@@ -93,20 +98,20 @@ def proven(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-def _other_secret(asked: _Asked) -> Accept:
+def _other_secret(asked: _PendingAccept) -> Accept:
     other = replace(asked.secret, secret=bytes(reversed(asked.secret.secret)) + b"!")
     return other.sealed(asked.accept, asked.hello, asked.nonce)
 
 
-def _other_binding(asked: _Asked) -> Accept:
+def _other_binding(asked: _PendingAccept) -> Accept:
     return replace(asked.secret, binding=asked.secret.binding + b"?").sealed(asked.accept, asked.hello, asked.nonce)
 
 
-def _other_terms(asked: _Asked) -> Accept:
+def _other_terms(asked: _PendingAccept) -> Accept:
     return replace(asked.sealed, max_slots=max(1, asked.accept.max_slots - 1))
 
 
-_FORGED: tuple[tuple[int, str, str, str, Callable[[_Asked], Accept]], ...] = (
+_FORGED: tuple[tuple[int, str, str, str, Callable[[_PendingAccept], Accept]], ...] = (
     (101, "ACCEPT without a proof", "REQ-AUT-4", "a drafter that need not know the secret", lambda asked: asked.accept),
     (102, "a proof under another secret", "REQ-AUT-4", "a proof that is not compared", _other_secret),
     (
@@ -198,7 +203,7 @@ def same_hello(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
     first = t.peer.restart()
-    asked = _asked(t)
+    asked = _run_until_accept(t)
     if replace(asked.hello, auth=first.auth) != first:
         raise Unmet("the same HELLO with a proof", "another HELLO", actual_frame=t.peer.hello_frame)
     t.peer.restart()
@@ -208,7 +213,7 @@ def same_hello(t: VerifierUnderTest) -> None:
 
 @AUT.case(115, "REJECT AUTH_FAILED, then a drafter that accepts", "REQ-LIF-1", bug="a verifier that gives up for ever")
 def rejected(t: VerifierUnderTest) -> None:
-    asked = _asked(t)
+    asked = _run_until_accept(t)
     t.wire.say(Reject(t.peer.epoch, asked.hello.epoch, asked.hello.serial, E.AUTH_FAILED, "", "", ""))
     no_session(t)
     t.peer.restart()

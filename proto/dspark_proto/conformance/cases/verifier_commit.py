@@ -1,6 +1,11 @@
-"""CMT for verifiers: which rounds are committed, and with which tokens, when something happens around the reply.
+"""Conformance cases (family CMT) for which rounds a verifier commits. Spec: SPEC.md 7.6, 7.7, 12.
 
-Spec: SPEC.md 7.6, 7.7, 12.
+The drafter answers a round with two frames, ROW and COMPLETION. The verifier then *commits* it by reporting the
+accepted drafts, with a digest of all its tokens. These cases put errors, restarts and duplicates around the reply. An
+ERROR's *scope* says how much it ends, and a slot starts a new *generation* after it has failed.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the drafter through
+`t`, which fails the case on any invalid frame. `t.serves` requires that a valid round of drafts is committed.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,13 +30,13 @@ def _expect(found: VerifierRoundOutcome, *allowed: VerifierRoundOutcome) -> None
         raise Unmet("the round " + " or ".join(one.value for one in allowed), found.value)
 
 
-def _bad(reply: HonestReply) -> list[Buffer]:
-    """A reply whose checksum is wrong."""
+def _with_wrong_checksum(reply: HonestReply) -> list[Buffer]:
+    """Return the reply's frames with a wrong checksum."""
     return [reply.frames[0], reply.with_completion(reply_checksum=bytes(8))]
 
 
-def _about(reply: HonestReply, code: ErrorCode, scope: Scope) -> Buffer:
-    """ERROR under the key of the reply's round."""
+def _error_about(reply: HonestReply, code: ErrorCode, scope: Scope) -> Buffer:
+    """Encode an ERROR about the reply's round."""
     return encode_frame(ErrorMessage(code, scope, reply.item.session, "STEP"), reply.key)
 
 
@@ -46,20 +51,20 @@ CMT.add(
     "all rows, then ERROR of scope ROUND",
     "REQ-CMT-5",
     "rows that are used although the round was given up",
-    partial(_refused, lambda reply: [reply.frames[0], _about(reply, E.CONTEXT_GAP, Scope.ROUND)]),
+    partial(_refused, lambda reply: [reply.frames[0], _error_about(reply, E.CONTEXT_GAP, Scope.ROUND)]),
 )
 CMT.add(
     104,
     "a wrong reply, then the right one",
     "REQ-ERR-6",
     "a COMPLETION that is dropped where its round must be",
-    partial(_refused, lambda reply: [*_bad(reply), *reply.frames]),
+    partial(_refused, lambda reply: [*_with_wrong_checksum(reply), *reply.frames]),
 )
 
 
 @CMT.case(105, "a reply, and the restart right behind it", "REQ-CMT-5", bug="a commit on another connection")
 def then_restart(t: VerifierUnderTest) -> None:
-    """The books of the new connection know no round that could be committed."""
+    """The harness knows no round on the new connection, so it fails any commit of the old round."""
     t.peer.connect()
     t.serves()
     reply = t.honest(t.await_step())
@@ -75,7 +80,7 @@ def then_error(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
     reply = t.honest(t.await_step())
-    t.wire.send(*reply.frames, _about(reply, E.CONTEXT_GAP, Scope.SLOT))
+    t.wire.send(*reply.frames, _error_about(reply, E.CONTEXT_GAP, Scope.SLOT))
     t.lost(reply.item)
     for _ in range(4):
         t.serves()
@@ -90,7 +95,7 @@ def one_of_two(t: VerifierUnderTest) -> None:
     first, second = t.two_steps()
     wrong = t.honest(first)
     right = t.honest(second)
-    t.wire.send(wrong.frames[0], right.frames[0], _bad(wrong)[1], right.frames[1])
+    t.wire.send(wrong.frames[0], right.frames[0], _with_wrong_checksum(wrong)[1], right.frames[1])
     _expect(
         t.outcome(first),
         VerifierRoundOutcome.PASSED_OVER,
@@ -102,7 +107,7 @@ def one_of_two(t: VerifierUnderTest) -> None:
 
 
 def _token_rounds(row: Callable[[int], DraftedRow], t: VerifierUnderTest) -> None:
-    """Rounds whose drafts are all one token: the books know it, and refuse a digest over others."""
+    """Run rounds whose drafts are all the same token. The harness fails a digest over other tokens."""
     t.peer.connect()
     for _ in range(8):
         item = t.await_step()
@@ -138,7 +143,7 @@ def while_draining(t: VerifierUnderTest) -> None:
 
 @CMT.case(111, "a second reply with other tokens", "REQ-GEN-2", bug="a reply that replaces the one that was used")
 def second_reply(t: VerifierUnderTest) -> None:
-    """The books know the tokens of the first one. It comes whole, so the second one is about a round that has ended."""
+    """The first reply is complete and ends the round, so the harness fails a commit of the second reply's tokens."""
     t.peer.connect()
     t.serves()
     for _ in range(4):
@@ -149,7 +154,7 @@ def second_reply(t: VerifierUnderTest) -> None:
 
 
 def _failed_behind(reply: HonestReply) -> Sequence[Buffer]:
-    """COMPLETION of a failed round after the right one."""
+    """Return the valid reply, followed by a COMPLETION with the status DRAFT_FAILED (102)."""
     return [*reply.frames, reply.with_completion(status=102, row_count=0, reply_bytes=0, reply_checksum=bytes(8))]
 
 

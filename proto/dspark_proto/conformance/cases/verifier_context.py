@@ -1,7 +1,11 @@
-"""CTX for verifiers: credit that is short, told late, told twice or told by another connection.
+"""Conformance cases (family CTX) for a verifier's flow control of context. Spec: SPEC.md 7.2, 12.
 
-The harness grants little and counts rows: its books refuse a verifier that sends more than it was granted. Spec:
-SPEC.md 7.2, 12.
+A verifier sends a prompt in CONTEXT messages, with one *row* per position. *Credit* is the total number of rows that it
+may have sent on the connection. ACCEPT grants the first *window*, and PONGs raise the total. These cases grant credit
+that is scarce, late, repeated, or left from another connection.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the drafter through
+`t`, which fails the case on any invalid frame. `t.serves` requires that a valid round of drafts is committed.
 """
 
 from ...frame import encode_frame
@@ -18,9 +22,9 @@ _RECONNECTS = 6
 
 
 def _refused_context(t: VerifierUnderTest) -> Key:
-    """ERROR about the first CONTEXT of the connection; returns the key of the generation that it ends.
+    """Send an ERROR about the connection's first CONTEXT, and return the key of the slot generation that it ends.
 
-    A verifier without credit may bring the other rows with its STEP: that is not answered any more.
+    A verifier without credit may already have sent the remaining rows in a STEP, which is left unanswered.
     """
     sent = [frame.prefix.key for frame in t.peer.log if isinstance(frame.message, Context)]
     if not sent:
@@ -32,7 +36,7 @@ def _refused_context(t: VerifierUnderTest) -> Key:
 
 @CTX.case(104, "rows of a refused CONTEXT stay counted", "REQ-CTX-6", bug="credit that a verifier gives back to itself")
 def refused_rows(t: VerifierUnderTest) -> None:
-    """The books refuse rows beyond the window, in whatever generation they come."""
+    """The harness fails rows beyond the credit, whichever slot generation they belong to."""
     t.credit.starve(8)
     _refused_context(t)
     t.peer.drain_frames(QUIET_MS)

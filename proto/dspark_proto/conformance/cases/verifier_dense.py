@@ -1,6 +1,12 @@
-"""ROW for verifiers that ask for dense rows: the harness sends a value for every token, and spoils one thing.
+"""Conformance cases (family ROW) for how a verifier validates dense rows. Spec: SPEC.md 7.5, 7.6.
 
-A verifier that opens no session of support 0 where both sides have DENSE_ROWS is UNSUPPORTED. Spec: SPEC.md 7.5, 7.6.
+A *row* is the distribution that one draft was drawn from, as integer *counts* that add up to 2^24. A *dense* row has a
+count for every token, and is asked for with a *support* (entries per row) of 0. A reply is ROW frames and a COMPLETION.
+Each case corrupts (*spoils*) one thing in it. A verifier that never asks for dense rows is skipped.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the drafter through
+`t`, which fails the case on any invalid frame. `t.serves` requires that a valid round of drafts is committed.
+`t.refuses` requires that the spoiled round is not.
 """
 
 from collections.abc import Callable, Sequence
@@ -24,11 +30,11 @@ from .verifier_reply import split
 ROW = CaseFamily("ROW", Role.VERIFIER)
 _NOT_USED = "sessions of dense rows"
 _Edit = Callable[[EditableReply, int, int], None]
-"""Changes a row of a block; the last number is the row's drafted token."""
+"""Edits a reply, given the index of a row and that row's drafted token."""
 
 
 def _dense(t: VerifierUnderTest) -> None:
-    """Connect, and let the case see STEPs of dense sessions only."""
+    """Connect, and make the case wait only for rounds of dense sessions."""
     accept = t.peer.connect(dense_rows=True)
     if not accept.capabilities & Capability.DENSE_ROWS.mask:
         raise Unsupported(_NOT_USED)
@@ -102,8 +108,8 @@ ROW.add(
 )
 
 
-def _retold(reply: HonestReply, width: int, ids: bool = False, support: int = 0) -> Sequence[Buffer]:
-    """The reply with dense rows of another width, with a body of ids, or called sparse; checksums right."""
+def _reencoded(reply: HonestReply, width: int, ids: bool = False, support: int = 0) -> Sequence[Buffer]:
+    """Re-encode a reply with another row width, with a body of ids, or labelled sparse. Checksums stay valid."""
     depth = reply.row.depth
     old = reply.row.bodies[-1].entries
     kind = reply.row.bodies[0].checksum_kind
@@ -124,21 +130,21 @@ def _retold(reply: HonestReply, width: int, ids: bool = False, support: int = 0)
 
 
 def _width(change: int, reply: HonestReply) -> Sequence[Buffer]:
-    return _retold(reply, reply.row.bodies[-1].entries + change)
+    return _reencoded(reply, reply.row.bodies[-1].entries + change)
 
 
 _SHAPES: tuple[tuple[int, str, str, Callable[[HonestReply], Sequence[Buffer]]], ...] = (
     (406, "dense rows that are one value short", "REQ-BOD-1", partial(_width, -1)),
     (407, "dense rows of one value too many", "REQ-BOD-1", partial(_width, 1)),
-    (408, "a body of ids beside dense rows", "REQ-BOD-1", partial(lambda reply: _retold(reply, 1000, ids=True))),
-    (409, "sparse rows for a session of dense ones", "REQ-ROW-2", lambda reply: _retold(reply, 32, True, 32)),
+    (408, "a body of ids beside dense rows", "REQ-BOD-1", partial(lambda reply: _reencoded(reply, 1000, ids=True))),
+    (409, "sparse rows for a session of dense ones", "REQ-ROW-2", lambda reply: _reencoded(reply, 32, True, 32)),
 )
 for _number, _title, _anchor, _make in _SHAPES:
     ROW.add(_number, _title, _anchor, "sizes taken from the reply instead of the session", partial(_refused, _make))
 
 
 def _spoiled(edit: _Edit, seal: bool, reply: HonestReply) -> Sequence[Buffer]:
-    """A reply whose last row was changed."""
+    """Re-encode a reply with its last row edited. ``seal`` recomputes the rows' CRCs."""
     block = opened(reply, reply.row.bodies[-1].entries)
     row = block.layout.depth - 1
     edit(block, row, int.from_bytes(block.data[row * 16 : row * 16 + 4], "little"))
@@ -157,7 +163,7 @@ def _halved(block: EditableReply, row: int, token: int) -> None:
 
 
 def _emptied(block: EditableReply, row: int, token: int) -> None:
-    """The drafted token has no mass, another one has all."""
+    """Move all probability from the drafted token to another token."""
     block.set_word(row, token, 0)
     block.set_count(row, token - 1, TOTAL)
 
@@ -181,6 +187,7 @@ _RECORDS: tuple[tuple[int, str, str, bool, _Edit], ...] = (
         lambda b, row, token: b.set_word(row, 999, 0x33800000),
     ),
 )
+"""Edits of a row's record, as (number, title, requirement, whether to recompute the CRC, edit)."""
 for _number, _title, _anchor, _seal, _edit in _RECORDS:
     ROW.add(
         _number,
@@ -222,7 +229,7 @@ ROW.add(
 
 
 def _as_dense(reply: HonestReply) -> Sequence[Buffer]:
-    """Dense rows with the tokens of a sparse reply."""
+    """Re-encode a sparse reply as dense rows with the same tokens."""
     vocab_size = 1000
     depth = reply.row.depth
     block = EditableReply(
@@ -237,7 +244,7 @@ def _as_dense(reply: HonestReply) -> Sequence[Buffer]:
     block.seal()
     parts = [bytes(block.data[start : start + length]) for start, length in block.layout.spans(0, depth)]
     dense = replace(reply, bodies=(parts[0], parts[1]), row=replace(reply.row, bodies=_describe(reply, parts)))
-    return _retold(dense, vocab_size)
+    return _reencoded(dense, vocab_size)
 
 
 def _describe(reply: HonestReply, parts: Sequence[bytes]) -> tuple[BodyDescriptor, ...]:

@@ -1,6 +1,11 @@
-"""HEL and VER for verifiers: offers, answers that must not be believed, and restarts of the drafter.
+"""Conformance cases for a verifier's handshake (family HEL) and version choice (VER). Spec: SPEC.md 3, 6, 16.
 
-Spec: SPEC.md 3, 6, 16.
+The verifier's HELLO has its *capacities* (limits such as slots and draft depth), `compat` (the model identities that
+must match), and an *epoch* and *serial* that identify its process and this attempt. The drafter's ACCEPT may only lower
+the capacities. These cases check the HELLO, send invalid or stale answers, and restart the drafter.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the drafter through
+`t`, which fails the case on any invalid frame. `t.serves` requires that a valid round of drafts is committed.
 """
 
 from collections.abc import Callable
@@ -51,7 +56,7 @@ def right_hello(t: VerifierUnderTest) -> None:
 
 
 def _serves_within(changes: dict[str, Any], t: VerifierUnderTest) -> None:
-    """The harness agrees to less; the books refuse a verifier that goes beyond."""
+    """Accept with lower capacities. The harness fails a verifier that exceeds them."""
     t.peer.connect(**changes)
     for _ in range(3):
         t.serves()
@@ -88,7 +93,7 @@ def in_flight(t: VerifierUnderTest) -> None:
 
 
 def no_session(t: VerifierUnderTest) -> None:
-    """The verifier must not open anything; it may ask again."""
+    """Require that the verifier opens no session for 500 ms. It may send a new HELLO."""
     end_ns = t.link.clock.now_ns() + 500 * 1_000_000
     while t.link.clock.now_ns() < end_ns:
         raw = t.link.receive(50)
@@ -102,7 +107,7 @@ def no_session(t: VerifierUnderTest) -> None:
 
 
 def bad_accept(change: Callable[[Accept, Hello], dict[str, Any]], t: VerifierUnderTest) -> None:
-    """An ACCEPT that must not be believed; after a restart of the drafter all is well."""
+    """Require that the verifier refuses a changed ACCEPT, and works after the drafter has restarted."""
     hello = t.peer.hello or t.peer.await_hello()
     accept = t.peer.accept_for(hello)
     t.wire.say(replace(accept, **change(accept, hello)))
@@ -162,7 +167,7 @@ HEL.add(
 
 
 def _connects_at_once(hello: Hello, t: VerifierUnderTest) -> None:
-    """``hello`` is still the one that counts."""
+    """Require that the verifier accepts an answer to ``hello``, without having sent another HELLO."""
     t.peer.connect()
     t.serves()
     if t.peer.hello is None or t.peer.hello.serial != hello.serial:
@@ -170,7 +175,7 @@ def _connects_at_once(hello: Hello, t: VerifierUnderTest) -> None:
 
 
 def _stale_accept(change: Callable[[Accept], dict[str, Any]], t: VerifierUnderTest) -> None:
-    """An ACCEPT of another HELLO is dropped; the right one still counts."""
+    """Require that an ACCEPT for another HELLO is dropped, and that the right ACCEPT still works."""
     hello = t.peer.hello or t.peer.await_hello()
     accept = t.peer.accept_for(hello)
     t.wire.say(replace(accept, **change(accept)))

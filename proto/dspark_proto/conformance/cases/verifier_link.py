@@ -1,7 +1,13 @@
-"""STP, CTX, CMT, GEN, TMO, BUF, LIV, PFX, VER and TRN for verifiers: what the harness as a drafter can see.
+"""Conformance cases for a verifier over the life of a connection. Spec: SPEC.md 3, 6 to 8, 11, 12.
 
-The books (`as_drafter`) check every frame of the verifier; these cases bring about the situations. Spec: SPEC.md 3,
-6 to 8, 11, 12.
+In a *round*, the verifier's STEP asks for drafts after the *anchor*, its last committed token. A slot starts a new
+*generation* after it has failed. *Credit* limits the context rows that the verifier may send, and an *epoch* identifies
+a process. The families are STP (STEP), CTX (context), CMT (commits), GEN (generations), TMO (timeouts), BUF (reply
+buffers, or *staging*), LIV (liveness), PFX (frame prefix), VER (versions) and TRN (transport).
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the drafter through
+`t`, which fails the case on any invalid frame. `t.serves` requires that a valid round of drafts is committed.
+`t.honest` builds a reply without sending it.
 """
 
 from collections.abc import Callable, Sequence
@@ -130,7 +136,7 @@ def not_committed(t: VerifierUnderTest) -> None:
     101, "the rows that were sent are the ones that count", "REQ-DIG-1", bug="a commit of tokens from another round"
 )
 def right_tokens(t: VerifierUnderTest) -> None:
-    """The books know the drafted tokens, and refuse a digest that covers others."""
+    """The harness knows the drafted tokens, and fails a digest over other tokens."""
     t.peer.connect()
     for shift in range(12):
         item = t.await_step()
@@ -153,7 +159,7 @@ def numbers(t: VerifierUnderTest) -> None:
 
 
 def _ignored(extra: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
-    """Frames that must be dropped; the right reply after them is used."""
+    """Send the frames of ``extra``, which must be dropped, and require that the valid reply after them is used."""
     t.peer.connect()
     t.serves()
     t.accepts(lambda reply: [*extra(reply), *reply.frames])
@@ -161,6 +167,7 @@ def _ignored(extra: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderT
 
 
 def _rekeyed(reply: HonestReply, generation: int = 0, round_: int = 0, slot: int = 0) -> list[bytes]:
+    """Encode an invalid copy of a reply, with these offsets added to its generation, round and slot."""
     key = reply.key
     other = Key(key.slot + slot, max(0, key.generation + generation), max(0, key.round + round_))
     return [
@@ -240,7 +247,7 @@ def older_process(t: VerifierUnderTest) -> None:
 
 
 def _error(scope: Scope, outcome: VerifierRoundOutcome, t: VerifierUnderTest) -> None:
-    """ERROR under the key of the unresolved round ends what its scope says."""
+    """Require that an ERROR about the current round ends just what its scope says."""
     t.peer.connect()
     t.serves()
     item = t.await_step()
@@ -387,7 +394,7 @@ def heartbeat(t: VerifierUnderTest) -> None:
 
 
 def _exhausts(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
-    """Far more lost rounds than staging blocks: every block must come back."""
+    """Lose far more rounds than there are reply buffers, so that a leaked buffer stalls the verifier."""
     t.peer.connect(max_in_flight=2)
     for _ in range(10):
         item = t.await_step()
@@ -415,7 +422,7 @@ _LOST: tuple[tuple[int, str, str, Callable[[HonestReply], Sequence[Buffer]]], ..
     ),
 )
 _GENERATIONS_LOST = {102, 103, 105}
-"""Ten in a row: a verifier may rest ever longer between them, which takes its time on a real transport."""
+"""The cases that fail a slot ten times in a row. They are slow on a real clock, since a verifier may back off."""
 
 for _number, _title, _anchor, _spoil in _LOST:
     BUF.add(
@@ -478,7 +485,7 @@ def other_epoch(t: VerifierUnderTest) -> None:
 
 
 def _rounds(count: int, t: VerifierUnderTest) -> None:
-    """Right replies, until there are enough or no STEP comes any more."""
+    """Answer up to ``count`` rounds, and stop when no more STEP comes."""
     for _ in range(count):
         try:
             t.answer(t.await_step())
@@ -540,7 +547,7 @@ def unasked(t: VerifierUnderTest) -> None:
 
 
 def _junk(make: Callable[[], bytes], t: VerifierUnderTest) -> None:
-    """Junk in the middle of a reply is dropped from its prefix, and the reply is used."""
+    """Require that junk in the middle of a reply is dropped, and that the reply is used."""
     t.peer.connect()
     t.serves()
     t.accepts(lambda reply: [reply.frames[0], make(), reply.frames[1]])

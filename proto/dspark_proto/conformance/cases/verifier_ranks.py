@@ -1,8 +1,10 @@
-"""TPR for verifiers: a group of ranks is one peer.
+"""Conformance cases (family TPR) which check that a verifier's tensor-parallel ranks act as one peer.
 
-How ranks agree is not on the wire, and a harness with one connection cannot make one rank differ. What it sees is a
-group that speaks with two voices: a second HELLO, a round that is asked for, committed or reset by each rank for
-itself. Spec: SPEC.md 2.
+How ranks agree is not on the wire (SPEC.md 2), so the harness cannot make one rank differ. It can only detect
+duplicates: a second HELLO, or a round of drafts that several ranks each ask for, commit or reset.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the drafter through
+`t`, which fails the case on any invalid frame. `t.serves` requires that a valid round of drafts is committed.
 """
 
 from collections import Counter
@@ -19,7 +21,7 @@ _ROUNDS = 24
 
 
 def _served(t: VerifierUnderTest) -> list[StepItem]:
-    """Rounds across the end of some sessions; returns every item of the connection."""
+    """Run enough rounds for some sessions to end, and return all STEP items of the connection."""
     t.peer.connect()
     for _ in range(_ROUNDS):
         t.accepts(lambda reply: reply.frames)
@@ -27,7 +29,7 @@ def _served(t: VerifierUnderTest) -> list[StepItem]:
     return [item for step in steps for item in step.items]
 
 
-def _twice(what: str, counted: Counter[Key]) -> None:
+def _require_once(what: str, counted: Counter[Key]) -> None:
     several = [key for key, times in counted.items() if times > 1]
     if several:
         raise Unmet(f"one {what} for each round", f"{counted[several[0]]} for {several[0]}")
@@ -43,8 +45,10 @@ def one_voice(t: VerifierUnderTest) -> None:
 
 @TPR.case(101, "a round is asked for once", "REQ-ROL-2", bug="ranks that choose depth or anchor for themselves")
 def one_item(t: VerifierUnderTest) -> None:
-    """The identical item again is a retry, which anybody may send."""
-    _twice("STEP item", Counter(Key(item.slot, item.generation, item.round) for item in dict.fromkeys(_served(t))))
+    """An identical item is a retry, which is allowed, so it counts only once."""
+    _require_once(
+        "STEP item", Counter(Key(item.slot, item.generation, item.round) for item in dict.fromkeys(_served(t)))
+    )
 
 
 @TPR.case(102, "a round is committed once", "REQ-ROL-2", bug="ranks that each report what they committed")
@@ -61,7 +65,7 @@ def one_commit(t: VerifierUnderTest) -> None:
             if item.accepted_count != NO_COMMIT:
                 commits[Key(*slot, last.get(slot, 0))] += 1
             last[slot] = item.round
-    _twice("commit", commits)
+    _require_once("commit", commits)
 
 
 @TPR.case(103, "a lost generation is reset once", "REQ-ROL-2", bug="ranks that each take a new generation")

@@ -1,6 +1,12 @@
-"""ROW and CMP for verifiers: the harness drafts, and spoils one thing in a reply whose checksums are otherwise right.
+"""Conformance cases (families ROW and CMP) for how a verifier validates a drafter's reply. Spec: SPEC.md 7.5, 7.6.
 
-A refused proposal shows as a round that is not committed; then the verifier must go on. Spec: SPEC.md 7.5, 7.6.
+A reply is ROW frames and a COMPLETION. Each *row* has a *record* with the drafted token, and *entries* of token id and
+probability. The probabilities must be *dyadic*: float32 values of integer *counts* over 2^24 that add up to 1. The
+harness's rows have two entries. Each case corrupts (*spoils*) one thing, and keeps the other checksums valid.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the drafter through
+`t`, which fails the case on any invalid frame. `t.serves` requires that a valid round of drafts is committed.
+`t.refuses` requires that the spoiled round is not.
 """
 
 from collections.abc import Callable, Sequence
@@ -28,7 +34,7 @@ _Edit = Callable[[EditableReply, int], None]
 
 
 def spoiled(edit: _Edit, last: bool, seal: bool, t: VerifierUnderTest) -> Callable[[HonestReply], Sequence[Buffer]]:
-    """A reply in which ``edit`` changed the first or the last row."""
+    """Return a function that applies ``edit`` to a reply's first or last row. ``seal`` recomputes the rows' CRCs."""
 
     def spoil(reply: HonestReply) -> Sequence[Buffer]:
         block = opened(reply, t.peer.book.parameters.compatibility.vocab_size)
@@ -58,20 +64,20 @@ def _big_endian(block: EditableReply, row: int) -> None:
         block.set_word(row, column, int.from_bytes(block.word(row, column).to_bytes(4, "little"), "big"))
 
 
-def _third(block: EditableReply, row: int, identifier: int, word: int) -> None:
-    """An entry beyond the two: counted as padding, or claimed by ``entries``."""
+def _set_third_entry(block: EditableReply, row: int, identifier: int, word: int) -> None:
+    """Write a third entry, where the harness's rows have padding."""
     block.set_id(row, 2, identifier)
     block.set_word(row, 2, word)
 
 
 def _zero_entry(block: EditableReply, row: int) -> None:
-    """A third entry without mass."""
-    _third(block, row, block.id(row, 1) + 1, 0)
+    """Add a third entry with probability 0."""
+    _set_third_entry(block, row, block.id(row, 1) + 1, 0)
     block.entries(row, 3)
 
 
 def _zero_at_token(block: EditableReply, row: int) -> None:
-    """The drafted token has no mass; the other entry has it all."""
+    """Move all probability from the drafted token to the other entry."""
     block.set_count(row, 0, TOTAL)
     block.set_word(row, 1, 0)
 
@@ -111,7 +117,7 @@ _DYADIC: tuple[tuple[int, str, _Edit], ...] = (
     (117, "a negative id", lambda block, row: block.set_id(row, 0, -1)),
     (118, "the smallest id", lambda block, row: block.set_id(row, 0, -(2**31))),
     (119, "an id in the padding", lambda block, row: block.set_id(row, 2, 5)),
-    (120, "a value in the padding", lambda block, row: _third(block, row, 0, 0x33800000)),
+    (120, "a value in the padding", lambda block, row: _set_third_entry(block, row, 0, 0x33800000)),
     (121, "an entry without mass", _zero_entry),
     (122, "a drafted token without mass", _zero_at_token),
     (123, "a drafted token that is not in the row", lambda block, row: block.token(row, (block.id(row, 1) + 1) % 90)),
@@ -119,6 +125,7 @@ _DYADIC: tuple[tuple[int, str, _Edit], ...] = (
     (125, "entries that claim padding", lambda block, row: block.entries(row, 3)),
     (126, "big-endian values", _big_endian),
 )
+"""Edits that make a row's distribution invalid, as (number, title, edit). `set_word` writes float32 bits."""
 for _number, _title, _edit in _DYADIC:
     for _last in (False, True):
         ROW.add(
@@ -131,7 +138,7 @@ for _number, _title, _edit in _DYADIC:
 
 
 def _exchange(block: EditableReply, row: int) -> None:
-    """Both values, exchanged."""
+    """Swap the probabilities of the two entries."""
     first = block.count(row, 0)
     block.set_count(row, 0, block.count(row, 1))
     block.set_count(row, 1, first)
@@ -167,6 +174,7 @@ _RECORDS: tuple[tuple[int, str, str, bool, _Edit], ...] = (
         lambda block, row: block.token(row, block.id(row, 0)),
     ),
 )
+"""Edits of a row's record, as (number, title, requirement, whether to recompute the CRC, edit)."""
 for _number, _title, _anchor, _seal, _edit in _RECORDS:
     for _last in (False, True):
         ROW.add(
@@ -198,7 +206,7 @@ def right(t: VerifierUnderTest) -> None:
 
 
 def split(reply: HonestReply) -> list[bytes]:
-    """The ROW cut into one ROW for each row."""
+    """Split a reply's ROW frame into one frame per row."""
     layout = layout_of(reply.row, reply.row.bodies[-1].entries)
     data = b"".join(reply.bodies)
     frames = []
@@ -341,7 +349,7 @@ for _number, _title, _anchor, _damage in _DAMAGED:
 
 
 def _other_row(reply: HonestReply, **changes: Any) -> bytes:
-    """A ROW with other, right rows and some fields changed: nothing of it may be used."""
+    """Encode a ROW with other valid drafts and some fields changed, which the verifier must not use."""
     block = opened(reply, 1000)
     for row in range(block.layout.depth):
         block.token(row, block.id(row, 0))
@@ -351,7 +359,7 @@ def _other_row(reply: HonestReply, **changes: Any) -> bytes:
 
 
 def _descriptor(changes: dict[str, Any], reply: HonestReply) -> Sequence[Buffer]:
-    """The Q descriptor changed."""
+    """Return the reply with a changed descriptor of its body Q, the probabilities."""
     *others, q = reply.row.bodies
     return [reply.with_row(bodies=(*others, replace(q, **changes))), reply.frames[1]]
 

@@ -1,7 +1,11 @@
-"""Conformance cases for verifiers (family STP, for STEP): what ends a round that is under way, and what must not.
+"""Conformance cases (family STP) for what ends a verifier's round, and what must not. Spec: SPEC.md 3.3, 7.4, 12.
 
-Errors by code, scope and key; slots that fail beside others; replies that come late in their deadline. Spec: SPEC.md
-3.3, 7.4, 12.
+In a *round*, the verifier's STEP asks for drafts and awaits the reply until a deadline. An ERROR names a round by its
+*key* (slot, generation, round), and its *scope* says how much it ends. A failed slot starts a new generation. These
+cases send such errors, fail one slot beside another, and reply late.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the drafter through
+`t`, which fails the case on any invalid frame. `t.serves` requires that a valid round of drafts is committed.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,7 +31,7 @@ def _expect(found: VerifierRoundOutcome, *allowed: VerifierRoundOutcome) -> None
 
 
 def _harmless(make: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
-    """Frames that end nothing: the right reply after them is used."""
+    """Send the frames of ``make``, which must end nothing, and require that the valid reply after them is used."""
     t.peer.connect()
     for _ in range(3):
         t.serves()

@@ -1,7 +1,12 @@
-"""TOK for verifiers that send no taps: the version that they ask for, their tokens, and what they make of fillers.
+"""Conformance cases (family TOK) for verifiers that send token ids in place of hidden states. Spec: SPEC.md 7.10.
 
-The books refuse a body, an id or a digest that is wrong, so most cases only have to bring a situation about. A verifier
-whose HELLO names taps is UNSUPPORTED here. Spec: SPEC.md 7.10.
+This needs wire version 2.1. A verifier whose HELLO names *taps* (hidden states) is skipped. A *digest* is a running
+hash of the committed tokens, which starts from a *scope*, the salt of the prefix cache. A *filler* is a padding row
+after a drafter has stopped early.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the drafter through
+`t`, which fails the case on any invalid frame. `t.serves` requires that a valid round of drafts is committed. So most
+scripts only have to create a situation.
 """
 
 from collections.abc import Sequence

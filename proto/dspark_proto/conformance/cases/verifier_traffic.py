@@ -1,6 +1,10 @@
-"""TRN and TMO for verifiers: frames that come again, at once, too early or too late, and what counts as life.
+"""Conformance cases for a verifier that gets frames twice, in bursts, too early or too late.
 
-Spec: SPEC.md 3, 8, 11, 14.
+Family TRN covers the transport, and TMO what counts as a drafter's sign of life. The handshake is HELLO and ACCEPT, and
+a reply is the two frames ROW and COMPLETION. Spec: SPEC.md 3, 8, 11, 14.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the drafter through
+`t`, which fails the case on any invalid frame. `t.serves` requires that a valid round of drafts is committed.
 """
 
 from collections.abc import Sequence
@@ -19,11 +23,11 @@ TRN = CaseFamily("TRN", Role.VERIFIER)
 TMO = CaseFamily("TMO", Role.VERIFIER)
 E = ErrorCode
 _BURST = 150
-"""More frames than a part of a ZeroMQ message, or a small queue, can take; fewer than any high-water mark here."""
+"""The frames of a burst: more than a ZeroMQ message or a small queue holds, but below every high-water mark."""
 
 
 def _serves_on(accept: Accept, t: VerifierUnderTest, rounds: int) -> None:
-    """Rounds on the connection of ``accept``, with no other HELLO."""
+    """Run rounds, and require that the verifier stays on the connection of ``accept``."""
     t.serves()
     for _ in range(rounds):
         t.accepts(lambda reply: reply.frames)
@@ -101,7 +105,7 @@ def burst(t: VerifierUnderTest) -> None:
 
 @TRN.case(109, "everything that was sent comes again", "REQ-GEN-2", bug="keys that are compared in part")
 def replayed(t: VerifierUnderTest) -> None:
-    """Replies of six rounds, of every slot, in the middle of another round."""
+    """Replay the replies of six earlier rounds, of all slots, around another round's ROW."""
     sent: list[Buffer] = []
 
     def keeps(reply: HonestReply) -> Sequence[Buffer]:
@@ -117,7 +121,7 @@ def replayed(t: VerifierUnderTest) -> None:
 
 @TMO.case(106, "replies without any PONG", "REQ-PNG-2", bug="life that is inferred from PONG only")
 def no_pongs(t: VerifierUnderTest) -> None:
-    """Every usable frame is a sign of life."""
+    """Every frame with a valid header must count as a sign of life."""
     t.peer.answers_pings = False
     t.peer.connect(heartbeat_ms=t.paced(50))
     serial = None if t.peer.hello is None else t.peer.hello.serial
@@ -141,7 +145,7 @@ def no_pongs(t: VerifierUnderTest) -> None:
     tags=("slow",),
 )
 def late_pong(t: VerifierUnderTest) -> None:
-    """No round is answered meanwhile: the PONG is the first frame since the PING."""
+    """No round is answered meanwhile, so the PONG is the first frame after the PING."""
     step_ms = min(t.paced(1000), (t.peer.hello or t.peer.await_hello()).step_deadline_ms)
     accept = t.peer.connect(heartbeat_ms=max(1, step_ms // 4), step_deadline_ms=step_ms)
     item = t.await_step()

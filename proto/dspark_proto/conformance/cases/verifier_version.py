@@ -1,6 +1,11 @@
-"""VER for verifiers that speak version 1 too: when they may ask for it, and what its rounds look like.
+"""Conformance cases (family VER) for verifiers that can fall back to wire version 1. Spec: SPEC.md 6, 7.9, 16.
 
-A verifier without version 1 is UNSUPPORTED by all but two. Spec: SPEC.md 6, 7.9, 16.
+Version 1 allows only the greedy *lane* (acceptance rule). Its replies hold a 16-byte *record* with each drafted token,
+and no distributions. A verifier may ask for it only after a REJECT with BAD_VERSION. All cases but two are skipped for
+a verifier without version 1.
+
+Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the drafter through
+`t`, which fails the case on any invalid frame. `t.serves` requires that a valid round of drafts is committed.
 """
 
 from collections.abc import Callable, Sequence
@@ -40,7 +45,7 @@ def _reject(t: VerifierUnderTest, code: ErrorCode) -> None:
 
 
 def _version_one(t: VerifierUnderTest) -> Hello:
-    """The HELLO of version 1 that follows a refusal of version 2."""
+    """Reject version 2, and return the HELLO of version 1 that follows."""
     _reject(t, E.BAD_VERSION)
     try:
         hello = t.peer.await_hello(t.facts.deadline_ms)
@@ -87,28 +92,28 @@ def _refused(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderT
 
 
 def _as_sparse(reply: HonestReply) -> Sequence[Buffer]:
-    """The same tokens with ids and counts, all checksums right."""
+    """Re-encode a version 1 reply with the token ids and probabilities of version 2. Checksums stay valid."""
     layout = ReplyLayout(reply.row.depth, 1)
     records = reply.bodies[0]
     tokens = [int.from_bytes(records[at : at + 4], "little") for at in range(0, len(records), 16)]
     packed = pack([one_hot(token) for token in tokens], 1, 0)
     block = EditableReply(bytearray(records + packed.ids + packed.q), layout, 0)
     block.seal()
-    return _retold(reply, block, Representation.SPARSE)
+    return _reencoded(reply, block, Representation.SPARSE)
 
 
 def as_tokens(reply: HonestReply) -> Sequence[Buffer]:
-    """The records of a reply alone, all checksums right."""
+    """Re-encode a reply with only its records, as in version 1. Checksums stay valid."""
     layout = ReplyLayout(reply.row.depth, 1, tokens_only=True)
     block = EditableReply(bytearray(reply.bodies[0]), layout, 0)
     for row in range(layout.depth):
         block.entries(row, 1)
     block.seal()
-    return _retold(reply, block, Representation.TOKENS)
+    return _reencoded(reply, block, Representation.TOKENS)
 
 
-def _retold(reply: HonestReply, block: EditableReply, representation: Representation) -> Sequence[Buffer]:
-    """A reply of another representation."""
+def _reencoded(reply: HonestReply, block: EditableReply, representation: Representation) -> Sequence[Buffer]:
+    """Encode ``block`` as a reply in the given representation."""
     kind = reply.row.bodies[0].checksum_kind
     layout = block.layout
     parts = [bytes(block.data[start : start + length]) for start, length in layout.spans(0, layout.depth)]
