@@ -1,15 +1,18 @@
-"""Follows vLLM's requests with a drafting client, on the host of rank 0.
+"""Mirrors vLLM's running requests on dspark's remote draft workers, and gets their drafts. It runs on rank 0's host.
 
-vLLM calls from one thread, and only while it has work; another thread keeps the links alive meanwhile, and a lock makes
+*Taps* are the target's hidden states that a drafter reads, and the *tap memory* caches them on the host. A *lease* is a
+request's slot and context on a worker. A request without drafts gets *fillers*, dummy drafts that vLLM verifies too.
+
+vLLM calls from one thread, and only while it has work. Another thread keeps the links alive meanwhile, and a lock makes
 them take turns. An exception for one request ends that request's drafting and nothing else.
 
 A prompt with more than 256 positions' taps to send gets fillers until they have arrived, so that it delays neither its
 own first token nor other requests. After a prefix hit or a preemption, the taps come from the tap memory. If they are
 gone, the drafter's context begins after the cached part. A draft model gets all tokens instead.
 
-In the stage `vllm_host`, vLLM schedules, prepares and launches its next step. Asynchronous scheduling cannot hide that
-while the plugin waits for drafts on the host. It is counted only after a step that waited for drafts, and only if one
-of that step's requests goes on, which leaves out an idle server's time.
+The latency metric's stage `vllm_host` is the time in which vLLM schedules, prepares and launches its next step.
+Asynchronous scheduling cannot hide that while the plugin waits for drafts on the host. It is counted only after a step
+that waited for drafts, and only if one of that step's requests goes on, which leaves out an idle server's time.
 """
 
 import logging
@@ -33,7 +36,7 @@ from dspark_vllm.requests import PrefixOwners, TrackedRequest, VllmStepResults, 
 
 logger = logging.getLogger(__name__)
 
-PUMP_S = 0.1
+HEARTBEAT_POLL_S = 0.1
 TAPS_BEFORE_ROUND = 256
 """The limit on prompt taps sent to a worker before a round, which has to wait for them."""
 TAPS_AFTER_ROUND = 512
@@ -43,9 +46,12 @@ TAPS_AFTER_ROUND = 512
 class BatchDrafter:
     """Gets drafts for vLLM's running batch.
 
-    `running` is vLLM's own table of slots by request id. `history` returns a slot's tokens between two positions. With
-    `rows`, proposals carry their draft distributions. `largest` is the largest batch that vLLM wants drafts for.
-    `shared_from` is passed to `PrefixOwners`. `tell_up` is told whether a worker is up, whenever that may have changed.
+    - `running` is vLLM's own table of slots by request id.
+    - `history` returns a slot's tokens between two positions.
+    - With `rows`, proposals carry their draft distributions.
+    - `largest` is the largest batch that vLLM wants drafts for.
+    - `shared_from` is the shortest prefix hit, in tokens, that is known to come from another request.
+    - `tell_up` is told whether a worker is up, whenever that may have changed.
     """
 
     def __init__(
@@ -72,7 +78,7 @@ class BatchDrafter:
         self._owners = PrefixOwners(shared_from)
         self._tally = StepTally()
         self._reporter = LinkReporter(metrics)
-        self._verdicts: list[tuple[int, int, int]] = []  # drafts asked for, rows kept, rows rejected
+        self._verdicts: list[tuple[int, int, int]] = []  # per proposal: drafts made, tokens kept, drafts rejected
         self._lock = threading.Lock()
 
     @property
@@ -80,7 +86,7 @@ class BatchDrafter:
         return self._client.link.up
 
     def add(self, slot: int, data: Any) -> None:
-        """A new or resumed request has the slot. `data` is vLLM's `NewRequestData`."""
+        """Start tracking a new or resumed request in `slot`. `data` is vLLM's `NewRequestData`."""
         with self._lock, self._contained():
             self._remove(slot)
             if (request := new_request(data, self._rows, self._client.drafter.draft_temperature)) is None:
@@ -96,7 +102,7 @@ class BatchDrafter:
                 self._client.context(self._lease(slot, request), send=True)
 
     def finish(self, ids: Collection[str]) -> None:
-        """These requests have ended or were aborted."""
+        """Release the requests that have ended or were aborted."""
         with self._lock, self._contained():
             for slot in self.slots_of(ids):
                 self._remove(slot)
@@ -118,7 +124,7 @@ class BatchDrafter:
         return True
 
     def step(self, computed: VllmStepResults, depth: int, left_out: Collection[int] = ()) -> RoundProposals:
-        """Take in what the target has computed, except for the slots `left_out`, and wait for the next drafts."""
+        """Process a step's results, except for the slots `left_out`, and wait for up to `depth` drafts per request."""
         with self._lock:
             started = time.perf_counter()
             client = self._client
@@ -139,7 +145,7 @@ class BatchDrafter:
                     tally.target_only["discarded"] += 1
                 elif proposal.tokens:
                     self._requests[slot].drafts = proposal.tokens
-                else:  # a draft model that is still prefilling; there will be no verdict to count
+                else:  # a draft model is still prefilling, so nothing will be verified
                     tally.asked(0)
             tally.audits_passed += answers.audits_passed
             tally.audits_failed += answers.audits_failed
@@ -161,7 +167,7 @@ class BatchDrafter:
         self._metrics.record_stages({"vllm_host": seconds})
 
     def publish(self) -> None:
-        """Bring the metrics up to date. Steps only take notes, since every microsecond of theirs idles the GPUs."""
+        """Update the metrics. Steps only take notes, since every microsecond that they spend idles the GPUs."""
         with self._lock, self._contained():
             tally = self._tally
             self._tally = StepTally()
@@ -186,11 +192,11 @@ class BatchDrafter:
 
     @contextmanager
     def heartbeats(self, watch: Callable[[Sequence[WorkerStatus]], None]) -> Iterator[None]:
-        """Meanwhile a thread sends PINGs, reconnects, publishes the metrics, and shows `watch` the workers."""
+        """Run a thread that sends PINGs, reconnects, publishes metrics, and passes the workers' status to `watch`."""
         stop = threading.Event()
 
         def run() -> None:
-            while not stop.wait(PUMP_S):
+            while not stop.wait(HEARTBEAT_POLL_S):
                 with self._lock, self._contained():
                     self._client.link.pump()
                     self._tell_up(self.up)
@@ -209,12 +215,12 @@ class BatchDrafter:
     def _asks(
         self, computed: VllmStepResults, depth: int, left_out: Collection[int]
     ) -> tuple[list[Ask], list[tuple[DraftLease, int]]]:
-        """What to ask for, and the leases that are in the middle of a prompt, each with the length of its chunk."""
+        """Return what to ask the workers for, and each lease that is still in its prompt, with its chunk's length."""
         asks = []
         chunks = []
         slots, starts, sampled, rejected, ids, positions, anchors, skipped, _ = computed
         firsts = [positions[start] for start in starts[:-1]]
-        # By position: a request can hit a prefix that another one has computed in this same step.
+        # Go in order of position, since a request can hit a prefix that another request computes in this same step.
         for first, slot, start, end, ended, failed in sorted(
             zip(firsts, slots, starts, starts[1:], sampled, rejected, strict=False)
         ):
@@ -257,7 +263,7 @@ class BatchDrafter:
                 link.feed(lease)
 
     def _record_verdict(self, request: TrackedRequest, first: int, kept: list[int], rejected: int) -> int | None:
-        """Note the last proposal. Returns how many drafts it had accepted; None if fillers were accepted too."""
+        """Record how the last proposal fared. Return its accepted drafts, or None if fillers were accepted too."""
         if (drafts := request.drafts) is None:
             return None
         if first != len(request.tokens.ids) - 1:
@@ -302,7 +308,7 @@ class BatchDrafter:
         return request.lease
 
     def _find_preempted(self) -> set[int]:
-        """Return the slots whose requests vLLM has preempted, of which it does not tell."""
+        """Return the slots whose requests vLLM has preempted. vLLM does not tell a speculator about that."""
         return {slot for slot, request in self._requests.items() if self._running.get(request.id) != slot}
 
     def _cache_last_taps(self, computed: VllmStepResults, preempted_slots: set[int]) -> None:

@@ -1,4 +1,7 @@
-"""What vLLM must know of the methods before there is a speculator. Every process of a server imports it.
+"""Registers the plugin's speculative methods with vLLM's configuration. Every process of a server imports it.
+
+`dspark_remote` gets drafts from dspark's workers, and `dspark_record` records vLLM's own drafter for comparison. *Taps*
+are the target's hidden states that a drafter reads, which vLLM calls auxiliary hidden states.
 
 Pipeline parallelism needs asynchronous scheduling. Without it, vLLM would schedule drafts before the token that they
 follow, and hang.
@@ -21,7 +24,7 @@ from dspark_vllm.tap_plan import declare_tail
 
 logger = logging.getLogger(__name__)
 
-# vLLM gives handlers and a level to its own logger only.
+# vLLM configures only its own logger, so dspark's loggers become its children.
 for _root in ("dspark", "dspark_proto", "dspark_spark", "dspark_vllm"):
     logging.getLogger(_root).parent = logging.getLogger("vllm")
 
@@ -29,24 +32,26 @@ outage.patch_vllm(Scheduler, VllmConfig)
 
 
 class RemoteConfig(SpeculatorConfig):
+    """The configuration of the method `dspark_remote`."""
+
     speculator_class = "dspark_vllm.speculator.RemoteSpeculator"
     supported_options = frozenset({"speculator_options"})
     adaptive_verification_uses_draft_logits = False
-    # `uses_target_hidden_states` stays false for an MTP head too. With it, vLLM would put the embedding on the last
-    # pipeline stage for a drafter that is not there, and some models would hand over their streams before the norm.
+    # `uses_target_hidden_states` stays false, even for an MTP head. Otherwise vLLM would put the embedding on the last
+    # pipeline stage for a drafter that is not there, and some models would return hidden states before the final norm.
 
     @classmethod
     def configure(cls, spec: Any) -> None:
-        """Runs in the front end, before the model loads and before the other processes start."""
+        """Validate the options and complete `spec`. This runs in the front end, before any other process starts."""
         versions.check(vllm.__version__)
         versions.check_target(vllm.__version__, spec.target_model_config.architectures)
         versions.warn_of_lossy_sampler(spec.rejection_sample_method)
         super().configure(spec)
         if spec.target_parallel_config.pipeline_parallel_size > 1:
-            spec.method = METHOD  # vLLM clears a plugin's, and then asserts that there is one to pass taps on
+            spec.method = METHOD  # vLLM clears a plugin's method, but needs one to pass taps between stages
         pair = find_pair(spec, logger.info)
         drafter = pair.drafter
-        spec.num_speculative_tokens = drafter.depth  # for so many drafts, a recurrent layer reserves states too
+        spec.num_speculative_tokens = drafter.depth  # recurrent layers also reserve states for this many drafts
         if spec.num_speculative_tokens_per_batch_size is None:
             plan = load.schedule(pair.options.slots, load.batches_at_once(spec.target_parallel_config), drafter.depth)
             spec.num_speculative_tokens_per_batch_size = plan
@@ -68,6 +73,8 @@ class RemoteConfig(SpeculatorConfig):
 
 
 class RecordConfig(DSparkSpeculatorConfig):
+    """The configuration of the method `dspark_record`."""
+
     speculator_class = "dspark_vllm.own_drafter.RecordedSpeculator"
     supported_options = DSparkSpeculatorConfig.supported_options | {"speculator_options"}
 

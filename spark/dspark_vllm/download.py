@@ -1,4 +1,8 @@
-"""What a step has computed, brought to the host. Starting does not wait for the device."""
+"""Copies the results of a vLLM step to the host, from where they are sent to dspark's draft workers.
+
+The results are the sampled tokens and the *taps*, which are the target's hidden states that a drafter reads. A *row* is
+one token of the batch. Starting a copy does not wait for the device.
+"""
 
 from collections.abc import Sequence
 from typing import Any
@@ -11,7 +15,7 @@ from dspark_proto.limits import DEPTH_MAX
 from dspark_vllm.requests import VllmStepResults
 
 TAILS_BYTES = 16 << 20
-"""What a discrete GPU pins at the start if only the ends of prompts travel. A step that ends many takes more."""
+"""The most memory that a discrete GPU pins at start-up if only the ends of prompts are copied. It can grow later."""
 
 
 class StepDownload:
@@ -52,16 +56,17 @@ class StepDownload:
         self._spans: list[tuple[int, int]] = []
 
     def dummy_run(self, taps: Sequence[Tensor], slots: int) -> None:
-        """Take the memory that a step with these taps will take: on the device, only that for a conversion to bf16."""
+        """Allocate what a step with these taps will need. On the device, that is only a conversion to bf16."""
         if self.copies and taps and len(taps[0]) > self._dummy_run_tokens and not self.under_way:
             self._dummy_run_tokens = rows = len(taps[0])
             converted = [tap.bfloat16() for tap in taps]
             row_bytes = sum(tap.nbytes for tap in converted) // rows
+            # `start` copies up to six tensors of numbers, none of them wider than int64.
             number_bytes = aligned_bytes(*[8 * max(rows, slots + 1)] * 6)
             if self._draft_window is None:
                 self._reserve(number_bytes + aligned_bytes(*[tap.nbytes for tap in converted]))
                 return
-            # A request brings the end of its prompt, or a round's rows. Each run of rows is aligned on its own.
+            # A request needs the end of its prompt, or its drafts' rows. Each run of rows is aligned separately.
             tapped_rows = min(rows, slots * max(self._draft_window, DEPTH_MAX + 1))
             largest_bytes = number_bytes + tapped_rows * row_bytes + (slots + 1) * len(taps) * ALIGNMENT
             self._reserve(largest_bytes if self._unified_memory else min(largest_bytes, TAILS_BYTES))
@@ -123,7 +128,7 @@ class StepDownload:
         self._spans.append((first, starts[-1]))
 
     def _reserve(self, size: int) -> None:
-        """torch pins memory in powers of two."""
+        """Grow the pinned buffer to `size` bytes, rounded up to a power of two as torch would do anyway."""
         if size > self._size:
             size = 1 << (size - 1).bit_length()
             self._staging = DeviceStaging(self._staging.device, down=size)

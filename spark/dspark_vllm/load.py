@@ -1,11 +1,11 @@
-"""How large a batch gets drafts.
+"""Decides up to which batch size vLLM gets drafts from dspark's workers, which have `worker_slots` slots in all.
 
-vLLM verifies as many rows for a request without drafts as for one with them, and only its scheduler can turn drafts
-off, for a whole batch. So the scheduler is told to do that for every batch that the workers have no room for.
+A request without drafts gets *fillers*, dummy drafts that cost as much to verify. Only vLLM's scheduler can turn drafts
+off, and only for a whole batch. So it is told to do that for every batch that the workers have no room for.
 
-In a batch of up to twice `worker_slots`, the workers get each step's taps one step late, while the GPU computes. In a
-larger one, no taps are copied and nothing is waited for. The plugin then resumes only when the batch has shrunk to 1.5
-times `worker_slots`, and a drafter that reads taps begins the running requests' contexts anew.
+In a batch of up to twice `worker_slots`, the workers still get each step's hidden states (*taps*), one step late, while
+the GPU computes. In a larger batch the plugin *pauses*: it copies no taps and waits for nothing. It resumes only when
+the batch has shrunk to 1.5 times `worker_slots`, and a drafter that reads taps then begins each context anew.
 """
 
 import logging
@@ -26,21 +26,25 @@ RESUME_AT = 1.5
 """The multiple at which a paused plugin resumes."""
 
 Schedule = Sequence[tuple[int, int, int]]
-"""vLLM's `num_speculative_tokens_per_batch_size`: smallest batch, largest batch, drafts. The last entry has no end."""
+"""The type of vLLM's `num_speculative_tokens_per_batch_size`: (smallest batch, largest batch, drafts).
+
+The last entry applies to all larger batches too.
+"""
 
 
 def batches_at_once(parallel: Any) -> int:
-    """How many batches share the workers. `parallel` is vLLM's `ParallelConfig`."""
+    """Return how many concurrent batches share the workers. `parallel` is vLLM's `ParallelConfig`."""
     return int(parallel.data_parallel_size * parallel.pipeline_parallel_size)
 
 
 def schedule(worker_slots: int, batches: int, depth: int) -> Schedule:
+    """Return a schedule with `depth` drafts for batches that fit their share of the slots, and none for larger ones."""
     largest = max(1, worker_slots // batches)
     return [(1, largest, depth), (largest + 1, largest + 1, 0)]
 
 
 def largest_drafted(plan: Schedule | None) -> float:
-    """The largest batch that gets drafts; infinite where every batch does."""
+    """Return the largest batch that gets drafts, or infinity if every batch does."""
     largest = math.inf
     for smallest, _, depth in sorted(plan or (), reverse=True):
         if depth:
@@ -57,6 +61,7 @@ class LoadPause:
         self.is_paused = False
 
     def during(self, requests: int) -> bool:
+        """Return whether the plugin pauses during a step with this many requests."""
         self.is_paused = requests > self.largest * (RESUME_AT if self.is_paused else PAUSE_ABOVE)
         return self.is_paused
 

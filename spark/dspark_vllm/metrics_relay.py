@@ -1,7 +1,7 @@
-"""Brings the plugin's series from the process that drafts into the `/metrics` of vLLM's front end.
+"""Relays the plugin's Prometheus series from the process that drafts into the `/metrics` of vLLM's front end.
 
-vLLM has no channel for that. The front end makes a private directory, which its children find in their environment;
-each engine listens there on a Unix socket, and a scrape reads them all.
+vLLM has no channel for that. So the front end creates a private directory, and passes its path to its children in the
+environment. Each engine listens there on a Unix socket, and a scrape reads them all.
 """
 
 import atexit
@@ -29,6 +29,7 @@ from dspark_vllm.options import PluginOptions
 logger = logging.getLogger(__name__)
 
 DIRECTORY = "DSPARK_VLLM_METRICS"
+"""The environment variable that holds the private directory's path."""
 SCRAPE_S = 2.0
 _DRAFTING = (
     "spec_decode",
@@ -44,11 +45,14 @@ _DRAFTING = (
     "generation_bumps",
     "wire",
 )
-"""How the names of series on drafting begin. vLLM counts requests and tokens itself."""
+"""The name prefixes of dspark's series on drafting. vLLM counts requests and tokens itself."""
 
 
 class DraftingSeries(Collector):
-    """The series of one engine, with the label `engine` like vLLM's."""
+    """The series of one engine, with the label `engine` like vLLM's.
+
+    `contexts` is the host's cache of *taps*, the target's hidden states, or None if the drafter reads none.
+    """
 
     def __init__(self, metrics: ServerMetrics, contexts: KeptContexts | None, engine: int) -> None:
         self._metrics = metrics
@@ -99,7 +103,7 @@ def _scrape(path: Path) -> list[Metric]:
 
 
 def collect_here() -> None:
-    """Make this process the front end, unless a parent is."""
+    """Create the directory and collect the engines' series in this process, unless a parent process does."""
     if DIRECTORY not in os.environ:
         directory = os.environ[DIRECTORY] = tempfile.mkdtemp(prefix="dspark-")
         atexit.register(shutil.rmtree, directory, ignore_errors=True)
@@ -108,7 +112,10 @@ def collect_here() -> None:
 
 @contextmanager
 def offered(series: DraftingSeries, options: PluginOptions) -> Iterator[None]:
-    """Answer the front end, and HTTP on `metrics_port` plus the engine's number. Raises UserError for that port."""
+    """Serve the series to the front end, and over HTTP on `metrics_port` plus the engine's index, if that is set.
+
+    Raises UserError if that port cannot be bound.
+    """
     registry = CollectorRegistry()
     registry.register(series)
 

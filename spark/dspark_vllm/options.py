@@ -1,4 +1,8 @@
-"""`speculator_options`. Those that `dspark spark` has too carry the names of its options."""
+"""Parses and validates `speculator_options`, the plugin's part of vLLM's `--speculative-config`.
+
+They say which of dspark's draft workers to use, and how to protect the link to them. An option that `dspark spark`
+(dspark's own verifier) has too carries the same name there.
+"""
 
 import difflib
 import re
@@ -20,6 +24,7 @@ from dspark_spark.drafting import workers_file
 
 File = Annotated[Path, AfterValidator(Path.expanduser)]
 _TOGETHER = (("curve_secret_key", "curve_server_key"), ("tls_ca", "tls_certificate", "tls_key"))
+"""The groups of options that must be given together or not at all."""
 Address = Annotated[str, AfterValidator(completed)]
 
 
@@ -68,7 +73,10 @@ class PluginOptions(BaseModel):
         return Security(self.secret_file, curve, tls, self.private_network)
 
     def check_files(self) -> None:
-        """Apart from `parse`, since only the machine that talks to the workers needs the files. Raises UserError."""
+        """Check that the named files are usable. Raises UserError.
+
+        This is separate from `parse`, since only the machine that talks to the workers needs the files.
+        """
         readers = {
             "secret_file": read_secret,
             "curve_secret_key": read_secret_key,
@@ -122,7 +130,7 @@ def parse(raw: Mapping[str, Any] | None) -> PluginOptions:
 
 @contextmanager
 def field_names() -> Iterator[None]:
-    """Errors of code that the command line shares begin with its options; here they get the field's name."""
+    """Reword a UserError that begins with a command-line option, so that it names the field of the same name."""
     try:
         yield
     except UserError as error:

@@ -1,10 +1,12 @@
-"""While no worker is up, vLLM's scheduler asks for no drafts, and so no filler is verified.
+"""Makes vLLM's scheduler ask for no drafts during an *outage*, which is while none of dspark's workers is up.
 
-The scheduler runs in another process than the speculator, and vLLM has no way back to it. So the speculator keeps a
-file in the server's private directory for as long as the outage lasts. Nor can a method name a scheduler, so two of
-vLLM's methods are wrapped; for any other speculative method they do what they did.
+Otherwise vLLM would waste time verifying *fillers*, the dummy drafts that stand in for missing ones.
 
-The plugin has vLLM capture CUDA graphs for steps without drafts, so that such steps can run while no worker is up.
+The scheduler runs in another process than the speculator, and vLLM has no channel back to it. So the speculator keeps a
+flag file in the server's private directory for as long as the outage lasts. A speculative method cannot name its own
+scheduler either, so two of vLLM's methods are wrapped. They are unchanged for any other speculative method.
+
+The plugin has vLLM capture CUDA graphs for steps without drafts, so that such steps can run during an outage.
 """
 
 import logging
@@ -48,7 +50,10 @@ class OutageFlag:
 
 
 def _is_ours(vllm_config: Any) -> bool:
-    """Return whether the patches apply. They need drafts by batch size, or engines in lockstep would disagree."""
+    """Return whether the patches apply.
+
+    They need a schedule of drafts by batch size. Without one, engines that run in lockstep would disagree.
+    """
     spec = vllm_config.speculative_config
     return spec is not None and spec.custom_method == METHOD and bool(spec.num_speculative_tokens_per_batch_size)
 
@@ -82,8 +87,11 @@ def _patch_scheduler(scheduler: Any) -> None:
 
 
 def _patch_graphs(config: Any) -> None:
-    """vLLM captures CUDA graphs only for the numbers of drafts that some batch size gets, and a step without a graph
-    would cost more than its fillers."""
+    """Make vLLM capture CUDA graphs for steps without drafts, at every batch size.
+
+    It captures only the numbers of drafts that some batch size gets. A step without a graph would cost more than its
+    fillers.
+    """
     lengths = config.get_decode_cudagraph_query_lens
 
     @wraps(lengths)

@@ -1,4 +1,8 @@
-"""Resolves vLLM's speculative configuration to the target and the drafter, as workers know them."""
+"""Resolves vLLM's speculative configuration to the target and the drafter, as dspark's draft workers know them.
+
+The plugin loads no weights of either model: the target's *outline* is its configuration and identity. *Taps* are the
+target's hidden states that the drafter reads. FINAL_NORM stands for the tap after the final norm.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -14,17 +18,20 @@ from dspark.targets.outline import TargetOutline, open_outline
 from dspark_vllm.options import PluginOptions, field_names, parse
 
 _OTHERWISE = '"drafter" in speculator_options (prompt lookup needs no worker: it is vLLM\'s own "method": "ngram")'
+"""The end of the error message for a target that has no default drafter."""
 
 
 @dataclass(frozen=True, slots=True)
 class PluginModelPair:
+    """The plugin's options, and the target and the drafter that they select."""
+
     options: PluginOptions
     target: TargetOutline
     drafter: ResolvedDrafter
 
     @property
     def aux_layers(self) -> list[int]:
-        """The layers that vLLM must give out, counted as it does: the embedding is layer 0."""
+        """The auxiliary hidden states that vLLM must return, in its numbering, where the embedding is layer 0."""
         return [layer + 1 for layer in self.drafter.config.target_layer_ids if layer != FINAL_NORM]
 
     def taps(self, aux: Sequence[Tensor] | None, normed: Tensor) -> Sequence[Tensor]:

@@ -1,14 +1,15 @@
-"""A step on the device: rank 0 copies the batch to the host and gets drafts, then broadcasts them to all ranks.
+"""Turns the drafts of dspark's remote workers into the tensors that vLLM expects from a speculator, on every rank.
 
-A missing draft is replaced by a filler: token 0, with a draft distribution q that is certain of it. vLLM verifies it
-like any draft, so the output distribution is unchanged. Rank 0 reaches the broadcast whatever fails, because the other
-ranks wait there.
+Rank 0 copies the step's tokens and *taps* (the hidden states that the drafter reads) to the host, gets the drafts, and
+broadcasts them. It reaches the broadcast whatever fails, because the other ranks wait there.
 
-Once the host has waited for a step, the GPUs idle until vLLM launches the next one. So whatever no draft depends on is
-deferred to the next call of `propose`, which comes after that launch.
+A missing draft is replaced by a *filler*: token 0, with a draft distribution q that is certain of it. vLLM verifies it
+like any draft, so the output distribution is unchanged.
 
-So a prefill chunk's taps are stored and sent during the next step, and a step in which no request decodes does not wait
-for the GPUs at all. A step in which a prompt ends stores all its taps at once, because the first drafts need them.
+Once the host has waited for a step, the GPUs idle until vLLM launches the next step. So whatever no draft depends on is
+deferred to the next call of `propose`, which comes after that launch. A prefill chunk's taps are thus stored and sent
+during the next step, and a step in which no request decodes does not wait for the GPUs at all. A step in which a prompt
+ends stores all its taps at once, because the first drafts need them.
 """
 
 import math
@@ -26,10 +27,14 @@ from dspark_vllm.download import StepDownload
 from dspark_vllm.requests import VllmStepResults
 
 _ONE = int(np.float32(1).view(np.int32))
+"""The bits of the float32 1.0, as an int32."""
 
 
 class _DeferredChunks(NamedTuple):
-    """A downloaded step whose `rounds` have been taken in, and whose prefill `chunks` have not. Both hold slots."""
+    """A downloaded step that is only partly processed.
+
+    `rounds` are the slots that decode, which are done. `chunks` are the slots of prefill chunks, which are not.
+    """
 
     computed: VllmStepResults
     rounds: set[int]
@@ -68,7 +73,7 @@ class Proposer:
         self._support = support = 0 if logits is None else support
         self._download = StepDownload(device, draft_window, uneven=adaptive, unified_memory=unified_memory)
         self._deferred: _DeferredChunks | None = None
-        self._drafted_slots: set[int] = set()  # of the last step, if the host waited for it
+        self._drafted_slots: set[int] = set()  # the last step's slots, if the host waited for that step
         self._returned_s = 0.0
         self.confidences = torch.zeros(slots, depth, dtype=torch.float32, device=device) if adaptive else None
         filler_words = [0] * (1 + support) + [_ONE] * support
@@ -113,7 +118,8 @@ class Proposer:
     ) -> Tensor:
         """Return drafts [requests, depth] for vLLM's `InputBatch`. `last_sampled` and `temperature` are by slot.
 
-        The host waits for the device only if a request can get drafts. Any other step is taken in during the next one.
+        The host waits for the device only if a request can get drafts. Any other step is processed during the next
+        step.
         """
         count = batch.num_reqs
         drafter = self.drafter
@@ -131,7 +137,7 @@ class Proposer:
                         drafted = True
             except Exception:
                 drafter.failed()
-        if not depth:  # all ranks know it, and vLLM reads neither these drafts nor their q
+        if not depth:  # all ranks know the depth, and vLLM reads neither these drafts nor their q
             return self.fillers(count)
         drafts = self._share_drafts(batch, temperature, drafted)
         self._returned_s = time.perf_counter()
@@ -179,7 +185,7 @@ class Proposer:
             self._catch_up(drafter)
 
     def _catch_up(self, drafter: BatchDrafter) -> None:
-        """Take in what the last step has deferred. That frees the download's buffer for the next step."""
+        """Process what the last step has deferred. That frees the download's buffer for the next step."""
         deferred = self._deferred
         self._deferred = None
         try:
@@ -250,7 +256,7 @@ class SparseLogits:
         logits[..., 0] = 0.0
 
     def replace(self, slots: Tensor, ids: Tensor, q: Tensor, temperature: Tensor) -> None:
-        """vLLM divides by the request's temperature before its softmax, so the logits are T ln q."""
+        """Replace these slots' rows. vLLM divides by the temperature T before its softmax, so the logits are T ln q."""
         places = self._row_starts.index_select(0, slots) + ids
         logits = q.log().mul_(temperature.index_select(0, slots).view(-1, 1, 1))
         self._flat.index_fill_(0, self._written.index_select(0, slots).view(-1), -math.inf)

@@ -1,4 +1,9 @@
-"""Follows vLLM's steps into a recording. It waits for the device in each, and does nothing once the file is full."""
+"""Records the inputs and drafts of vLLM's own drafter, so that `dspark check --replay` can compare a worker with it.
+
+The inputs are tokens and *taps*, the target's hidden states. A *round* is a step in which a request gets drafts after
+its *anchor*, the last sampled token. `recording` defines the file. The recorder waits for the device in every step, and
+does nothing once the file is full.
+"""
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
@@ -24,6 +29,8 @@ MAX_ROUNDS = 1000
 
 @dataclass(slots=True)
 class _Followed:
+    """A request that is being recorded: its `number` in the file, and the tokens that vLLM has `computed` for it."""
+
     number: int
     computed: int = 0
 
@@ -36,7 +43,10 @@ def file_of(options: Mapping[str, Any] | None) -> Path:
 
 
 class Recorder:
-    """Records vLLM's steps. `uneven` is passed to `StepDownload`. Raises UserError if the file cannot be created."""
+    """Records vLLM's steps. Raises UserError if the file cannot be created.
+
+    `uneven` says that vLLM verifies adaptively, which `StepDownload` must know.
+    """
 
     def __init__(self, path: Path, device: torch.device, *, uneven: bool = False) -> None:
         try:
@@ -68,7 +78,10 @@ class Recorder:
         depth: int | None,
         draft: Callable[[], Tensor],
     ) -> Tensor:
-        """Run vLLM's drafter through `draft`; record its first `depth` drafts. `numbers` go to `StepDownload.start`."""
+        """Run vLLM's drafter through `draft`, and record its first `depth` drafts.
+
+        `numbers` are the tensors `sampled`, `rejected` and `anchors` of `StepDownload.start`.
+        """
         if self._writer is None or self._followed.keys().isdisjoint(batch.idx_mapping_np.tolist()):
             return draft()
         self._download.start(batch, taps, *numbers)

@@ -1,7 +1,8 @@
-"""The file in which vLLM's own drafter leaves its inputs and drafts, for `dspark check --replay`. It holds users' text.
+"""Reads and writes a recording of vLLM's own drafter, for `dspark check --replay`. The file holds users' text.
 
-After `MAGIC` come records, each with its length and CRC-32. The first is `RecordingHeader` as JSON. Each other is one
-request's step: five numbers, then tokens and drafts as int32, then the taps in bf16. All is little-endian.
+After `MAGIC` come records, each with its length and CRC-32. The first is `RecordingHeader` as JSON. Every other record
+is one request's step: the five numbers of `_STEP`, the tokens and drafts as int32, and the *taps* (the target's hidden
+states) in bf16. Everything is little-endian. The *anchor* is the last sampled token, which the drafts follow.
 """
 
 import json
@@ -25,11 +26,13 @@ LONGEST_TEXT = 1024
 """The limit on a recorded request's tokens, which fits into any worker's context."""
 NO_ANCHOR = -1
 _FRAME = struct.Struct("<II")
+"""A record's length and CRC-32."""
 _STEP = struct.Struct("<5i")
+"""A step's request number, first position, number of tokens, anchor, and number of drafts."""
 
 
 class RecordingHeader(NamedTuple):
-    """The tapped `layers`, as dspark counts them, and the `width` of one layer's tap."""
+    """The target's `layers` that the drafter reads, counted from 0, and the `width` of one layer's hidden state."""
 
     layers: list[int]
     width: int
@@ -53,7 +56,7 @@ class RecordedRequest:
 
 
 class RecordingWriter:
-    """Makes a file that only its owner can read, and never replaces one. Raises OSError."""
+    """Creates a recording that only its owner can read. It never replaces an existing file. Raises OSError."""
 
     def __init__(self, path: Path) -> None:
         self._file = os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
@@ -111,7 +114,7 @@ def _records(data: memoryview) -> Iterator[memoryview]:
 
 
 def _header(record: memoryview | None) -> RecordingHeader:
-    """A file has none before vLLM's first step."""
+    """Decode the header. A file has none before vLLM's first step, and then gets a placeholder."""
     header = RecordingHeader([0], 1) if record is None else RecordingHeader(**json.loads(bytes(record)))
     if not header.layers or any(type(one) is not int for one in (*header.layers, header.width)) or header.width < 1:
         raise ValueError("its header names no taps")

@@ -1,4 +1,9 @@
-"""What the plugin keeps of a vLLM request, and what a step tells it about one."""
+"""The plugin's state for each vLLM request, and the results of a vLLM step that update it.
+
+*Taps* are the target's hidden states that a drafter reads. A *lease* is a request's slot and context on a draft worker.
+A *lane* is an acceptance rule: RATIO is rejection sampling against the draft distribution q, MATCH verifies drafts
+without q, and GREEDY is for temperature 0.
+"""
 
 import hashlib
 import math
@@ -46,7 +51,7 @@ class VllmStepResults(NamedTuple):
 
 
 class CompactTokens(Sequence[int]):
-    """A text in 4 bytes a token, where a list of ints takes 40. A slice is a list, which is digested fastest."""
+    """A list of token ids in 4 bytes each, where a list of ints takes 40. A slice is a list, which hashes fastest."""
 
     def __init__(self, tokens: Sequence[int]) -> None:
         self.ids = array("i", tokens)
@@ -62,10 +67,14 @@ class CompactTokens(Sequence[int]):
 class TrackedRequest:
     """The plugin's state of one vLLM request.
 
-    `longest` is its maximum length in tokens, and `computed` the position at which its next step should begin. It has a
-    `lease` from its first step on, or from the start if the drafter reads no taps. `drafts` are those not yet verified.
-    `owner` comes from `PrefixOwners`, for a drafter that reads tokens. `seeded` says that it samples with the user's
-    seed, so another request may have the same random numbers. `text_start` is that of its lease.
+    - `longest` is its maximum length in tokens.
+    - `salt` keeps its cached taps apart from those of equal tokens under another adapter.
+    - `computed` is the position at which its next step should begin.
+    - `seeded` says that it samples with the user's seed, so another request may have the same random numbers.
+    - `owner` comes from `PrefixOwners`, for a drafter that reads tokens.
+    - `text_start` is the first position that the drafter may read, which hides the images before it.
+    - `lease` exists from its first step on, or from the start if the drafter reads no taps.
+    - `drafts` are not yet verified.
     """
 
     id: str
@@ -86,7 +95,7 @@ class TrackedRequest:
 def new_request(data: Any, rows: bool, draft_temperature: float | None) -> TrackedRequest | None:
     """Convert vLLM's `NewRequestData`, or return None if it needs no drafts. With `rows`, vLLM verifies against q."""
     params = data.sampling_params
-    # vLLM warms its kernels up with requests of nonsense. The ids of real ones never begin like theirs.
+    # Skip vLLM's warm-up requests. The id of a real request never begins like theirs.
     if params is None or (data.req_id.startswith("_") and "warmup" in data.req_id):
         return None
     lane, hottest = (Lane.RATIO, MAX_DRAFT_TEMPERATURE) if rows else (Lane.MATCH, MATCH_DRAFT_TEMPERATURE)
@@ -120,7 +129,7 @@ class PrefixOwners:
         self._by_block: dict[int, str] = {}
 
     def of(self, data: Any) -> str:
-        """The id of the request that has computed this one's first block. `data` is vLLM's `NewRequestData`."""
+        """Return the id of the request that computed this request's first block. `data` is vLLM's `NewRequestData`."""
         request_id: str = data.req_id
         firsts = [blocks[0] for blocks in data.block_ids if blocks and blocks[0]]
         if data.num_computed_tokens < self._shared_from:

@@ -1,4 +1,9 @@
-"""vLLM's speculator interface. Each rank of the last pipeline stage has one; its first rank talks to the workers."""
+"""Implements vLLM's speculator interface with drafts from dspark's remote workers (the method `dspark_remote`).
+
+Each rank of the last pipeline stage has a speculator, and only the first rank talks to the workers. It sends them the
+committed tokens and the *taps*, which are the target's hidden states, and keeps those on the host in a `TapStore`.
+`Proposer` does the work of each step.
+"""
 
 import logging
 import math
@@ -26,11 +31,17 @@ from dspark_vllm.tap_plan import plan_taps, replayed_window, reserve_unified_mem
 logger = logging.getLogger(__name__)
 
 FIRST_WORKER_S = 5.0
+"""How long start-up waits for the first worker."""
 
 
 class RemoteSpeculator(BaseSpeculator):
+    """The speculator of one rank. `_pair`, which names the target and the drafter, is None except on rank 0."""
+
     def __init__(self, vllm_config: Any, device: torch.device, req_states: Any) -> None:
-        """Runs before the model loads, so that a wrong option costs no minutes, and before vLLM measures memory."""
+        """Validate the options and allocate the buffers.
+
+        This runs before the model loads, so a wrong option fails at once, and before vLLM measures its free memory.
+        """
         versions.check_pipeline(
             vllm_config.parallel_config.pipeline_parallel_size, vllm_config.scheduler_config.async_scheduling
         )
@@ -84,7 +95,11 @@ class RemoteSpeculator(BaseSpeculator):
         self.draft_token_confidence_probs = self._proposer.confidences
 
     def init_cudagraph_manager(self, cudagraph_mode: Any) -> None:
-        """Connect. This is vLLM's first call after loading, when the weights that HELLO names are on the disk."""
+        """Connect to the workers.
+
+        This is vLLM's first call after loading. The handshake identifies the target by its weights, which are on disk
+        by now.
+        """
         if self._pair is None or self._proposer.drafter is not None:
             return
         options = self._pair.options
@@ -121,7 +136,7 @@ class RemoteSpeculator(BaseSpeculator):
             logger.warning("no dspark worker is up (%s): requests run without drafts until one is", reason)
 
     def capture(self) -> None:
-        """No drafter runs on this device."""
+        """Capture no CUDA graph, since no drafter runs on this device."""
 
     def add_request(self, req_index: int, new_req_data: Any) -> None:
         self._proposer.add(req_index, new_req_data)

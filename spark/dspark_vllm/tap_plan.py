@@ -1,11 +1,12 @@
-"""Which taps the plugin brings to the host, and how much memory it keeps for them.
+"""Decides which *taps* (the target's hidden states for a drafter) the plugin copies to the host, and their memory.
 
-Where host and GPU share their memory, as on a DGX Spark, every byte here is taken from vLLM's cache.
+Some drafters read only the last positions of a context, its *tail*. Where host and GPU share their memory, as on a DGX
+Spark, every byte here is taken from vLLM's KV cache.
 
 For DeepSeek-V4.1, vLLM computes taps only for the last 128 positions of a prefill chunk, and returns zeros for the
 others. Those zeros are never copied. If a drafter needs the earlier positions, vLLM is made to compute all taps.
 
-V4.1 needs no cache of taps, because vLLM recomputes the last 128 tokens of a prefix hit. With
+V4.1 needs no cache of taps, because vLLM recomputes (*replays*) the last 128 tokens of a prefix hit. With
 `--no-swa-bounded-replay`, V4.1 is treated like V4.
 """
 
@@ -24,7 +25,7 @@ logger = logging.getLogger(__name__)
 USUAL_GIB = 4.0
 TAIL_CACHE_GIB = 0.5
 HIT_MARGIN_TOKENS = 1024
-"""A later request may share a prompt up to here before its end, and still finds the tail of taps that it needs."""
+"""The positions that are kept before a prompt's tail, so that a hit on a shorter prefix still finds its own tail."""
 _REPLAYS = "deepseek_v41"
 
 
@@ -44,7 +45,7 @@ def plan_taps(drafter: DrafterSpec, slots: int, replayed: int, gib: float | None
     """Plan the tap memory. `replayed` comes from `replayed_window`, and `gib` is the user's limit, if any."""
     if (tail := positions_read(drafter)) is None:
         return TapPlan(None, gib or USUAL_GIB, True)
-    # Beside its tail, a request holds a round's new rows, and a partly used block at each end.
+    # Beside its tail, a request holds its drafts' rows, and a partly used block at each end. A value takes 2 bytes.
     running = slots * (tail + drafter.max_depth + 3 * BLOCK) * 2 * drafter.tap_width / GIB
     if tail <= replayed:
         return TapPlan(tail, gib or running, False)
@@ -72,6 +73,9 @@ def replayed_window(vllm_config: Any) -> int:
 
 
 def declare_tail(hf_config: Any, drafter: DrafterSpec) -> None:
-    """vLLM gives no zeros to a drafter whose configuration has a longer window than the target's, or none."""
+    """Declare the drafter's tail in its config, so that vLLM computes real taps for all of it.
+
+    vLLM does that if a drafter's `sliding_window` is longer than the target's, or None.
+    """
     if hf_config.model_type == _REPLAYS and drafter.tap_width:
         hf_config.sliding_window = drafter.tail

@@ -1,4 +1,7 @@
-"""The releases of vLLM that the plugin works with. vLLM calls its speculator interface experimental."""
+"""Refuses or warns about the vLLM releases and settings that the plugin `dspark_remote` cannot work with.
+
+vLLM calls its speculator interface experimental, so it may change with any release.
+"""
 
 import logging
 import re
@@ -17,7 +20,7 @@ _LOSSY_SAMPLERS = ("synthetic", "fly")
 
 
 def check(version: str) -> None:
-    """Refuse older releases, which do not tell a speculator a request's tokens; warn of all others but the tested."""
+    """Refuse older releases, which do not tell a speculator a request's tokens. Warn about other untested releases."""
     release = _release_of(version)
     # A build from a checkout without tags calls itself 0.1.devN, whatever its age.
     if release is not None and release < min(TESTED) and "dev" not in version:
@@ -54,7 +57,10 @@ def warn_of_lossy_sampler(method: str) -> None:
 
 
 def check_taps(fast_prefill: bool) -> None:
-    """vLLM refuses this pair for its own drafters only."""
+    """Refuse `--kv-sharing-fast-prefill` for a drafter that reads the target's hidden states (*taps*).
+
+    vLLM makes this check only for its own drafters.
+    """
     if fast_prefill:
         raise UserError(
             "dspark_remote cannot take taps with --kv-sharing-fast-prefill, which skips the late layers for a prompt: "
@@ -63,7 +69,10 @@ def check_taps(fast_prefill: bool) -> None:
 
 
 def check_pipeline(stages: int, async_scheduling: bool) -> None:
-    """vLLM's synchronous scheduler sends drafts into a pipeline before the token that they follow has come out."""
+    """Refuse pipeline parallelism without asynchronous scheduling.
+
+    vLLM's synchronous scheduler sends drafts into the pipeline before the token that they follow has come out.
+    """
     if stages > 1 and not async_scheduling:
         raise UserError(
             f"dspark_remote with --pipeline-parallel-size {stages} needs asynchronous scheduling, or vLLM hangs: "
