@@ -1,8 +1,9 @@
-"""Captures of v2 connections: record the traffic, explain it, replay it, and inject faults through a proxy.
+"""Records, explains and replays the traffic between a verifier and a drafter, and injects faults into it.
 
-``CaptureWriter`` and ``CaptureReader`` are the `.dspcap` file, ``RecordingClient`` and ``RecordingServer`` record any
-transport, ``explain_frame`` and ``explain_capture`` say what is in it, ``replay`` compares a drafter's answers with
-captured ones, ``Middle`` passes frames between real peers and injects faults by rule. The core knows nothing of this.
+A *capture* is a `.dspcap` file of frames, which ``CaptureWriter`` and ``CaptureReader`` handle. ``RecordingClient`` and
+``RecordingServer`` record any transport. ``explain_frame`` and ``explain_capture`` describe frames, ``replay`` compares
+a drafter's answers with captured answers, and ``Middle`` is a proxy that injects faults. The protocol's core does not
+depend on this package.
 """
 
 from .answers import Answer, AnswerBuilder, Difference, compare

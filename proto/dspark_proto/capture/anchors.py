@@ -1,7 +1,7 @@
-"""Which requirement of SPEC.md an error code stands for: the way from a refusal to the sentence that was broken.
+"""Maps each error code of the wire protocol to its *anchors*, the ids of the requirements in SPEC.md that it enforces.
 
-Invariant: every code of the registry is here, and every anchor exists in SPEC.md (a test compares both). It checks
-nothing.
+Tools use it to point from a refusal to the sentence that was broken. A test checks that every code is here, and that
+every anchor exists.
 """
 
 from typing import Final
@@ -67,9 +67,9 @@ ANCHORS: Final[dict[ErrorCode, tuple[str, ...]]] = {
     _E.DRAFT_FAILED: ("REQ-CMP-4",),
     _E.DRAFT_NOT_FINITE: ("REQ-CMP-4",),
 }
-"""Anchors by code; the first is the usual one."""
+"""The anchors of each code. The first is the usual one."""
 
 
 def in_words(code: ErrorCode) -> str:
-    """`CONTEXT_GAP (REQ-CTX-2, REQ-STP-4)`."""
+    """Return a code's name with its anchors, such as `CONTEXT_GAP (REQ-CTX-2, REQ-STP-4)`."""
     return f"{code.name} ({', '.join(ANCHORS[code])})"

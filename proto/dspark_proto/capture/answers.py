@@ -1,9 +1,10 @@
-"""What a drafter answered, put together from frames, and the comparison of two answers.
+"""Assembles a drafter's answers from captured frames, and compares two answers to the same request, for replay.
 
-An answer is ACCEPT, REJECT, PONG, STATS, ERROR, or a reply: its ROWs, however they were cut, and the COMPLETION.
-The comparison knows what SPEC.md fixes: echoes and sizes MUST be equal; epochs, times, load and text are the sender's
-own; the content of rows depends on the model, and is reported apart. Invariants: frames that nobody asked for (credit,
-PING, DRAIN) and unusable frames are no answers; nothing is repaired.
+An *answer* is an ACCEPT, REJECT, PONG, STATS or ERROR, or a *reply* with drafts: its ROW frames and the COMPLETION.
+Unsolicited frames (credit updates, PING, DRAIN) and invalid frames are no answers, and nothing is repaired.
+
+SPEC.md requires that echoed fields and sizes are equal. Epochs, times, load and text may differ. The drafts and their
+distributions depend on the model, so they are reported separately. An *anchor* is the id of a requirement.
 """
 
 from collections.abc import Iterator
@@ -38,15 +39,19 @@ _ECHOED: Final[dict[type[Message], tuple[tuple[str, str], ...]]] = {
         ("prefix_digest", "REQ-CMP-2"),
     ),
 }
-"""Fields that the same request fixes, and the requirement that says so."""
+"""The fields that must be equal in two answers to the same request, each with its requirement."""
 
 _ROW_FIELDS: Final = ("session", "depth", "support", "representation")
 _HELD: Final = ("slots_open", "rounds_unresolved", "credit_outstanding_rows")
+"""The fields of STATS that count the resources which a drafter holds."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """One answer. ``frames`` are the bytes, ``last`` the message that ends it, ``block`` the bodies of its ROWs."""
+    """One answer.
+
+    ``last`` is its final message, and ``rows`` and ``bodies`` are the contents of a reply's ROW frames.
+    """
 
     name: str
     key: Key
@@ -58,12 +63,12 @@ class Answer:
 
     @property
     def identity(self) -> tuple[str, Key, int]:
-        """What the answer answers; a retry has the same identity again."""
+        """What identifies the request that this answers. The answer to a retry has the same identity."""
         return self.name, self.key, self.nonce
 
     @property
     def content(self) -> tuple[bytes, ...]:
-        """RECORDS, then IDS, then Q of the whole reply, wherever the ROWs were cut."""
+        """A reply's bodies (records, token ids, probabilities), each joined over all ROW frames."""
         return tuple(b"".join(parts) for parts in zip(*self.bodies, strict=False))
 
     def __str__(self) -> str:
@@ -79,7 +84,7 @@ class AnswerBuilder:
         self._parts: dict[Key, list[tuple[bytes, Row, tuple[bytes, ...]]]] = {}
 
     def take(self, frame: bytes) -> Answer | None:
-        """The answer that ``frame`` completes; None when it completes none."""
+        """Add a frame, and return the answer that it completes, if any."""
         found = examine(frame)
         message = found.message
         prefix = found.prefix
@@ -117,7 +122,7 @@ def _single(frame: bytes, found: Examination) -> Answer | None:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """One thing that is not the same. ``anchor`` is empty where SPEC.md leaves the freedom."""
+    """A difference between two answers. ``anchor`` is the broken requirement, or empty if SPEC.md allows it."""
 
     answer: str
     what: str
@@ -133,9 +138,9 @@ class Difference:
 
 
 def compare(expected: Answer, found: Answer, same_rows: bool = False) -> Iterator[Difference]:
-    """How ``found`` differs from ``expected``, of the same identity; nothing when the bytes are equal.
+    """Yield the differences between two answers of the same identity.
 
-    With ``same_rows`` the content of the rows must be equal too: two drafters of one model, one seed and one precision.
+    With ``same_rows`` the drafts must be equal too, as for two drafters with the same model, seed and precision.
     """
     if expected.frames == found.frames:
         return

@@ -1,9 +1,8 @@
-"""The checks of one frame in order of trust, and where a receiver stops.
+"""Lists the checks that a receiver makes on a wire frame, and reports at which of them a given frame fails.
 
-The codec is the judge; this module only says which of its checks passed, which one failed and which were not reached,
-so a tool cannot disagree with the connections. Invariants: nothing after the first fault is decoded; of an
-unchecked prefix only ``unchecked_fields`` speaks, for a person to look at. Spec: SPEC.md, sections "Prefix" and "Whole
-frame".
+A frame has a *prefix* (its header), a *control* (the fields, in msgpack) and *bodies*, which are checked in this order
+(SPEC.md 4). The real codec makes the checks, and this module only maps its error to the list. So a debugging tool
+cannot disagree with a connection. Nothing after the first fault is decoded.
 """
 
 from dataclasses import dataclass, field
@@ -40,14 +39,14 @@ class FrameCheckVerdict(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Rung:
-    """One check of the ladder: what must hold, its requirement, and the codec's words for its failure."""
+    """One step of ``LADDER``: what must hold, the id of its requirement (``anchor``), and the codec's error code."""
 
     title: str
     anchor: str
     stage: FramePart
     code: ErrorCode
     where: str = ""
-    """When not empty, the ``where`` of the codec's error; it tells two checks of one code apart."""
+    """The ``where`` of the codec's error, if that is needed to tell two checks with the same code apart."""
 
 
 LADDER: Final = (
@@ -68,11 +67,12 @@ LADDER: Final = (
     Rung("padding after bodies is zero", "REQ-FRM-3", FramePart.BODIES, ErrorCode.BAD_PADDING),
     Rung("body checksums", "REQ-CRC-3", FramePart.BODIES, ErrorCode.BAD_BODY_CHECKSUM),
 )
+"""All checks, in the order in which a receiver makes them."""
 
 
 @dataclass(frozen=True, slots=True)
 class FrameCheck:
-    """One rung and its outcome."""
+    """One check and its outcome."""
 
     rung: Rung
     verdict: FrameCheckVerdict
@@ -80,7 +80,7 @@ class FrameCheck:
 
 @dataclass(frozen=True, slots=True)
 class FrameFault:
-    """The first fault of a frame: the codec's code and place, and the requirement that is broken."""
+    """A frame's first fault: the codec's error code and field, how much it ends, and the broken requirement."""
 
     code: ErrorCode
     where: str
@@ -90,7 +90,7 @@ class FrameFault:
 
 @dataclass(frozen=True, slots=True)
 class Examination:
-    """What was found in a frame, as far as it can be trusted: None and () where it cannot."""
+    """The result of checking a frame. The parts that come after its first fault are None or empty."""
 
     length: int
     prefix: Prefix | None
@@ -101,7 +101,7 @@ class Examination:
 
 
 def examine(frame: Buffer) -> Examination:
-    """Run every check on ``frame``. Never raises for its bytes."""
+    """Run every check on ``frame``. Invalid bytes never raise an exception."""
     view = byte_view(frame)
     prefix: Prefix | None = None
     message: Message | None = None
@@ -122,7 +122,7 @@ def examine(frame: Buffer) -> Examination:
 
 
 def unchecked_fields(frame: Buffer) -> dict[str, int | str]:
-    """The prefix fields of a frame whose prefix may be damaged; empty below 48 bytes."""
+    """Return the fields of a prefix that may be damaged, for display only. The result is empty below 48 bytes."""
     if len(frame) < PREFIX_BYTES:
         return {}
     names = (

@@ -1,8 +1,11 @@
-"""What is inside a frame, in words: control fields by name, bodies in a line each, and faults of meaning.
+"""Describes the contents of a wire frame in words, for `dspark conformance explain`.
 
-Bodies are summarised, never dumped; text from the peer is printable ASCII by the codec's own rule. ``remarks`` finds
-what no check of a frame's form finds: a damaged or impossible row, and what a refusal in the frame means. Invariant:
-only an examined, faultless frame comes here. It judges no connection state.
+It lists the message's fields, and summarises each binary *body* in a line. A reply has one *row* per draft: a *record*
+with the token, and its distribution as *counts* that must add up to 2^24 (be *dyadic*). ``remarks`` reports invalid
+rows, and explains refusals.
+
+Only frames that have passed `checks.examine` come here, so their text is printable ASCII. Connection state is not
+checked.
 """
 
 from collections.abc import Iterator
@@ -24,12 +27,13 @@ from ..rows import ENTRY_BYTES, ReplyLayout, check_reply
 from .anchors import ANCHORS, in_words
 
 _SHOWN: Final = 4
+"""The number of values that are shown from the start of a body or a row."""
 _INT: Final = "<i"
 _BODIES: Final = "bodies"
 
 
 def field_lines(message: Message) -> Iterator[str]:
-    """One line per control field; nested records get one line each. Descriptors are left to ``body_lines``."""
+    """Yield a line per field, and per nested record. ``body_lines`` shows the descriptors of the bodies."""
     for field in message.LAYOUT:
         value = getattr(message, field.name)
         if field.name == _BODIES:
@@ -44,7 +48,7 @@ def field_lines(message: Message) -> Iterator[str]:
 
 
 def shown(value: object) -> str:
-    """A field value: registry names with their ids, byte strings in hex, the rest as Python writes it."""
+    """Format a field's value: an enum with its name and id, bytes in hex, and anything else with `repr`."""
     if isinstance(value, IntEnum):
         return f"{value.name} ({int(value)})"
     if isinstance(value, bytes):
@@ -69,7 +73,7 @@ def _compat_lines(hello: Hello) -> Iterator[str]:
 
 
 def body_lines(message: Message, bodies: tuple[memoryview, ...]) -> Iterator[str]:
-    """One line per body: its descriptor, a digest, and the first values of those that a person can read."""
+    """Yield a line per body, with its shape and hash. Token ids and rows also show their first values."""
     descriptors: tuple[BodyDescriptor, ...] = getattr(message, _BODIES, ())
     for descriptor, body in zip(descriptors, bodies, strict=True):
         shape = f"{descriptor.kind.name} {descriptor.dtype.name} [{descriptor.rows}, {descriptor.entries}]"
@@ -84,7 +88,7 @@ def body_lines(message: Message, bodies: tuple[memoryview, ...]) -> Iterator[str
 
 
 def _layout(row: Row, bodies: tuple[memoryview, ...]) -> ReplyLayout | None:
-    """Layout of the block that the bodies of ``row`` make up; None when they are not those of its rows."""
+    """Return the layout of a ROW's bodies, or None if their sizes do not fit its rows."""
     tokens_only = row.representation is Representation.TOKENS
     values = len(bodies[-1]) // (row.row_count * ENTRY_BYTES) if bodies else 0
     layout = ReplyLayout(row.row_count, row.support, values, tokens_only)
@@ -106,7 +110,7 @@ def _row_lines(first_row: int, layout: ReplyLayout, bodies: tuple[memoryview, ..
 
 
 def remarks(message: Message, bodies: tuple[memoryview, ...]) -> Iterator[str]:
-    """What a receiver that knows the connection would refuse, or what a refusal in this frame means."""
+    """Yield what a receiver would refuse beyond the frame's form, and the meaning of any refusal in the frame."""
     if isinstance(message, Row):
         yield from _row_remarks(message, bodies)
     elif isinstance(message, ErrorMessage):

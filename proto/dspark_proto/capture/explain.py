@@ -1,8 +1,9 @@
-"""Frames and captures in plain English.
+"""Explains a wire frame, or a *capture* (a recorded file of frames), in plain English.
 
-A frame is explained in the order in which a receiver trusts it: prefix, control, bodies, then remarks about meaning;
-after the first fault nothing is decoded, and the fault is named with its code, its scope and the requirement that it
-breaks. Invariants: any bytes can be explained; output is printable ASCII whatever was received. It changes nothing.
+The parts come in the order in which a receiver checks them: the *prefix* (header), the *control* (fields), the bodies,
+and then remarks on their meaning. Nothing after the first fault is decoded. The fault is shown with its error code, how
+much it ends, and the requirement of SPEC.md that it breaks. Any bytes can be explained, and the output is printable
+ASCII.
 """
 
 from collections import Counter
@@ -17,12 +18,13 @@ from .reader import CaptureReader
 from .records import Direction, Entry, EntryKind
 
 _ARROWS: Final = {Direction.UP: "V -> D", Direction.DOWN: "D -> V"}
+"""The directions between the verifier (V) and the drafter (D)."""
 _HEX_SHOWN: Final = 32
 _NS_PER_MS: Final = 1e6
 
 
 def explain_frame(frame: Buffer, all_checks: bool = False) -> list[str]:
-    """Lines that say what ``frame`` is; with ``all_checks`` also every check that passed."""
+    """Return the lines that explain ``frame``. With ``all_checks``, they also list every check that passed."""
     found = examine(frame)
     lines = [headline(found), *_prefix_lines(found, frame)]
     if found.message is not None:
@@ -34,7 +36,7 @@ def explain_frame(frame: Buffer, all_checks: bool = False) -> list[str]:
 
 
 def headline(found: Examination) -> str:
-    """`STEP slot 1 generation 1 round 1, 256 bytes`, or what stopped a receiver."""
+    """Return a summary such as `STEP slot 1 generation 1 round 1, 256 bytes`, with the error code of any fault."""
     if found.prefix is None:
         assert found.fault is not None
         return f"unusable frame ({found.fault.code.name}), {found.length} bytes"
@@ -76,7 +78,7 @@ def _check_lines(found: Examination, all_checks: bool) -> list[str]:
 
 
 def explain_capture(reader: CaptureReader, brief: bool = False, all_checks: bool = False) -> Iterator[str]:
-    """Lines about a whole capture: who made it, every record, and a census; ``brief`` gives a line per record."""
+    """Yield the lines that explain a capture: its origin, every record, and totals. ``brief`` gives one line each."""
     description = reader.description
     yield f"capture by {description.tool}, clock {description.clock}, roles {description.roles}"
     if description.comment:
@@ -87,7 +89,7 @@ def explain_capture(reader: CaptureReader, brief: bool = False, all_checks: bool
         yield f"#{number} {entry.t_ns / _NS_PER_MS:.3f} ms {_place(entry)}  {head}"
         if not brief:
             yield from rest
-        census[_sort(entry)] += 1
+        census[_category(entry)] += 1
     yield "totals: " + (", ".join(f"{count} {name}" for name, count in sorted(census.items())) or "no record")
     if reader.ending:
         yield f"the capture ends early: {reader.ending}"
@@ -107,7 +109,7 @@ def _text(entry: Entry) -> str:
     return entry.content.decode("ascii", "replace")
 
 
-def _sort(entry: Entry) -> str:
+def _category(entry: Entry) -> str:
     if entry.kind is EntryKind.NOTE:
         return "notes"
     found = examine(entry.content)

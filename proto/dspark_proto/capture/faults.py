@@ -1,10 +1,14 @@
-"""Faults that the man in the middle injects, and the rules that choose the frames.
+"""Parses and applies the fault-injection rules of `dspark conformance capture`, a proxy between verifier and drafter.
 
-A rule is `ACTION,key=value,...`. Actions: delay (ms), drop, duplicate (copies), reorder (behind: how many later frames
-overtake), corrupt (where: prefix, control, body or any; fix=1 recomputes the checksums over the damage), truncate
-(keep bytes). Keys that choose: dir=up|down, type=ROW, slot, conn, nth, every, p. Invariants: randomness comes from one
-seeded generator, so a seed repeats a run on the same frames; a fault says in words what it changed; a rule that cannot
-apply to a frame (no such part) leaves it alone and is not counted. It sends nothing.
+A rule is `ACTION,key=value,...`. The actions and their keys are:
+
+- `delay` by `ms`; `drop`; `duplicate` into `copies`; `truncate` to `keep` bytes.
+- `reorder`, so that `behind` later frames overtake the frame.
+- `corrupt` one bit in the part `where` (prefix, control, body or any). `fix=1` recomputes the checksums afterwards.
+
+Other keys select the frames: `dir` (`up` is towards the drafter), `type`, `slot`, `conn` (the connection's number),
+only the `nth` match, `every` n-th match, or with probability `p`. Randomness comes from one seeded generator, so a run
+can be repeated. A rule that cannot apply to a frame leaves it alone, and is not counted.
 """
 
 from dataclasses import dataclass, field, replace
@@ -50,7 +54,7 @@ _INTEGERS: Final = ("slot", "conn", "nth", "every", "ms", "copies", "behind", "k
 
 @dataclass(slots=True)
 class Rule:
-    """One rule and how many frames it has seen. None means "any"."""
+    """A rule, and the number of matching frames that it has ``seen``. A selector of None matches every frame."""
 
     action: FaultAction
     direction: Direction | None = None
@@ -69,7 +73,7 @@ class Rule:
     seen: int = field(default=0, init=False)
 
     def chooses(self, found: Examination, direction: Direction, connection: int, random: Random) -> bool:
-        """Whether the rule takes this frame; counts the frames that fit its keys."""
+        """Return whether the rule selects this frame, and count the frame if it matches."""
         prefix = found.prefix
         fits = (
             self.direction in (None, direction)
@@ -88,7 +92,7 @@ class Rule:
 
 
 def parse_rule(text: str) -> Rule:
-    """The rule in ``text``. Raises :class:`RuleError`."""
+    """Parse a rule. Raises :class:`RuleError`."""
     name, *pairs = text.strip().split(",")
     if name not in list(FaultAction):
         raise RuleError(f"{text!r}: begin with one of {', '.join(FaultAction)}")
@@ -128,7 +132,7 @@ def _whole(value: str, minimum: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class FrameDelivery:
-    """What becomes of one frame: these frames are delivered, so much later, or after so many others."""
+    """The result of a rule: the ``frames`` to deliver, after ``delay_ns`` or ``behind`` that many later frames."""
 
     frames: tuple[bytes, ...]
     what: str = ""
@@ -137,7 +141,7 @@ class FrameDelivery:
 
 
 def apply(rule: Rule, frame: bytes, found: Examination, random: Random) -> FrameDelivery | None:
-    """What ``rule`` makes of ``frame``; None when the frame has no part that the rule could hurt."""
+    """Apply ``rule`` to ``frame``. Return None if the frame has no part that the rule could damage."""
     match rule.action:
         case FaultAction.DROP:
             return FrameDelivery((), "dropped")
@@ -178,7 +182,7 @@ def _corrupt(rule: Rule, frame: bytes, found: Examination, random: Random) -> Fr
 
 
 def _parts(frame: bytes, found: Examination) -> dict[str, range]:
-    """Bytes that may be flipped, by part; magic, crcs and padding are left alone, for their loss hides the rest."""
+    """Return the bytes that may be flipped, by part. A flip in the magic, CRCs or padding would hide all else."""
     prefix = found.prefix
     if prefix is None or found.fault is not None:
         return {"frame": range(len(frame))}
@@ -191,7 +195,7 @@ def _parts(frame: bytes, found: Examination) -> dict[str, range]:
 
 
 def _body_ranges(found: Examination) -> list[range]:
-    """Where each body lies in the frame, without its padding."""
+    """Return where each body lies in the frame, without its padding."""
     assert found.prefix is not None
     start = found.prefix.frame_bytes - found.prefix.body_bytes
     ranges = []
@@ -202,7 +206,7 @@ def _body_ranges(found: Examination) -> list[range]:
 
 
 def _fixed(damaged: bytearray, found: Examination, part: str) -> bytearray:
-    """``damaged`` with the checksums over the damaged part recomputed; ``found`` is the frame before the damage."""
+    """Recompute the checksums over the damaged part. ``found`` describes the frame before the damage."""
     prefix = found.prefix
     assert prefix is not None
     if part == "body":
@@ -214,7 +218,7 @@ def _fixed(damaged: bytearray, found: Examination, part: str) -> bytearray:
 
 
 def _described_anew(damaged: bytearray, found: Examination, key: Key) -> bytearray:
-    """The same bodies, damage included, under descriptors whose checksums fit."""
+    """Re-encode the frame with its damaged bodies, and with checksums that match them."""
     assert found.message is not None
     bodies = [bytes(damaged[place.start : place.stop]) for place in _body_ranges(found)]
     fitting = tuple(
@@ -226,7 +230,7 @@ def _described_anew(damaged: bytearray, found: Examination, key: Key) -> bytearr
 
 
 def subject(found: Examination) -> str:
-    """The frame that a fault concerns, in a few words."""
+    """Describe a frame in a few words, for the fault log."""
     if found.prefix is None:
         return f"an unusable frame of {found.length} bytes"
     prefix = found.prefix

@@ -1,10 +1,13 @@
 """A proxy that passes frames between verifiers and a drafter, records them, and injects faults by rule.
 
-Each verifier that speaks gets its own connection to the drafter, so that routing ids stay apart. Invariants: without
-rules every frame is delivered unchanged and in order; a delay holds up the frames after it, only ``reorder`` changes
-their order; at most one rule is applied to a frame, the first that chooses it; every injected fault is counted, logged
-and noted in the capture with what was changed; queues and the number of connections are bounded; nothing is decoded
-beyond what ``checks`` decodes. One thread owns it.
+`dspark conformance capture` runs it, and `faults` defines the rules. Each verifier gets its own connection to the
+drafter, so that the drafter can tell them apart. It is not thread-safe.
+
+- Without rules, every frame is delivered unchanged and in order.
+- A delay holds up the later frames too. Only the action ``reorder`` changes their order.
+- Only the first rule that selects a frame is applied to it.
+- Every injected fault is counted, logged, and noted in the capture file.
+- Queues and the number of connections are bounded.
 """
 
 import time
@@ -24,7 +27,7 @@ LANE_FRAMES_MAX: Final = 1024
 CONNECTIONS_MAX: Final = 256
 UNDELIVERABLE_AFTER_NS: Final = 2_000_000_000
 HELD_BACK_NS: Final = 50_000_000
-"""A held back frame goes on after this time even when nothing overtook it."""
+"""A frame that was held back for reordering is released after this time, even if nothing has overtaken it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,14 +48,16 @@ class Fault:
 
 @dataclass(slots=True)
 class _Waiting:
+    """A frame to deliver at ``due_ns``. If it is held back, ``behind`` more frames may overtake it first."""
+
     frame: bytes
     due_ns: int
     behind: int = 0
 
 
 @dataclass(slots=True)
-class _Lane:
-    """One direction of one connection: what waits to be delivered, and what is held back."""
+class _DirectionQueue:
+    """One direction of a connection: the ``queue`` of frames to deliver, and those set ``aside`` for reordering."""
 
     queue: deque[_Waiting] = field(default_factory=deque)
     aside: list[_Waiting] = field(default_factory=list)
@@ -63,7 +68,9 @@ class _Connection:
     number: int
     peer: bytes
     client: ClientTransport
-    lanes: dict[Direction, _Lane] = field(default_factory=lambda: {way: _Lane() for way in Direction})
+    lanes: dict[Direction, _DirectionQueue] = field(
+        default_factory=lambda: {way: _DirectionQueue() for way in Direction}
+    )
 
 
 class Middle:
@@ -97,11 +104,11 @@ class Middle:
 
     @property
     def endpoint(self) -> str:
-        """Where verifiers connect to."""
+        """The address to which verifiers connect."""
         return self._server.endpoint
 
     def turn(self, timeout_ms: int = 1) -> None:
-        """Take what has arrived on both sides, waiting up to ``timeout_ms`` for a verifier, and deliver."""
+        """Poll both sides once, waiting up to ``timeout_ms`` for a verifier's frame, and deliver what is due."""
         for arrived in self._server.poll(timeout_ms):
             connection = self._connection(arrived.peer)
             if connection is None:
@@ -129,7 +136,7 @@ class Middle:
         return known
 
     def _take(self, connection: _Connection, direction: Direction, frame: bytes) -> None:
-        outcome = self._harm(connection, direction, frame)
+        outcome = self._apply_rules(connection, direction, frame)
         lane = connection.lanes[direction]
         due_ns = self._clock() + outcome.delay_ns
         for one in outcome.frames:
@@ -140,7 +147,7 @@ class Middle:
             else:
                 lane.queue.append(_Waiting(one, due_ns))
 
-    def _harm(self, connection: _Connection, direction: Direction, frame: bytes) -> FrameDelivery:
+    def _apply_rules(self, connection: _Connection, direction: Direction, frame: bytes) -> FrameDelivery:
         found = examine(frame)
         for rule in self._rules:
             if not rule.chooses(found, direction, connection.number, self._random):
@@ -160,7 +167,7 @@ class Middle:
             self._writer.note(fault.direction, self._transport, fault.connection, str(fault))
 
     def _deliver(self, connection: _Connection, direction: Direction) -> None:
-        """Send what is due, in order; a frame that nobody takes is tried again, and given up in the end."""
+        """Send the frames that are due, in order. A failed send is retried for `UNDELIVERABLE_AFTER_NS`."""
         lane = connection.lanes[direction]
         now_ns = self._clock()
         self._release(lane, 0, now_ns)
@@ -174,8 +181,8 @@ class Middle:
             self._release(lane, 1, now_ns)
 
     @staticmethod
-    def _release(lane: _Lane, passed: int, now_ns: int) -> None:
-        """Let go of held back frames that were overtaken often enough, or that waited long enough."""
+    def _release(lane: _DirectionQueue, passed: int, now_ns: int) -> None:
+        """Release the held-back frames that have been overtaken often enough, or have waited long enough."""
         for waiting in reversed(list(lane.aside)):
             waiting.behind -= passed
             if waiting.behind <= 0 or waiting.due_ns <= now_ns:

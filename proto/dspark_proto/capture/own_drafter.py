@@ -1,8 +1,8 @@
-"""The package's own drafter connection with the proposals of a capture: what a replay without a network runs against.
+"""An in-memory drafter that serves the drafts of a *capture* (a recorded connection), to replay it without a network.
 
-It has the captured drafter's epoch and terms, and answers each STEP with the rows that the capture holds for its key,
-so that every answer can be the same bytes again. Invariants: rows are taken only from replies that a receiver would
-have accepted in form; a STEP whose reply the capture lacks stays unanswered. Implements ``replay.ReplayTarget``.
+It runs this package's real `DrafterConnection` with the captured drafter's handshake parameters. It answers each STEP
+with the rows that the capture holds for that slot, generation and round, so every answer can have the same bytes again.
+A STEP stays unanswered if its captured reply is missing or malformed. It implements ``replay.ReplayTarget``.
 """
 
 from collections.abc import Iterable
@@ -42,7 +42,7 @@ class OwnDrafter:
         self._now_ns = 0
 
     def send(self, frame: bytes) -> None:
-        """Give the connection one frame and let it answer."""
+        """Deliver one frame to the drafter, and queue its answers."""
         self._now_ns += 1
         answers: list[memoryview] = []
         for event in self._drafter.receive(frame, self._now_ns):
@@ -56,7 +56,7 @@ class OwnDrafter:
         self._outbox += [bytes(one) for one in (*answers, *self._drafter.frames_to_send())]
 
     def receive(self, timeout_ms: int) -> list[bytes]:
-        """What it has answered; never waits."""
+        """Return the queued answers, without waiting."""
         frames = self._outbox
         self._outbox = []
         return frames
@@ -81,7 +81,7 @@ class OwnDrafter:
 
 
 def _arrays(answer: Answer, layout: ReplyLayout, tokens: tuple[int, ...]) -> tuple[Buffer, Buffer]:
-    """ids and q of a captured reply; those of version 1 are implied."""
+    """Return the token ids and probabilities of a reply's rows. Version 1 sends none, and implies one-hot rows."""
     if layout.tokens_only:
         return implied_entries(tokens)
     _, *ids, q = answer.content
@@ -93,7 +93,7 @@ def _failure(status: int) -> ErrorCode:
 
 
 def _layout(answer: Answer) -> ReplyLayout | None:
-    """Layout of a whole reply; None when its ROWs are not all there or do not fit each other."""
+    """Return the layout of a whole reply, or None if its ROW frames are incomplete or inconsistent."""
     if not answer.rows or not answer.content:
         return None
     depth = answer.rows[0].depth
@@ -111,7 +111,7 @@ def _versions(accept: Accept) -> tuple[WireVersion, ...]:
 
 
 def _parameters(frames: list[Entry]) -> HelloParameters:
-    """The captured drafter's terms, from the first ACCEPT and the last HELLO before it."""
+    """Return the captured drafter's handshake parameters, from the first ACCEPT and the last HELLO before it."""
     hello: Hello | None = None
     for entry in frames:
         message = examine(entry.content).message

@@ -1,8 +1,7 @@
-"""Reads a `.dspcap` file, record by record.
+"""Reads a *capture*, a `.dspcap` file of the frames between a verifier and a drafter. `records` defines its format.
 
-Invariants: the file is foreign data; a length is held against its limit and against the bytes that are left before
-anything of that size is read. Reading stops at the first record that is not whole: after a kill that is the torn tail,
-which is normal, anything else is damage; ``ending`` says which.
+The file is untrusted. Each length is checked against its limit and the remaining bytes before that much is read.
+Reading stops at the first record that is torn or damaged. A torn last record is normal after the writer was killed.
 """
 
 from collections.abc import Iterator
@@ -24,10 +23,10 @@ from .records import (
 
 
 class CaptureReader:
-    """An open capture. Iterating yields :class:`Entry` objects once, in the order in which they were written.
+    """An open capture. Iterating over it yields each :class:`Entry` once, in the order of writing.
 
-    ``ending`` is empty until the end, and then too when the file ends after a whole record. Raises
-    :class:`CaptureError` when the file is no capture, ``OSError`` when it cannot be read.
+    ``ending`` says why reading has stopped early, and is otherwise empty. Raises :class:`CaptureError` if the file is
+    not a capture, and ``OSError`` if it cannot be read.
     """
 
     def __init__(self, path: Path) -> None:
@@ -82,6 +81,6 @@ class CaptureReader:
 
 
 def read_frames(path: Path) -> list[Entry]:
-    """All frames of a small capture, notes left out. Raises as :class:`CaptureReader`."""
+    """Return all frames of a small capture, without its notes. Raises what :class:`CaptureReader` raises."""
     with CaptureReader(path) as reader:
         return [entry for entry in reader if entry.kind is EntryKind.FRAME]

@@ -1,8 +1,8 @@
-"""Transports that record what passes: each wraps another one and keeps its contract.
+"""Transport wrappers that write every frame between a verifier and a drafter into a capture file.
 
-Invariants: a frame is recorded after the wrapped transport has taken it, and before a received one is handed on, so
-the capture has the order that this process saw; nothing is changed, delayed or checked. A server numbers its peers in
-the order of their first frame. Implements ``ClientTransport`` and ``ServerTransport`` of ``transports.base``.
+A sent frame is recorded once the wrapped transport has taken it, and a received frame before it is handed on. So the
+capture has the order that this process saw. Nothing is changed, delayed or checked. `transports.base` defines the
+interfaces ``ClientTransport`` and ``ServerTransport``.
 """
 
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ from .writer import CaptureWriter
 
 
 class RecordingClient:
-    """Spark's end of ``inner``, recorded as connection ``connection``."""
+    """Records the verifier's transport ``inner``, under the number ``connection``."""
 
     def __init__(
         self, inner: ClientTransport, writer: CaptureWriter, transport: TransportKind, connection: int = 0
@@ -27,7 +27,7 @@ class RecordingClient:
 
     @property
     def place(self) -> Place | None:
-        """That of the inner transport."""
+        """The inner transport's callback for receiving a large body directly into its final buffer."""
         return self._inner.place
 
     @place.setter
@@ -43,7 +43,7 @@ class RecordingClient:
         return sent
 
     def poll(self, timeout_ms: int) -> Sequence[Received]:
-        """Frames that have arrived, recorded."""
+        """Record and return the frames that have arrived."""
         frames = self._inner.poll(timeout_ms)
         for frame in frames:
             whole = bytes(frame) if isinstance(frame, PlacedFrame) else frame
@@ -56,7 +56,7 @@ class RecordingClient:
 
 
 class RecordingServer:
-    """A worker's end of ``inner``, recorded; ``connections`` maps peers to their numbers in the capture."""
+    """Records a drafter's transport ``inner``. ``connections`` numbers the peers in the order of their first frame."""
 
     def __init__(self, inner: ServerTransport, writer: CaptureWriter, transport: TransportKind) -> None:
         self._inner = inner
@@ -78,7 +78,7 @@ class RecordingServer:
         return sent
 
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
-        """Frames that have arrived, recorded."""
+        """Record and return the frames that have arrived."""
         arrived = self._inner.poll(timeout_ms)
         for one in arrived:
             self._writer.frame(Direction.UP, self._transport, self._number(one.peer), one.frame)

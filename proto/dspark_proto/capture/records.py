@@ -1,11 +1,13 @@
-"""The bytes of a `.dspcap` file: one header, then records, each under its own checksums.
+"""Defines the bytes of a *capture*, a `.dspcap` file of the frames between a verifier and a drafter.
 
-Header: magic 8 B | version u16 | reserved u16 = 0 | description length u32 | description crc32c u32 | crc32c of these
-20 bytes u32, then the description: [clock, start in unix ns, roles, tool, comment] in the control profile of frames.
-Record: magic 4 B | kind u8 | direction u8 | transport u8 | reserved u8 = 0 | time in ns since the start u64 |
-connection u32 | length u32 | content crc32c u32 | crc32c of these 28 bytes u32, then the content.
-All integers are little-endian. Invariants: a length is checked against its limit, and by the reader against the bytes
-that are left, before anything is read; content is data and is never executed or unpickled. It opens no file.
+The file is a header, a description, and then records. All integers are little-endian, and all checksums CRC32C.
+
+- Header: magic 8 B | version u16 | zero u16 | description length u32 | its checksum u32 | checksum of these 20 B u32.
+- Description: [clock, start in Unix ns, roles, tool, comment], in the wire protocol's canonical msgpack.
+- Record: magic 4 B | kind u8 | direction u8 | transport u8 | zero u8 | ns since the start u64 | connection u32 |
+  content length u32 | its checksum u32 | checksum of these 28 B u32 | content.
+
+A length is checked against its limit before anything is read. Content is never executed or unpickled.
 """
 
 from dataclasses import dataclass, field
@@ -33,7 +35,7 @@ _CRC_BYTES: Final = 4
 
 
 class CaptureError(ValueError):
-    """A file is no capture, or a value does not fit into one; the message is for a person."""
+    """A file is not a valid capture, or a value does not fit into one. The message is for the user."""
 
 
 class EntryKind(IntEnum):
@@ -93,7 +95,7 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class EntryHead:
-    """A checked record without its content."""
+    """The validated head of a record, without its content."""
 
     kind: EntryKind
     direction: Direction
@@ -105,14 +107,14 @@ class EntryHead:
 
 
 def write_header(description: Description) -> bytes:
-    """Header and description."""
+    """Encode the header and the description."""
     text = encode_canonical(description.values())
     head = _HEADER.pack(MAGIC, VERSION, 0, len(text), crc32c(text), 0)[:-_CRC_BYTES]
     return head + crc32c(head).to_bytes(_CRC_BYTES, "little") + text
 
 
 def read_header(head: bytes) -> tuple[int, int]:
-    """(length, crc32c) of the description that follows. Raises :class:`CaptureError`."""
+    """Validate a header, and return the description's length and checksum. Raises :class:`CaptureError`."""
     if len(head) != HEADER_BYTES or not head.startswith(MAGIC):
         raise CaptureError("not a capture: the file does not begin with DSPCAP")
     _, version, reserved, length, text_crc, head_crc = _HEADER.unpack(head)
@@ -126,7 +128,7 @@ def read_header(head: bytes) -> tuple[int, int]:
 
 
 def read_description(text: bytes, expected_crc: int) -> Description:
-    """The description in ``text``. Raises :class:`CaptureError`."""
+    """Decode the description. Raises :class:`CaptureError`."""
     if crc32c(text) != expected_crc:
         raise CaptureError("the description of the capture is damaged")
     try:
@@ -138,7 +140,7 @@ def read_description(text: bytes, expected_crc: int) -> Description:
 def write_entry(
     kind: EntryKind, direction: Direction, transport: TransportKind, t_ns: int, connection: int, content: Buffer
 ) -> bytes:
-    """Record and content as one string. Raises :class:`CaptureError` when a value has no room."""
+    """Encode a record with its content. Raises :class:`CaptureError` if a value is too large."""
     if not (0 <= t_ns <= U64_MAX and 0 <= connection <= U32_MAX and len(content) <= _limit(kind)):
         raise CaptureError(f"{len(content)} bytes at {t_ns} ns on connection {connection} do not fit into a record")
     head = _ENTRY.pack(_ENTRY_MAGIC, kind, direction, transport, 0, t_ns, connection, len(content), crc32c(content), 0)[
@@ -148,7 +150,7 @@ def write_entry(
 
 
 def read_entry_head(head: bytes) -> EntryHead:
-    """The record in 32 bytes. Raises :class:`CaptureError` for damage and for a length above its limit."""
+    """Decode a record's 32-byte head. Raises :class:`CaptureError` if it is damaged or its length is too large."""
     magic, kind, direction, transport, reserved, t_ns, connection, length, content_crc, crc = _ENTRY.unpack(head)
     if magic != _ENTRY_MAGIC or crc != crc32c(head[:-_CRC_BYTES]) or reserved:
         raise CaptureError("a record is damaged")

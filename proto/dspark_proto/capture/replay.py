@@ -1,10 +1,9 @@
-"""Replays the verifier's side of a capture, and compares what comes back with what came back then.
+"""Sends the verifier's frames of a *capture* (a recorded connection) to a drafter again, and compares the answers.
 
-The verifier's frames name only its own epoch, so they can be sent again as they are: to an address, or to this
-package's own drafter connection, which then gives the captured proposals (``OwnDrafter``). Invariants: a frame is sent
-when the capture has seen all answers that precede it, or when they did not come in time; a STEP that repeats earlier
-bytes must get the bytes of the first reply again (REQ-STP-7), whatever the capture holds; all else is compared as
-``answers`` says. It draws no random number.
+The frames do not identify the drafter's process, so they can be sent unchanged, to an address or to `OwnDrafter`. A
+frame is sent once all answers that precede it in the capture have arrived or timed out. A STEP that repeats an earlier
+STEP must get the bytes of the first reply again (REQ-STP-7), whatever the capture holds. `answers` compares everything
+else.
 """
 
 import time
@@ -24,16 +23,17 @@ from .records import Direction, Entry, EntryKind
 _POLL_MS: Final = 10
 _LINGER_MS: Final = 50
 Identity = tuple[str, Key, int]
+"""What matches an answer to its request: its message name, its slot, generation and round, and a PONG's nonce."""
 
 
 class ReplayTarget(Protocol):
-    """A drafter that is replayed against."""
+    """The drafter to which a capture is replayed."""
 
     def send(self, frame: bytes) -> None:
-        """Give it one frame."""
+        """Send one frame to the drafter."""
 
     def receive(self, timeout_ms: int) -> list[bytes]:
-        """What it has sent, waiting up to ``timeout_ms`` for the first frame."""
+        """Return the drafter's frames, waiting up to ``timeout_ms`` for the first."""
 
 
 class LiveDrafter:
@@ -49,13 +49,16 @@ class LiveDrafter:
             raise ConnectionError("no drafter took the frame in time")
 
     def receive(self, timeout_ms: int) -> list[bytes]:
-        """What has arrived."""
+        """Return the frames that have arrived."""
         return [bytes(frame) for frame in self._client.poll(timeout_ms)]
 
 
 @dataclass(slots=True)
 class Report:
-    """Outcome of a replay: frames sent, answers found byte-identical, equal in all that is fixed, and differences."""
+    """The outcome of a replay.
+
+    ``identical`` counts the answers with the same bytes, and ``equivalent`` those that differ only as the spec allows.
+    """
 
     sent: int = 0
     identical: int = 0
@@ -85,14 +88,14 @@ def replay(entries: Iterable[Entry], target: ReplayTarget, timeout_ms: int = 200
 
 
 def connection_entries(entries: Sequence[Entry], connection: int | None = None) -> list[Entry]:
-    """The entries of one connection: ``connection``, or that of the first frame."""
+    """Return the entries of ``connection``, which defaults to the connection of the first frame."""
     frames = [entry for entry in entries if entry.kind is EntryKind.FRAME]
     chosen = frames[0].connection if connection is None and frames else connection
     return [entry for entry in entries if entry.connection == chosen]
 
 
 class _Run:
-    """One replay: what was sent, what was answered, what is still unmatched."""
+    """The state of one replay, with the received answers that are not yet matched to captured answers."""
 
     def __init__(self, target: ReplayTarget, timeout_ms: int, same_rows: bool) -> None:
         self._target = target
@@ -106,7 +109,7 @@ class _Run:
         self.report = Report()
 
     def send(self, frame: bytes) -> None:
-        """Send one of the verifier's frames and take what has come meanwhile."""
+        """Send one of the verifier's frames, and collect the answers that have arrived meanwhile."""
         self._note_retry(frame)
         self._target.send(frame)
         self.report.sent += 1
@@ -123,7 +126,7 @@ class _Run:
             self._steps[frame] += 1
 
     def expect(self, expected: Answer) -> None:
-        """Wait for the answer of this identity and compare it."""
+        """Wait for the answer to the same request as ``expected``, and compare the two."""
         waiting = self._unmatched[expected.identity]
         until = time.monotonic() + self._timeout_ms / 1000
         while not waiting and time.monotonic() < until:
@@ -140,7 +143,7 @@ class _Run:
             self.report.equivalent += 1
 
     def finish(self) -> None:
-        """Take stragglers; an answer that the capture does not have is a difference, a refusal is a fault."""
+        """Report the answers that are not in the capture. Of those, only ERROR and REJECT count as faults."""
         self._collect(_LINGER_MS)
         for answers in self._unmatched.values():
             for answer in answers:
@@ -154,7 +157,7 @@ class _Run:
                 self._check_retry(answer)
 
     def _check_retry(self, answer: Answer) -> None:
-        """A reply to a repeated STEP is the first reply again, byte for byte."""
+        """Check that the reply to a repeated STEP is the first reply again, byte for byte."""
         if answer.name != "reply":
             return
         first = self._first_replies.setdefault(answer.key, answer)

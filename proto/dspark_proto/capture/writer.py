@@ -1,8 +1,8 @@
-"""Writes a `.dspcap` file while frames pass.
+"""Writes a *capture*, a `.dspcap` file of the frames between a verifier and a drafter. `records` defines its format.
 
-Invariants: the file is new (an existing one is never touched) and readable by its owner only, for frames hold what
-people typed; every record is one unbuffered write at the end, so that a kill tears at most the last one; above
-``max_bytes`` nothing more is recorded and ``dropped`` counts. One thread owns a writer.
+The file must be new, and only its owner can read it, because frames hold what people typed. Each record is appended
+unbuffered, so a kill tears at most the last record. Beyond ``max_bytes``, records are only counted in ``dropped``. A
+writer is not thread-safe.
 """
 
 import os

@@ -1,4 +1,6 @@
-"""What a testee answers: each operation of the pipe on this package's codec.
+"""The reference side of the *codec pipe*, which tests a codec of the wire protocol over its stdin and stdout.
+
+This module answers each request with this package's codec. A codec in another language must answer in the same way.
 
 | op | request | value |
 |---|---|---|
@@ -10,9 +12,10 @@
 | state_step | table (verifier, drafter or slot), state, action | state |
 | prove | role (verifier or drafter), secret, binding, both nonces, control of hello and accept: all _hex | proof_hex |
 
-``validate_row`` answers NOT_DYADIC, which is local and never travels, for a row that is whole but no distribution.
-``state_step`` answers REFUSED for an action without an entry. Invariants: a request that is not understood is
-``unsupported``, one with a wrong argument ``BAD_REQUEST``; no request ends the testee.
+A frame's *control* is its fields, and a *row* is one draft's distribution (SPEC.md 4 and 7.5). ``validate_row`` answers
+NOT_DYADIC, a code that never travels on the wire, for a well-formed row that is no distribution. ``state_step`` answers
+REFUSED for an action that the state does not allow. An unknown operation is ``unsupported``, and a wrong argument is
+``BAD_REQUEST``. No request ends the process.
 """
 
 from collections.abc import Callable
@@ -49,7 +52,7 @@ _TABLES: Final[dict[str, tuple[type[Enum], Any]]] = {
 
 
 def answer(request: Object) -> Answer:
-    """The answer to one request. Never raises for its contents."""
+    """Return the answer to one request. Invalid contents never raise an exception."""
     operation = _OPERATIONS.get(str(request.get("op")))
     if operation is None:
         return {"unsupported": True}
@@ -137,14 +140,14 @@ def _prove(request: Object) -> Answer:
 
 
 def as_json(value: Value) -> Any:
-    """A control value as the vectors write it: byte strings as ``{"hex": ...}``."""
+    """Convert a control value to JSON, with bytes as ``{"hex": ...}``."""
     if isinstance(value, bytes):
         return {"hex": value.hex()}
     return [as_json(one) for one in value] if isinstance(value, list) else value
 
 
 def from_json(value: Any) -> Value:
-    """The control value that ``as_json`` wrote. Raises ``ValueError`` for anything else."""
+    """Invert ``as_json``. Raises ``ValueError`` for a value that it cannot have written."""
     if isinstance(value, dict):
         return bytes.fromhex(value["hex"])
     if isinstance(value, list):

@@ -1,8 +1,8 @@
-"""Golden vectors as questions with their expected answers.
+"""Turns the wire protocol's *golden vectors*, JSON files of known inputs and outputs, into requests for a codec.
 
-Suites: frames, without_taps and final_norm (decode and encode), refusals (decode must refuse), checksums, digests, rows
-(validate_row), states (state_step), auth (prove). Invariants: what is expected comes from the files alone, except that
-a code's scope is the registry's; a suite that is not known is an error, so that no file is skipped in silence.
+Each file is a *suite*, and `_SUITES` maps it to operations of `answers`. The expected answers come from the files
+alone, except that an error's *scope* (how much it ends) comes from the registry. An unknown suite is an error, so that
+no file is skipped silently.
 """
 
 import json
@@ -21,7 +21,7 @@ _LOCAL_SCOPES: Final = {NOT_DYADIC: Scope.ROUND, REFUSED: Scope.FRAME}
 
 @dataclass(frozen=True, slots=True)
 class PipeCase:
-    """One question. ``hunts`` is the bug that a wrong answer shows, empty for positive vectors."""
+    """A request and its expected answer. ``hunts`` describes the bug that a wrong answer shows, if the vector says."""
 
     id: str
     requirement: str
@@ -31,7 +31,7 @@ class PipeCase:
 
 
 def load_cases(directory: Path) -> list[PipeCase]:
-    """The cases of every vector file in ``directory``. Raises ``ValueError`` for a suite that is not known."""
+    """Return the cases of every vector file in ``directory``. Raises ``ValueError`` for an unknown suite."""
     cases: list[PipeCase] = []
     for path in sorted(directory.glob("*.json")):
         if path.name == SCHEMA_NAME:
@@ -86,7 +86,7 @@ def _auth(vector: Any) -> Iterator[PipeCase]:
 
 
 def _outcome(vector: Any) -> Object:
-    """The expected answer of a vector that has either a value or an error."""
+    """Return the expected answer for a vector that has either a value or an error."""
     return _refusal(vector["error"]) if "error" in vector else {"ok": True, "value": vector["value"]}
 
 
@@ -109,5 +109,5 @@ _SUITES: Final[dict[str, Callable[[Any], Iterator[PipeCase]]]] = {
     "rows": _rows,
     "states": _states,
     "auth": _auth,
-    "join": lambda _: iter(()),  # of the join protocol, which a codec need not know
+    "join": lambda _: iter(()),  # a codec need not know the join protocol
 }

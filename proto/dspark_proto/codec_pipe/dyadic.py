@@ -1,10 +1,11 @@
-"""Whether the q rows of a reply are rows at all: REQ-ROW-1, REQ-ROW-2 and REQ-ROW-7 in plain Python.
+"""Checks in plain Python that the draft distributions in a reply are valid (REQ-ROW-1, -2 and -7 in SPEC.md).
 
-A sparse row has 1 to support entries, ids strictly ascending and below the vocabulary size, each q = count / 2^24 with
-an integer count of at least 1, total exactly 2^24, the drafted token among them, and zeros beyond. A dense row has a q
-for every token instead, of which all but the drafted one may be zero. Invariants: values are compared as integers,
-never as floats with a tolerance; nothing is repaired. For tools and small replies; the serving path has its own,
-vectorised check.
+A *row* is the distribution q of one draft. It is *dyadic* if each q is an integer *count* over 2^24, and the counts add
+up to exactly 2^24. The drafted token's count must not be 0. A sparse row has 1 to *support* entries, with counts of at
+least 1 and strictly ascending token ids, and is padded with zeros. A dense row has a q for every token.
+
+Values are compared as integers, never with a tolerance, and nothing is repaired. This is for tools and small replies.
+The serving path has its own vectorised check.
 """
 
 from collections.abc import Iterator, Sequence
@@ -19,12 +20,12 @@ from ..rows import ENTRY_BYTES, RECORD_BYTES, ReplyLayout
 MASS: Final = 2**24
 NEGATIVE_ZERO: Final = 0x8000_0000
 _PAIR: Final = Struct("<iI")
-"""First two fields of a record: token, entries."""
+"""The first two fields of a row's record: the drafted token, and the number of entries."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReadRow:
-    """One q row: the drafted token, ids ascending, counts of total 2^24 (-1 where q is no multiple of 2^-24)."""
+    """A decoded row: the drafted token, the entries' ids, and their counts. A count is -1 if its q is invalid."""
 
     token: int
     ids: Sequence[int]
@@ -32,7 +33,7 @@ class ReadRow:
 
 
 def read_rows(block: Buffer, layout: ReplyLayout) -> Iterator[ReadRow]:
-    """The rows of a whole block (RECORDS, IDS, Q) whose records have been checked."""
+    """Yield the rows of a reply's ``block`` (records, ids and q, joined), whose records have been checked."""
     for index in range(layout.depth):
         token, entries = _PAIR.unpack_from(block, index * RECORD_BYTES)
         if layout.tokens_only:
@@ -41,14 +42,14 @@ def read_rows(block: Buffer, layout: ReplyLayout) -> Iterator[ReadRow]:
         _, *ids_span, (q_at, _) = layout.spans(index, 1)
         ids: Sequence[int] = unpack_from(f"<{entries}i", block, ids_span[0][0]) if ids_span else range(entries)
         patterns = unpack_from(f"<{entries}I", block, q_at)
-        counts = {bits: _count(bits) for bits in set(patterns)}  # a dense row has few different ones
+        counts = {bits: _count(bits) for bits in set(patterns)}  # a dense row has few distinct values
         yield ReadRow(token, ids, tuple(map(counts.__getitem__, patterns)))
 
 
 def row_fault(block: Buffer, layout: ReplyLayout, vocab_size: int) -> str:
-    """What is wrong with the first bad row, in constant words; empty when all rows are dyadic.
+    """Describe the fault of the first invalid row, or return an empty string. The text never quotes the data.
 
-    ``block`` is a whole reply whose records are in range: entries are 1 to support.
+    ``block`` is a whole reply, and the numbers of entries in its records must already be in range.
     """
     for index, row in enumerate(read_rows(block, layout)):
         fault = _padding_fault(block, layout, index, len(row.ids)) or _fault(row, vocab_size, bool(layout.support))
@@ -73,7 +74,7 @@ def _fault(row: ReadRow, vocab_size: int, sparse: bool) -> str:
 
 
 def _padding_fault(block: Buffer, layout: ReplyLayout, index: int, entries: int) -> str:
-    """Padding entries are zero in every bit."""
+    """Describe the fault if a row's padding has any bit set."""
     used = entries * ENTRY_BYTES
     for offset, length in layout.spans(index, 1)[1:]:
         if any(memoryview(block)[offset + used : offset + length]):
@@ -82,7 +83,7 @@ def _padding_fault(block: Buffer, layout: ReplyLayout, index: int, entries: int)
 
 
 def _count(bits: int) -> int:
-    """q * 2^24 of an FP32 bit pattern; -1 when that is no integer in 0 .. 2^24, or -0.0."""
+    """Return q * 2^24 for the float32 bits of q, or -1 if that is -0.0 or no integer from 0 to 2^24."""
     exponent = bits >> 23
     fraction = bits & 0x7F_FFFF
     if bits == 0:

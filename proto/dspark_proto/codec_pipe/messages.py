@@ -1,10 +1,14 @@
-"""Messages on the pipe: u32 little-endian length, then one JSON object in UTF-8.
+"""Frames the messages of the *codec pipe*, which tests a codec of the wire protocol over its stdin and stdout.
 
-Requests are ``{"op": ..., ...}``; an answer is ``{"ok": true, "value": ..., "canonical_hex": ...}``,
-``{"error_code": "BAD_PADDING", "scope": "FRAME"}`` or ``{"unsupported": true}``. Byte strings are lower-case hex;
-inside control values they are ``{"hex": "..."}``. Integers go up to 2^64 - 1 and must not pass through a float.
-Invariants: a length is held against its limit before anything is read; a nested or huge object cannot end the reader.
-It knows no operation.
+A message is a little-endian u32 length, and then one JSON object in UTF-8. A request is ``{"op": ..., ...}``, as
+`answers` lists them. An answer is one of:
+
+- ``{"ok": true, "value": ..., "canonical_hex": ...}``
+- ``{"error_code": "BAD_PADDING", "scope": "FRAME"}``
+- ``{"unsupported": true}``
+
+Bytes are lower-case hex, and ``{"hex": "..."}`` inside a frame's fields. Integers go up to 2^64 - 1, and must not pass
+through a float. A length is checked before anything is read, so a huge or deeply nested object cannot crash the reader.
 """
 
 import json
@@ -17,7 +21,7 @@ Object = dict[str, Any]
 
 
 class PipeError(ValueError):
-    """What came over the pipe is no message of this contract."""
+    """The bytes on the pipe are not a valid message."""
 
 
 def write_message(stream: BinaryIO, message: Object) -> None:
@@ -27,7 +31,7 @@ def write_message(stream: BinaryIO, message: Object) -> None:
 
 
 def framed(message: Object) -> bytes:
-    """The bytes of one message. Raises :class:`PipeError` when it is too long."""
+    """Encode one message. Raises :class:`PipeError` if it is too long."""
     data = json.dumps(message, separators=(",", ":")).encode()
     if len(data) > MESSAGE_BYTES_MAX:
         raise PipeError(f"a message of {len(data)} bytes; at most {MESSAGE_BYTES_MAX} are allowed")
@@ -35,7 +39,7 @@ def framed(message: Object) -> bytes:
 
 
 def message_bytes(length: bytes) -> int:
-    """The length that four bytes announce. Raises :class:`PipeError` above the limit."""
+    """Decode a message's length from its first four bytes. Raises :class:`PipeError` above the limit."""
     announced = int.from_bytes(length, "little")
     if announced > MESSAGE_BYTES_MAX:
         raise PipeError(f"a message claims {announced} bytes; at most {MESSAGE_BYTES_MAX} are allowed")
@@ -43,7 +47,7 @@ def message_bytes(length: bytes) -> int:
 
 
 def parsed(data: bytes) -> Object:
-    """The object in ``data``. Raises :class:`PipeError`."""
+    """Parse a message's JSON object. Raises :class:`PipeError`."""
     try:
         message = json.loads(data)
     except (ValueError, RecursionError) as error:
@@ -54,7 +58,7 @@ def parsed(data: bytes) -> Object:
 
 
 def read_message(stream: BinaryIO) -> Object | None:
-    """The next message; None at the end of the stream. Raises :class:`PipeError`."""
+    """Read the next message, or return None at the end of the stream. Raises :class:`PipeError`."""
     length = stream.read(LENGTH_BYTES)
     if not length:
         return None

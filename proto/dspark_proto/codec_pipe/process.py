@@ -1,7 +1,8 @@
-"""A testee process: started, asked one thing at a time with a deadline, and ended by its own process id.
+"""Runs a codec under test (the *testee*) as a child process, and sends it one request at a time with a deadline.
 
-Invariants: a testee that hangs, floods, dies or talks nonsense costs one request and is started anew for the next; at
-most one message, and a bounded tail of stderr, is held of what it sends. It judges nothing.
+A testee that hangs, floods, dies or sends garbage fails only that request, and is restarted for the next. Memory is
+bounded: only one message and the tail of its stderr are held. `messages` defines the format, and `runner` judges the
+answers.
 """
 
 import contextlib
@@ -18,6 +19,7 @@ from typing import Final, Self
 from .messages import LENGTH_BYTES, Object, PipeError, framed, message_bytes, parsed
 
 UNSUPPORTED_EXIT: Final = 127
+"""The exit code with which a testee says that it supports none of the operations."""
 _STDERR_TAIL_BYTES: Final = 2000
 _CHUNK_BYTES: Final = 65536
 
@@ -32,7 +34,7 @@ class CodecPipeFailure(StrEnum):
 
 
 class TesteeError(Exception):
-    """The testee did not answer; ``failure`` says how, the text adds its exit code."""
+    """The testee did not answer. ``failure`` says in which way, and the message has details such as its exit code."""
 
     def __init__(self, failure: CodecPipeFailure, detail: str) -> None:
         super().__init__(f"{failure.value}: {detail}")
@@ -51,7 +53,7 @@ class PipeProcess:
         self._stderr = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115  # closed in `close`
 
     def ask(self, request: Object, timeout_s: float) -> Object:
-        """The answer to ``request``. Raises :class:`TesteeError`; the process is gone then."""
+        """Send ``request``, and return the answer. Raises :class:`TesteeError` after stopping the process."""
         self._stderr.seek(0)  # the testee shares this offset
         self._stderr.truncate()
         try:
@@ -93,7 +95,7 @@ class PipeProcess:
                 raise self._died(process) from None
 
     def _read(self, process: subprocess.Popen[bytes], wanted: int, until: float) -> bytes:
-        """Exactly ``wanted`` bytes; they are gathered as they come, not allocated as announced."""
+        """Read exactly ``wanted`` bytes. Memory grows as they arrive, and not by the announced length."""
         assert process.stdout is not None
         data = bytearray()
         while len(data) < wanted:
@@ -112,7 +114,7 @@ class PipeProcess:
                 raise TesteeError(CodecPipeFailure.TIMEOUT, f"process {process.pid} did not answer in time")
 
     def _died(self, process: subprocess.Popen[bytes]) -> TesteeError:
-        """What a closed pipe means: the exit code, once the process is gone."""
+        """Return the error for a closed pipe, with the exit code if the process ends soon."""
         try:
             code = process.wait(5.0)
         except subprocess.TimeoutExpired:
@@ -122,7 +124,7 @@ class PipeProcess:
         return TesteeError(CodecPipeFailure.CRASH, f"exit code {code}")
 
     def stderr(self) -> str:
-        """The end of what the testee has written there since the last request."""
+        """Return the tail of what the testee has written to stderr since the last request."""
         size = os.fstat(self._stderr.fileno()).st_size
         tail = os.pread(self._stderr.fileno(), _STDERR_TAIL_BYTES, max(0, size - _STDERR_TAIL_BYTES))
         return tail.decode("utf-8", "replace").strip()
@@ -141,7 +143,7 @@ class PipeProcess:
                 stream.close()
 
     def close(self) -> None:
-        """End the process and forget its last words."""
+        """End the process, and delete its captured stderr."""
         self.stop()
         self._stderr.close()
 

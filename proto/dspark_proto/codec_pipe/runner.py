@@ -1,8 +1,8 @@
-"""Feeds the golden vectors to a testee and judges its answers.
+"""Tests a codec of the wire protocol (the *testee*) against the *golden vectors*, its known inputs and outputs.
 
-Invariants: an answer passes only when every expected key has exactly the expected value (other keys are the testee's
-own business); an operation that the testee does not support is no failure, and so is a whole testee that exits with
-127; after a few requests in a row without an answer the rest is not asked, so that a dead testee ends the run.
+An answer passes only if every expected key has exactly the expected value. Other keys are ignored. An unsupported
+operation is no failure, and neither is a testee that exits with 127. After a few unanswered requests in a row the rest
+is skipped, so that a dead testee does not stall the run.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -17,12 +17,13 @@ from .process import CodecPipeFailure, PipeProcess, TesteeError
 
 SILENT_REQUESTS_MAX: Final = 3
 SECOND_WAIT: Final = 4
-"""A first timeout may be a busy machine's: the case is asked again, with so many times the wait."""
+"""The factor on the timeout for a second attempt, since a busy machine may have caused the first timeout."""
 _SHOWN: Final = 160
+"""The most characters of a value in a failure message."""
 
 
 class Verdict(StrEnum):
-    """What one answer was worth."""
+    """The outcome of one case."""
 
     PASSED = "passed"
     FAILED = "failed"
@@ -41,7 +42,7 @@ _VERDICTS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """One case and its verdict; ``detail`` says what was wrong, or which requirement a failure breaks."""
+    """A case and its verdict. ``detail`` says what was wrong."""
 
     case: PipeCase
     verdict: Verdict
@@ -60,15 +61,15 @@ class Judgement:
 
 
 def run_vectors(command: Sequence[str], directory: Path, timeout_s: float = 5.0) -> list[Judgement]:
-    """The verdict on every vector of ``directory``, from the testee that ``command`` starts.
+    """Test the codec that ``command`` starts against every vector in ``directory``.
 
-    Raises ``OSError`` when the command cannot be started, ``ValueError`` for a vector file that is not known.
+    Raises ``OSError`` if the command cannot be started, and ``ValueError`` for an unknown vector file.
     """
     return list(judge(command, load_cases(directory), timeout_s))
 
 
 def judge(command: Sequence[str], cases: Iterable[PipeCase], timeout_s: float) -> Iterator[Judgement]:
-    """The verdict on each of ``cases``, as it becomes known."""
+    """Yield the verdict on each of ``cases`` as soon as it is known."""
     silent = 0
     gone: Judgement | None = None
     with PipeProcess(command) as testee:
@@ -101,7 +102,7 @@ def _ask(testee: PipeProcess, case: PipeCase, timeout_s: float) -> Judgement:
 
 
 def differences(expected: Object, answer: Object) -> str:
-    """What is wrong with ``answer``, in words; empty when every expected key is exactly there."""
+    """Describe the first expected key that ``answer`` gets wrong, or return an empty string."""
     for name, value in expected.items():
         if name not in answer or not _same(value, answer[name]):
             got = _short(answer[name]) if name in answer else _short(answer)
@@ -110,7 +111,7 @@ def differences(expected: Object, answer: Object) -> str:
 
 
 def _same(expected: Any, found: Any) -> bool:
-    """Equality that does not take 1.0 or true for 1."""
+    """Compare values with their types, so that neither 1.0 nor true passes for 1."""
     if type(expected) is not type(found):
         return False
     if isinstance(expected, dict):

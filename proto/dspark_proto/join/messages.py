@@ -1,6 +1,8 @@
-"""The messages of the join protocol, and their frames: one byte for the type, then a msgpack map.
+"""Defines and encodes the messages of the join protocol (SPEC.md 19).
 
-DATA alone has a fixed head instead of the map, because rounds travel in it.
+With `dspark join`, another machine (the *guest*) drafts, computes or lends memory for a server (the *host*). KNOCK to
+REFUSE pair the two, and the other messages travel on their link. A frame is one byte for the type, then a msgpack map.
+Only DATA has a fixed header in place of the map, because it carries the drafting traffic.
 """
 
 import struct
@@ -23,7 +25,7 @@ DATA_BYTES_MAX: Final = 1 << 17
 WINDOW_BYTES: Final = 1 << 22
 """The bytes that a stream's sender may have in flight. At a round trip of 100 ms that allows 40 MB/s."""
 MEMORY = "memory"
-"""The service of a guest that lends: the RPC server of llama.cpp."""
+"""The service of a guest that lends its memory, which is the RPC server of llama.cpp."""
 COMPUTE = "compute"
 """The service of a guest that can be a tensor-parallel rank of the target."""
 SPEED_BATCH_TOKENS: Final = 6
@@ -31,6 +33,7 @@ SPEED_BATCH_TOKENS: Final = 6
 
 StreamId = Annotated[int, Field(ge=1, lt=2**32)]
 Share = Annotated[bytes, Field(min_length=33, max_length=33)]
+"""One side's public SPAKE2 message."""
 Phase = Literal["idle", "fetching", "loading", "ready", "failed"]
 
 
@@ -44,17 +47,23 @@ class Knock(JoinRecord):
 
 
 class Offer(JoinRecord):
+    """The host's answer to KNOCK: its public key, its name, and its SPAKE2 share."""
+
     key: Key
     name: Name
     share: Share
 
 
 class Proof(JoinRecord):
+    """The guest's SPAKE2 share, and its proof that it knows the pairing code."""
+
     share: Share
     proof: Digest
 
 
 class Confirm(JoinRecord):
+    """The host's proof that it knows the pairing code."""
+
     proof: Digest
 
 
@@ -77,7 +86,11 @@ class Hello(JoinRecord):
 
 
 class DraftSpeed(JoinRecord):
-    """A guest's measurements of its task's draft model. `free_bytes` is its device's memory before it loaded that."""
+    """A guest's measurements of its task's draft model.
+
+    `free_bytes` is its device's free memory before loading that model. `works_ahead` says whether it drafts the next
+    round while the host still verifies.
+    """
 
     pass_us: Annotated[int, Field(ge=1, lt=2**40)]
     batch_pass_us: Annotated[int, Field(ge=1, lt=2**40)]
@@ -120,7 +133,7 @@ class Bye(JoinRecord):
 
 
 class Open(JoinRecord):
-    """A request to open a stream to a service. For a download, `digest` names the piece and `offset` its first byte."""
+    """A request to open a stream to a service. For a download, `digest` names a file's piece and `offset` its start."""
 
     stream: StreamId
     service: Name
@@ -129,6 +142,8 @@ class Open(JoinRecord):
 
 
 class Credit(JoinRecord):
+    """Permission to send `size` more bytes on a stream."""
+
     stream: StreamId
     size: Count
 

@@ -7,6 +7,9 @@ how often a stranger can make them compute with the code.
 
 It uses the package spake2, because dspark writes no cryptography. It lies in this package because the conformance cases
 and the fuzzer must run the real pairing.
+
+The *host* is a server, and the *guest* is a machine that runs `dspark join` with the code that the host has shown. A
+CURVE key is the ZeroMQ public key that then secures their link.
 """
 
 import hmac
@@ -30,6 +33,8 @@ Entropy = Callable[[int], bytes]
 
 @dataclass(frozen=True, slots=True)
 class Party:
+    """The identity of a host or a guest: its public CURVE key and its name."""
+
     key: bytes
     name: str
 
@@ -79,7 +84,7 @@ def offerer(frame: bytes) -> Party:
 
 
 class GuestPairingAttempt:
-    """One attempt. Send `knock`, then what `prove` makes of the answer, and give the second answer to `confirmed`."""
+    """A guest's attempt to pair. Send `knock`, answer the OFFER with `prove`, and pass the CONFIRM to `confirmed`."""
 
     def __init__(self, code: PairingCode, own: Party, entropy: Entropy = os.urandom) -> None:
         self.knock = encode(Knock(version=VERSION, number=code.number, key=own.key, name=own.name))
@@ -133,7 +138,7 @@ class Invitation:
 
 
 class HostPairingAttempt:
-    """One attempt at an invitation. Send what `answer` makes of each frame, until the attempt `is_over`."""
+    """The host's side of one attempt to pair. Reply to each frame with `answer`, until the attempt `is_over`."""
 
     def __init__(self, invitation: Invitation, entropy: Entropy = os.urandom) -> None:
         self.is_over = False

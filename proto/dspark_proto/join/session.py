@@ -1,8 +1,12 @@
-"""One end of a link between a host and a guest: its greeting, its heartbeat, and byte streams with credit.
+"""One end of the join protocol's link, without I/O: its greeting, its heartbeat, and multiplexed byte streams.
 
-Frames are numbered, because CURVE notices a frame that was changed or repeated on its way, but not one that is missing.
-Invariants: a stream has no gaps; no more than `WINDOW_BYTES` of it are taken and not yet passed on; no more than
-`STREAMS_MAX` streams of each end are open; whatever a peer sends either has its effect or raises JoinError.
+The link connects a server (the *host*) and a machine that works for it (the *guest*). Each stream leads to a named
+*service* of the other end, and has *credit*, the number of bytes that its sender may still send. Frames are numbered,
+because ZeroMQ's CURVE encryption notices a changed or repeated frame, but not a missing frame.
+
+- A stream has no gaps, and at most `WINDOW_BYTES` of it are received but not yet consumed.
+- Each end has at most `STREAMS_MAX` streams open.
+- Whatever a peer sends either has its effect or raises JoinError.
 """
 
 from collections.abc import Callable, Sequence
@@ -37,11 +41,11 @@ STREAMS_MAX: Final = 64
 PING_S: Final = 1.0
 SILENCE_S: Final = 10.0
 LENDING_SILENCE_S: Final = 120.0
-"""The silence that a link outlasts while it carries `memory`. Ending such a link unloads the model."""
+"""The longest silence while the guest lends memory. It is long, because ending such a link unloads the model."""
 COMPUTING_SILENCE_S: Final = 150.0
-"""The silence that a link outlasts while its guest holds a part of the model and nothing waits for the link.
+"""The longest silence while the guest holds a part of the model, and nothing waits for the link.
 
-TCP doubles the time between its retransmissions, so an outage of a minute can be a silence of two.
+TCP doubles the time between its retransmissions, so an outage of one minute can be a silence of two.
 """
 _CREDIT_BYTES: Final = WINDOW_BYTES // 4
 NUMBER_BYTES: Final = 4
@@ -110,7 +114,7 @@ class JoinSession:
         self._is_host = is_host
         self._streams: dict[int, _Stream] = {}
         self._next = {is_host: 1, not is_host: 2}
-        """The least id that has not been used, of this end (True) and of the peer. The host's are odd."""
+        """The next stream id of this end (True) and of the peer (False). The host's ids are odd."""
         self._heard_s = now_s
         self._pinged_s = now_s - PING_S
         self._pings_sent = 0
@@ -194,7 +198,7 @@ class JoinSession:
         return self._pings_sent
 
     def open(self, service: str, digest: bytes | None = None, offset: int = 0) -> int | None:
-        """The new stream's id. None if the peer has no such service, or too many are open."""
+        """Open a stream, and return its id. Return None if the peer has no such service, or too many are open."""
         if self.peer is None or service not in self.peer.services or self._count(own=True) >= STREAMS_MAX:
             return None
         self.tell(Open(stream=(stream := self._next[True]), service=service, digest=digest, offset=offset))
@@ -203,7 +207,7 @@ class JoinSession:
         return stream
 
     def room(self, stream: int) -> int:
-        """How many bytes may be sent now."""
+        """Return how many bytes may be sent on a stream now."""
         return self._streams[stream].send_credit
 
     def send(self, stream: int, payload: Buffer) -> None:
@@ -220,7 +224,7 @@ class JoinSession:
             state.owed = 0
 
     def close(self, stream: int) -> None:
-        """Ends both directions. The peer still passes on what was sent before."""
+        """Close both directions of a stream. The peer still delivers what was sent before."""
         if self._streams.pop(stream, None) is not None:
             self.tell(Close(stream=stream))
 

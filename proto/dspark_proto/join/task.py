@@ -1,6 +1,7 @@
-"""What a host asks a guest to draft for: parts of files by their digests, and the options that a worker must share.
+"""Defines the TASK, with which a server (the *host*) asks a joined machine (the *guest*) to run a draft worker.
 
-A task names no path, no code and no address. Its files have plain names of a few kinds, and all its sizes are stated.
+A task lists the needed *pieces* of the models' files, which are byte ranges with their digests, and the worker's
+options. To protect the guest it names no path, code or address, allows only known file names, and states every size.
 """
 
 import hashlib
@@ -26,6 +27,7 @@ FILES_MAX: Final = 256
 FILE_BYTES_MAX: Final = 1 << 40
 DESCRIPTION_BYTES_MAX: Final = 1 << 26
 TURN_CHARACTERS: Final = 2048
+"""The length limit of each of a task's `turns`."""
 DESCRIPTIONS: Final = (
     "config.json",
     "generation_config.json",
@@ -37,10 +39,13 @@ DESCRIPTIONS: Final = (
     "phrases.safetensors.xz",
     "dspark-outline.json",
 )
+"""The allowed names of files other than weights. Such a *description* must be sent whole."""
 WEIGHTS: Final = re.compile(r"(?!(?i:con|prn|aux|nul|com\d|lpt\d)\.)\w[\w.-]{0,87}\.(safetensors|gguf)", re.ASCII)
 """The allowed names of weight files. The lookahead excludes the names of Windows' devices."""
 AS_GIVEN = "files"
+"""The `form` of a task whose files are the drafter itself."""
 AS_HEAD = "mtp"
+"""The `form` of a task whose drafter is the MTP head inside a model's files."""
 _WORD: Final = r"[A-Za-z0-9_][A-Za-z0-9_.+-]*"
 
 
@@ -57,7 +62,7 @@ class TaskFilePiece(JoinRecord):
 
 
 class HubOrigin(JoinRecord):
-    """Where the guest's own hub may have a file."""
+    """A file's location on the model hub, from where the guest may download it in place of the host's copy."""
 
     repository: Annotated[str, Field(pattern=f"^{_WORD}/{_WORD}$", max_length=193)]
     commit: Annotated[str, Field(pattern="^[0-9a-f]{40}$")]
@@ -133,7 +138,10 @@ class Task(JoinRecord):
     """Whether those files are the drafter, or a model with an MTP head. A later release may add other forms."""
     options: TaskWorkerOptions = TaskWorkerOptions()
     turns: tuple[Turn, Turn, Turn, Turn] | None = None
-    """The text that a draft model's chat template writes around chat turns, since a guest runs no template."""
+    """What a draft model's chat template writes before a system message, a first question, a later one, an answer.
+
+    A guest runs no template itself.
+    """
     draft_model: Text | None = None
     """The draft model's name for display, if the host has chosen it for this guest in place of the usual one."""
 
