@@ -215,7 +215,7 @@ def test_strangers_at_the_meeting_point_are_sent_away(server: Any) -> None:
         garbage.sendall(b"GET / HTTP/1.1\r\n\r\n".ljust(MEETING_BYTES, b"\0"))
         spin_until(lambda: not server.poll(10) and server.counters.overdue)
         assert server.counters.overdue == 1
-        assert server._guests == {}
+        assert server._accepted == {}
         silent.settimeout(5)
         assert len(silent.recv(MEETING_BYTES)) == MEETING_BYTES
 
@@ -223,7 +223,7 @@ def test_strangers_at_the_meeting_point_are_sent_away(server: Any) -> None:
 def test_connections_are_bounded(server: Any) -> None:
     held = [raw(server) for _ in range(3)]
     spin_until(lambda: not server.poll(10) and server.counters.too_many_connections)
-    assert len(server._guests) == 2
+    assert len(server._accepted) == 2
     for one in held:
         one.close()
 
@@ -234,7 +234,7 @@ def test_a_frame_over_the_limit_ends_the_link_and_no_other(server: Any) -> None:
     send_up(server, other, ping(2))
     assert client.send([bytes(2**16 + 64)], 1000)
     arrived: list[tuple[bytes, bytes]] = []
-    spin_until(lambda: arrived.extend(copies(server.poll(10))) or client.poll(0) or len(server._guests) < 2)
+    spin_until(lambda: arrived.extend(copies(server.poll(10))) or client.poll(0) or len(server._accepted) < 2)
     assert arrived == []
     assert send_up(server, other, ping(3))[0][1] == ping(3)
     client.close()
@@ -245,9 +245,9 @@ def test_late_frames_of_an_ended_link_reach_nobody_and_leave_nothing(server: Any
     """The measured trap of tag matching: what an old link has sent must not be taken for the new one's."""
     client = module.UcxClient(server.endpoint)
     send_up(server, client, ping(1))
-    ((name, guest),) = server._guests.items()
+    ((name, accepted_link),) = server._accepted.items()
     assert client.send([ping(2), ping(3)], 1000)
-    server._forget(guest)
+    server._forget(accepted_link)
     arrived = send_up(server, client, ping(4))
     assert [frame for _, frame in arrived] == [ping(4)]
     assert arrived[0][0] != name
@@ -263,10 +263,10 @@ def test_transfers_under_way_are_cancelled_before_their_memory_is_used_again(ser
     client = module.UcxClient(server.endpoint)
     ((name, _),) = send_up(server, client, ping(1))
     assert server.send(name, [bytes(2**20)])
-    peer = server._guests[name].peer
+    peer = server._accepted[name].peer
     assert peer.sending
     block = peer.sending[0].block
-    server._forget(server._guests[name])
+    server._forget(server._accepted[name])
     spin_until(lambda: not server.poll(0) and server._link.quarantined == 0)
     assert id(block) not in server._link._sent._taken
     assert server._link._sent.take(server._link._sent.ready_bytes, may_grow=False) is not None
@@ -296,7 +296,7 @@ def test_messages_wait_for_the_memory_of_frames_that_are_in_use(module: Any) -> 
     frames = [bytes(context_frame(200 * 1024, fill)) for fill in (1, 2)]
     assert [frame for _, frame in send_up(server, client, *frames)] == frames
     assert [frame for _, frame in send_up(server, client, ping(2))] == [ping(2)]
-    assert len(server._guests) == 1
+    assert len(server._accepted) == 1
     client.close()
     server.close()
 
@@ -305,13 +305,13 @@ def test_a_link_whose_messages_wait_for_more_memory_than_there_is_ends(module: A
     limit = 2**18 + 2**12
     server = module.UcxServer(limits=LinkLimits(receive_bytes_max=limit, spin_us=0))
     client = module.UcxClient(server.endpoint)
-    ((name, guest),) = [(name, server._guests[name]) for name, _ in send_up(server, client, ping(1))]
+    ((name, accepted_link),) = [(name, server._accepted[name]) for name, _ in send_up(server, client, ping(1))]
     assert client.send([bytes(context_frame(200 * 1024))] * 5, 1000)
-    spin_until(lambda: server._link._progress() or server._link._probe() or guest.peer.is_broken)
-    assert guest.peer.waiting_bytes < 3 * limit
+    spin_until(lambda: server._link._progress() or server._link._probe() or accepted_link.peer.is_broken)
+    assert accepted_link.peer.waiting_bytes < 3 * limit
     server._next_look_s = float("inf")  # the broken link is seen at once, not with the next look at all of them
-    spin_until(lambda: server.poll(10) or name not in server._guests)
-    assert name not in server._guests
+    spin_until(lambda: server.poll(10) or name not in server._accepted)
+    assert name not in server._accepted
     client.close()
     server.close()
 

@@ -132,7 +132,7 @@ def test_the_staging_has_the_rights_of_a_transfer_and_is_mapped_again_after_a_li
         with closing(open_client(server.endpoint)) as client:
             send_up(server, client, ping(1))
         before = len(mapped)
-        spin_until(lambda: server.poll(10) or not server._guests)
+        spin_until(lambda: server.poll(10) or not server._accepted)
         assert mapped[before:] == staging
         assert len(unmapped) == len(mapped)
 

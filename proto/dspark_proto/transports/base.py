@@ -1,11 +1,13 @@
-"""The adapter interface between the sans-IO connections and a real transport.
+"""The interfaces of a transport, which carries frames between a verifier (the client) and a draft worker (the server).
 
-Contract of every transport: a frame arrives whole or not at all; frames of one sender stay in order; ``send``
-has copied or transmitted every byte when it returns, so the caller may reuse the buffers at once; a frame that
-``poll`` returns is valid until the next ``poll`` of the same object; nothing is queued for a peer that is not
-connected, and no queue is unbounded. A transport checks no protocol rule beyond the prefix and keeps no
-protocol state. Each object belongs to one thread, which may block in ``poll``. A client whose ``place`` is set may
-receive the last body of a large frame where that says, see ``placement``. Spec: SPEC.md, section "Transports".
+The protocol's connections do no I/O themselves. Every transport gives them this contract (SPEC.md 14):
+
+- A frame arrives whole or not at all, and the frames of one sender stay in order.
+- ``send`` has copied or transmitted every byte when it returns, so the caller may reuse its buffers at once.
+- A frame that ``poll`` returns is valid until the next ``poll`` of the same object.
+- Nothing is queued for a peer that is not connected, and no queue is unbounded.
+- A transport checks nothing beyond a frame's header (its *prefix*), and keeps no protocol state.
+- Each object belongs to one thread, which may block in ``poll``.
 """
 
 import errno
@@ -20,7 +22,7 @@ from ..placement import Place, Received
 LARGE_SEND_BYTES: Final = 256 * 1024
 """The size from which the frames of a reply are sent at once, so that they travel while the rest is computed.
 
-What follows them in the same reply is sent at once too. Smaller replies are sent together.
+The later frames of the same reply are sent at once too. Smaller replies are sent together.
 """
 
 NOBODY_LISTENS: Final = "nobody listens there: start the worker, or check the address and the firewall"
@@ -32,11 +34,11 @@ NO_GREETING: Final = (
 NO_PATH: Final = "it answers over TCP, but nothing comes through UCX"
 
 OnRefusal = Callable[[str, str, str], None]
-"""Told of a client that was turned away before its HELLO: its host, a cause of one word, and the remedy."""
+"""A callback for a client that is refused before its HELLO. It gets the host, a one-word cause, and the remedy."""
 
 
 def ignore_refusal(host: str, cause: str, remedy: str) -> None:
-    """The :data:`OnRefusal` of a server that nobody watches."""
+    """Do nothing. This is the default :data:`OnRefusal`."""
 
 
 class TransportError(Exception):
@@ -54,7 +56,7 @@ class ProxyLostError(Exception):
 
 
 def with_remedy(number: int | None, text: str) -> str:
-    """What the system says about an address, and what to do where one thing helps. ``number`` is its ``errno``."""
+    """Add a remedy, where one is known, to the system's error ``text`` about an address. ``number`` is its errno."""
     if number == errno.EADDRINUSE:
         return f"{text}: end the program that has the port, or give another port"
     if number in (errno.EADDRNOTAVAIL, errno.ENODEV, socket.EAI_NONAME, socket.EAI_AGAIN):
@@ -81,7 +83,7 @@ class KnowsHosts(Protocol):
     on_refusal: OnRefusal
 
     def origin(self, arrival: PeerFrame) -> str:
-        """The host that sent a frame of the last ``poll``."""
+        """Return the host that sent a frame of the last ``poll``."""
 
 
 @runtime_checkable
@@ -94,51 +96,59 @@ class KnowsConnections(Protocol):
 
 @runtime_checkable
 class HasBacklog(Protocol):
-    """A client whose queue is too small for a long prompt's taps, which must be given to it as they leave."""
+    """A client whose queue is too small for a long prompt's hidden states, so that the caller must pace them."""
 
     def drains_to(self, backlog_bytes: int, timeout_ms: int) -> bool:
-        """Whether no more than so much waits to be sent, within ``timeout_ms``; without a connection nothing does."""
+        """Wait up to ``timeout_ms`` until at most ``backlog_bytes`` are queued, and return whether that is so.
+
+        The queue of a client without a connection is empty.
+        """
 
 
 @runtime_checkable
 class Knocks(Protocol):
-    """A client that can wake its worker while a frame for it is still being made."""
+    """A client that can wake its worker while the next frame is still being encoded."""
 
     def knock(self) -> None:
-        """A frame is about to be sent. The bytes that the worker gets are the same with and without this call."""
+        """Announce that a frame is about to be sent. The worker gets the same bytes with and without this call."""
 
 
 class ClientTransport(Protocol):
-    """Spark's end: one connection to one worker."""
+    """The verifier's end, which is one connection to one worker."""
 
     place: Place | None
-    """Set it to ``VerifierConnection.place`` to have large replies received in place; a transport that cannot do that
-    takes no notice. It asks during ``poll``, so all frames of the ``poll`` before must have been used by then."""
+    """A callback that returns the final buffer for a large frame's last body, which saves a copy (see ``placement``).
+
+    Set it to ``VerifierConnection.place``. A transport may ignore it. It is called during ``poll``, so all frames of
+    the previous ``poll`` must have been used by then.
+    """
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
-        """Send ``frames`` in order. False when the peer is absent or its queue full: nothing was sent, or, where the
-        list takes several messages (ZeroMQ), the first of them. Nothing ever follows a gap; a caller gives the list up.
+        """Send ``frames`` in order. Return False if the peer is absent or its queue is full.
+
+        Nothing was sent then, or with ZeroMQ possibly the first frames. No frame follows a gap, so the caller must give
+        up the whole list.
         """
 
     def poll(self, timeout_ms: int) -> Sequence[Received]:
-        """Frames that have arrived, waiting up to ``timeout_ms`` for the first; valid until the next call."""
+        """Return the received frames, which are valid until the next call. Waits up to ``timeout_ms`` for the first."""
 
     def close(self) -> None:
         """Drop the connection and everything queued."""
 
 
 class ServerTransport(Protocol):
-    """A worker's end: many verifiers."""
+    """A worker's end, which serves many verifiers."""
 
     @property
     def endpoint(self) -> str:
         """The bound address."""
 
     def send(self, peer: bytes, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
-        """Send ``frames`` to ``peer`` in order. False as of :meth:`ClientTransport.send`."""
+        """Send ``frames`` to ``peer`` in order. The result is as for :meth:`ClientTransport.send`."""
 
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
-        """Frames that have arrived, waiting up to ``timeout_ms`` for the first; valid until the next call."""
+        """Return the received frames, which are valid until the next call. Waits up to ``timeout_ms`` for the first."""
 
     def close(self) -> None:
         """Stop listening and drop everything queued."""

@@ -1,8 +1,8 @@
-"""Memory for transfers that outlive a call, made ready ahead of them and used again.
+"""A first-fit allocator for the buffers of asynchronous transfers, such as those of UCX.
 
-Invariants: all blocks are cut from the registered beginning of one range of addresses, whose length is the limit, and
-whose rest costs no memory; the lowest gap that fits is taken, so that a steady state stays in the same few pages; a
-block is used again only when it has been given back.
+The pool is one range of addresses. Only its beginning is *ready*, which means registered, for instance with an RDMA
+card. The rest costs no memory until the pool grows. The lowest gap that fits is taken, so that a steady state stays in
+the same few pages. A block is reused only after it has been given back.
 """
 
 import logging
@@ -20,32 +20,31 @@ _GROWTH_BYTES: Final = 4 * 2**20
 
 
 class BlockPool:
-    """Blocks of up to ``limit_bytes`` in all.
+    """Hands out blocks of up to ``limit_bytes`` in all, cut from ``memory`` or else from private memory.
 
-    ``register`` gets all of the memory that is to be usable, each time that becomes more, and may raise TransportError.
-    The blocks are cut from ``memory`` if that is given, and else from private memory.
+    ``register`` is called with the whole ready range each time that it grows, and may raise TransportError.
     """
 
     def __init__(
         self, limit_bytes: int, register: Callable[[memoryview], None], memory: memoryview | None = None
     ) -> None:
         self.ready_bytes = 0
-        self._memory = memory or memoryview(system.anonymous_memory(_whole(limit_bytes)))
+        self._memory = memory or memoryview(system.anonymous_memory(_round_up(limit_bytes)))
         self._register = register
         self._gaps: list[tuple[int, int]] = []
         self._taken: dict[int, tuple[int, memoryview]] = {}
 
     def reserve(self, total_bytes: int) -> None:
-        """Have so much ready, or all that the limit allows. Raises TransportError."""
-        total = min(_whole(total_bytes), len(self._memory))
+        """Make ``total_bytes`` ready, or as much as the limit allows. Raises TransportError."""
+        total = min(_round_up(total_bytes), len(self._memory))
         if total > self.ready_bytes:
             self._register(self._memory[:total])
             self._free(self.ready_bytes, total)
             self.ready_bytes = total
 
     def take(self, size: int, may_grow: bool = True) -> memoryview | None:
-        """A block of at least ``size`` bytes; None when none is ready, and no more memory may or can be made so."""
-        wanted = _whole(size)
+        """Return a block of at least ``size`` bytes, or None if no gap fits and the pool may not or cannot grow."""
+        wanted = _round_up(size)
         for number, (start, end) in enumerate(self._gaps):
             if end - start >= wanted:
                 self._gaps[number : number + 1] = [(start + wanted, end)] if end - start > wanted else []
@@ -59,7 +58,7 @@ class BlockPool:
         return self._taken[id(block)][0]
 
     def give(self, block: memoryview) -> None:
-        """The block's transfer has ended."""
+        """Return a block to the pool, after its transfer has ended."""
         start, _ = self._taken.pop(id(block))
         self._free(start, start + len(block))
 
@@ -87,5 +86,5 @@ class BlockPool:
         gaps[first:last] = [(start, end)]
 
 
-def _whole(size: int) -> int:
+def _round_up(size: int) -> int:
     return -(-size // SMALLEST_BYTES) * SMALLEST_BYTES or SMALLEST_BYTES

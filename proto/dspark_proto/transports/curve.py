@@ -1,9 +1,10 @@
-"""CURVE on ZeroMQ: key files, socket options, and the list of clients that a worker admits.
+"""Sets up CURVE, ZeroMQ's encryption, between a verifier and a draft worker: key files, socket options, admission.
 
-Both ends prove that they hold their secret keys, and everything is encrypted. Invariants: a worker admits the
-public keys of its list and nobody else; the secret key's file is closed to others. A key is 40 characters of
-Z85, as ZeroMQ prints them. Spec: SPEC.md, section "ZeroMQ mapping" (RFC 26 CurveZMQ, RFC 27 ZAP). The thread of ``zmq``
-also answers the authentication requests.
+Both ends prove that they hold their secret keys. A worker admits only the public keys in its list, and a secret key's
+file must be closed to other users. A key is 40 characters of Z85, as ZeroMQ prints it. `Renewed` holds a value that is
+rebuilt when its files change. The thread that polls the socket also answers the authentication requests.
+
+Spec: SPEC.md, section "ZeroMQ mapping" (RFC 26 CurveZMQ, RFC 27 ZAP).
 """
 
 import os
@@ -26,17 +27,17 @@ _KEY_CHARACTERS: Final = 40
 _ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"
 _ZAP_VERSION: Final = b"1.0"
 _ZAP_PARTS: Final = 7
-"""version, request id, domain, address, identity, mechanism, client key"""
+"""The parts of a ZAP request: version, request id, domain, address, identity, mechanism and client key."""
 
 
 def serve_curve(context: zmq.Context[zmq.Socket[bytes]], socket: zmq.Socket[bytes], security: Security) -> CurveGate:
-    """Make a bound-to-be socket a CURVE server, with the key files of ``security`` or else its shared secret.
+    """Make a socket a CURVE server before it binds, with the key files of ``security`` or else its shared secret.
 
-    Return the gate that admits its clients. Raises :class:`TransportError` for keys it cannot use.
+    Return the gate that admits its clients. Raises :class:`TransportError` for unusable keys.
     """
     if (files := security.curve) is not None:
         secret_key = read_secret_key(files.secret_key)
-        read_public_keys(files.peers)  # an empty list is a mistake at the start; later it revokes the last key
+        read_public_keys(files.peers)  # an empty list is a mistake at start-up, but later it revokes the last key
         allowed = Renewed([files.peers], lambda: frozenset(map(z85.decode, _listed_keys(files.peers))))
     else:
         secret_key, verifier_key = _derive_secret_keys(security.psk() or b"")
@@ -48,10 +49,10 @@ def serve_curve(context: zmq.Context[zmq.Socket[bytes]], socket: zmq.Socket[byte
 
 
 def connect_curve(socket: zmq.Socket[bytes], security: Security) -> Renewed[None]:
-    """Make a connecting-to-be socket a CURVE client, with the key files of ``security`` or else its shared secret.
+    """Make a socket a CURVE client before it connects, with the key files of ``security`` or else its shared secret.
 
-    The result's ``current`` gives the socket the keys anew if their files have changed. Raises
-    :class:`TransportError` for keys it cannot use.
+    Calling the result's ``current`` reloads the keys if their files have changed. Raises :class:`TransportError` for
+    unusable keys.
     """
 
     def set_keys(worker_public_key: bytes, secret_key: bytes) -> None:
@@ -139,7 +140,7 @@ def write_curve_keys(path: Path) -> Path:
 
 
 def read_secret_key(path: Path) -> bytes:
-    """This end's secret key. Raises :class:`TransportError` for a file that holds none or is open to others."""
+    """Read this end's secret key. Raises :class:`TransportError` if the file has none, or is open to others."""
     found = _entries(path, read_private(path))
     if len(found) != 1:
         raise TransportError(f"{path}: holds {len(found)} lines: give this end's secret CURVE key alone")
@@ -147,7 +148,7 @@ def read_secret_key(path: Path) -> bytes:
 
 
 def read_public_keys(path: Path) -> list[bytes]:
-    """The keys of a list, one a line; what follows a key does not count. Raises :class:`TransportError`."""
+    """Read one public key per line, and ignore any text after it. Raises :class:`TransportError`."""
     keys = _listed_keys(path)
     if not keys:
         raise TransportError(f"{path}: holds no key: write one public key a line into it")
@@ -164,7 +165,8 @@ def _listed_keys(path: Path) -> list[bytes]:
 
 def _entries(path: Path, raw: bytes) -> list[SettingsLine]:
     try:
-        return entries(raw, path)  # a key may hold a ``#``, but none begins with it: five characters are 32 bits
+        # A Z85 key may contain a ``#``, but cannot begin with it, since five characters encode only 32 bits.
+        return entries(raw, path)
     except TextFileError as error:
         raise TransportError(str(error)) from None
 

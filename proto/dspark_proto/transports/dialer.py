@@ -1,9 +1,8 @@
-"""Connects to a worker's address without blocking, and retries with backoff.
+"""Connects a verifier to a draft worker's address without blocking, and retries with backoff.
 
-Invariants: a name is resolved for each attempt, because a pod that is made again keeps its name and not its address;
-attempts get rarer, up to one a second, until the caller says that a connection has proved itself; no call but ``wait``
-sleeps; nothing that the other end or the resolver does raises, for a worker may not exist yet, or be gone again before
-a connection is first looked at. Sends nothing.
+A host name is resolved for each attempt, because a recreated pod keeps its name but not its address. The pause between
+attempts doubles up to one second, until the caller says that a connection works. Only ``wait`` sleeps. No failure of
+the other end or of the resolver raises an exception, since a worker may not exist yet, or be gone again.
 """
 
 import errno
@@ -21,24 +20,26 @@ _PAUSE_S: Final = 0.05
 _PAUSE_MAX_S: Final = 1.0
 _ATTEMPT_S: Final = 5.0
 _LOOKUP_S: Final = 0.5
-"""How long an attempt waits for the resolver before it takes the addresses that the name had last."""
+"""How long an attempt waits for the resolver before it uses the name's previous addresses."""
 
 Target = tuple[int, tuple[object, ...] | str]
 """A family and a socket address."""
 
 UNREACHABLE_S: Final = 5
-"""A verifier gives up a connection whose bytes nobody has confirmed for so long: the kernel would go on for a quarter
-of an hour, ever more rarely, and be late by half of a cut's length when the network is back."""
+"""The time after which a verifier gives up a connection whose bytes are not acknowledged.
+
+The kernel would retry for a quarter of an hour, with backoff, and so resume late by half of an outage's length.
+"""
 
 UNREACHABLE_WORKER_S: Final = 60
-"""The same for a worker: a verifier in a long forward pass takes nothing, and is alive."""
+"""The same limit for a worker. It is longer, since a verifier reads nothing during a long forward pass."""
 
 _UNIX_BUFFER_BYTES: Final = 4 << 20
 """A Unix socket's buffer, as large as TCP's grow by themselves, so that a prompt chunk need not wait for the worker."""
 
 
 class _Lookup(threading.Thread):
-    """Asks for a name's addresses beside the caller's thread, which runs rounds: a resolver can take many seconds."""
+    """Resolves a host name in the background, since a resolver can take many seconds and the caller must not stall."""
 
     def __init__(self, address: Address) -> None:
         super().__init__(name="dspark-lookup", daemon=True)
@@ -61,7 +62,7 @@ class Dialer:
     def __init__(self, address: Address) -> None:
         self.pause_s = _PAUSE_S
         self.trouble: str | None = None
-        """Why there is no connection, as the system or ``retry_later``'s caller said last."""
+        """The latest reason why there is no connection."""
         self._address = address
         self._has_name = has_name(str(address))
         if self._has_name:
@@ -74,25 +75,25 @@ class Dialer:
         self._attempts = 0
 
     def advance(self) -> socket.socket | None:
-        """Go on with the attempt, or begin one that is due; the socket once it is connected, the caller's then."""
+        """Continue or start an attempt. Once the socket is connected, return it, and the caller owns it."""
         now = time.monotonic()
-        if self._connecting is None and now >= self._next_attempt_s and self._knows_where(now):
+        if self._connecting is None and now >= self._next_attempt_s and self._has_targets(now):
             self._begin(now)
         return None if self._connecting is None else self._finish(self._connecting, now)
 
     def is_overdue(self) -> bool:
-        """Whether what the last connection began with has taken too long."""
+        """Return whether the latest attempt, including the caller's handshake on it, has run out of time."""
         return time.monotonic() >= self._attempt_ends_s
 
     def retry_later(self, trouble: str | None = None) -> None:
-        """The attempt, or the connection that it made, has failed."""
+        """Schedule the next attempt, after an attempt or its connection has failed."""
         self.close()
         self.trouble = trouble or self.trouble
         self._next_attempt_s = time.monotonic() + self.pause_s
         self.pause_s = min(_PAUSE_MAX_S, 2 * self.pause_s)
 
     def settle(self) -> None:
-        """The connection has proved itself: the next failure is a first one."""
+        """Reset the backoff, because the connection has proved to work."""
         self.pause_s = _PAUSE_S
         self.trouble = None
 
@@ -113,8 +114,8 @@ class Dialer:
             self._connecting.close()
             self._connecting = None
 
-    def _knows_where(self, now: float) -> bool:
-        """Whether an attempt can begin. A resolver that fails or hangs does not hide a worker that has not moved."""
+    def _has_targets(self, now: float) -> bool:
+        """Return whether there is an address to try. If the resolver fails or hangs, the previous addresses count."""
         if not self._has_name:
             return True
         if (lookup := self._lookup) is None:
@@ -153,7 +154,7 @@ class Dialer:
             if failed:
                 raise system.socket_error(failed)
             if connecting.getsockname() == connecting.getpeername():
-                raise OSError(errno.ECONNREFUSED, "nobody listens")  # on loopback, a socket can even meet itself
+                raise OSError(errno.ECONNREFUSED, "nobody listens")  # on loopback, a socket can connect to itself
             tune(connecting, UNREACHABLE_S)
         except OSError as error:
             self.retry_later(_trouble(error))
@@ -200,7 +201,7 @@ def tune(connected: socket.socket, unreachable_s: int) -> None:
 
 
 def resolve(address: Address) -> list[Target]:
-    """Every address of the host. Raises OSError."""
+    """Return every address of the host. Raises OSError."""
     if address.scheme == PLAIN_IPC:
         return [(system.UNIX, "\0" + address.host[1:])]
     _check_host(address)
@@ -239,12 +240,12 @@ def is_ipv6_only(endpoint: str) -> bool:
 
 
 def hides(asked: str, bound: str) -> bool:
-    """Whether a server that was to listen on the host name in ``asked`` listens where no other machine reaches it.
+    """Return whether a server that was asked to listen on a public name is reachable only from this machine.
 
-    On its own machine a host's name is often a loopback address. ``bound`` is the endpoint that the server got.
+    A host's own name often resolves to a loopback address. ``bound`` is the endpoint that the server really got.
     """
     if is_local(asked):
-        return False  # it says so itself
+        return False  # the user asked for a local address
     if is_local(bound):
         return True
     address = parse_address(bound)
@@ -252,7 +253,7 @@ def hides(asked: str, bound: str) -> bool:
 
 
 def listen(address: Address) -> socket.socket:
-    """A non-blocking listener. Raises OSError when the address cannot be bound."""
+    """Return a non-blocking listener. Raises OSError if the address cannot be bound."""
     family, target = resolve(address)[0]
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:

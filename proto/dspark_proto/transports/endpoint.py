@@ -1,8 +1,8 @@
-"""Addresses: which scheme names which transport, and which addresses other machines can reach.
+"""Parses the addresses of draft workers, whose scheme selects the transport (SPEC.md 14).
 
-``tcp://host:port`` and ``ipc://path`` are ZeroMQ's own addresses, as everywhere else where ZeroMQ is used;
-``plain+tcp://``, ``plain+ipc://``, ``tls+tcp://`` and ``ucx://`` name the others. One scheme is one transport: nothing
-is negotiated and nothing falls back. Spec: SPEC.md, section "Transports". It resolves no name and opens nothing.
+``tcp://host:port`` and ``ipc://path`` mean ZeroMQ, as they usually do. ``plain+tcp://`` and ``plain+ipc://`` are bare
+sockets, ``tls+tcp://`` adds TLS, and ``ucx://`` is for RDMA. Nothing is negotiated, and no transport falls back to
+another. This module resolves no name and opens nothing.
 """
 
 import ipaddress
@@ -27,15 +27,15 @@ WORKER_PORT: Final = 7777
 
 _PORT_MAX: Final = 2**16 - 1
 _HOST: Final = re.compile(r"\[[^]/]+\]|\*|(?!\d+$)[\w.-]+")
-"""A number alone is meant as a port."""
+"""A host without a port. A bare number does not match, since it is meant as a port."""
 _SOCKET_NAME: Final = re.compile(r"@[A-Za-z0-9._-]{1,100}")
 
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """``host`` without brackets; ``port`` 0 means "a free one" when listening. Text: ``scheme://host:port``.
+    """A parsed ``scheme://host:port``. ``host`` has no brackets, and port 0 makes a listener choose a free port.
 
-    Of a Unix socket, ``host`` is ``@name`` and there is no port.
+    For a Unix socket, ``host`` is ``@name`` and the port is unused.
     """
 
     scheme: str
@@ -50,9 +50,9 @@ class Address:
 
 
 def completed(typed: str) -> str:
-    """An address as people type it, with what they may leave out: ``tcp://`` and a worker's usual port.
+    """Complete an address with what people may leave out: ``tcp://`` and a worker's default port.
 
-    What is no host gets no port, so that its user refuses it.
+    An invalid host gets no port, so that it is refused later.
     """
     scheme, _, rest = typed.rpartition("://")
     if scheme in (ZEROMQ_IPC, PLAIN_IPC):

@@ -1,13 +1,12 @@
-"""Reassembles frames from a byte stream, in one buffer that is reused.
+"""Reassembles the wire protocol's frames from a byte stream, in one buffer that is reused (SPEC.md 14).
 
-The bytes of a stream are received into the buffer itself and frames are handed out as views of it, so
-between the kernel and the connection nothing is copied. The last body of a large frame goes elsewhere when ``place``
-says so: what has come of it by then is copied there, and the rest is received there. What is checked, before anything
-is sized by it: the prefix (magic, crc, version, limits; any type) as soon as its 48 bytes are there. Invariants:
-memory follows bytes that have arrived, doubling, and never the length that a prefix announces; it never exceeds the
-frame limit; a bad prefix ends the stream, for there is no way to find the next frame; nothing but the body's own bytes
-goes to its place, and nothing after its frame is whole. Frames are valid until ``recycle``; the frames before a bad
-prefix still count. Spec: SPEC.md, section "Plain TCP mapping". It knows no socket.
+The caller receives directly into the buffer, and frames are views of it, so nothing is copied. A large frame can be
+*placed*: the callback ``place`` returns the final buffer for its last body. What has already arrived of that body is
+copied there, and the rest is received there. Nothing else is ever written to that buffer.
+
+A frame's 48-byte header, its *prefix*, is validated before anything is sized by it. A bad prefix ends the stream, since
+the next frame cannot be found, but the frames before it still count. Memory doubles with the bytes that have arrived,
+never with an announced length, and stays within the frame limit.
 """
 
 from collections.abc import Callable
@@ -21,21 +20,23 @@ from ..prefix import frame_bytes
 from ..registry import ErrorCode
 
 START_BYTES: Final = 16 * 1024
-"""Room for the handshake, for a heartbeat and for most sparse replies."""
+"""The initial size, which suffices for the handshake, a heartbeat and most replies with sparse distributions."""
 
 HEAD_BYTES: Final = 128 * 1024
-"""What is received at most before a frame's length is known: a STEP of a few requests then needs one system call, and
-what may have to be moved by ``recycle`` is moved in a few microseconds."""
+"""The most that is received before a frame's length is known.
+
+A STEP of a few requests then needs one system call, and ``recycle`` moves any remainder in a few microseconds.
+"""
 
 PLACED_BYTES: Final = 64 * 1024
-"""The smallest frame that ``place`` is asked about: a smaller one is copied faster than it is asked."""
+"""The smallest frame for which ``place`` is called. Copying a smaller frame is faster than that call."""
 
 
 class FrameBuffer:
-    """One stream's receive buffer. ``grow(bytes)`` says whether the buffer may grow by that much.
+    """One stream's receive buffer. ``grow(bytes)`` returns whether the buffer may grow by that much.
 
-    Turns of use: ``recycle``, then ``room`` and ``add`` until frames come, or ``fault`` says why none will. ``place``
-    is asked in ``room``, when all frames handed out before have been used.
+    Call ``recycle``, then ``room`` and ``add`` in turn until frames come or ``fault`` is set. ``room`` calls ``place``,
+    so all earlier frames must have been used by then.
     """
 
     def __init__(self, frame_bytes_max: int, grow: Callable[[int], bool], place: Place = lambda prefix: None) -> None:
@@ -50,8 +51,10 @@ class FrameBuffer:
         """Length of the frame at ``_start``; 0 while its prefix is incomplete."""
         self._was_asked = False
         self._memory: memoryview | None = None
-        """Where the last body of the frame at ``_start`` goes, if elsewhere; then ``_body`` is where it would begin
-        here, and ``_written`` how much of it has come."""
+        """The buffer for the current frame's last body, if that is placed.
+
+        ``_body`` is then the body's offset in the frame, and ``_written`` the number of its bytes that have arrived.
+        """
         self._body = self._written = 0
 
     @property
@@ -61,11 +64,11 @@ class FrameBuffer:
 
     @property
     def held(self) -> int:
-        """Bytes here of a frame that has begun and not ended."""
+        """The number of buffered bytes of an incomplete frame."""
         return self._end - self._start
 
     def recycle(self) -> None:
-        """Frames handed out so far are dead; their room is used again."""
+        """Invalidate the frames that were handed out, and reuse their space."""
         if self._start:
             rest = self.held
             if rest:
@@ -74,9 +77,9 @@ class FrameBuffer:
             self._end = rest
 
     def room(self) -> memoryview:
-        """Where to receive next, after ``recycle``; empty, with ``fault`` set, when the buffer may not grow.
+        """Return the memory to receive into next. It is empty, and ``fault`` is set, if the buffer may not grow.
 
-        A large frame is received to its end and no further, so that little is left to move by ``recycle``.
+        A large frame is received to its end and no further, so that ``recycle`` has little to move.
         """
         if self._frame_bytes >= PLACED_BYTES and not self._was_asked:
             self._was_asked = True
@@ -90,7 +93,7 @@ class FrameBuffer:
         return self._storage[self._end : max(self._frame_bytes, START_BYTES) if self._frame_bytes else HEAD_BYTES]
 
     def _ask(self) -> None:
-        """Have the last body of the frame under way placed, and what has come of it copied there."""
+        """Ask ``place`` for a buffer for the current frame's last body, and move what has arrived of it there."""
         memory = self._place(self._storage[:PREFIX_BYTES].toreadonly())
         if memory is None:
             return
@@ -111,7 +114,7 @@ class FrameBuffer:
         self._storage = larger
 
     def add(self, count: int) -> list[Received]:
-        """``count`` bytes were received into ``room``: the frames that are whole now."""
+        """Record that ``count`` bytes were received into ``room``, and return the frames that are now complete."""
         if self._memory is not None:
             return self._add_placed(count, self._memory)
         self._end += count
@@ -128,7 +131,7 @@ class FrameBuffer:
         return frames
 
     def _add_placed(self, count: int, memory: memoryview) -> list[Received]:
-        """``add`` for a frame whose last body goes to ``memory``, after the bytes before it have come here."""
+        """Do the work of ``add`` for a frame whose last body goes to ``memory``."""
         if self._end < self._body:
             self._end += count
             return []
@@ -142,7 +145,7 @@ class FrameBuffer:
         return [PlacedFrame(self._storage[: self._body].toreadonly(), memory)]
 
     def _next_length(self) -> int:
-        """Bytes of the frame at ``_start``; 0, with ``fault`` set, for a prefix that is damaged or too large."""
+        """Return the next frame's length. For a damaged or oversized prefix, set ``fault`` and return 0."""
         try:
             length = frame_bytes(self._storage, self._start, self._end)
         except RemoteProtocolError as error:

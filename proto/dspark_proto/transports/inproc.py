@@ -1,7 +1,7 @@
-"""In-process transport: two queues, no sockets; for a worker in its verifier's process, tests and the simulator.
+"""A transport of two queues and no sockets, for a draft worker inside its verifier's process, and for tests.
 
-It keeps the contract of ``base`` (whole frames, order, copies on send) and is single-threaded: ``poll`` never
-waits.
+It keeps the contract of ``base``: frames arrive whole and in order, and ``send`` copies them. It is single-threaded, so
+``poll`` never waits.
 """
 
 from collections import deque
@@ -14,11 +14,11 @@ from .base import PeerFrame
 
 QUEUE_FRAMES: Final = 1024
 IN_PROCESS: Final = "inproc://drafter"
-"""The address of a worker in its verifier's process. No transport can be opened by it."""
+"""The address that stands for a worker in its verifier's process. It cannot be opened like other addresses."""
 
 
 class InprocServer:
-    """A worker's end. ``connect`` makes the ends of new peers. Implements ``ServerTransport``."""
+    """The worker's end, which implements ``ServerTransport``. ``connect`` creates its clients."""
 
     def __init__(self) -> None:
         self._arrived: deque[PeerFrame] = deque()
@@ -31,7 +31,7 @@ class InprocServer:
         return "inproc"
 
     def connect(self) -> InprocClient:
-        """A client end with a peer name that has not been used before."""
+        """Return a new client, under a peer name that has not been used before."""
         self._serial += 1
         client = InprocClient(self, self._serial.to_bytes(4, "big"))
         self._clients[client.peer] = client
@@ -43,7 +43,7 @@ class InprocServer:
         return client is not None and client.deliver(frames)
 
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
-        """Frames that have arrived."""
+        """Return the frames that have arrived."""
         frames = list(self._arrived)
         self._arrived = deque()
         return frames
@@ -54,19 +54,19 @@ class InprocServer:
         self._arrived.clear()
 
     def deliver(self, client: InprocClient, frames: Sequence[Buffer]) -> bool:
-        """Called by a client's ``send``."""
+        """Queue copies of a client's frames. Return False if the client is disconnected or the queue is full."""
         if client.peer not in self._clients or len(self._arrived) + len(frames) > QUEUE_FRAMES:
             return False
         self._arrived.extend(PeerFrame(client.peer, memoryview(bytes(frame))) for frame in frames)
         return True
 
     def forget(self, client: InprocClient) -> None:
-        """Called by a client's ``close``."""
+        """Disconnect a client."""
         self._clients.pop(client.peer, None)
 
 
 class InprocClient:
-    """Spark's end. Implements ``ClientTransport``."""
+    """The verifier's end, which implements ``ClientTransport``."""
 
     place: Place | None = None
 
@@ -80,17 +80,17 @@ class InprocClient:
         return self._server.deliver(self, frames)
 
     def poll(self, timeout_ms: int) -> list[memoryview]:
-        """Frames that have arrived."""
+        """Return the frames that have arrived."""
         frames = list(self._arrived)
         self._arrived = deque()
         return frames
 
     def close(self) -> None:
-        """Leave the server."""
+        """Disconnect from the server."""
         self._server.forget(self)
 
     def deliver(self, frames: Sequence[Buffer]) -> bool:
-        """Called by the server's ``send``."""
+        """Queue copies of the server's frames. Return False if the queue is full."""
         if len(self._arrived) + len(frames) > QUEUE_FRAMES:
             return False
         self._arrived.extend(memoryview(bytes(frame)) for frame in frames)

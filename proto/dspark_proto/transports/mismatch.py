@@ -1,6 +1,7 @@
-"""Explains to a verifier that its worker protects the link differently, with both settings and the remedy.
+"""Explains a failed handshake in which a verifier and its draft worker protect the link differently.
 
-The worker's setting is inferred from an unauthenticated greeting. It only chooses a message, and never a protection.
+By default a shared secret encrypts the link, and with `--private-network` it only authenticates. The worker's setting
+is inferred from an unauthenticated greeting. That only chooses an error message, and never a protection.
 """
 
 import socket
@@ -29,8 +30,9 @@ MISMATCHES: Final = (OTHER_SECRET, _WORKER_IN_CLEAR, _WORKER_ENCRYPTS, _NO_SECRE
 _PROBE_TIMEOUT_S: Final = 0.5
 _PROBE_VALID_S: Final = 2.0
 _ZMTP_SIGNATURE: Final = b"\xff" + bytes(8) + b"\x7f\x03"
-"""The start of ZeroMQ's greeting (RFC 23), after which a peer sends all of its own."""
+"""The start of ZeroMQ's greeting (RFC 23), which makes a peer send its whole greeting."""
 _ZMTP_MECHANISM: Final = slice(12, 32)
+"""The bytes of that greeting that name the security mechanism."""
 
 
 def is_other_secret(error: OSError) -> bool:
@@ -50,7 +52,7 @@ def explain_secret_tls(error: OSError, *, is_server: bool) -> str:
 
 
 class MismatchFinder:
-    """Finds out, after a failed handshake, whether the worker encrypts. Its thread does that, since rounds go on."""
+    """Finds out, after a failed handshake, whether the worker encrypts. It probes in a thread, so decoding goes on."""
 
     def __init__(self, endpoint: str, security: Security) -> None:
         self._endpoint = endpoint

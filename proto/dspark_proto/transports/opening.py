@@ -1,9 +1,7 @@
-"""Opens the transport that an endpoint names.
+"""Opens the transport between a verifier and a draft worker that an address's scheme names (SPEC.md 14).
 
-Each transport's library is imported when its scheme is used and not before. Invariant: whatever cannot be
-opened (a library that is missing, an address that is taken or wrong) is one
-:class:`TransportError` whose text says what to change; nothing falls back to another transport. Spec:
-SPEC.md, section "Transports".
+A transport's library is imported only when its scheme is used. Every failure, such as a missing library or a wrong
+address, becomes a :class:`TransportError` that says what to change. Nothing falls back to another transport.
 """
 
 import os
@@ -17,7 +15,7 @@ from .security import NO_SECURITY, Security, check_fits, check_listen
 
 
 def open_client(endpoint: str, security: Security = NO_SECURITY) -> ClientTransport:
-    """Spark's end of a link to ``endpoint``; the worker may come later. Raises :class:`TransportError`."""
+    """Open the verifier's end of a link. The worker need not be up yet. Raises :class:`TransportError`."""
     with _explained(endpoint):
         scheme = scheme_of(endpoint)
         if scheme in (PLAIN_IPC, PLAIN_TCP, TLS_TCP):
@@ -49,10 +47,9 @@ def open_isolated_client(endpoint: str, security: Security = NO_SECURITY) -> Cli
 
 
 def open_server(endpoint: str, security: Security = NO_SECURITY) -> ServerTransport:
-    """A worker's end, listening on ``endpoint``.
+    """Open a worker's end, which listens on ``endpoint``. Raises :class:`TransportError`.
 
-    Raises :class:`TransportError`, or :class:`LocalProtocolError` AUTH_UNSUPPORTED for an address that other
-    machines can reach without a secret.
+    Raises :class:`LocalProtocolError` for an address that other machines could reach without a secret.
     """
     with _explained(endpoint):
         scheme = scheme_of(endpoint)
@@ -73,7 +70,7 @@ def open_server(endpoint: str, security: Security = NO_SECURITY) -> ServerTransp
 
 @contextmanager
 def _explained(endpoint: str) -> Iterator[None]:
-    """A missing library, and what the system says, as :class:`TransportError`."""
+    """Convert a missing library or a system error into a :class:`TransportError`."""
     try:
         yield
     except ImportError as error:

@@ -1,9 +1,11 @@
-"""What protects a link: the secrets' files, how they are read, and who may listen where.
+"""Holds the secrets and keys that protect the link between a verifier and a draft worker, and checks their use.
 
-Invariants: secrets come from files that nobody but their owner can read, never from arguments or the
-environment; an empty or short secret is an error; an address that other machines can reach is bound only
-with a protection that this transport really has; a link between hosts is in the clear only on a network that is stated
-to be private. Spec: SPEC.md, section "Security considerations". The checks run before a socket exists.
+The checks run before a socket exists. Spec: SPEC.md, section "Security considerations".
+
+- Secrets come from files that only their owner can read, never from arguments or the environment.
+- An empty or short secret is an error.
+- An address that other machines can reach is bound only with a protection that its transport really has.
+- A link between hosts is unencrypted only if the user has declared the network private.
 """
 
 import secrets
@@ -62,11 +64,12 @@ class TlsFiles:
 
 @dataclass(frozen=True, slots=True)
 class Security:
-    """What protects the link.
+    """The settings that protect a link.
 
-    ``psk_file`` holds the shared secret. It encrypts ``tcp://`` and ``plain+tcp://``, unless ``private_network`` states
-    that nobody else can read the network. It also authenticates HELLO, on any transport: the connection on the link
-    must have :meth:`authentication`, for the transport itself does not see HELLO.
+    ``psk_file`` holds the shared secret (pre-shared key). It encrypts ``tcp://`` and ``plain+tcp://``, unless
+    ``private_network`` states that nobody else can read the network. On any transport it also authenticates the
+    protocol's HELLO. The transport does not see HELLO, so the protocol's connection must be given
+    :meth:`authentication`.
     """
 
     psk_file: Path | None = None
@@ -74,7 +77,7 @@ class Security:
     tls: TlsFiles | None = None
     private_network: bool = False
     pinned_psk: bytes | None = field(default=None, repr=False)
-    """The shared secret itself, which takes the place of what ``psk_file`` holds now."""
+    """A fixed copy of the shared secret, which overrides ``psk_file``."""
 
     @property
     def has_secret(self) -> bool:
@@ -82,7 +85,7 @@ class Security:
         return self.psk_file is not None or self.pinned_psk is not None
 
     def psk(self) -> bytes | None:
-        """The shared secret, None without one. Raises :class:`TransportError`, see :func:`read_secret`."""
+        """Return the shared secret, or None. Raises :class:`TransportError`, as :func:`read_secret` does."""
         return self.pinned_psk or (None if self.psk_file is None else read_secret(self.psk_file))
 
     def pinned(self) -> Security:
@@ -90,7 +93,7 @@ class Security:
         return replace(self, pinned_psk=self.psk())
 
     def from_secret[Made](self, make: Callable[[bytes], Made]) -> Renewed[Made]:
-        """Return what ``make`` makes of the secret, anew whenever its file changes. Raises as :meth:`psk`."""
+        """Return a holder of ``make(secret)`` that is rebuilt whenever the secret's file changes."""
         paths = [self.psk_file] if self.psk_file and not self.pinned_psk else []
         return Renewed(paths, lambda: make(self.psk() or b""))
 
@@ -109,7 +112,7 @@ class Security:
         """
         if not self.has_secret:
             return None
-        from ..auth import Authentication  # it needs the whole codec, which a command that opens no link does not
+        from ..auth import Authentication  # it imports the whole codec, which slows commands that open no link
 
         secret = self.from_secret(bytes)
         new_nonce = partial(secrets.token_bytes, AUTH_NONCE_BYTES)
@@ -180,7 +183,7 @@ def read_private(path: Path) -> bytes:
 
 
 def read_secret(path: Path) -> bytes:
-    """A shared secret of 16 to 4,096 bytes; white space around it does not count, nor does how a text was saved.
+    """Read a shared secret of 16 to 4,096 bytes. Outer white space, line ends and the text encoding do not count.
 
     Raises :class:`TransportError` for a file that :func:`read_private` refuses, or a secret of another size.
     """

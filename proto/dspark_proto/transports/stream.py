@@ -1,10 +1,8 @@
-"""One connected, non-blocking stream socket that carries frames, plain or under TLS.
+"""Sends and receives the wire protocol's frames on one non-blocking stream socket, plain or under TLS (SPEC.md 14).
 
-Sending goes straight from the caller's buffers to the kernel; only what a slow peer leaves is copied, into a
-bounded queue. Receiving goes into a :class:`FrameBuffer`, whose frames are views, or straight to where that wants
-the last body of a frame. Invariants: ``send`` waits for a peer that is taking bytes, never for one that is not; a
-fault of the peer, an end of the stream or a reset closes the stream and raises nothing. Spec: SPEC.md, section
-"Plain TCP mapping". It knows no addresses and keeps no clock of its own.
+Sending goes straight from the caller's buffers to the kernel. Only what a slow peer leaves is copied, into a bounded
+queue. ``send`` waits for a peer that is reading, but not for a stalled peer. Receiving goes into a
+:class:`FrameBuffer`. A fault of the peer, an end of the stream or a reset closes the stream, and raises nothing.
 """
 
 import socket
@@ -29,7 +27,7 @@ PATIENCE_S: Final = 0.05
 """How long one ``send`` waits in all for a peer that does take bytes."""
 
 _VIEWS_MAX: Final = 256
-"""Buffers of one system call; the system's own bound is 1,024."""
+"""The most buffers per system call. The system's own limit is 1,024."""
 
 _RECORD_BYTES: Final = 16 * 1024
 """Largest TLS record."""
@@ -45,14 +43,14 @@ class Stream:
         self.buffer = buffer
         self.is_closed = False
         self.trouble: str | None = None
-        """What closed the stream, where the system or TLS said so."""
+        """The reason why the stream closed, if the system or TLS gave one."""
         self.handshake_error: OSError | None = None
         """What ended the handshake of TLS."""
         self.tls_refused = False
-        """Whether TLS closed it; a port probe that just leaves does not count."""
+        """Whether a TLS error closed the stream. A port probe that just disconnects does not count."""
         self.is_ready = True
         self.has_pending = False
-        """Whether bytes wait above the socket, where its readiness does not show."""
+        """Whether TLS has buffered bytes, which polling the socket does not show."""
         self._queue_bytes_max = queue_bytes_max
         self._queue: deque[memoryview] = deque()
         self._queued_bytes = 0
@@ -64,16 +62,22 @@ class Stream:
         return bool(self._queue)
 
     def advance(self) -> None:
-        """Go on with what waits for the socket."""
+        """Continue sending what is queued."""
         self._flush()
 
     def knock(self) -> None:
-        """Send the magic of the next frame now. Not under TLS, where a write that fails has to be repeated."""
+        """Wake the peer by sending the next frame's magic bytes early.
+
+        This must not be used under TLS, where a failed write has to be repeated.
+        """
         if not (self._queue or self._sent_ahead or self.is_closed):
             self._sent_ahead = self._write(_MAGIC)
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int) -> bool:
-        """Send or queue all of ``frames``; False, and nothing taken, when closed or when the queue is full."""
+        """Send or queue all of ``frames``.
+
+        Return False, and take none, if the stream is closed or its queue is full.
+        """
         parts = [byte_view(frame) for frame in frames]
         if self._queue and not self.drains_to(self._queue_bytes_max - sum(map(len, parts)), timeout_ms):
             return False
@@ -89,7 +93,7 @@ class Stream:
         return not self.is_closed
 
     def drains_to(self, backlog_bytes: int, timeout_ms: int) -> bool:
-        """Whether the queue is empty, or holds no more than so much, waiting for that."""
+        """Wait up to ``timeout_ms`` until at most ``backlog_bytes`` are queued, and return whether that is so."""
         until = time.monotonic() + timeout_ms / 1000
         self._flush()
         while self._queue and self._queued_bytes > backlog_bytes and not self.is_closed:
@@ -100,7 +104,7 @@ class Stream:
         return True
 
     def _transmit(self, parts: list[memoryview]) -> list[memoryview]:
-        """Write ``parts``; what is left when the peer stalls, or when patience ends."""
+        """Write ``parts``, and return what is left when the peer stalls or ``PATIENCE_S`` is over."""
         until = time.monotonic() + PATIENCE_S
         while parts and not self.is_closed:
             written = self._write(parts)
@@ -124,7 +128,7 @@ class Stream:
             self._queue.extendleft(rest)
 
     def receive(self) -> list[Received]:
-        """Take what has arrived, up to the end of a frame; frames of the call before are dead."""
+        """Return the frames that are complete. This invalidates the frames of the previous call."""
         self.buffer.recycle()
         while not self.is_closed:
             free = self.buffer.room()
@@ -137,7 +141,7 @@ class Stream:
             frames = self.buffer.add(count)
             if self.buffer.fault is not None:
                 self.close()
-            # Fewer bytes than there was room for: nothing is left, and asking again costs a call and an exception.
+            # A short read means that nothing is left, and reading again would cost a call and an exception.
             if frames or count < len(free):
                 return frames
         return []
@@ -151,13 +155,13 @@ class Stream:
         self.socket.close()
 
     def _fail(self, error: OSError) -> None:
-        """End the stream because of what the system or TLS says."""
+        """Close the stream, and record the error of the system or of TLS."""
         self.trouble = explain(error)
         self.tls_refused = type(error) in (ssl.SSLError, ssl.SSLCertVerificationError)
         self.close()
 
     def _write(self, parts: Sequence[memoryview]) -> int:
-        """Bytes written, 0 when the socket takes none; closes on an error."""
+        """Return the number of bytes written, which is 0 if the socket takes none. An error closes the stream."""
         try:
             return send_parts(self.socket, parts[:_VIEWS_MAX])
         except BlockingIOError:
@@ -167,7 +171,7 @@ class Stream:
             return 0
 
     def _read(self, free: memoryview) -> int | None:
-        """Bytes read, 0 at the end of the stream, None when nothing has arrived."""
+        """Return the number of bytes read: 0 at the end of the stream, or None if nothing has arrived."""
         try:
             return self.socket.recv_into(free)
         except BlockingIOError:
@@ -236,7 +240,7 @@ class TlsStream(Stream):
         return super().send(frames, timeout_ms)
 
     def _write(self, parts: Sequence[memoryview]) -> int:
-        """One record at most, so that a write which has to be repeated is repeated with the same bytes."""
+        """Write at most one TLS record, so that a write which has to be repeated has the same bytes."""
         try:
             return self._tls.send(parts[0][:_RECORD_BYTES])
         except ssl.SSLWantWriteError, ssl.SSLWantReadError:

@@ -1,17 +1,17 @@
-"""Transports on a bare socket: ``plain+tcp://``, ``tls+tcp://``, and ``plain+ipc://`` on a Unix socket.
+"""The bare-socket transports between a verifier and a draft worker: ``plain+tcp``, ``tls+tcp`` and ``plain+ipc``.
 
-A shared secret puts ``plain+tcp://`` under TLS too. Any user can take or dial the name of a ``plain+ipc://`` socket, so
-without a secret each end talks only to a process of its own user.
+A shared secret puts ``plain+tcp://`` under TLS too. ``plain+ipc://`` is a Unix socket whose name any user can take or
+dial, so without a secret each end talks only to a process of its own user.
 
-A thread that calls ``poll`` and ``send``, as for every transport, and no asyncio: the engine's round path is a
-plain thread that sends a STEP and waits in the socket until the reply comes, and an event loop under it
-would add two hand-overs to every round. Frames follow each other on the stream; the prefix says how long each
-is. Invariants: nothing is allocated for a length that a prefix merely announces; a bad or oversized prefix
-ends that connection, whose bytes are not drained; connections, queues and receive memory are bounded; a
-connection that sends no whole frame in time is closed; a client that lost its worker connects again, with
-pauses that grow. Frames are views of the connection's receive buffer, and one copy, by the protocol connection
-into leased staging, is all that follows; of a large reply a client whose ``place`` is set receives the rows there
-itself, and nothing is copied. Spec: SPEC.md, section "Plain TCP mapping".
+There is no asyncio. The engine's thread asks for drafts and then waits in the socket, and an event loop would add two
+hand-overs to every round. Frames follow each other on the stream, and each frame's header (*prefix*) gives its length.
+They are views of the receive buffer, from which the protocol copies them once. With ``place`` set, a client receives a
+large reply directly into its final buffer. Spec: SPEC.md, section "Plain TCP mapping".
+
+- Nothing is allocated for a length that a prefix merely announces. A bad prefix ends its connection at once.
+- Connections, queues and receive memory are bounded.
+- A connection that sends no whole frame in time is closed.
+- A client that has lost its worker reconnects, with backoff.
 """
 
 import socket
@@ -42,14 +42,14 @@ _READ_WRITE: Final = POLLIN | POLLOUT
 _CLOSED: Final = "the other end closed the connection: if it still runs, check that both name the same scheme"
 _OTHER_USER: Final = "another user has the other end of this socket: to allow that, give both the same --secret-file"
 _SWEEP_MS: Final = 500
-"""How often deadlines of connections are looked at."""
+"""The interval at which the connections' timeouts are checked."""
 
 
 class TcpClient:
     """One connection to a worker. Implements ``ClientTransport``.
 
-    Raises :class:`TransportError` for an address or files that cannot be used, OSError for a host that is
-    no name. A worker that is not there yet, or whose name is not, is no error.
+    Raises :class:`TransportError` for an unusable address or key file, and OSError for an invalid host name. A worker
+    that is not up yet, or whose name does not resolve yet, is no error.
     """
 
     def __init__(self, endpoint: str, security: Security = NO_SECURITY, limits: LinkLimits | None = None) -> None:
@@ -64,7 +64,7 @@ class TcpClient:
         self._has_heard = False
         """Whether a frame has come on the last connection."""
         self._suspect_end: str | None = None
-        """How the last connection ended, if it was in the clear and got no frame, as from a worker that encrypts."""
+        """Why the last connection ended, if it was unencrypted and got no frame. The worker may then be encrypting."""
         self._dialer = Dialer(self._address)
         self._stream: Stream | None = None
         self._waiting = poll()
@@ -139,7 +139,7 @@ class TcpClient:
             self._stream.close()
 
     def _advance(self) -> Stream | None:
-        """The connection, after doing what can be done about one that is missing; never one that has ended."""
+        """Continue connecting if necessary, and return the open stream, if there is one."""
         if self._stream is None:
             self._connect()
         stream = self._stream
@@ -167,7 +167,7 @@ class TcpClient:
         buffer = FrameBuffer(self._limits.frame_bytes_max, lambda _: True, self._placed)
         try:
             self._stream = _make_stream(connected, buffer, self._limits, self._tls, self._address.host)
-        except OSError as error:  # it is gone again before anything was said
+        except OSError as error:  # the connection has already ended
             connected.close()
             self._dialer.retry_later(error.strerror)
         self._waiting = poll()
@@ -177,7 +177,7 @@ class TcpClient:
         return None if self.place is None else self.place(prefix)
 
     def _wait(self, timeout_ms: float, busy_poll: BusyPoll) -> bool:
-        """Wait until something can have changed; whether the connection's socket is ready."""
+        """Wait until the socket or the dialer has work, and return whether the socket is ready."""
         if self._stream is None:
             self._dialer.wait(timeout_ms)
             return False
@@ -256,7 +256,7 @@ class TcpServer:
         while True:
             now = time.monotonic()
             arrived = self._turn(max(0.0, min((until - now) * 1000, _SWEEP_MS)), busy_poll)
-            self._sweep(now)  # after reading: a frame that came while our owner was busy is in time
+            self._sweep(now)  # only after reading, so that a frame that came while the caller was busy is in time
             if arrived or time.monotonic() >= until:
                 return arrived
             busy_poll = self._for_the_rest
@@ -293,7 +293,7 @@ class TcpServer:
         if stream.buffer.fault is not None:
             self.counters.bad_prefixes += 1
         self._update_polling(peer)
-        # Only a client receives bodies straight into staging, so here every frame is a plain view.
+        # Only a client receives bodies into separate buffers, so here every frame is a plain view.
         return [PeerFrame(peer.name, frame) for frame in frames if isinstance(frame, memoryview)]
 
     def _update_polling(self, peer: _Peer) -> None:
@@ -332,7 +332,7 @@ class TcpServer:
             accepted.setblocking(False)
             try:
                 self._admit(accepted)
-            except OSError:  # it is gone again before anything was said
+            except OSError:  # the connection has already ended
                 accepted.close()
                 self._receive_bytes -= START_BYTES
 
@@ -355,7 +355,7 @@ class TcpServer:
         return True
 
     def _sweep(self, now: float) -> None:
-        """Close the connections that owe a frame."""
+        """Close the connections that have sent no frame for too long."""
         if now < self._next_sweep_s:
             return
         self._next_sweep_s = now + _SWEEP_MS / 1000
@@ -369,7 +369,10 @@ class TcpServer:
 
 @dataclass(slots=True, eq=False)
 class _Peer:
-    """One accepted connection; ``is_known`` once a whole frame has come. ``heard_s`` is of the last frame."""
+    """An accepted connection.
+
+    ``is_known`` is true once a whole frame has come, and ``heard_s`` is when the last did.
+    """
 
     name: bytes
     host: str

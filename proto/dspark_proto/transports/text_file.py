@@ -1,8 +1,8 @@
-"""Small text files that people write: keys, workers, lists. One reader, so that all of them forgive the same things.
+"""Reads the small text files that people write, such as keys and lists of workers, all with the same leniency.
 
-A byte order mark, the line ends of any system, a missing last one, blank lines and outer spaces do not count, nor do
-comments. What is saved in another encoding than UTF-8 is refused with the remedy, never guessed. Invariant: every
-message begins with the file, and with the line where there is one; the caller puts its option before it.
+Byte order marks, any system's line ends, blank lines, outer spaces and comments are ignored. Another encoding than
+UTF-8 is refused with the remedy, and never guessed. Every error message begins with the file and the line, so that the
+caller can put the option's name before it.
 """
 
 import re
@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 COMMENT_APART: Final = re.compile(r"(?:^|\s)#.*")
-"""``#`` begins a comment where a line begins or after white space; elsewhere it is part of the value."""
+"""The default comment syntax: ``#`` at the start of a line or after white space. Elsewhere it is part of the value."""
 
 COMMENT_ANYWHERE: Final = re.compile(r"#.*")
 """The comment syntax for files whose values cannot contain ``#``."""
@@ -27,16 +27,16 @@ class TextFileError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class SettingsLine:
-    """A line that says something, without its comment. ``where`` names file and line, for messages."""
+    """A non-empty line without its comment. ``where`` names its file and line number, for messages."""
 
     where: str
     text: str
 
 
 def decode(raw: bytes, path: Path, *, verbatim: bool = False) -> str:
-    """The text of a file, without a byte order mark. Raises :class:`TextFileError`.
+    """Decode a file, and remove its byte order marks. Raises :class:`TextFileError`.
 
-    ``verbatim``: after the beginning, that character is text. Some vocabularies have it as a token.
+    ``verbatim`` removes only a mark at the beginning, since some vocabularies have that character as a token.
     """
     if b"\0" in raw:  # valid UTF-8, but no part of a text
         line = len(raw[: raw.index(b"\0") + 1].splitlines())
@@ -49,21 +49,21 @@ def decode(raw: bytes, path: Path, *, verbatim: bool = False) -> str:
         raise TextFileError(
             f"{path}: line {line}: byte 0x{until_bad_byte[-1]:02x} is no UTF-8: save the text file as UTF-8"
         ) from None
-    # Concatenated files have marks inside too, and nobody sees them.
+    # Concatenated files have invisible marks inside too.
     return text if verbatim else text.replace(_MARK, "")
 
 
 def entries(raw: bytes, path: Path, comment: re.Pattern[str] = COMMENT_APART) -> list[SettingsLine]:
-    """The lines of a file that say something, in order. Raises :class:`TextFileError`."""
+    """Return the lines that are not empty or comments, in order. Raises :class:`TextFileError`."""
     lines = (comment.sub("", line.strip()).strip() for line in decode(raw, path).splitlines())
     return [SettingsLine(f"{path}: line {number}", line) for number, line in enumerate(lines, 1) if line]
 
 
 def plain_bytes(raw: bytes) -> bytes:
-    """A secret as if it had been saved as UTF-8 with plain line ends; bytes that are no text stay as they are.
+    """Normalise a secret that is text to UTF-8 with LF line ends. A binary secret is returned unchanged.
 
-    Both ends must get the same bytes from the same secret, whatever editor or shell wrote each file. A secret of random
-    bytes may begin like a text with a mark, so only what is text to the end is taken for one.
+    Both ends must get the same bytes, whatever editor or shell wrote each file. Random bytes may begin like a byte
+    order mark, so a secret counts as text only if all of it decodes.
     """
     wide = raw.startswith(_UTF_16_MARKS)
     try:

@@ -1,8 +1,8 @@
-"""TLS contexts of ``tls+tcp``, and of ``plain+tcp`` with a secret: version 1.3, and both ends prove who they are.
+"""Builds the mutual TLS 1.3 contexts between a verifier and a draft worker (SPEC.md, section "TLS mapping").
 
-Invariants with certificate files: an end is trusted when the private CA has signed its certificate, and nothing else
-is trusted; a verifier also checks that the certificate names the host that it connects to; the private key's file is
-closed to others. Spec: SPEC.md, section "TLS mapping". It opens no connection.
+``tls+tcp://`` uses certificate files. An end is trusted only if the private CA has signed its certificate. A verifier
+also checks that the certificate names the host that it connects to. The private key's file must be closed to other
+users. ``plain+tcp://`` with a shared secret derives its certificates from that secret.
 """
 
 import ssl
@@ -26,7 +26,7 @@ _REMEDIES: Final = {
 
 
 def explain(error: OSError) -> str:
-    """Why a connection failed; if it was TLS, with the remedy."""
+    """Return why a connection failed, with the remedy if the cause was TLS."""
     if isinstance(error, ssl.SSLCertVerificationError):
         reason = f"its certificate is not accepted: {error.verify_message.rstrip('.')}"
     elif isinstance(error, ssl.SSLError):
@@ -37,7 +37,7 @@ def explain(error: OSError) -> str:
 
 
 def renewed_context(endpoint: str, security: Security, *, is_server: bool) -> Renewed[ssl.SSLContext] | None:
-    """Return the context for ``endpoint``, which follows its files, or None for a link without TLS."""
+    """Return the context for ``endpoint``, which is rebuilt when its files change, or None for a link without TLS."""
     if (files := security.tls) is not None:
         make = server_context if is_server else client_context
         return Renewed([files.ca, files.certificate, files.key], lambda: make(files))
@@ -51,7 +51,7 @@ def renewed_context(endpoint: str, security: Security, *, is_server: bool) -> Re
 def server_context(files: TlsFiles) -> ssl.SSLContext:
     """The worker's context. Raises :class:`TransportError` naming the file that cannot be used."""
     context = _context(ssl.PROTOCOL_TLS_SERVER, files)
-    context.num_tickets = 0  # no resumption: every connection proves itself
+    context.num_tickets = 0  # without resumption, every connection presents its certificate
     return context
 
 
@@ -66,7 +66,7 @@ def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
     for path in (files.ca, files.certificate, files.key):
         if not settings_files.can_reopen(path):
             raise TransportError(f"{path}: OpenSSL opens this file several times, so it cannot be piped: give its path")
-    read_private(files.key)  # its mode; the ssl module wants the path
+    read_private(files.key)  # only to check its permissions, since the ssl module takes a path
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED

@@ -1,11 +1,13 @@
-"""UCX transport, for RDMA networks: ``ucx://host:port``. Needs the package ``ucxx`` and the setting ``UCX_TLS``.
+"""The transport ``ucx://host:port`` between a verifier and a draft worker, for RDMA networks.
 
-The ends meet over TCP at the endpoint's address (see ``ucx_meeting``), and frames go through UCX (see
-``ucx_link``). Invariants: no transport but those that ``UCX_TLS`` names is used, and nothing falls back; a
-link ends when the TCP connection or UCX's endpoint does, and its late frames match no other; connections,
-queues and receive memory are bounded. A peer that is stopped, but not dead, shows only in the protocol's
-heartbeats. The meeting is not encrypted and UCX does not authenticate: it belongs on an isolated network.
-Spec: SPEC.md, section "UCX mapping".
+It needs the package ``ucxx``. UCX uses only the transports that the variable ``UCX_TLS`` lists, and never falls back.
+The two ends first *meet*: they exchange their UCX addresses over TCP at the endpoint's address (see ``ucx_meeting``).
+Frames then go through a `UcxLink`. Spec: SPEC.md, section "UCX mapping".
+
+- A link ends with its TCP connection or its UCX endpoint. Its late frames never reach another link.
+- Connections, queues and receive memory are bounded.
+- A peer that is stopped but not dead shows only in the protocol's heartbeats.
+- The meeting is not encrypted and UCX does not authenticate, so this belongs on an isolated network.
 """
 
 import socket
@@ -26,10 +28,10 @@ from .ucx_link import UcxLink, UcxPeer
 from .ucx_meeting import Meeting
 
 _TURN_MS: Final = 500.0
-"""Longest sleep, and how often the meeting sockets and deadlines are looked at while frames come without a pause."""
+"""The longest sleep, and the interval at which the TCP sockets and timeouts are checked under constant traffic."""
 
 _SILENCE_S: Final = 2.0
-"""A worker that has just introduced itself, and answers no frame for so long, has probably not got it."""
+"""If a worker answers no frame for this long after the meeting, UCX has probably not delivered the frame."""
 
 _OVER_RDMA: Final = (
     "check that UDP port 4791 is open for RoCE, and that the two ends' UCX_NET_DEVICES and UCX_IB_GID_INDEX name "
@@ -43,8 +45,8 @@ _TURNED_AWAY: Final = "it ends each new link at once: its log says why, such as 
 class UcxClient:
     """One link to a worker. Implements ``ClientTransport``.
 
-    Raises :class:`TransportError` for an address or a ``UCX_TLS`` that cannot be used, OSError for a host that
-    is no name. A worker that is not there yet, or whose name is not, is no error.
+    Raises :class:`TransportError` for an unusable address or ``UCX_TLS``, and OSError for an invalid host name. A
+    worker that is not up yet, or whose name does not resolve yet, is no error.
     """
 
     place: Place | None = None
@@ -72,7 +74,7 @@ class UcxClient:
 
     @property
     def suspicion(self) -> str | None:
-        """What ``trouble`` will be if a new link's first frame stays unanswered, for a caller that waits less long."""
+        """The ``trouble`` to come if a new link's first frame stays unanswered, for a caller with a shorter timeout."""
         return self._no_path() if self._asked_s and not self._is_answered else None
 
     @property
@@ -109,7 +111,7 @@ class UcxClient:
         self._asked_s = self._asked_s or time.monotonic()
         is_sent = self._link.send(self._peer, frames, 0)
         if not is_sent and not self._peer.sending:
-            self._peer.is_broken = True  # no memory can be registered for them, so trying again would never end
+            self._peer.is_broken = True  # no memory can be registered for the frames, so a retry would never succeed
         return is_sent
 
     def wait(self, descriptor: int, timeout_ms: int) -> None:
@@ -149,7 +151,7 @@ class UcxClient:
         self._close_link()
 
     def _advance(self) -> UcxPeer | None:
-        """The link, after doing what can be done about one that is missing."""
+        """Continue connecting if necessary, and return the worker's peer object, if there is one."""
         if self._link and self._meeting and self._peer:
             self._attend(self._link, self._meeting, self._peer)
         if self._meeting is None and (connected := self._dialer.advance()) is not None:
@@ -170,7 +172,7 @@ class UcxClient:
         self._peer = link.attach(self._meeting.tag)
 
     def _attend(self, link: UcxLink, meeting: Meeting, peer: UcxPeer) -> None:
-        """Finish the meeting, or end a link that is lost; a socket that says nothing is read twice a second."""
+        """Finish the meeting, or end a link that is lost. A silent TCP socket is read twice a second."""
         now = time.monotonic()
         if peer.endpoint is None or link.is_called or now >= self._next_look_s:
             link.is_called = False
@@ -187,8 +189,8 @@ class UcxClient:
             trouble = (self._silence() or _TURNED_AWAY) if meeting.is_closed else self._no_path()
         self._drop()
         if is_fruitless:
-            # Two UCX workers pair their endpoints by counting them. Perhaps only one of the two has made one now, and
-            # the next would be paired with it, which is closed. With a new worker, both ends count from the start.
+            # Two UCX workers pair their endpoints by counting them. If only one end has created an endpoint this time,
+            # the next attempt would be paired with that closed endpoint. A new UCX worker restarts the count.
             self._close_link()
         self._dialer.retry_later(trouble)
 
@@ -249,8 +251,8 @@ class UcxServer:
         self._listener = listen(address)
         self._endpoint = str(Address(address.scheme, address.host, self._listener.getsockname()[1]))
         self._link.watch(self._listener.fileno())
-        self._guests: dict[bytes, _Guest] = {}
-        self._of_tag: dict[int, _Guest] = {}
+        self._accepted: dict[bytes, _AcceptedLink] = {}
+        self._of_tag: dict[int, _AcceptedLink] = {}
         self._serial = 0
         self._next_look_s = 0.0
         self._for_frames = BusyPoll(self._limits.spin_us)
@@ -263,24 +265,24 @@ class UcxServer:
 
     def is_connected(self, peer: bytes) -> bool:
         """Return whether the peer's connection is open, see ``KnowsConnections``."""
-        return peer in self._guests
+        return peer in self._accepted
 
     def origin(self, arrival: PeerFrame) -> str:
         """Return the host that sent a frame of the last ``poll``."""
-        guest = self._guests.get(arrival.peer)
-        return "unknown" if guest is None else host_of(guest.meeting.socket)
+        accepted_link = self._accepted.get(arrival.peer)
+        return "unknown" if accepted_link is None else host_of(accepted_link.meeting.socket)
 
     def send(self, peer: bytes, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
         """Send copies of ``frames`` to ``peer``, see ``ServerTransport``."""
         if not frames:
             return True
-        guest = self._guests.get(peer)
-        if guest is None:
+        accepted_link = self._accepted.get(peer)
+        if accepted_link is None:
             return False
         self._link.listen()
         if self._link.is_called:
             self._look_around(time.monotonic())
-        return not self._link.is_lost(guest.peer) and self._link.send(guest.peer, frames, timeout_ms)
+        return not self._link.is_lost(accepted_link.peer) and self._link.send(accepted_link.peer, frames, timeout_ms)
 
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
         """Frames that have arrived, see ``ServerTransport``."""
@@ -303,25 +305,25 @@ class UcxServer:
 
     def close(self) -> None:
         """Stop listening and end every link."""
-        for guest in list(self._guests.values()):
-            self._forget(guest)
+        for accepted_link in list(self._accepted.values()):
+            self._forget(accepted_link)
         if self._listener.fileno() >= 0:
             self._link.unwatch(self._listener.fileno())
         self._listener.close()
         self._link.close()
 
-    def _heard(self, guest: _Guest, frame: memoryview) -> PeerFrame:
-        guest.heard_s = time.monotonic()
-        guest.is_known = True
-        return PeerFrame(guest.name, frame)
+    def _heard(self, accepted_link: _AcceptedLink, frame: memoryview) -> PeerFrame:
+        accepted_link.heard_s = time.monotonic()
+        accepted_link.is_known = True
+        return PeerFrame(accepted_link.name, frame)
 
     def _look_around(self, now: float) -> None:
-        """Look at the sockets, which say little, and at the deadlines."""
+        """Accept new TCP connections, advance the meetings, and check the timeouts."""
         self._link.is_called = False
         self._next_look_s = now + _TURN_MS / 1000
         self._accept()
-        for guest in list(self._guests.values()):
-            self._attend(guest)
+        for accepted_link in list(self._accepted.values()):
+            self._attend(accepted_link)
 
     def _accept(self) -> None:
         while True:
@@ -329,14 +331,14 @@ class UcxServer:
                 accepted, _ = self._listener.accept()
             except OSError:  # none is left, one went away, or the process may open no more files
                 return
-            if len(self._guests) >= self._limits.connections_max:
+            if len(self._accepted) >= self._limits.connections_max:
                 self.counters.too_many_connections += 1
                 accepted.close()
                 continue
             accepted.setblocking(False)
             try:
                 tune(accepted, UNREACHABLE_WORKER_S)
-            except OSError:  # it is gone again before anything was said
+            except OSError:  # the connection has already ended
                 accepted.close()
                 continue
             self._admit(accepted)
@@ -347,38 +349,42 @@ class UcxServer:
         meeting = Meeting(accepted, self._link.address)
         self._serial += 1
         name = self._serial.to_bytes(8, "big")
-        guest = _Guest(name, meeting, descriptor, self._link.attach(meeting.tag), time.monotonic())
-        self._guests[name] = self._of_tag[meeting.tag] = guest
+        accepted_link = _AcceptedLink(name, meeting, descriptor, self._link.attach(meeting.tag), time.monotonic())
+        self._accepted[name] = self._of_tag[meeting.tag] = accepted_link
 
-    def _attend(self, guest: _Guest) -> None:
-        """Finish the meeting, or end a link that is lost or owes a frame."""
-        guest.meeting.advance()
-        if guest.peer.endpoint is None and guest.meeting.peer is not None and not guest.meeting.is_closed:
+    def _attend(self, accepted_link: _AcceptedLink) -> None:
+        """Finish the meeting, or end a link that is lost or has sent no frame for too long."""
+        accepted_link.meeting.advance()
+        if (
+            accepted_link.peer.endpoint is None
+            and accepted_link.meeting.peer is not None
+            and not accepted_link.meeting.is_closed
+        ):
             try:
-                self._link.reserve(1 + sum(one.peer.endpoint is not None for one in self._guests.values()))
+                self._link.reserve(1 + sum(one.peer.endpoint is not None for one in self._accepted.values()))
             except TransportError as error:
-                self.on_refusal(host_of(guest.meeting.socket), "memlock", str(error))
-                guest.peer.is_broken = True
+                self.on_refusal(host_of(accepted_link.meeting.socket), "memlock", str(error))
+                accepted_link.peer.is_broken = True
             else:
-                self._link.connect(guest.peer, guest.meeting.peer)
-                if guest.peer.is_broken:
-                    self.on_refusal(host_of(guest.meeting.socket), "ucx", _UNREACHABLE)
-        allowed_ms = self._limits.idle_ms if guest.is_known else self._limits.first_frame_ms
-        overdue = (time.monotonic() - guest.heard_s) * 1000 > allowed_ms
+                self._link.connect(accepted_link.peer, accepted_link.meeting.peer)
+                if accepted_link.peer.is_broken:
+                    self.on_refusal(host_of(accepted_link.meeting.socket), "ucx", _UNREACHABLE)
+        allowed_ms = self._limits.idle_ms if accepted_link.is_known else self._limits.first_frame_ms
+        overdue = (time.monotonic() - accepted_link.heard_s) * 1000 > allowed_ms
         self.counters.overdue += overdue
-        if overdue or guest.meeting.is_closed or self._link.is_lost(guest.peer):
-            self._forget(guest)
+        if overdue or accepted_link.meeting.is_closed or self._link.is_lost(accepted_link.peer):
+            self._forget(accepted_link)
 
-    def _forget(self, guest: _Guest) -> None:
-        del self._guests[guest.name], self._of_tag[guest.meeting.tag]
-        self._link.unwatch(guest.descriptor)
-        guest.meeting.close()
-        self._link.detach(guest.peer)
+    def _forget(self, accepted_link: _AcceptedLink) -> None:
+        del self._accepted[accepted_link.name], self._of_tag[accepted_link.meeting.tag]
+        self._link.unwatch(accepted_link.descriptor)
+        accepted_link.meeting.close()
+        self._link.detach(accepted_link.peer)
 
 
 @dataclass(slots=True, eq=False)
-class _Guest:
-    """One accepted link; ``is_known`` once a whole frame has come. ``heard_s`` is of the last frame."""
+class _AcceptedLink:
+    """An accepted link. ``is_known`` is true once a whole frame has come, and ``heard_s`` is when the last did."""
 
     name: bytes
     meeting: Meeting

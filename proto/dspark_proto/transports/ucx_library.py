@@ -1,6 +1,8 @@
-"""The package ``ucxx``, and what it lacks: UCX's own defaults, registered memory, a link's lanes, and which UCX it is.
+"""Imports the package ``ucxx`` for the RDMA transport, and adds through ctypes what it lacks.
 
-Importing this module raises :class:`TransportError` where ``ucxx`` cannot be used.
+That is memory registration, the *lanes* (transport and device) of an endpoint, and the version of the loaded UCX. A
+*card* is an RDMA device, *staging* is the registered memory for frames, and *memlock* is the limit `ulimit -l`.
+Importing this module raises :class:`TransportError` if ``ucxx`` cannot be used.
 
 The settings for GPU memory that ``ucxx`` writes into the environment are removed. If ``UCX_TLS`` names TCP alone, the
 defaults are ``UCX_TCP_TX_SEG_SIZE=256k``, ``UCX_TCP_RX_SEG_SIZE=512k`` and ``UCX_RNDV_THRESH=1m``, which make large
@@ -27,7 +29,7 @@ OLDEST: Final = (1, 20)
 
 
 def loaded_file() -> str | None:
-    """The UCX of this process: the wheel's or the system's."""
+    """Return the path of the UCX library that this process has loaded, which is the wheel's or the system's."""
     maps = Path("/proc/self/maps")
     found = re.search(r"/.*/libucp[^/\n]*\.so[.\d]*$", maps.read_text(), re.MULTILINE) if maps.exists() else None
     return found[0] if found else None
@@ -50,8 +52,10 @@ def _why_not(error: Exception) -> str:
 
 @contextmanager
 def _environment_kept() -> Iterator[None]:
-    """``ucxx`` writes its choices for GPU memory into the environment: a rendezvous from 8 KiB on, and over one device
-    alone. They would pass for the user's, with us and with every other UCX of this process and its children.
+    """Remove the UCX variables that are added to the environment meanwhile.
+
+    ``ucxx`` sets them for GPU memory: a rendezvous from 8 KiB on, over a single device. They would pass for the user's
+    settings, here and for every other use of UCX in this process and its children.
     """
     before = set(os.environ)
     try:
@@ -79,7 +83,7 @@ _ucp.ucp_mem_map.restype = _ucp.ucp_ep_query.restype = ctypes.c_int8
 
 @cache
 def has_verbs() -> bool:
-    """Whether UCX has the module for InfiniBand and RoCE. Asking loads it, and only then does UCX know its settings."""
+    """Return whether UCX has its module for InfiniBand and RoCE. This loads it, so that UCX knows its settings."""
     return bool(re.search(r"component \d+ +: +ib\b", ucx.UCXContext({"TLS": "self"}, (ucx.Feature.TAG,)).info))
 
 
@@ -93,7 +97,7 @@ def description() -> str:
 
 
 def cards_of(context: Any) -> int:
-    """How many RDMA devices the context has opened. Only their names end with a port, as in ``rc_mlx5/mlx5_0:1``."""
+    """Count the RDMA devices of a context. Only their names end with a port, as in ``rc_mlx5/mlx5_0:1``."""
     return len(set(re.findall(r"resource .* (?!tcp/)\w+/(\S+):\d+$", context.info, re.MULTILINE)))
 
 
@@ -114,6 +118,7 @@ class _EndpointAttributes(ctypes.Structure):
 
 
 _LANES: Final = 0b1000
+"""The bit of ``field_mask`` that asks for an endpoint's transports."""
 _LANES_MAX: Final = 64
 
 
@@ -129,7 +134,7 @@ def lanes_of(endpoint: Any) -> list[tuple[str, str]]:
 def check_room(cards: int, more_bytes: int) -> None:
     """Raise :class:`TransportError` unless ``memlock`` lets each RDMA card pin another ``more_bytes``.
 
-    UCX must not be the one to meet the limit: where it cannot pin buffers of its own, it tries again for ever.
+    UCX must never reach the limit itself, because it retries for ever if it cannot pin its own buffers.
     """
     limit = memlock.limit_bytes()
     if cards and limit is not None and (need := memlock.pinned_bytes() + cards * more_bytes) > limit:
@@ -152,13 +157,14 @@ _SPARE_BYTES: Final = 16 * 2**20
 
 
 class Registration:
-    """Keeps a range of memory in RAM and known to the cards of a ``UCXContext``, until ``close``.
+    """Keeps a range of memory locked in RAM and registered with the cards of a ``UCXContext``, until ``close``.
 
-    ``ucxx`` has no call for that. ``ucp_mem_map`` puts the range into UCX's cache of registrations, where transfers of
-    any part of it find it, if the context has the feature RMA: without, the range lacks the rights that they ask for.
-    Only the cache holds it. UCX ends an aborted transfer by revoking the registration, so that the other end can no
-    longer reach the memory, and would wait for ever for a handle of ours. ``mlock`` comes first, for it meets the same
-    limit as a card does, and says so. Without ``needs_lock``, as over TCP, too low a limit is a warning.
+    ``ucxx`` has no call for that. ``ucp_mem_map`` puts the range into UCX's registration cache, where transfers of any
+    part of it find it. That needs a context with the feature RMA, or the range lacks the rights that transfers ask for.
+
+    No handle is kept. UCX aborts a transfer by revoking the registration, and would wait for ever for such a handle.
+    ``mlock`` comes first, because it meets the same limit as a card does, and reports that clearly. Without
+    ``needs_lock``, as over TCP, too low a limit is only a warning.
     """
 
     def __init__(self, context: Any, needs_lock: bool, cards: int) -> None:
@@ -168,7 +174,7 @@ class Registration:
         self._range = _MapParameters(_ADDRESS_AND_LENGTH, None, 0)
 
     def extend(self, memory: memoryview) -> None:
-        """``memory`` begins where it did at the call before. Raises :class:`TransportError`."""
+        """Grow the range to ``memory``, which must begin at the same address. Raises :class:`TransportError`."""
         start = ctypes.addressof(ctypes.c_char.from_buffer(memory))
         old_bytes = self._range.length
         more = ctypes.c_void_p(start + old_bytes), ctypes.c_size_t(len(memory) - old_bytes)
@@ -182,7 +188,7 @@ class Registration:
         wanted = _MapParameters(_ADDRESS_AND_LENGTH, start, len(memory))
         if status := self._register(wanted):
             _libc.munlock(*more)
-            self.renew()  # the cache has given the shorter range up for this one
+            self.renew()  # the cache has dropped the shorter range for the failed one
             raise TransportError(_refusal(len(memory), f"UCX's status {status}"))
         self._range = wanted
 
@@ -193,7 +199,7 @@ class Registration:
             logger.warning("%s; until then, rounds register what they use", refusal)
 
     def close(self) -> None:
-        """Call it while the memory is still there. The cards let go of it when the context ends."""
+        """Unlock the memory, which must still exist. The cards release it when the context ends."""
         _libc.munlock(ctypes.c_void_p(self._range.address), ctypes.c_size_t(self._range.length))
         self._context = None
         self._range.length = 0

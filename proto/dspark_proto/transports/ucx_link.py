@@ -1,20 +1,20 @@
-"""A UCX worker and the frames that go through it, for both ends of the UCX transport.
+"""Sends and receives frames through one UCX worker, for both ends of the RDMA transport (SPEC.md, "UCX mapping").
 
-Frames go in tagged messages (see ``ucx_message``); the 64-bit tag says which link a message belongs to, and UCX
-keeps the order of messages of one endpoint and tag. A message is probed first, so that its length is known, and
-bounded, before memory for it is chosen. Receives that are posted in advance were measured and left: they save 2
-of 18 us for a small message and 8 of 47 us for a STEP, and each link would hold memory for the largest message
-that it may ever get, for a longer one ends its receive with an error, and the link with it. Sending copies the
-frames into a block, because UCX reads them after ``send`` has returned; it goes on in the next ``send`` or
-``poll``, for UCX moves only when it is called. Invariants: UCX uses the transports that ``UCX_TLS`` names and
-nothing else, and only memory that is registered: each link's staging from its start, and more only for a message that
-does not fit; a block is used again only after its transfer has completed, or else never; a link whose messages
-wait for more memory than there is ends. What UCX holds of messages that nobody has probed yet, those below its
-rendezvous threshold, it holds without a bound: a peer must be trusted that far. Spec: SPEC.md, section "UCX
-mapping". For one thread.
+Frames travel in tagged messages (see ``ucx_message``). The 64-bit tag names the *link*, which is the connection to one
+peer, and UCX keeps each link's order. A *card* is an RDMA device. *Staging* is registered memory, which is cut into
+*blocks*. Sending copies the frames into a block, because UCX reads them after ``send`` has returned. UCX makes progress
+only when it is called, in the next ``send`` or ``poll``.
 
-On an RDMA card, each end begins with four messages that the other throws away. UCX registers buffers of its own when it
-first sends in a certain way, and that must not happen in a round.
+A message is probed first, so that its length is known and bounded before it gets memory. Receives that are posted in
+advance would save only 2 of 18 us for a small message, and 8 of 47 us for a STEP. And each link would have to hold
+memory for its largest possible message, since a longer message fails the receive and ends the link.
+
+- UCX uses only the transports that ``UCX_TLS`` names, and only registered memory. Each link's staging is registered at
+  its start, and more only for a message that does not fit.
+- A block is reused only after its transfer has completed.
+- A link ends if its messages wait for more memory than there is.
+- UCX buffers unprobed messages below its rendezvous threshold without a bound, so a peer must be trusted that far.
+- The classes here are not thread-safe.
 """
 
 import os
@@ -41,18 +41,22 @@ _SETTLE_S: Final = 0.1
 """How long ``close`` waits for the transfers of ended links, each of which keeps the UCX worker alive."""
 
 _PROGRESS_MAX: Final = 4096
-"""Calls in a row. A UCX that cannot get memory reports progress for ever, and the caller has deadlines to keep."""
+"""The most progress calls in a row. A UCX without memory reports progress for ever, and the caller has deadlines."""
 
 _OWN_BYTES: Final = 96 * 2**20
 """What UCX may pin on each card beside the staging. On Soft-RoCE it is 58 MiB; real cards have more transports."""
 
 _WARM_UP_BYTES: Final = (256, 2048, 8192, 32768)
-"""UCX registers buffers of its own when it first sends in a certain way, and chooses the way by the size. So a link on
-a card begins with such messages, under a tag of no link: the other end throws them away."""
+"""The sizes of the dummy messages with which a link on a card begins, under a tag that the other end discards.
+
+UCX registers its own buffers when it first uses a protocol, which it chooses by size. That must not delay a round.
+"""
 
 _RC_SETTINGS: Final = {"RC_TIMEOUT": "20ms"}
-"""A lost packet that no other follows is sent again after this time. UCX's second would be a round's whole deadline.
-The link ends after seven such attempts in a row."""
+"""The timeout for resending a lost last packet. UCX's default of one second would be a round's whole deadline.
+
+The link ends after seven such attempts in a row.
+"""
 
 _TCP_SETTINGS: Final = {"TCP_TX_SEG_SIZE": "256k", "TCP_RX_SEG_SIZE": "512k", "RNDV_THRESH": "1m"}
 """The settings that apply only when UCX runs over TCP.
@@ -65,7 +69,7 @@ _WITHOUT_CARDS: Final = {"tcp", "self", "shm", "sm", "mm", "posix", "sysv", "cma
 """Transports that work on memory that is not locked."""
 
 _WAITING_SHARE: Final = 2
-"""A link whose messages wait for more than so many times the receive memory ends."""
+"""A link ends if its waiting messages exceed this multiple of the receive memory."""
 
 _ANY_TAG: Final = ucx.UCXXTag(0), ucx.UCXXTagMask(0)
 
@@ -81,7 +85,10 @@ class UcxTransfer:
 
 @dataclass(slots=True, eq=False)
 class UcxPeer:
-    """One link. Without an ``endpoint`` it can receive and not yet send."""
+    """One link. Without an ``endpoint``, it can receive but not yet send.
+
+    ``waiting`` holds the probed messages that have no block yet.
+    """
 
     tag: int
     endpoint: Any = None
@@ -119,7 +126,7 @@ class UcxLink:
             self._worker = ucx.UCXWorker(context)
             self._worker.init_blocking_progress_mode()
             self.address: Final = bytes(self._worker.address)
-            # An endpoint to ourselves: transports that cannot tell a dead peer are refused here and not before.
+            # Connect to this worker itself, since only that makes UCX refuse transports that cannot detect a dead peer.
             itself = ucx.UCXAddress.create_from_buffer(self.address)
             self._worker.create_endpoint_from_worker_address(itself, True).close_blocking(
                 _CLOSE_PERIOD_NS, _CLOSE_ATTEMPTS
@@ -142,16 +149,21 @@ class UcxLink:
         self._waiting.register(self._descriptor, select.POLLIN)
         self._wakers = {self._descriptor}
         self.is_called = False
-        """Whether a watched socket was readable when last looked at, or a link broke; the caller clears it."""
+        """Whether a watched socket was readable or a link has broken, so that the owner must look.
+
+        The owner clears it.
+        """
 
     def reserve(self, links: int) -> None:
-        """Have the staging of so many links registered. Raises :class:`TransportError`."""
+        """Register the staging for this many links. Raises :class:`TransportError`."""
         for pool in (self._received, self._sent):
             pool.reserve(links * self._limits.staging_bytes)
 
     def close(self) -> None:
-        """End the UCX worker and the staging, after the last link. They must not wait for the garbage collector, which
-        knows nothing of the 78 MiB and more that they pin: one stored traceback can refer to a closed transport.
+        """Free the UCX worker and the staging, after the last link has ended.
+
+        They pin 78 MiB or more, so they must not wait for the garbage collector. A stored traceback can keep this
+        object alive.
         """
         if self._worker is None:
             return
@@ -167,7 +179,7 @@ class UcxLink:
         del self._received, self._sent
 
     def attach(self, tag: int) -> UcxPeer:
-        """A link whose frames will arrive with ``tag``."""
+        """Add a link whose frames will arrive with ``tag``."""
         peer = UcxPeer(tag)
         self._peers[tag] = peer
         return peer
@@ -183,7 +195,7 @@ class UcxLink:
         peer.send_tag = ucx.UCXXTag(introduction.tag ^ 1)
         for size in _WARM_UP_BYTES if self.cards else ():
             if (block := self._sent.take(size, may_grow=False)) is not None:
-                block[:size] = bytes(size)  # it has held another link's frames
+                block[:size] = bytes(size)  # the block may hold another link's frames
                 self._start_sending(peer, block, size)
         peer.send_tag = ucx.UCXXTag(introduction.tag)
 
@@ -208,7 +220,7 @@ class UcxLink:
         self._callers.unregister(descriptor)
 
     def send(self, peer: UcxPeer, frames: Sequence[Buffer], timeout_ms: int) -> bool:
-        """Start sending copies of ``frames``; False, and nothing sent, without an endpoint or room."""
+        """Start sending copies of ``frames``. Return False, and send nothing, without an endpoint or memory."""
         parts = [byte_view(frame) for frame in frames]
         room_bytes = self._limits.queue_bytes_max - sum(map(len, parts))
         if peer.endpoint is None or not self.drains_to(peer, room_bytes, timeout_ms) or peer.is_broken:
@@ -230,7 +242,7 @@ class UcxLink:
         return not peer.is_broken
 
     def drains_to(self, peer: UcxPeer, backlog_bytes: int, timeout_ms: int) -> bool:
-        """Whether nothing is under way, or no more than so much, waiting for it to arrive. True of a broken link."""
+        """Wait up to ``timeout_ms`` until at most ``backlog_bytes`` are in flight. A broken link returns True."""
         until = time.monotonic() + timeout_ms / 1000
         is_late = False
         while True:
@@ -266,7 +278,7 @@ class UcxLink:
             self._sent.give(transfer.block)
 
     def arrived(self) -> list[tuple[UcxPeer, memoryview]]:
-        """Frames that have arrived, in order for each link; those of the call before are dead."""
+        """Return the received frames, in order for each link. This invalidates the frames of the previous call."""
         for block in self._handed_out:
             self._received.give(block)
         self._handed_out.clear()
@@ -287,7 +299,7 @@ class UcxLink:
                 return
 
     def _probe(self) -> None:
-        """Sort the messages that have come by their links; those of no link are received and thrown away."""
+        """Queue each new message on its link. A message of an unknown link is received and discarded."""
         while (found := self._worker.tag_probe(*_ANY_TAG, remove=True)).matched:
             peer = self._peers.get(found.sender_tag.value)
             if peer is None or peer.is_broken or found.length > self._limits.frame_bytes_max + HEAD_BYTES_MAX:
@@ -331,12 +343,13 @@ class UcxLink:
         return UcxTransfer(request, block, found.length)
 
     def _receive(self, peer: UcxPeer) -> Iterator[memoryview]:
-        """The link's frames that are whole, after all its messages have been given memory."""
+        """Start receiving the link's waiting messages, and yield the frames that are complete."""
         while peer.waiting and not peer.is_broken:
             # A burst waits for the memory of the link's earlier messages, rather than have more registered in a round.
             transfer = self._start_receiving(peer.waiting[0], may_grow=not peer.receiving)
             if transfer is None:
-                # Memory of frames that are in use or under way comes back; without them none will.
+                # Memory comes back only from frames that are in use or in flight. Without any, the wait would never
+                # end.
                 peer.is_broken = not (self._handed_out or any(one.receiving for one in self._peers.values()))
                 break
             peer.receiving.append(transfer)
@@ -369,8 +382,9 @@ class UcxLink:
         return peer.is_broken or (peer.endpoint is not None and not peer.endpoint.alive)
 
     def look(self, timeout_ms: float) -> bool:
-        """Whether ``arrived`` may find something, or a watched socket is readable: sleeps until then, or until time is
-        over. With 0, UCX's messages are looked at alone.
+        """Sleep until ``arrived`` may find something or a watched socket is readable, and return whether that is so.
+
+        With a timeout of 0, only UCX is polled.
         """
         if timeout_ms <= 0:
             return bool(self._worker.progress_once())
@@ -381,12 +395,12 @@ class UcxLink:
         return bool(found)
 
     def listen(self) -> None:
-        """Look at the watched sockets alone."""
+        """Poll only the watched sockets, and update ``is_called``."""
         self.is_called |= bool(self._callers.poll(0))
 
     @property
     def quarantined(self) -> int:
-        """Blocks of ended links whose transfers are not confirmed to have ended."""
+        """The number of blocks of ended links whose transfers UCX has not yet confirmed as ended."""
         return len(self._stray)
 
 
@@ -399,12 +413,12 @@ def _succeeded(request: Any) -> bool:
 
 
 def _settings(named: str) -> dict[str, str]:
-    """What a UCX context is told; what somebody has set in the environment has the last word."""
+    """Return the settings of a UCX context. The user's environment variables take precedence."""
     names = set(named.split(","))
     wanted = _TCP_SETTINGS if names <= {"tcp", "self"} else {}
     if not all(name in _WITHOUT_CARDS or name.startswith("ud") for name in names) and has_verbs():
         wanted = _RC_SETTINGS
-    # A transport's own variable, such as UCX_RC_MLX5_TIMEOUT, would lose against what a context is told too.
+    # A setting here would also override a specific transport's variable, such as UCX_RC_MLX5_TIMEOUT.
     given = {re.sub("^UCX_(RC_VERBS|RC_MLX5|DC_MLX5)_", "UCX_RC_", name) for name in os.environ}
     return {"TLS": named, **{key: value for key, value in wanted.items() if f"UCX_{key}" not in given}}
 

@@ -1,11 +1,12 @@
-"""Passes messages one way between a verifier and its UCX proxy, through staging that both have mapped.
+"""Passes messages one way, through shared memory, between a verifier and the child process that runs UCX for it.
 
-The writer copies a message into a block of the staging, and announces it with a *notice* on a pipe. The reader returns
-a *receipt* of one byte on a second pipe. These system calls also order the accesses to the memory, on any processor.
+The writer copies a message into a block of the shared memory (the *staging*), and announces it with a *notice* on a
+pipe. The reader returns a *receipt* of one byte on a second pipe. These system calls also order the accesses to the
+memory, on any processor.
 
-Invariants: a block is reused only after its receipt; the reader maps the staging read-only; there is no lock that a
-frozen process could hold, and no call waits beyond its timeout. The staging is an anonymous file, so it does not count
-against ``/dev/shm``, and the kernel frees it with its last user. Linux only. It does not load UCX.
+A block is reused only after its receipt, and the reader maps the staging read-only. There is no lock that a frozen
+process could hold, and no call waits beyond its timeout. The staging is an anonymous file, so it does not count against
+``/dev/shm``, and the kernel frees it with its last user. This works only on Linux, and does not load UCX.
 """
 
 import ctypes
@@ -25,7 +26,10 @@ from .bounds import ROOMY
 from .ucx_message import frames_of, message_bytes, write_message
 
 CAPACITY_BYTES: Final = ROOMY.receive_bytes_max
-"""The size of the mapping. Only ``ROOMY.staging_bytes`` of it take memory, until a larger message needs more."""
+"""The size of the mapping.
+
+Only the default limits' ``staging_bytes`` take memory, until a larger message needs more.
+"""
 
 CONTROL: Final = 0
 """The ``connection_id`` of a message that is meant for the other process itself, and holds no wire frames."""

@@ -1,10 +1,11 @@
-"""How the two ends of a UCX link meet: over a TCP connection, which then stays as the link's life line.
+"""The TCP handshake (*meeting*) in which the two ends of a UCX link exchange their UCX addresses.
 
-UCXX's own listener binds every interface, so ours is a plain socket where the configuration says. Each end
-sends one fixed-size message: magic, the 64-bit tag that it wants to be sent with, and its UCX address. After
-it nothing more is said; the end of the TCP connection ends the link, at once when a process dies. Invariants:
-sizes are checked before use; an address is handed to UCX only as bytes; a tag is random, so that a late frame
-of an old link matches nothing. Spec: SPEC.md, section "UCX mapping". It does not know UCX.
+UCXX's own listener binds every interface, so this transport uses a plain socket at the configured address. Each end
+sends one *introduction* of a fixed size: a magic, the 64-bit tag that it wants to receive under, and its UCX address.
+The tag is random, so that a late frame of an old link matches nothing.
+
+The TCP connection then stays open and silent. Its end also ends the link, at once when a process dies. This module does
+not load UCX, and treats an address as opaque bytes. Spec: SPEC.md, section "UCX mapping".
 """
 
 import secrets
@@ -21,13 +22,13 @@ ADDRESS_BYTES_MAX: Final = MEETING_BYTES - _HEAD.size
 
 @dataclass(frozen=True, slots=True)
 class Introduction:
-    """What an end says about itself: send to ``address`` with ``tag``."""
+    """An end's request to send its frames to the UCX ``address``, under ``tag``."""
 
     tag: int
     address: bytes
 
     def encoded(self) -> bytes:
-        """The fixed-size message. Raises ValueError for an address that does not fit."""
+        """Encode the fixed-size message. Raises ValueError for an address that does not fit."""
         if len(self.address) > ADDRESS_BYTES_MAX:
             raise ValueError(f"a UCX address of {len(self.address)} bytes: name fewer transports in UCX_TLS")
         return (_HEAD.pack(MAGIC, self.tag, len(self.address)) + self.address).ljust(MEETING_BYTES, b"\0")
@@ -42,22 +43,22 @@ class Introduction:
 
 
 class Meeting:
-    """One TCP connection on which two ends introduce themselves. ``connected`` must not block.
+    """One TCP connection on which two ends introduce themselves. ``connected`` must be non-blocking.
 
-    ``is_closed`` says that it is over; the socket stays until ``close``, for the number of a closed one may be another
-    connection's at once, and who watches it would mistake one for the other.
+    ``is_closed`` says that the connection has ended. The socket stays open until ``close``, because a new connection
+    could reuse its descriptor while a poller still watches it.
     """
 
     def __init__(self, connected: socket.socket, address: bytes) -> None:
         self.socket = connected
         self.is_closed = False
         self.tag: Final = secrets.randbits(64)
-        """What the other end's frames carry."""
+        """The tag that the other end's frames must carry."""
         self.peer: Introduction | None = None
         self._heard = bytearray()
         message = Introduction(self.tag, address).encoded()
         try:
-            # A fresh connection takes this much at once.
+            # A new connection's send buffer has room for the whole message.
             if connected.send(message) != len(message):
                 self.is_closed = True
         except OSError:

@@ -1,10 +1,11 @@
-"""How frames share the messages of the UCX transport: several small ones back to back, or one large one.
+"""Packs the wire protocol's frames into UCX messages: several small frames back to back, or one large frame.
 
-Every tagged message costs both ends 20 to 50 us, whatever is in it, so the frames of a reply travel together; a large
-frame has a message of its own, so that the other end can take it in while the next one comes. A head says how long
-each frame is, because a frame that is damaged must not take its neighbours with it. Invariants: frames keep their
-order, and none is cut; sizes are checked before they are used; frames begin where their own sizes, multiples of 64, put
-them. Spec: SPEC.md, section "UCX mapping". It does not know UCX.
+Every message costs both ends 20 to 50 us whatever its size, so the frames of a reply travel together. A large frame has
+its own message, so that the other end can process it while the next arrives.
+
+A message's *head* is the number of frames and their lengths, as u32, so that a damaged frame does not affect its
+neighbours. Frames keep their order, are never split, and stay aligned to 64 bytes. Lengths are checked before use.
+Spec: SPEC.md, section "UCX mapping".
 """
 
 from collections.abc import Iterator, Sequence
@@ -14,18 +15,18 @@ from typing import Final
 from ..buffers import aligned
 
 MESSAGE_BYTES: Final = 64 * 1024
-"""A message takes frames up to this size in all, or one larger frame."""
+"""The most bytes of frames in one message, unless it holds a single frame."""
 
 FRAMES_MAX: Final = 255
 HEAD_BYTES_MAX: Final = 1024
-"""Head of a message with the most frames."""
+"""The size of the head of a message with the most frames."""
 
 _COUNT: Final = Struct("<I")
 _HEADS: Final = tuple(Struct(f"<{count + 1}I") for count in range(FRAMES_MAX + 1))
 
 
 def messages_of(frames: Sequence[memoryview]) -> Iterator[Sequence[memoryview]]:
-    """``frames`` (at least one) in runs, each of which is a message."""
+    """Split ``frames``, of which there is at least one, into the groups that share a message."""
     start = held = 0
     for end, frame in enumerate(frames):
         if end > start and (held + len(frame) > MESSAGE_BYTES or end - start == FRAMES_MAX):
@@ -37,7 +38,7 @@ def messages_of(frames: Sequence[memoryview]) -> Iterator[Sequence[memoryview]]:
 
 
 def message_bytes(frames: Sequence[memoryview]) -> int:
-    """Length of the message with ``frames``."""
+    """Return the length of the message that holds ``frames``."""
     return _head_bytes(len(frames)) + sum(map(len, frames))
 
 
@@ -52,7 +53,7 @@ def write_message(out: memoryview, frames: Sequence[memoryview]) -> None:
 
 
 def frames_of(message: memoryview, frame_bytes_max: int) -> list[memoryview] | None:
-    """The frames of a message; None for what is no message, or has a frame above the limit."""
+    """Return the frames of a message, or None if it is malformed or has a frame above the limit."""
     count = _COUNT.unpack_from(message)[0] if len(message) >= _COUNT.size else 0
     start = _head_bytes(count)
     if not 0 < count <= FRAMES_MAX or len(message) < start:
@@ -69,5 +70,5 @@ def frames_of(message: memoryview, frame_bytes_max: int) -> list[memoryview] | N
 
 
 def _head_bytes(count: int) -> int:
-    """Count and sizes, padded so that frames are aligned as the message is."""
+    """Return the size of the head for ``count`` frames, with its padding to 64 bytes."""
     return aligned(4 * (count + 1))

@@ -17,6 +17,9 @@ of one more copy in each direction.
 The owner replaces a proxy that has ended (the cause ``exited``), is silent (``hung``) or announces a malformed message
 (``corrupt``). Its pause before a restart doubles until the worker has answered a round. A proxy never outlives its
 verifier, and shares 32 MiB with it.
+
+A *mailbox* is a one-way queue in shared memory, which is called the *staging*. The *owner* is the verifier's code that
+opens this client.
 """
 
 import json
@@ -206,7 +209,7 @@ class UcxProxyClient:
         return copy
 
     def _copy_into_place(self, shared: memoryview, place: Place) -> Received:
-        """Copy a large frame's last body straight into its round's lease, which is private too and saves a copy."""
+        """Copy a large frame's last body straight into its final buffer, which is private too. That saves a copy."""
         body = place(self._copy_to_private(shared[:PREFIX_BYTES]))
         if body is None or len(body) > len(shared) - PREFIX_BYTES:
             return self._copy_to_private(shared)

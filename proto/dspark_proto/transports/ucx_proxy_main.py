@@ -1,14 +1,15 @@
-"""The program of the proxy process, which relays frames between two mailboxes and a ``UcxClient``.
+"""The *proxy*: a child process that runs UCX for a verifier, so that a crash or a hang in UCX cannot stop the server.
 
-``ucx_proxy`` starts it with the worker's address, the verifier's process id and the mailboxes' file descriptors. It
-knows neither the protocol nor the secret. Its control messages are JSON arrays:
+It relays frames between a ``UcxClient`` and two *mailboxes*, which are one-way queues in memory that it shares with the
+verifier. ``ucx_proxy`` starts it with the draft worker's address, the verifier's process id and the mailboxes' file
+descriptors. It knows neither the protocol nor the secret. Its control messages are JSON arrays:
 
 - ``["status", connection_id, trouble]`` after every change, and as a heartbeat;
 - ``["log", level, text]``, for the verifier's log;
 - ``["error", text]`` if UCX cannot be opened, after which it exits.
 
-Invariants: a frame leaves on the connection that it was meant for or not at all, so nothing follows a gap; heartbeats
-come from the thread that calls UCX, so they stop when UCX hangs.
+A frame leaves on the connection that it was meant for or not at all, so nothing follows a gap. Heartbeats come from the
+thread that calls UCX, so they stop when UCX hangs.
 """
 
 import ctypes

@@ -1,10 +1,11 @@
-"""ZeroMQ transport: DEALER on the Spark side, ROUTER on the worker side; the default.
+"""The default transport between a verifier (a ZeroMQ DEALER) and a draft worker (a ROUTER).
 
-One whole v2 frame per message part; a message may carry several. Invariants: bounded queues, bounded part
-size and count, LINGER 0, nothing queued for an unconnected peer, no address that other machines reach without
-a secret. Receiving does not copy: a frame is a view of libzmq's own message. With CURVE, whose keys come from files
-or from the shared secret, both ends prove who they are and everything is encrypted. Each end belongs to one thread.
-Spec: SPEC.md, section "ZeroMQ mapping".
+Each part of a ZeroMQ message is one whole frame of the wire protocol. A received frame is a view of libzmq's own
+message, and is not copied. With CURVE, whose keys come from files or from the shared secret, both ends are
+authenticated and everything is encrypted. Spec: SPEC.md, section "ZeroMQ mapping".
+
+Queues, part sizes and part counts are bounded, and nothing is queued for an unconnected peer. An address that other
+machines can reach needs a secret. Each end belongs to one thread.
 """
 
 import math
@@ -33,8 +34,11 @@ QUEUE_MESSAGES: Final = 256
 PARTS_MAX: Final = 64
 LARGE_BYTES: Final = 64 * 1024
 RUNS_MAX: Final = 16
-"""A message ends with so many bytes, or with a larger share of what is sent, so that a send fills little of a queue:
-nobody sees a message before all of it is there, and the other end can take large frames in while others come."""
+"""A send is split into messages (*runs*) of ``LARGE_BYTES`` or more, and into at most about this many.
+
+A receiver sees a message only when all of it has arrived, so splitting lets it process large frames while others come.
+The limit keeps one send from filling the queue.
+"""
 
 BURST_MESSAGES: Final = 64
 """Messages that one ``poll`` takes at most, so that a fast peer cannot starve the caller's deadlines."""
@@ -43,11 +47,14 @@ _NOW: Final = int(zmq.NOBLOCK)
 _NOW_AND_MORE: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 _EVENTS: Final = int(zmq.EVENTS)
 _READABLE: Final = int(zmq.POLLIN)
-"""Plain numbers: combining the library's own flags takes longer than the calls that they are for."""
+"""These flags are plain ints, because combining pyzmq's enums takes longer than the calls that they are for."""
 
 _UNREACHABLE_S: Final = 5
-"""TCP itself ends a connection to a host that is silent for so long. ZeroMQ's heartbeats stay off: libzmq 4.3 aborts
-the process when one falls due on a connection that broke while its queue was full."""
+"""The time after which TCP ends a connection to a silent host.
+
+ZeroMQ's heartbeats stay off. libzmq 4.3 aborts the process if one falls due on a connection that broke while its queue
+was full.
+"""
 
 _HANDSHAKE_MS: Final = 5000
 _RECONNECT_MS: Final = 50
@@ -59,8 +66,10 @@ The kernel's own retries back off, so after an outage it would reconnect late by
 """
 
 _RENEW_S: Final = 3.0
-"""An end that could send nothing for so long connects anew: after a single byte that is no ZeroMQ, or a key that was
-refused, the library never tries that address again."""
+"""A client that could send nothing for this long reconnects.
+
+After a single byte of another protocol, or a refused key, libzmq would never try that address again.
+"""
 
 
 def _uses_curve(endpoint: str, security: Security) -> bool:
@@ -75,7 +84,7 @@ def _close_sockets(poller: zmq.Poller) -> None:
 
 
 class _Link:
-    """Socket options and part-wise reception that both ends share."""
+    """The socket options and the sending and receiving of multipart messages, which both ends share."""
 
     def __init__(self, kind: int) -> None:
         keep_message_memory()
@@ -84,7 +93,7 @@ class _Link:
         self._gate: CurveGate | None = None
         self._poller = zmq.Poller()
         self._poller.register(self._socket, zmq.POLLIN)
-        # Collected in a cycle, a context has forgotten its sockets and waits for them for ever. The poller has them.
+        # A context that is collected in a cycle has lost track of its sockets, and would wait for them for ever.
         weakref.finalize(self, _close_sockets, self._poller).atexit = False
         self.on_refusal: OnRefusal = ignore_refusal
         self._patience_ms = 0
@@ -103,8 +112,8 @@ class _Link:
         ):
             self._socket.setsockopt(option, value)
 
-    def _look_up(self, ipv6: bool) -> None:
-        """Which addresses a host name stands for from now on: the library takes the first one of one family."""
+    def _set_address_family(self, ipv6: bool) -> None:
+        """Choose the address family for host names from now on. libzmq tries only that family's first address."""
         self._socket.setsockopt(zmq.IPV6, ipv6)
 
     def _send_parts(self, parts: Sequence[Buffer], timeout_ms: int) -> bool:
@@ -129,8 +138,8 @@ class _Link:
                 send(part, _NOW_AND_MORE)
                 begun = True
         except zmq.Again:
-            # The peer left inside the message. The library now discards parts up to a last one, and calls that success:
-            # without this one it would discard the next message.
+            # The peer left in the middle of the message. libzmq now silently discards parts up to a final part, so it
+            # needs an empty final part, or it would discard the next message.
             if begun:
                 send(b"", _NOW)
             raise
@@ -138,7 +147,7 @@ class _Link:
 
     def _receive_messages(self, timeout_ms: int) -> list[list[zmq.Frame]]:
         messages: list[list[zmq.Frame]] = []
-        flags = _NOW if self._gate or timeout_ms <= 0 else self._be_patient(timeout_ms)
+        flags = _NOW if self._gate or timeout_ms <= 0 else self._set_receive_timeout(timeout_ms)
         if self._gate and not self._answer_until_ready(self._gate, timeout_ms):
             return messages
         try:
@@ -149,15 +158,18 @@ class _Link:
             pass
         return messages
 
-    def _be_patient(self, timeout_ms: int) -> int:
-        """Flags of a call that waits for a message itself. A poll before it makes a small round a third longer."""
+    def _set_receive_timeout(self, timeout_ms: int) -> int:
+        """Set the receive timeout, and return the flags of a blocking call.
+
+        A separate poll slows a round by a third.
+        """
         if timeout_ms != self._patience_ms:
             self._socket.setsockopt(zmq.RCVTIMEO, timeout_ms)
             self._patience_ms = timeout_ms
         return 0
 
     def _answer_until_ready(self, gate: CurveGate, timeout_ms: int) -> bool:
-        """Whether a message is there within ``timeout_ms``; clients that knock meanwhile are answered."""
+        """Return whether a message arrives within ``timeout_ms``, and answer authentication requests meanwhile."""
         until = time.monotonic() + timeout_ms / 1000
         while True:
             ready = self._poller.poll(max(0, math.ceil((until - time.monotonic()) * 1000)))
@@ -168,7 +180,7 @@ class _Link:
                 return False
 
     def _receive_parts(self, flags: int) -> list[zmq.Frame]:
-        """One message; empty, counted, when it has too many parts to be one of ours."""
+        """Receive one message. A message with too many parts is counted, and returned as an empty list."""
         parts = [self._socket.recv(flags, copy=False)]
         count = 1
         while parts[-1].more:
@@ -182,7 +194,7 @@ class _Link:
 
     @contextmanager
     def _closing_on_error(self) -> Iterator[None]:
-        """Set-up that fails leaves no socket behind."""
+        """Close the sockets if the set-up fails."""
         try:
             yield
         except Exception:
@@ -217,7 +229,7 @@ class ZmqClient(_Link):
             self._socket.setsockopt(zmq.RECONNECT_IVL, _RECONNECT_MS)
             self._socket.setsockopt(zmq.RECONNECT_IVL_MAX, _RECONNECT_MAX_MS)
             self._socket.setsockopt(zmq.CONNECT_TIMEOUT, _CONNECT_MS)
-            self._look_up(is_ipv6_only(endpoint))
+            self._set_address_family(is_ipv6_only(endpoint))
             self._socket.connect(endpoint)
         self._stuck_s: float | None = None
 
@@ -227,7 +239,7 @@ class ZmqClient(_Link):
         return self._monitor.read()
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
-        """Send ``frames`` in runs; waits up to ``timeout_ms`` for a connection with room, for each of them."""
+        """Send ``frames`` in one or more messages, waiting up to ``timeout_ms`` for room for each."""
         if all(self._send_parts(run, timeout_ms) for run in _runs(frames)):
             self._stuck_s = None
             return True
@@ -237,11 +249,11 @@ class ZmqClient(_Link):
         elif now - self._stuck_s >= _RENEW_S:
             self._stuck_s = now
             self._socket.disconnect(self.endpoint)
-            self._monitor.read()  # also if nobody asks: its queue has no bound
+            self._monitor.read()  # drain its unbounded queue, even if nobody asks
             if self._keys is not None:
                 self._keys.current()
             if has_name(self.endpoint):  # it may have addresses of both families, and the worker listen on one
-                self._look_up(not self._socket.getsockopt(zmq.IPV6))
+                self._set_address_family(not self._socket.getsockopt(zmq.IPV6))
             self._socket.connect(self.endpoint)
         return False
 
@@ -278,7 +290,7 @@ class ZmqServer(_Link):
                 self._poller.register(self._gate.socket, zmq.POLLIN)
             self._socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
             self._socket.setsockopt(zmq.ROUTER_HANDOVER, 0)
-            self._look_up(is_ipv6_only(endpoint))
+            self._set_address_family(is_ipv6_only(endpoint))
             self._socket.bind(endpoint)
         self.endpoint = self._socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
@@ -290,7 +302,7 @@ class ZmqServer(_Link):
             return "local"
 
     def send(self, peer: bytes, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
-        """Send ``frames`` to ``peer`` in runs, each after the name in a message."""
+        """Send ``frames`` to ``peer`` in one or more messages, each of which begins with the peer's name."""
         try:
             return all(self._send_parts([peer, *run], timeout_ms) for run in _runs(frames))
         except zmq.ZMQError as error:
@@ -306,10 +318,10 @@ class ZmqServer(_Link):
 
 
 def _runs(frames: Sequence[Buffer]) -> Iterator[Sequence[Buffer]]:
-    """``frames`` in runs that fit a message beside a name, each ended by a large frame.
+    """Split ``frames`` into the groups that share a message, and leave one part free for a peer's name.
 
-    A queue can be full for any of them: what went before it is sent then, and nothing after it. Half a reply has no
-    COMPLETION, so its round ends at the deadline, as it does when nothing was sent.
+    If the queue is full for one group, the later groups are not sent. Half a reply has no COMPLETION, so its round ends
+    at the deadline, just as if nothing had been sent.
     """
     share = max(LARGE_BYTES, sum(map(len, frames)) // RUNS_MAX)
     start = held = 0
@@ -325,7 +337,7 @@ def _runs(frames: Sequence[Buffer]) -> Iterator[Sequence[Buffer]]:
 
 @contextmanager
 def explained(endpoint: str) -> Iterator[None]:
-    """ZeroMQ's own errors as :class:`TransportError`."""
+    """Convert ZeroMQ's errors into :class:`TransportError`."""
     try:
         yield
     except zmq.ZMQError as error:

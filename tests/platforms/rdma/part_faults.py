@@ -64,9 +64,9 @@ def test_a_read_that_comes_after_its_link_has_ended_gets_nothing_of_the_next_rep
     name, _ = echo(server, slow), echo(server, other)
     assert server.send(name, [b"a" * MIB])
     turn(server, seconds=0.1)
-    guest = server._guests[name]
-    with guest.meeting.socket.dup():  # so that the verifier does not learn of the end, as on a cut network
-        server._forget(guest)
+    accepted_link = server._accepted[name]
+    with accepted_link.meeting.socket.dup():  # so that the verifier does not learn of the end, as on a cut network
+        server._forget(accepted_link)
         wait_until(lambda: not server.poll(5) and server._link.quarantined == 0)
         registered = cable.registrations()
         echo(server, other, b"b" * MIB)
