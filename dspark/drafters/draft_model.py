@@ -1,4 +1,13 @@
-"""The drafter kind `draft_model`: any model that dspark can serve, with the target's tokenizer or another one."""
+"""Drafts with a separate, smaller language model, as vLLM's `draft_model` method does.
+
+The draft model may be any model that dspark can serve, with the target's tokenizer or another one. This module
+implements `kind.DrafterKind`: it recognises such a model, describes it to the *verifier* (the server), and loads it in
+a *worker* (the drafting process). `small_model/` does the drafting, and `translation/` converts between tokenizers.
+
+A *chain* is one request's drafts in a round. A *shortlist* is the part of the vocabulary for which logits are computed.
+*Guesses* are n-gram predictions of the draft model's next tokens, which let one of its passes give several drafts. To
+*work ahead* is to draft the next round while the target verifies this one.
+"""
 
 import logging
 import re
@@ -49,13 +58,13 @@ logger = logging.getLogger(__name__)
 METHOD = "draft_model"
 MAX_DEPTH = 16
 DEFAULT_DRAFT_WINDOW = 768
-"""The default size of the draft context window.
+"""The default number of a text's tokens that the draft model reads (`draft_window.py`).
 
-A larger one adds few accepted drafts. The tokens to recompute after this window slides fit into `ROUND_BACKLOG`, so no
-round goes without drafts.
+A larger window adds few accepted drafts. After this window slides, the tokens to recompute are few enough for one round
+(`small_model.drafter.ROUND_BACKLOG`), so no round goes without drafts.
 """
 STOP_BELOW = 0.4
-"""A further draft takes a pass, which pays only while the chain so far is likely to be accepted."""
+"""A chain ends once the probability that all of it is accepted falls below this, since each draft costs a pass."""
 NGRAM_STOP_BELOW = 0.3
 """The value of `STOP_BELOW` where n-gram guesses save about a quarter of the passes."""
 TRANSLATED_STOP_BELOW = 0.55
@@ -66,11 +75,11 @@ SHORTLIST = 65_536
 It is larger than an MTP head's, since the LM head is a smaller share of a draft, and a missing token costs as much.
 """
 PHRASES_FOLDER = Path(__file__).parents[1] / "checkpoints" / "smollm2-360m-instruct"
-"""The shipped drafter whose phrases are the corpus for n-gram guesses."""
+"""The shipped DSpark drafter whose *phrases*, a corpus of answers, are used for n-gram guesses."""
 PHRASES_TOKENIZER_HASH = bytes.fromhex("c064be545cb64b07d98971126fb7199fe7b55c348bd0769e37e7eacc1b517f2a")
 """The vocabulary of those phrases, which all sizes of SmolLM2 share."""
 _FILLER_PIECE = re.compile(rb"(\[PAD\d+\]|<unused\d+>)?")
-"""How converters spell the ids that pad a vocabulary; control tokens have no bytes."""
+"""The bytes of an id that only pads a vocabulary, as converters spell it. Control tokens, with no bytes, match too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +209,7 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
 
         model = ShardedModel(loading.group, model, description.vocab_size)
     elif is_on_gpu and not (loading.work_ahead or translator or description.saves_states):
-        # Each of those three would need the host at every pass.
+        # Working ahead, translation and saved states would each need the host at every pass.
         from dspark.drafters.small_model.on_device import DeviceModelDrafter
 
         return DeviceModelDrafter(cast("TorchTarget", model), drafted, loading.slots, capacity, stop_below, MAX_DEPTH)
@@ -221,7 +230,7 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
         shortlists = _shortlists(
             cast("PackedTarget", model), description.vocab_size if translator else drafted, loading
         )
-    # Elsewhere a further token in a pass is not nearly free, or might not be rolled back.
+    # In other cases, a guessed token makes a pass noticeably slower, or might not be rolled back.
     is_memory_bound = takes_shortlist(engine) and description.even_passes
     guesses_drafts = is_memory_bound and description.rollback is None
     has_corpus = guesses_drafts and draft_table.digest == PHRASES_TOKENIZER_HASH
@@ -320,7 +329,7 @@ def _differing_table(location: Path, draft_table: TokenTable, target: TargetOutl
         differing = ((mine, other) for mine, other in pairs if mine != other)
         if all(_FILLER_PIECE.fullmatch(mine) or _FILLER_PIECE.fullmatch(other) for mine, other in differing):
             return None
-        if target_table.file_digest is None:  # else a worker would know that digest only
+        if target_table.file_digest is None:  # otherwise a worker would have only the file's digest, and no vocabulary
             return target_table
     raise ModelConfigError(
         f"the draft model {location} has another tokenizer than the target {target.name}, which has no tokenizer.json "

@@ -1,5 +1,9 @@
 """The draft context window: the part of a long text that a drafter reads (`--draft-reach`).
 
+The *verifier* is the server, and a *worker* is the process that drafts. *Taps* are the target's hidden states, which
+some drafters read instead of tokens. A *block drafter*, such as DSpark, computes all drafts of a round in one pass. A
+`DrafterSpec`'s `tail` is the sliding window of the drafter's attention.
+
 The window slides in large steps, because the tokens that remain in it must be recomputed after each step. Its start is
 a function of the text's length alone. Verifier and worker therefore agree on it without a message, and a request gets
 the same drafts after a prefix cache hit, after a miss, and after a failover to another worker.

@@ -1,12 +1,11 @@
 """Warns about the parts of a drafter's checkpoint that dspark does not obey.
 
-A drafter that is computed wrongly causes no error, only fewer accepted drafts. So a reader passes every field that it
-does not know, and every tensor that it does not use, to this module. They are not refused, because trainers also store
-what has no effect on inference.
+A drafter that is computed wrongly causes no error, only fewer accepted drafts. So each checkpoint reader passes every
+field that it does not know, and every tensor that it does not use, to this module. They are not refused, because
+training tools also store things that have no effect on inference.
 
-The readers themselves refuse an unused tensor in a layer, `fc`, the Markov head or the selector, under DeepSeek's
-`mtp.*`, or in an MTP head. Stored rotary frequencies and Speculators' copies of the target's norm and head cause no
-warning.
+An unused tensor inside a part of the network, such as a layer or a head, never gets here: the readers refuse it. Stored
+RoPE frequencies, and the copies of the target's norm and LM head that the Speculators library saves, cause no warning.
 """
 
 import logging

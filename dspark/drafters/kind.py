@@ -1,11 +1,16 @@
 """The interfaces that every kind of drafter implements.
 
-A `DrafterKind` recognizes and loads one type of drafter, such as draft models or MTP heads. It gives the verifier a
-`DrafterSpec`, which describes the drafter without loading it, and gives the worker a `Drafter`, which computes. In a
-round, the worker grows a `DraftChain` of drafts for each request, and asks for a `DraftOutput` on each next token.
+A `DrafterKind` recognizes and loads one type of drafter, such as draft models or MTP heads. It gives the *verifier*
+(the server with the target) a `DrafterSpec`, which describes the drafter without loading it. It gives the *worker* (the
+drafting process) a `Drafter`, which computes. The two compare their models in the handshake message HELLO.
+
+In a round, the worker grows a `DraftChain` of drafts for each request, and asks for a `DraftOutput` on each next token.
+A chain starts at the *anchor*, the request's last committed token. A *slot* holds one request's context: its tokens, or
+its *taps*, which are hidden states of the target. To *work ahead* is to draft the next round during verification.
 
 A drafter returns logits and an estimate of acceptance, and nothing more. It never sees a random number. Draft
-distributions, sampling, the wire and the audit are the same for all kinds, so no kind can make the output inexact.
+distributions, sampling and the protocol are the same for all kinds, so no kind can make the output inexact. The
+acceptance mode `ratio` is standard rejection sampling, and the only mode that sends the draft distributions.
 """
 
 from collections.abc import Callable, Hashable, Iterator, Sequence
@@ -38,7 +43,7 @@ _EMBEDDING_TAP_IN_HELLO = FINAL_NORM - 1
 
 
 class ContextError(RuntimeError):
-    """A slot cannot accept these taps. Its steps are refused until the verifier sends its context again."""
+    """A slot cannot accept these taps. It gets no drafts until the verifier sends its context again."""
 
 
 class DrafterSpec(Protocol):
@@ -57,7 +62,7 @@ class DrafterSpec(Protocol):
 
     @property
     def target_layer_ids(self) -> tuple[int, ...]:
-        """The layers whose outputs are its taps; none for a drafter that reads tokens."""
+        """The target layers whose outputs the drafter reads. It is empty for a drafter that reads only tokens."""
 
     @property
     def tap_width(self) -> int:
@@ -112,7 +117,7 @@ class RequiredTensors(NamedTuple):
 
 @runtime_checkable
 class Portable(Protocol):
-    """A `DrafterSpec` whose drafter can run on a paired machine."""
+    """A `DrafterSpec` whose drafter can run on a paired machine, which downloads its tensors from the server."""
 
     def needs(self, target: TargetOutline) -> RequiredTensors:
         """Return the tensors that the other machine needs, and download any that this disk lacks.
@@ -206,7 +211,7 @@ class DraftOutput(NamedTuple):
     """A drafter's prediction of the token after a chain."""
 
     logits: Logits | None
-    """The logits by draft id, before the temperature is applied. If this is None, `token` is forced."""
+    """The logits by draft id, before the temperature is applied. If this is None, `token` is drafted for certain."""
     confidence_logit: float | None
     """The log-odds that the draft is accepted if those before it are, or None if the drafter has no estimate."""
     token: int = -1

@@ -1,4 +1,8 @@
-"""The static GPU buffers of a drafting round. They are allocated once, so that CUDA graphs can read and write them."""
+"""The static GPU buffers of a drafting round. They are allocated once, so that CUDA graphs can read and write them.
+
+A CUDA graph needs static shapes, so batch sizes and context lengths are rounded up to buckets (`doublings`). A *word*
+is an int64 in the buffer that the host uploads once for each round.
+"""
 
 import numpy as np
 import torch

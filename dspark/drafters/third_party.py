@@ -1,6 +1,6 @@
 """The drafter kind for a third-party program that speaks the wire protocol. dspark never loads its weights.
 
-The verifier knows it from a JSON "facts file", which gives its identity and the target layers whose hidden states
+The verifier (server) knows it from a JSON "facts file", with its identity and the target layers whose hidden states
 (taps) it wants. What the file says about the target is compared with the real target, so that the verifier never claims
 in the handshake (HELLO) to be another model.
 """
@@ -27,8 +27,8 @@ METHOD = None
 class ThirdPartySpec:
     """The `DrafterSpec` of a third-party drafter.
 
-    The drafter states its limits only in ACCEPT, and a request for wider draft distributions than it offers gets no
-    drafts. The default depth and support are therefore modest.
+    The drafter states its limits only in its reply to HELLO, and a request for wider draft distributions than it offers
+    gets no drafts. So the default number of drafts (`depth`) and of entries in a distribution (`support`) are modest.
     """
 
     location: Path

@@ -1,10 +1,12 @@
-"""Persists an `AnswerMemory` in a file, so that it survives a restart.
+"""Persists an `AnswerMemory`, the earlier answers from which drafts are looked up, so that it survives a restart.
 
-The file holds `_MAGIC`, a secret, the number, length and tokens of each scope, and a checksum that also covers the
-target's identity. A verifier derives its scope numbers from that secret. With its file, a restarted verifier therefore
-finds its scopes again, also in its workers' files, and no other verifier can find them.
+A *scope* is the set of requests that may learn from each other's answers: those with one API key and `cache_salt`. The
+*verifier* (server) derives a number for each scope from a secret, and its *workers* (drafting processes) see only those
+numbers. With its file, a restarted verifier finds its scopes again, also in its workers' files, and no other verifier
+can find them.
 
-A scope is the set of requests that may learn from each other's answers: those with one API key and `cache_salt`.
+The file holds `_MAGIC`, the secret, the number, length and tokens of each scope, and a checksum that also covers the
+target's identity.
 """
 
 import errno

@@ -1,7 +1,8 @@
-"""The latest answers of each scope, in memory of a fixed size.
+"""Remembers the target's latest answers, in memory of a fixed size, so that `recall.py` can draft from them.
 
-A scope is a number that a verifier derives from the API key and `cache_salt`, under a secret. Each scope has one row of
-a preallocated matrix. One scope's tokens are never visible to another: scopes only compete for the rows.
+A *scope* is the set of requests that may learn from each other's answers. The server derives its number from the API
+key and `cache_salt`, under a secret. Each scope has one row of a preallocated matrix. One scope's tokens are never
+visible to another: scopes only compete for the rows.
 """
 
 import threading
@@ -43,7 +44,7 @@ class AnswerMemory:
         self.scope_capacity = tokens
         self._max_answers = max_answers or tokens
         self.on_change: Callable[[], None] = lambda: None
-        # Filled, and so resident from the start: what is remembered later takes no further memory.
+        # `np.full` touches every page now, so the process does not grow as answers arrive.
         self._free = [ScopeAnswers(row[MARGIN:]) for row in np.full((scopes, MARGIN + tokens), GAP, np.int32)]
         self.rows: dict[int, ScopeAnswers] = {}
         """The row of each scope, with the most recently updated one last."""

@@ -1,9 +1,8 @@
 """Predicts a request's next tokens by n-gram lookup in the earlier answers of its scope (its API key and `cache_salt`).
 
 People ask the same kind of thing all day, and the target answers in the same words. `native/answers.c` counts which
-tokens followed the current suffix before. A worker mixes those counts into its drafter's logits before it forms the
-draft distribution that it draws from and sends, so the output stays exact. A verifier uses the likeliest tokens as
-lookup drafts.
+tokens followed the current suffix before. A *worker* (drafting process) mixes those counts into its drafter's logits
+before it samples, so the output stays exact. The server itself drafts the likeliest tokens, as in prompt lookup.
 
 An answer joins the memory when its request ends, which is never during a round. Prompts are not remembered.
 """
@@ -51,7 +50,7 @@ class _Native(ctypes.Structure):
 
 
 class AnswerInProgress:
-    """One request's answer as far as it is known, after `START`. Its last token is the anchor of a round.
+    """One request's answer as far as it is known, after `START`. Drafts continue its last token.
 
     Only the first `max_tokens` tokens are remembered, so that one answer cannot evict all others.
     """

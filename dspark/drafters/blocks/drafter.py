@@ -1,15 +1,16 @@
-"""The CPU drafter for networks that compute all draft positions of a request (a block) in one forward pass.
+"""The CPU drafter for DSpark and DFlash, which compute all draft positions of a request (a *block*) in one pass.
 
-That pass gives *base logits*, which do not depend on the sampled drafts. The Markov head then adds a bigram bias for
-the token that was sampled at the previous position, so the logits are finished left to right.
+The network reads the target's hidden states (*taps*). Its pass gives *base logits*, which do not depend on the sampled
+drafts. DSpark's Markov head then adds a bigram bias for the token that was sampled at the previous position, so the
+logits are finished left to right. Its confidence head estimates whether each draft will be accepted.
 
 As in prompt lookup, the token that followed the last n-gram earlier in the text gets a logit bonus (`history`). The
 bonus is large for a nearly greedy request, and small for a sampled one, which repeats itself less. If the draft
 vocabulary lacks that token, as it does most names, a 3-gram match *forces* it: it is drafted with probability 1. If the
-checkpoint has `phrases`, their learned rescoring replaces these rules.
+checkpoint has a corpus of answers (`phrases.py`), a learned rescoring replaces these rules.
 
 There is no explicit rollback. The KV entries that a block leaves after the end of the context are overwritten by the
-next committed tokens before they can be read.
+next committed tokens before they can be read. `dspark.drafters.kind` describes slots, chains and the methods.
 """
 
 from collections.abc import Hashable, Iterator, Sequence
@@ -46,7 +47,7 @@ class BlockSlots:
 
     stop_below = 0.0
     works_ahead = False
-    even_passes = True  # a block, with any experts in it, is computed before the first draw
+    even_passes = True  # the whole block is computed before any token is sampled
 
     def __init__(self, draft_ids: ArrayLike, slots: int, *, favours_repetition: bool) -> None:
         self.draft_ids = np.asarray(draft_ids, dtype=np.int32)
@@ -75,7 +76,7 @@ class BlockDrafter(BlockSlots):
     """A `HostDrafter` with `slots` contexts of at most `length` tokens."""
 
     has_kv_pool = False
-    """Whether a closed slot of the packed network frees its memory, although allocating it again costs time."""
+    """Whether the slots share a KV pool. A closed slot then frees its memory, although allocating it again is slow."""
 
     def __init__(
         self,

@@ -1,8 +1,9 @@
 """Parses and validates the config.json of a DSpark or DFlash drafter.
 
-Both read hidden states of the target (taps), and draft a block of tokens in one pass from the last committed token (the
-anchor) and mask tokens. `drafter_layouts` first converts each trainer's format to the fields of the published
-`Qwen3DSparkModel` checkpoints, which are the native layout.
+Both read hidden states of the target (*taps*), and draft a *block* of tokens in one pass, from the last committed token
+(the *anchor*) and mask tokens. DSpark adds a *Markov head*, a low-rank bigram bias W2 @ W1[previous token], and a
+*confidence head* that estimates acceptance. `on_torch/drafter.py` has the formulas. `drafter_layouts` first converts
+each trainer's format to the fields of the published `Qwen3DSparkModel` checkpoints, which are the *native layout*.
 
 A wrong guess about a convention does not crash a drafter, but halves its acceptance rate. So anything ambiguous is
 refused with the field's name. Trainers copy the target's whole config and override some fields, so a field that
@@ -12,9 +13,9 @@ These are refused too:
 
 - other `architectures`, `quantization_config`, biases or a `mask_embedding.pt`
 - `logit_scale`, or soft-capping in a Qwen3 DSpark drafter
-- interleaved rotation, attention sinks or `attention_value_scale`
+- interleaved RoPE, attention sinks or `attention_value_scale`
 - `log_snr_conditioning`, gated queries, or a `dflash_query_causal` that another field contradicts
-- Gemma's experts or inputs per layer
+- Gemma's experts or per-layer embeddings
 - a layout that leaves `sample_from_anchor` open
 """
 
@@ -96,7 +97,7 @@ class DrafterConfig:
     """The target's hidden size if it differs from the drafter's, which then brings its own embedding and LM head."""
     markov_head: str = "vanilla"
     first_row: int = 0
-    """The position in a block that makes the first draft: the anchor's, or in "1+N" blocks the next one."""
+    """The position in a block that makes the first draft: 0 for the anchor's, or 1 for the first mask token's."""
     windows: tuple[int, ...] = ()
     """The sliding window of each layer, in tokens before the anchor, or 0 for full attention. Empty if all are 0."""
     causal: tuple[int, ...] = ()

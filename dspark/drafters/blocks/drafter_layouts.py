@@ -1,13 +1,17 @@
 """Converts each trainer's format of a drafter's config.json to the native one, which is that of `Qwen3DSparkModel`.
 
-A new layout is a function and a line in `LAYOUTS` or `_ARCHITECTURES`. Tensors have the same names in all of them.
+DSpark and DFlash drafters read the target's hidden states (*taps*), and draft a *block* of tokens that starts at the
+last committed token (the *anchor*). Speculators, SpecForge, DeepSpec, TorchSpec and Z Lab's code train them.
+
+A new *layout* (format) is a function and a line in `LAYOUTS` or `_ARCHITECTURES`. Tensors have the same names in all.
 
 A wrong reading would only show as low acceptance. These are the rules:
 
 - Native: `is_causal`, rotary scaling and `target_hidden_size` are obeyed. An `rnn` head needs `sample_from_anchor:
   true`. A `sliding_attention` layer sees `sliding_window` positions before the anchor, and is causal unless the config
   says otherwise. `DSparkDraftModel` is another name for this layout if `model_type` is `qwen3`.
-- Speculators: layer ids are one higher, and `d2t` maps draft tokens. A missing `sample_from_anchor` is inferred from
+- Speculators: layer ids are one higher, and the tensor `d2t` maps draft ids to the target's. A missing
+  `sample_from_anchor`, which says whether the anchor's position makes a draft, is inferred from
   `speculative_tokens`.
 - SpecForge: the fields are inside `dflash_config`, and `use_swa` means what it does for DFlash.
 - DFlash: the fields of `dflash_config` win over those beside it. A window slides with each position, and `use_swa`

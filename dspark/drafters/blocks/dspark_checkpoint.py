@@ -1,7 +1,8 @@
-"""The kind `dspark`: a checkpoint of the dense DSpark network, in any trainer's layout.
+"""The drafter kind `dspark`: a safetensors checkpoint of a dense DSpark drafter, from any training tool.
 
-This module implements `kind.DrafterKind`: it recognises such a checkpoint, describes it to a verifier, and loads it in
-a worker.
+Such a drafter reads the target's hidden states (*taps*), and computes a whole block of drafts in one pass. This module
+implements `kind.DrafterKind`, which describes the methods. It recognises a checkpoint, describes it to the *verifier*
+(the server), and loads it in a *worker* (the drafting process). HELLO is the handshake between the two.
 """
 
 import math
@@ -42,7 +43,7 @@ class CheckpointSpec:
 
     @property
     def default_support(self) -> int | None:
-        """The smallest draft distribution that holds all of a selector's candidates."""
+        """The size of the smallest draft distribution that holds all candidates of DFlash 2's selector, or None."""
         selector = self.network.selector
         return next((width for width in (16, 32, 64, 256) if selector and selector.candidates <= width), None)
 
@@ -88,7 +89,8 @@ class CheckpointSpec:
             slot_bytes=position_bytes * (config.tail or 0),
             table_bytes=0 if config.tail is None else 8 * config.head_dim,
             cache_grows=options.packed,
-            has_kv_pool=is_packed and options.ranks == 1 and config.tail is None,  # windows take no part of a pool
+            # sliding-window layers use ring buffers instead
+            has_kv_pool=is_packed and options.ranks == 1 and config.tail is None,
             on_gpu=options.device != "cpu",
         )
         return limit_to_window(self, whole)
@@ -106,7 +108,7 @@ class CheckpointSpec:
         )
 
     def weights_digest(self, whole_files: bool) -> str:
-        """Return the digest that ranks compare. Two checkpoints may share a name in HELLO, but not their shards."""
+        """Return the digest that tensor-parallel ranks compare. Two checkpoints may declare the same name for HELLO."""
         self.download()
         return file_digest(StoredDrafter(self.location).files, whole_files)
 

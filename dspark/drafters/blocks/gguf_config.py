@@ -1,5 +1,7 @@
 """Reads the `DrafterConfig` of a DSpark or DFlash drafter from a GGUF of llama.cpp's architecture `dflash`.
 
+These drafters compute a *block* of draft positions in one pass. `drafter_config.py` explains the fields.
+
 One architecture name covers DSpark, DFlash, DFlash 2 and Gemma 4's DSpark, and the tensors tell them apart. Where a key
 is missing, the default is llama.cpp's, which can differ from that of a config.json:
 
@@ -30,7 +32,7 @@ from dspark.models.files.stored_tensor import as_floats
 PREFIX = "dflash."
 FREQUENCY_DIVISORS = "rope_freqs.weight"
 DRAFT_IDS = "d2t"
-"""The tensor with the target's id of each draft id. In a checkpoint, the tensor of this name has their differences."""
+"""The tensor ("draft to target") with the target's id of each draft id. In safetensors, it has their differences."""
 _DEFAULT_BLOCK_ROWS = 16
 _DEFAULT_ROPE_THETA = 10_000.0
 _UNSUPPORTED_KEYS = (

@@ -1,7 +1,8 @@
-"""Presents the GGUF of a DSpark or DFlash drafter as a checkpoint, so that the packed engine can compute it.
+"""Presents the GGUF of a DSpark or DFlash drafter as a checkpoint, so that dspark's packed (CPU) engine can run it.
 
-llama.cpp's converter renames the tensors and changes no value or order of rows. So the matrices stay as the file has
-them, in any quantisation.
+llama.cpp's converter renames the tensors, and changes no value or order of rows. So this module only maps the names
+back and checks the shapes, and the matrices keep the file's quantisation. A drafter may predict only a subset of the
+target's tokens, its *draft vocabulary*, which the tensor `DRAFT_IDS` lists.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Determines a drafter checkpoint's identity in HELLO, the handshake between verifier and worker.
+"""Determines a drafter checkpoint's identity in HELLO, the handshake of the server (verifier) with a drafting worker.
 
 By default the identity consists of digests of the weights and of the draft vocabulary. The field `handshake` in
 config.json overrides it, so that a retrained checkpoint can serve verifiers that expect the one which it replaces.

@@ -1,4 +1,4 @@
-"""A request's tokens with an n-gram index, for prompt lookup inside a block drafter.
+"""A request's tokens with an n-gram index, for prompt lookup inside a DSpark or DFlash drafter.
 
 Texts repeat names, list items and phrases of the question, and small models loop at temperature 0. A drafter of two
 layers learns to copy badly, while a hash table does it almost for free. `drafter` raises the logit of the token that
@@ -15,7 +15,7 @@ UNKNOWN = -1
 MAX_NGRAM = 3
 """The longest n-gram that is matched. The shortest has two tokens, since almost anything may follow a single one."""
 INDEXED = 32768
-"""The number of last tokens whose n-grams are indexed. A whole text may come at once, and must not delay a round."""
+"""The number of last tokens whose n-grams are indexed. It bounds the time that indexing a long prompt takes."""
 
 
 class TokenHistory:

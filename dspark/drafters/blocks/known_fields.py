@@ -1,5 +1,7 @@
 """Finds the fields of a DSpark or DFlash config.json that dspark neither obeys nor knows to be without effect.
 
+Such a field gets a warning, because ignoring it could silently lower the acceptance rate.
+
 It also looks inside `dflash_config`, `transformer_layer_config` and the rotary parameters. A field that is null, a
 setting of training, and a field that trainers copy from a Qwen or Gemma target cause no warning.
 """

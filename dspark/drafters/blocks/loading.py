@@ -1,4 +1,9 @@
-"""Wraps a loaded block network in the drafter that suits a worker's device and ranks."""
+"""Wraps a loaded DSpark or DFlash network in the drafter class that suits the device and the tensor-parallel size.
+
+These networks compute a *block* of drafts in one pass. Rank 0, the *leader*, calls `lead` and samples the drafts, and
+all other ranks call `follow`. *Phrases* are an optional corpus of answers whose n-grams improve the logits. `draft_ids`
+has the target's token id for each of the drafter's logits.
+"""
 
 import logging
 from pathlib import Path

@@ -6,6 +6,8 @@ selector for each draft.
 
 Matrices in floats are quantised to 8 bits while they load. That changes the acceptance rate a little, but not
 the output, because the verifier receives the very distribution that each draft was sampled from.
+
+A *slot* is one request's part of the KV cache. *Base logits* are those of the pass, before the Markov head's bias.
 """
 
 import ctypes
@@ -38,6 +40,7 @@ _MARKOV_IN = "markov_head.markov_w1.weight"
 _MARKOV_OUT = "markov_head.markov_w2.weight"
 _CONFIDENCE = ("confidence_head.proj.weight", "confidence_head.proj.bias")
 _NARROW = frozenset({"q", "k", "v", "out", "gate", "up", "down", "head"})
+"""The matrices whose input activations may have 8 bits."""
 WAITING_PROMPT_ROWS = 256
 """The capacity for one chunk of a prompt's taps, in addition to a round's taps of every request."""
 

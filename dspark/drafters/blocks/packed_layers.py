@@ -1,7 +1,8 @@
-"""Describes the layers of a block drafter to the packed engine, which knows them as those of a target.
+"""Maps the layers of a DSpark or DFlash drafter onto the decoder layers of dspark's packed (CPU) engine.
 
-Qwen3's and Gemma 4's layers need only a config and some other names. What no target has is filled in afterwards: the
-attention mask of a block, and DFlash 2's convolutions.
+The drafter's layers are Qwen3's or Gemma 4's, which the engine already has, so they need only a config and some other
+tensor names. Two things that no target has are filled in afterwards: DFlash 2's convolutions, and the attention mask of
+a *block*, which is the draft positions that one pass computes together.
 """
 
 from dataclasses import replace
@@ -71,8 +72,8 @@ def complete_layers(network: PackedNetwork, config: DrafterConfig) -> None:
 class BlockCache(PackedCache):
     """A drafter's KV cache, in which a layer with a sliding window keeps only that window and one block.
 
-    Unlike a target's, its ring buffers are no state whose rollbacks must be tracked. A context only grows, and a block
-    overwrites only positions that have left the window.
+    Unlike a target's ring buffers, these need no tracking of rollbacks. A context only grows, and a block overwrites
+    only positions that have left the window.
     """
 
     def __init__(self, config: DecoderConfig, slots: int, length: int, *, columns: int) -> None:

@@ -1,11 +1,13 @@
-"""DFlash 2's candidate selector on the packed engine.
+"""DFlash 2's candidate selector, on dspark's packed (CPU) engine.
 
-It keeps the best k base logits of a position, and adds to each candidate c the sum of P[previous] * (W h) * S[c], where
-h is the position's hidden state, and P and S are two codebooks. All other logits become -inf.
+DFlash computes the *base logits* of all draft positions at once, so they cannot depend on the previous draft. The
+selector adds that dependence. It keeps the best k base logits of a position, and adds to each candidate c the sum of
+P[previous] * (W h) * S[c], where h is the position's hidden state, and P and S are two codebooks. All other logits
+become -inf.
 
-The result is a row of logits like any other drafter's, so the worker's sampler draws from it and sends the very
-distribution that it has used. The candidates do not depend on any draw, and every previous token takes the same work.
-Ties and sums have a fixed order, so that a seed gives the same drafts on every processor.
+The result is a row of logits like any other drafter's, so sampling from it keeps the output exact. The candidates do
+not depend on any sampled token, and every previous token takes the same work. Ties and sums have a fixed order, so that
+a seed gives the same drafts on every processor.
 """
 
 from collections.abc import Mapping

@@ -1,14 +1,13 @@
-"""A drafter's phrases: an n-gram index of the target's training answers, and a small MLP that scores its matches.
+"""A DSpark drafter's *phrases*: an n-gram index of the target's answers, and a small MLP that scores its matches.
 
-A block is computed before its drafts are drawn, so a draft sees only the one just before it, through the Markov head. A
-small network also retains little of what it has seen once. Counting fixes both: `native/phrases.c` looks up what
-followed the last tokens, in these answers and in the request's own text, and corrects the logits. The draft
-distribution that is sampled and sent is formed after that, so the output stays exact.
+DSpark computes all draft positions before it samples any, so a draft depends only on the one before it, through a
+bigram bias. A small network also retains little of what it has seen once in training. Counting fixes both:
+`native/phrases.c` looks up what followed the last tokens, in the training answers and in the request's text, and
+corrects the logits. The draft is sampled after that, so the output stays exact.
 
-The file is not part of a drafter's identity: a worker that does not read it drafts for the same verifiers.
-
-It is a safetensors file in xz, with the tensors of `Phrases`. It holds the text itself, because a table of that size
-must drop the phrases that were seen once, and with them about a third of the gain.
+The file is optional, and not part of the drafter's identity in the handshake with the server. It is safetensors
+compressed with xz, with the tensors of `Phrases`. It holds the text itself, because a table of counts of that size
+would have to drop the phrases that were seen once, and with them about a third of the gain.
 """
 
 import ctypes
@@ -34,10 +33,10 @@ from dspark.process.files import derived_cache
 Floats = NDArray[np.float32]
 
 # These mirror phrases.c, which documents them.
-ORDERS = 4
-TOPIC_TOKENS = 16
+ORDERS = 4  # the longest n-gram context
+TOPIC_TOKENS = 16  # the tokens before a match that are compared with the request's text
 MAX_CANDIDATES = 32
-FEATURES = 28
+FEATURES = 28  # this and the next two are the sizes of the MLP
 HIDDEN = 32
 OUTPUTS = 4
 UNLISTED_LOGIT = -8.0
@@ -172,7 +171,7 @@ class PhraseIndex:
     """A sorted n-gram index of the corpus. It needs the compiled library (see `obstacle`), and is not thread-safe.
 
     Its methods take the network's logits; the text, of which the tokens before `end` count; the chain, which is the
-    anchor and the drafts so far; and the logit of the confidence head.
+    last committed token and the drafts so far; and the logit of the confidence head.
     """
 
     def __init__(

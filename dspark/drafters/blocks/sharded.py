@@ -1,10 +1,13 @@
-"""Runs a block drafter on several CPU ranks with tensor parallelism.
+"""Runs a DSpark or DFlash drafter on several CPU ranks with tensor parallelism.
 
 Each rank holds some attention heads, a part of the MLP and a range of the draft vocabulary. Only rank 0, the leader,
 talks to the verifier and samples. It broadcasts each call of the network as a `_Plan`, which all ranks execute. For
 each draft position it sends the tokens so far, and gets every rank's top logits.
 
 When it merges them, ties go to the lowest id.
+
+A *slot* holds one request's context, which is hidden states of the target (*taps*). A *block* is the draft positions
+that one pass computes after the *anchor*, the last committed token. `network.py` describes the methods.
 """
 
 from collections.abc import Sequence

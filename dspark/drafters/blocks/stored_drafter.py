@@ -1,4 +1,9 @@
-"""Reads a drafter's checkpoint directory: its config, its tensors and its vocabulary map."""
+"""Reads the checkpoint directory of a DSpark or DFlash drafter: its config, its tensors and its vocabulary map.
+
+A drafter may predict only a subset of the target's tokens, by *draft ids*. The tensors `d2t` (draft to target) and
+`t2d` map between the two. A checkpoint usually lacks the embedding, and sometimes the LM head, and *borrows* them from
+the target. A `TargetOutline` gives those tensors without loading the rest of the target.
+"""
 
 from dataclasses import replace
 from pathlib import Path

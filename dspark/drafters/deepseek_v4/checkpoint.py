@@ -1,5 +1,7 @@
 """Finds and validates the drafter's tensors in a DeepSeek-V4 checkpoint.
 
+DeepSeek publishes a DSpark drafter inside the target's files, under `mtp.*`. Its layers are called *stages*.
+
 The checkpoint may still be on the hub. Opening it downloads no weights, and `paths` fetches only the drafter's shards.
 
 A tensor that is missing or of the wrong shape is refused by name, and so is a field of `config.json` that would change

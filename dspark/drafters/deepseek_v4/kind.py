@@ -1,6 +1,8 @@
-"""The kind `dspark` in DeepSeek-V4's layout: the drafter lies in its target's checkpoint, and has the target's name.
+"""The drafter kind for the DSpark drafter that DeepSeek-V4 has inside its own checkpoint, under `mtp.*`.
 
-A verifier downloads none of its weights, and a worker only the shards that hold them.
+This module implements `dspark.drafters.kind.DrafterKind`, which describes the methods. The drafter has the target's
+name. The *verifier* (the server) downloads none of its weights, and a *worker* (the drafting process) only the shards
+that hold them. The drafter reads the target's hidden states (*taps*), and computes a *block* of drafts in one pass.
 """
 
 import logging
@@ -35,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 METHOD = "dspark"
 LONGER_BLOCK = 7
-"""The longer block size that servers also use with the published weights.
+"""The longest block that may be requested with the published weights, which other servers also use.
 
 The positions of a block attend to each other, so its size changes all drafts.
 """
@@ -64,7 +66,7 @@ class V4Spec:
         """
         on_gpu = options.device != "cpu"
         entries = tensors.table(self.checkpoint.config).values()
-        sizes = {"F32": 4, "BF16": 2, "FP8": 2 if on_gpu else 1, "FP4": 17 / 32}
+        sizes = {"F32": 4, "BF16": 2, "FP8": 2 if on_gpu else 1, "FP4": 17 / 32}  # bytes per weight
         weight_bytes = sum(math.prod(one.shape) * sizes[one.format] for one in entries)
         return limit_to_window(self, Footprint(max_context=self.max_context, weight_bytes=weight_bytes, on_gpu=on_gpu))
 

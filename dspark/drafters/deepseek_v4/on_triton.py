@@ -1,4 +1,8 @@
-"""Triton kernels for the two functions in `small_steps`, which are their reference. Both take and return fp32."""
+"""Triton kernels for two small operations of DeepSeek-V4's drafter, which would take many launches on torch.
+
+`sinkhorn` computes the coefficients of a hyper-connection, which mixes several residual streams. `through_fp8` rounds
+keys as they were rounded in training. Both take and return fp32, and `small_steps.py` has their references in torch.
+"""
 
 import torch
 import triton

@@ -146,6 +146,8 @@ class ExpertMixture:
 
 
 class V4Stage:
+    """One layer of the drafter."""
+
     def __init__(
         self,
         c: V4Config,

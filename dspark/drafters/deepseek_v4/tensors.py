@@ -1,9 +1,10 @@
-"""The tensors of the drafter: names, shapes and the formats in which DeepSeek publishes them.
+"""Lists the tensors of DeepSeek-V4's built-in drafter, with their shapes and the formats in which they are published.
 
-    FP8  NAME.weight F8_E4M3 [out, in]    NAME.scale F8_E8M0, one for each tile of 128 x 128, in V4.1 of 32 x 32
-    FP4  NAME.weight I8 [out, in / 2]     NAME.scale F8_E8M0, one for 32 inputs of a row
+The drafter's layers are called *stages*, and lie under `mtp.N`. A *mixer* (`hc_*`) is a hyper-connection, which mixes
+several residual streams. Any tensor may come as plain floats. Otherwise a quantised matrix is two tensors:
 
-Any tensor may come as plain floats instead.
+- FP8: NAME.weight in F8_E4M3 [out, in], and NAME.scale in F8_E8M0 for each tile of 128 x 128, or 32 x 32 in V4.1.
+- FP4: NAME.weight in I8 [out, in / 2], and NAME.scale in F8_E8M0 for each 32 inputs of a row.
 """
 
 from collections.abc import Iterable
@@ -17,6 +18,7 @@ from dspark.models.files.weight_files import DRAFTER_PREFIX
 EMBEDDING = "embed.weight"
 HEAD = "head.weight"
 FP4_RUN = 32
+"""The number of inputs that share one FP4 scale."""
 EXPERT_MATRICES = ("w1", "w3", "w2")
 """The names of an expert's gate, up and down projections."""
 

@@ -1,4 +1,7 @@
-"""Turns stored tensors into the operators that a device computes with. A CPU dequantises nothing large."""
+"""Turns the tensors of DeepSeek-V4's drafter, in FP8, FP4 or floats, into linear layers and experts on a device.
+
+On a CPU, the large matrices stay quantised, so that the drafter takes about as much memory as its files.
+"""
 
 import warnings
 from collections.abc import Mapping
@@ -22,7 +25,7 @@ class V4WeightLoader:
     """Loads the tensors `stored`, which `V4Checkpoint` has checked, onto a device.
 
     `dtype` is the type of the activations that large matrices multiply. `tile` is the size of FP8's tiles, and `narrow`
-    is passed to `CodedExperts`.
+    gives the experts 8-bit activations on a CPU.
     """
 
     def __init__(

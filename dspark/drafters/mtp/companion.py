@@ -1,14 +1,15 @@
-"""Finds the companion file with a GGUF model's MTP head, which llama.cpp's converter writes with `--mtp`.
+"""Finds a GGUF model's *companion*: a separate GGUF with its MTP head, as llama.cpp's converter writes with `--mtp`.
 
-On the hub it is found by llama.cpp's naming rule, or in a folder `MTP/`. A folder on disk can hold many models, so
-there the file must also have the model's final norm, which the converter copies and no quantiser changes.
+A GGUF that has the head itself, as its last block with the tensors `nextn.*`, needs no companion.
 
-On the hub, the file in the nearest folder and in the most similar format wins. On disk, it lies in the model's folder,
-or in an `MTP/` in or beside that. Qwen4 has no final norm, so its file must be named `mtp-MODEL`. A GGUF that has the
-head itself, as its last block with the tensors `nextn.*`, needs no companion.
+- On the hub, a companion has `mtp-` in its name, or lies in a folder `MTP/`. The file in the nearest folder and in the
+  most similar quantisation wins.
+- On disk, it lies in the model's folder, or in an `MTP/` in or beside that. A folder can hold many models, so the file
+  must also have the model's final norm, which the converter copies and no quantiser changes. Qwen4 has no final norm,
+  so its file must be named `mtp-MODEL`.
 
-The companions of other methods are found in the same way, by their own prefix and in their own folder, as in
-`dspark/dspark-MODEL-Q8_0.gguf`.
+The companions of other speculation methods are found in the same way, by the method's name as prefix and as folder, as
+in `dspark/dspark-MODEL-Q8_0.gguf`.
 """
 
 import re
@@ -40,7 +41,7 @@ def has_head(file: GgufFile) -> bool:
 
 
 def is_companion(file: GgufFile) -> bool:
-    """Whether a GGUF has a head and none of a model's layers."""
+    """Return whether a GGUF has an MTP head and none of a model's layers."""
     return has_head(file) and not any(name.startswith("blk.0.") for name in file.container.tensors)
 
 
@@ -177,6 +178,7 @@ def stem(name: str) -> str:
 
 
 def is_head_of(model: SourceOutline, file: GgufFile) -> bool:
+    """Return whether a file has this model's MTP head, by its final norm or, without one, by its name."""
     head_norm, model_norm = (
         [as_floats(norm) for _, norm in found] for found in (file.outside_layers(_NORM), model.stored(_NORM))
     )
@@ -226,7 +228,7 @@ def _list_on_hub(repository: str, model: Path, method: str = _MTP) -> list[Compa
 
 
 def _locate_in(listed: hub_api.CommitListing, name: str) -> hub.LocatedModel:
-    """Return the pending download of a companion. It is staged, because the repository's name must not stand for it."""
+    """Return a companion's pending download. With `is_staged`, the repository's name does not resolve to this file."""
     return hub.LocatedModel(listed.snapshot / name, listed, gguf_files(name), is_staged=True)
 
 

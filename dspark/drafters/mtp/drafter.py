@@ -1,18 +1,19 @@
-"""Drafts with an MTP head, whose input at position p is the target's hidden state (tap) at p and the token at p + 1.
+"""Drafts with an MTP head, whose input at position p is the target's hidden state (*tap*) at p and the token at p + 1.
 
-That input predicts the token at p + 2, so the last tap of a context has to wait for the next token. A round's first
-pass computes all waiting positions, the last of them with the anchor, and gives the first draft. Each further pass
-computes one position, from the previous draft and the head's own last hidden state.
+That input predicts the token at p + 2, so a request's last tap has to wait for the next token. A round's first pass
+computes all waiting positions, the last of them with the last committed token, and gives the first draft. Each further
+pass computes one position, from the previous draft and the head's last hidden state.
 
-Taps are a function of the text, so KV entries are cached and shared by their tokens, like those of a draft model. A
-context's text lacks the first token, which becomes part of the scope instead. An entry that was computed from the
-head's own hidden state is keyed by `~token`. It is therefore never mistaken for one from the target's tap, even if its
-draft is accepted.
+Taps are a function of the text, so the head has a prefix cache that is keyed by tokens, as a draft model has
+(`small_model.contexts`). Because of the shift, a cached text lacks the first token, which joins the cache's *scope*
+instead: the key that two requests must share to reuse entries. An entry that was computed from the head's hidden state
+is keyed by `~token`. It is therefore never mistaken for an entry from the target's tap, even if its draft is accepted.
 
-Positions that arrive without taps are those that the verifier expects to be cached from an earlier request.
+The server sends no taps for positions that it expects to be cached from an earlier request. If they have been evicted,
+one round has no drafts, and the server sends all its taps again. If the first two ids of two images agree by chance,
+one entry of the wrong image is reused, which can change a draft but not the text.
 
-If the worker has evicted them, one round has no drafts, and the verifier sends all its taps again. If the first two ids
-of two images agree by chance, one entry of the wrong image is reused, which can change a draft but not the text.
+`dspark.drafters.kind` describes slots, chains and the drafter's methods.
 """
 
 from collections.abc import Hashable, Iterator, Sequence
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from dspark.drafters.mtp.packed import PackedMtp
 
 ROWS_PER_TOKEN = 4
-"""The number of positions that cost the head, with its single layer, as much as one costs a small draft model."""
+"""The number of the head's positions that cost as much as one token of a small draft model. The head has one layer."""
 _NO_TAPS = np.empty((0, 0), np.uint16)
 _NO_LOGITS = np.empty((0, 0), np.float32)
 

@@ -1,6 +1,9 @@
-"""The kind `mtp`: the head for multi-token prediction that a model brings, in Qwen's layout.
+"""The drafter kind `mtp`: a model's built-in head for multi-token prediction, in the layout of Qwen3.5 and later.
 
-`mtp:MODEL` names the head of a model, since the model's own name stands for all of it as a draft model.
+This module implements `dspark.drafters.kind.DrafterKind`, which describes the methods. It describes a head to the
+*verifier* (the server), and loads it in a *worker* (the drafting process). HELLO is the handshake between the two.
+
+`--drafter mtp:MODEL` names a model's head. Without the prefix, the whole model would be a draft model.
 """
 
 from contextlib import suppress
@@ -35,7 +38,10 @@ OTHER_LAYOUT = f"{KNOWN}: for all of them use {METHOD}"
 MAX_DEPTH = 16
 DEFAULT_DEPTH = 3
 STOP_BELOW = 0.3
-"""The default of `stop_below`. It is lower than a draft model's, since a pass of one layer costs less."""
+"""The chance that all drafts so far are accepted, below which drafting stops.
+
+It is lower than a draft model's, since a pass of one layer costs less.
+"""
 ONE_RANK = "an MTP head is one layer, and runs on one rank: give its worker --tensor-parallel-size 1"
 
 
@@ -79,7 +85,7 @@ class MtpSpec:
         return needs_of(_find_head(self.location.as_posix(), in_parts=not target.digest_whole_files), target)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
-        """Return the identity for HELLO. Shortlists are private to the worker, so the token map covers all tokens."""
+        """Return the identity for HELLO. The token map covers all tokens, even if the worker computes fewer logits."""
         whole = target.digest_whole_files
         return Compatibility(
             vocab_size=self.vocab_size,

@@ -1,5 +1,8 @@
 """Reads an MTP head's tensors, and names them like those of a one-layer decoder (`shapes.mtp_shapes`).
 
+The head has a *join*, which projects a token's embedding and the previous hidden state into one vector, and then one
+decoder layer. Checkpoints and GGUFs name these tensors differently, and the engines read only one naming.
+
 Each reader returns an empty dictionary if there is no head, and raises ModelConfigError for a head that does not fit
 its target.
 """

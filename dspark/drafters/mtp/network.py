@@ -7,6 +7,8 @@ of drafts they are the head's own.
 In a model with several residual streams, such as Qwen4, a hidden state is all streams side by side. Each stream is
 normed alone, as in transformers and llama.cpp, and joined with the token. A mixer takes the place of the last norm, and
 only the LM head sees its output.
+
+*Taps* are the target's hidden states, in bf16. The *packed* engine is dspark's C code for CPUs.
 """
 
 import math

@@ -1,6 +1,9 @@
 """An MTP head's network on torch, for any device. Its logits are copied to the host.
 
 The head projects a token's embedding together with the previous hidden state ("join"), and applies one decoder layer.
+
+A *segment* is one request's new tokens, and a *slot* is its part of the KV cache. In a model with several residual
+*streams*, a *mixer* combines them for the LM head. `network.py` describes the methods.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,6 +1,7 @@
-"""An MTP head's network on the packed engine, which is dspark's C code for CPUs.
+"""An MTP head's network on the packed engine, which is dspark's C code for CPUs. `network.py` describes the methods.
 
-For tokens whose output is not needed, a pass computes only the keys and values.
+For tokens whose output is not needed, a pass computes only the keys and values. The LM head costs more than the head's
+one layer, so `logits` runs it separately, for only some ranges of the vocabulary.
 """
 
 from collections.abc import Mapping, Sequence
@@ -23,6 +24,7 @@ from dspark.native.step_library import BLOCK, PANEL_COLUMNS, MatmulArgs, Matrix,
 
 _EMBEDDING = "model.embed_tokens.weight"
 _NARROW = frozenset({"q", "k", "v", "attention_gate", "out", "gate", "up", "down", "head", "mixer"})
+"""The matrices whose input activations may have 8 bits."""
 
 
 class PackedMtp(PackedNetwork):

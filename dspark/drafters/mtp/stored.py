@@ -1,4 +1,9 @@
-"""Finds a model's MTP head in its checkpoint, its GGUF or a companion GGUF, without reading any weights."""
+"""Finds a model's MTP head, without reading any weights, and the target's matrices that the head shares.
+
+The head lies in the model's safetensors, in its GGUF, or in a *companion*: a separate GGUF beside the model. Most heads
+have no embedding and LM head, and use the target's. A `TargetOutline` is a stub of a model that gives those tensors
+without loading, or even downloading, the rest.
+"""
 
 import re
 from collections.abc import Collection, Iterator, Mapping

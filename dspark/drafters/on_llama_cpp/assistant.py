@@ -1,9 +1,10 @@
-"""Gemma 4's assistant as a `HostDrafter`.
+"""Drafts with Gemma 4's *assistant*, the small drafter that Google publishes with the model, on llama.cpp.
 
-It attends to the target's KV cache, so it stores only the last tap of each request. All drafts of a round are computed
-at the anchor's position, and attend only to committed tokens.
+It attends to the target's KV cache, so it must run in the target's process. For each request, it stores only the
+target's last hidden state (*tap*). All drafts of a round are computed at the position of the last committed token (the
+*anchor*), and attend only to committed tokens.
 
-A tap is a hidden state of the target, and the anchor is a request's last committed token.
+`dspark.drafters.kind.HostDrafter` describes the methods. A *slot* holds one request, and a *chain* is its drafts.
 """
 
 from collections.abc import Hashable, Iterator, Sequence

@@ -2,6 +2,9 @@
 
 The target's hidden states (taps) become the drafter's keys and values. One pass over the last committed token (the
 anchor) and some mask tokens then gives the logits of a whole block of drafts.
+
+`dspark.drafters.kind` describes the methods. A *slot* holds one request, and a *chain* is its drafts in a round.
+`even_passes` promises that a draft's cost does not depend on the tokens that were sampled before it.
 """
 
 from collections.abc import Hashable, Iterator, Sequence

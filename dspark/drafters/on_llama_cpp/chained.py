@@ -2,6 +2,8 @@
 
 Both pair the target's hidden states (taps) at position p with the token at p + 1, so both are an `MtpNetwork` under an
 `MtpDrafter`. A round's first pass ends with the last committed token (the anchor).
+
+A *slot* holds one request, as one llama.cpp sequence. `dspark.drafters.mtp.network` describes the networks' methods.
 """
 
 from collections.abc import Hashable, Sequence
@@ -171,10 +173,10 @@ class HeadDrafter(MtpDrafter):
 
 
 class EagleDrafter(MtpDrafter):
-    """An `MtpDrafter` that fills in the tokens which the wire leaves out for EAGLE-3.
+    """An `MtpDrafter` that fills in the tokens which the server does not send for EAGLE-3.
 
-    EAGLE-3 does not tap the final norm. Without that tap, a STEP does not repeat tokens that the worker already knows,
-    such as the anchors.
+    The server sends every token only to a drafter that taps the final norm, which EAGLE-3 does not. It leaves out the
+    tokens that the drafting process already knows, such as the anchors.
     """
 
     def __init__(self, *arguments: Any) -> None:
@@ -183,7 +185,7 @@ class EagleDrafter(MtpDrafter):
         self._anchors: dict[int, dict[int, int]] = {}  # each slot's last anchor, as {position: token}
 
     def open(self, slot: int, scope: Hashable) -> None:
-        # Without the final norm's tap the wire names no scope either, so no KV entries may be shared.
+        # The server also names no cache scope for this drafter, so a new object keeps requests from sharing KV entries.
         super().open(slot, object())
         self._tap_ends[slot] = 0
         self._anchors[slot] = {}
@@ -213,7 +215,7 @@ class EagleDrafter(MtpDrafter):
     def _fill_missing_tokens(self, slot: int, end: int) -> None:
         """Add the tokens before `end` that have not arrived: the last anchor, and 0 for any other.
 
-        A worker without credit may miss tokens. A wrong token only makes the drafts worse.
+        Flow control may keep tokens from arriving. A wrong token only makes the drafts worse.
         """
         request = self._requests[slot]
         known_end = request.start + request.token_count

@@ -2,6 +2,9 @@
 
 The name is either that of a standalone GGUF, or `METHOD:MODEL` for a drafter that is bundled with a model. A bundled
 drafter is in the model's GGUF, or in a companion file next to it.
+
+A *method* is a kind of speculation, such as `mtp`. A `TargetOutline` is a stub of a model, whose files may be only
+partly downloaded. An *assistant* is Gemma 4's drafter, which counts as its MTP head.
 """
 
 from collections.abc import Callable, Iterator

@@ -1,4 +1,9 @@
-"""Reads the description of a drafter from its GGUF's header, without loading llama.cpp."""
+"""Describes a drafter that llama.cpp can run from its GGUF's header, without loading llama.cpp.
+
+The server needs this to plan memory and to know which of the target's hidden states (*taps*) the drafter reads. An MTP
+head, Gemma 4's *assistant* and EAGLE-3 take one pass for each draft. DSpark and DFlash compute all drafts in one pass.
+The `blocks` of a GGUF are its layers `blk.N`.
+"""
 
 import re
 from dataclasses import dataclass

@@ -1,9 +1,12 @@
-"""The drafter kind for the GGUFs that llama.cpp defines. It accepts any method, since a GGUF says what it holds.
+"""The drafter kind for llama.cpp's GGUF drafters: MTP heads, Gemma 4's assistant, EAGLE-3, DSpark and DFlash.
 
-A worker on a CPU computes DSpark and DFlash on the packed engine (see `on_packed`), and llama.cpp computes the rest.
+This module implements `dspark.drafters.kind.DrafterKind`, for any `method`, since a GGUF says what it holds. A drafter
+runs either in a *worker* (a drafting process), or *beside* a llama.cpp target in the server's process. It reads the
+target's hidden states (*taps*). A *companion* is a drafter's GGUF that is published next to the model's.
 
-Qwen's MTP heads also belong to the kind `mtp`. They have the same identity in both kinds, so a verifier and its worker
-need not use the same one.
+A worker on a CPU computes DSpark and DFlash on dspark's packed engine (`on_packed`), and llama.cpp computes the rest.
+Qwen's MTP heads also belong to the kind `mtp`. They have the same identity in both kinds, so the server and its worker
+need not use the same kind.
 
 An abort of llama.cpp would end the server, so dspark first builds each drafter's graph in a child process. There it
 also runs one pass of a head that it has chosen, if the head's file fits the free RAM. It remembers a success, and takes
@@ -69,7 +72,8 @@ class GraphSpec:
 
     @property
     def tail(self) -> int | None:
-        # With a draft context window, a tail would change how that slides, and earlier releases know no tail here.
+        # `tail` is the attention's sliding window. It would change how a `draft_window` slides, and the peer may be an
+        # earlier release that reports none.
         return self.packed.config.tail if self.packed and self.draft_window is None else None
 
     @property

@@ -1,4 +1,9 @@
-"""Estimates the memory of a drafter on llama.cpp, places its weights on a device, and loads it."""
+"""Estimates the memory of a drafter on llama.cpp, places its weights on a device, and loads it.
+
+A drafter runs in a process of its own, or *beside* the target in the server. It is *inside* the target if its weights
+are in the target's GGUF, and it *borrows* the target's embedding and LM head if its file has none. A *slot* holds one
+request, and a *cell* is the KV entry of one position. The *assistant* is Gemma 4's drafter.
+"""
 
 import re
 from collections.abc import Sequence
@@ -134,7 +139,7 @@ def load(graph: LlamaDrafterGraph, target: TargetOutline, loading: LoadSettings)
     max_tokens = _max_batch_tokens(graph)
     stop_below = loading.stop_below
     if stop_below is None:
-        # A chain that ends early is padded with fillers, which a verifier knows only with the final norm's tap.
+        # Drafts that stop early are padded, which the server understands only from a drafter that taps the final norm.
         stop_below = STOP_BELOW if graph.is_head else 0.0
     if graph.form is LlamaDrafterType.ASSISTANT:
         assert beside is not None
@@ -163,7 +168,8 @@ def load(graph: LlamaDrafterGraph, target: TargetOutline, loading: LoadSettings)
             context, len(graph.blocks), can_share_prefixes=graph.architecture not in INDEXER_ARCHITECTURES
         )
         drafter = HeadDrafter(context, network, sizes, slots, slot_length, stop_below, 0, loading.pool)
-    if beside:  # it prefills only one slice for each pass of the target, so a slice must keep up with a prefill chunk
+    # The drafter prefills one slice for each pass of the target, so a slice must be as long as the target's chunk.
+    if beside:
         target_setup = cast("LlamaCppTarget", beside.target).model.setup
         drafter.slice_tokens = max(GPU_SLICE, target_setup.micro_batch_tokens)
     elif model.on_gpu:

@@ -1,7 +1,7 @@
-"""Runs the GGUF of a DSpark or DFlash drafter on the packed engine, so that a worker on a CPU needs no llama.cpp.
+"""Runs the GGUF of a DSpark or DFlash drafter on dspark's packed (CPU) engine, so that drafting needs no llama.cpp.
 
-The drafter has the same `GraphSpec`, and so the same identity in HELLO, on both engines. So each worker of a pool
-chooses its engine by itself.
+The drafter has the same identity in the handshake with the server on both engines. So each *worker* (drafting process)
+chooses its engine by itself. A *borrowed* matrix is the target's embedding or LM head, if the file has none.
 """
 
 import math

@@ -1,10 +1,11 @@
 """Writes a temporary GGUF with exactly the tensors that a drafter reads, for a process without the target.
 
-llama.cpp loads every layer of a file, and a drafter can borrow matrices only from a target that is loaded. So the
-temporary file leaves out the target's layers, and includes the borrowed matrices.
+A drafter may lie in its target's GGUF, or *borrow* the target's embedding and LM head. llama.cpp loads every layer of a
+file, and lets a drafter borrow only from a target that is loaded. So the temporary file leaves out the target's layers,
+and includes the borrowed matrices.
 
-llama.cpp does not apply a target's Hadamard rotation to borrowed matrices, and would draft noise. So the file gets
-unrotated copies of those, and is then needed in the target's process too.
+Some quantisers fold a Hadamard rotation into the target's matrices. llama.cpp does not apply it to borrowed matrices,
+and would draft noise. So the file gets unrotated copies of them, and is then needed in the target's process too.
 """
 
 import shutil

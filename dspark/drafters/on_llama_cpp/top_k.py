@@ -1,14 +1,12 @@
-"""Lets the GPU select a head's highest logits, so that a draft does not move the whole vocabulary to the host.
+"""Lets the GPU select an MTP head's top-k logits, so that a draft does not move the whole vocabulary to the host.
 
-The worker builds the draft distribution from what arrives, draws from it and sends it, as it does with all logits.
-`TOP_K` is the most that a sparse distribution can hold, so that distribution is the same either way. A dense one needs
-all logits, and the first request for one switches the selection off.
+A draft then moves 2 kB instead of 1 MB with Qwen's vocabulary. Drafts are normally sampled from a *sparse* distribution
+over at most `TOP_K` tokens, so that distribution is the same either way. A *dense* distribution needs all logits, and
+the first request for one switches the selection off. All logits are also copied with RPC servers, and with a vocabulary
+whose size is no multiple of `ROW_ALIGNMENT`.
 
-Block drafters and EAGLE-3 do not use this. Their passes have many outputs, and llama.cpp would allocate three more rows
-of the vocabulary's size in host memory for each of them, and one more in VRAM.
-
-A draft then moves 2 kB instead of 1 MB with Qwen's vocabulary. All logits are still copied with RPC servers, and with a
-vocabulary whose size is no multiple of `ROW_ALIGNMENT`.
+DSpark, DFlash and EAGLE-3 do not use this. Their passes have many outputs, and llama.cpp would allocate three more rows
+of the vocabulary's size in host memory for each output, and one more in VRAM.
 """
 
 from collections.abc import Sequence
@@ -26,10 +24,10 @@ from dspark_proto import SupportPolicy
 
 TOP_K = int(max(SupportPolicy))
 TAIL_TOKENS = 2 * TOP_K
-"""All tokens that are not selected count as this many with the lowest selected logit.
+"""The number of tokens with the lowest selected logit that stand in for all tokens that were not selected.
 
 That is their mass if probabilities fall with the rank to the power of 1.5, which fits SmolLM2-135M. Ignoring them would
-overstate the confidence of uncertain drafts.
+overstate the estimated acceptance of uncertain drafts.
 """
 ROW_ALIGNMENT = 64
 """The number of logits that must divide the vocabulary.
@@ -45,7 +43,7 @@ def should_select(model: LlamaWeights) -> bool:
 
 
 def prepare_round(context: DraftContext, chains: Sequence[DraftChain]) -> None:
-    """Stop selecting if a chain sends dense distributions. It stays off, since each switch plans the graphs anew."""
+    """Stop selecting if a request needs dense distributions. It stays off, since each switch plans the graphs anew."""
     if any(chain.policy.support == SupportPolicy.DENSE and not chain.policy.certain for chain in chains):
         context.stop_selecting()
 

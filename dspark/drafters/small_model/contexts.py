@@ -1,16 +1,17 @@
 """The KV cache and the prefix cache of a draft model.
 
-A context is the committed text of one of the worker's slots. A line is one sequence in the model's KV cache, together
-with the tokens that it was computed for, whether those are committed, drafted or only guessed. There is no explicit
-rollback: a pass begins where the line and the wanted text diverge. A line keeps its tokens after its request has ended,
-and a new context starts from the longest matching prefix in any line of the same scope.
+A *slot* holds one running request, and its *context* is that request's committed text. A *line* is one sequence in the
+model's KV cache, together with the tokens that it was computed for, whether committed, drafted or only guessed. There
+is no explicit rollback: a pass begins where the line and the wanted text diverge. A line keeps its tokens after its
+request has ended, and a new context starts from the longest matching prefix in any line of the same *scope*, which is
+the set of requests that may share prefixes. A context's *backlog* is the tokens that its line still lacks.
 
-A model with a recurrent state can begin a pass only near the end of a line, or at a checkpoint of its state. Its
-rollback floor never passes the committed text, so that a whole round can be rolled back, and it saves checkpoints at
-`message_ends`. The same holds for a model with only sliding windows, once a line has outgrown their ring buffer.
+A model with a recurrent state can begin a pass only near the end of a line, or at a checkpoint of its state. Its state
+never absorbs more than the committed text, so that a whole round can be rolled back, and it saves checkpoints where
+chat messages end. The same holds for a model with only sliding windows, once a line has outgrown their ring buffer.
 
-There is no RAM tier. The line with the lowest length divided by its age is evicted, so with a single slot a chat is
-read again after every side request.
+Nothing is offloaded. The line with the lowest length divided by its age is evicted, so with a single slot a chat is
+prefilled again after every other request.
 """
 
 from collections.abc import Collection, Hashable, Sequence
@@ -411,7 +412,7 @@ def _segment(context: _Context, line: _Line, start: int, tokens: Sequence[int]) 
 
 
 def _last_checkpoint(line: _Line, count: int) -> int:
-    """The last position up to `count` that has a saved state."""
+    """Return the last position up to `count` that has a saved state, or 0."""
     return max((at for at in line.states if at <= count), default=0)
 
 

@@ -1,18 +1,17 @@
-"""An n-gram model that guesses a draft model's next tokens, for the same purpose as `lookup`.
+"""An n-gram model that guesses a draft model's next tokens, so that one of its passes can give several drafts.
 
-Prompt lookup finds little in a chat. Yet a draft model goes on drafting only while it is confident, which is mostly
-within common phrases. So this model counts what followed the last tokens in a corpus of answers, and mixes those counts
-with prompt lookup. Its probabilities also tell how many guesses are worth a row in the pass.
+The draft model's pass also scores the guessed tokens, and each right guess saves a pass. Prompt lookup (`lookup.py`)
+guesses little in a chat. Yet a draft model goes on drafting only while it is confident, which is mostly within common
+phrases. So this model counts what followed the last tokens in a corpus of answers, and mixes those counts with prompt
+lookup. Its probabilities also tell how many guesses are worth a further token in the pass.
 
-The corpus is read-only, and holds nothing of any request.
+The corpus is the 2 million tokens of answers that ship with the DSpark drafter of SmolLM2-360M, so it serves only draft
+models with SmolLM2's tokenizer. It is read-only, and holds nothing of any request. Its index takes 16 MB, and about 0.1
+s to build. `tests/benchmarks/bench_guesses.py` measures what guesses save.
 
-It is the 2 million tokens of answers that ship with the DSpark drafter of SmolLM2-360M, and indexing it takes about 0.1
-s. With the target's tokenizer, a request in the `ratio` mode uses only prompt lookup, since guessing must end at its
-first draw. For other requests, these guesses make longer chains pay, so `--stop-below` has a lower default in their
-rounds, unless the worker works ahead for them.
-
-This model keeps 16 MB, and serves only draft models with SmolLM2's tokenizer. `tests/benchmarks/bench_guesses.py`
-measures what guesses save.
+With the target's tokenizer, a request in the acceptance mode `ratio` (rejection sampling) uses only prompt lookup,
+since guessing must end at its first sampled token. For other requests, these guesses make more drafts pay, so
+`--stop-below` has a lower default in their rounds, unless the worker drafts for them between rounds.
 """
 
 from collections import Counter

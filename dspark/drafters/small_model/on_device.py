@@ -1,6 +1,10 @@
-"""A draft model whose chains stay on a GPU: one pass for each position, on the tokens that the device has drawn.
+"""Drafts with a small language model on a GPU, without synchronising with the host between drafts.
 
-The host cannot see where a chain becomes unlikely, so all passes of the depth run, and it cuts the chain afterwards.
+Each draft takes one pass, whose input is the token that the GPU has just sampled. The host cannot see where the drafts
+become unlikely, so all passes of the round's depth run, and it cuts the drafts afterwards.
+
+`dspark.drafters.kind.DeviceDrafter` describes the methods. A *chain* is one request's drafts, and starts at its last
+committed token (the *anchor*). A *line* is one sequence in the KV cache. A *record* is a request's int64 inputs.
 """
 
 from collections.abc import Sequence
@@ -79,7 +83,7 @@ class DeviceModelDrafter(rules.ModelDrafter):
         self._pass(shape, records[:, LINE], records[:, LAST : ANCHOR + 1], positions)
 
     def next(self, shape: GpuRoundShape) -> None:
-        """A chain that is shorter than the batch's longest goes on as padding."""
+        """Run the pass for the next draft. A chain that is shorter than the batch's longest continues as padding."""
         buffers = self.buffers
         _, records = self.buffers.records(shape.batch)
         grows = buffers.position < records[:, DEPTH]

@@ -1,4 +1,9 @@
-"""A draft model on several ranks. Each holds some heads, some of the MLP and a range of the vocabulary."""
+"""Runs a draft model with tensor parallelism. Each rank holds a part of the heads, MLP and vocabulary.
+
+Only rank 0, the *leader*, samples. It broadcasts each call of the model as a `_Plan`, which all ranks execute, and
+merges their logits. A *slot* is one sequence in the KV cache. Each rank keeps its shard of a saved recurrent state
+under a number (`name`), until the leader has dropped its handle to that state.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -32,7 +37,7 @@ class _CopyRows(_Plan):
 
 
 class _SaveState(_Plan):
-    """Each rank keeps its share under this name, and first drops those of the names that are `gone`."""
+    """Asks each rank to save its shard of a state under `name`, after it has dropped the states that are `gone`."""
 
     slot: int
     position: int
@@ -55,6 +60,8 @@ _AnyPlan = _NewCache | _CopyRows | _SaveState | _RestoreState | _Forward
 
 @dataclass(frozen=True)
 class _State:
+    """The leader's handle to a state that all ranks have saved."""
+
     name: int
 
 
@@ -70,7 +77,7 @@ class ShardedModel:
         self._shards = VocabularyShards.even(vocab_size, group.size)
         self._cache: Any = None
         self._states: dict[int, Any] = {}
-        self._wanted: WeakValueDictionary[int, _State] = WeakValueDictionary()
+        self._live_handles: WeakValueDictionary[int, _State] = WeakValueDictionary()
         self._logits = np.empty((0, vocab_size), np.float32)
         group.start()
 
@@ -88,8 +95,10 @@ class ShardedModel:
 
     def save_state(self, cache: None, slot: int, position: int) -> _State:
         state = _State(max(self._states, default=0) + 1)
-        self._lead(_SaveState(slot, position, state.name, [name for name in self._states if name not in self._wanted]))
-        self._wanted[state.name] = state
+        self._lead(
+            _SaveState(slot, position, state.name, [name for name in self._states if name not in self._live_handles])
+        )
+        self._live_handles[state.name] = state
         return state
 
     def restore_state(self, cache: None, state: _State, slot: int) -> None:

@@ -1,17 +1,16 @@
-"""Chooses the subset of the vocabulary for which an MTP head or a draft model computes logits.
+"""Chooses the *shortlist*: the subset of the vocabulary for which an MTP head or a draft model computes logits.
 
-The LM head for all 248,320 tokens of Qwen3.5 would cost five times as much as the MTP head's layer. It is a
-quarter of Qwen3-0.6B, and two thirds of Gemma 3 270M.
+The LM head for all 248,320 tokens of Qwen3.5 would cost five times as much as the MTP head's layer. It is a quarter of
+Qwen3-0.6B, and two thirds of Gemma 3 270M.
 
-A BPE vocabulary lists its tokens by frequency, language by language, and its control tokens last. So a request gets the
-first ids, the last ones, and each page of neighbouring ids that its own recent text has used. That serves English and
-code. Other languages spread over too many pages to be learned one page at a time, so a text in one of them gets more:
-from a draft model the whole vocabulary, and from an MTP head the gaps between its pages that are worth their cost.
+A BPE vocabulary lists its tokens by frequency, language by language, and its control tokens last. It is divided into
+*pages* of neighbouring ids. A request gets the first pages, the last ones, and each page that its last 512 tokens have
+used. That serves English and code. Any other (*foreign*) language spreads over too many pages to be learned one page at
+a time, so its text gets more: from a draft model the whole vocabulary, and from an MTP head those *gaps* between its
+pages that are worth their cost.
 
 The list depends on the request's committed text and on the models' sizes alone. It depends neither on time, nor on
-other requests, nor on what a round draws.
-
-A request's recent text is its last 512 tokens.
+other requests, nor on what a round samples.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -1,8 +1,15 @@
-"""A `HostDrafter` for a draft model whose tokenizer differs from the target's.
+"""Drafts the target's tokens with a draft model that has another tokenizer.
 
-The number of passes for a draft depends on its text, so `even_passes` is false. In the `ratio` acceptance mode, only a
-chain's last draft is then sampled, after all passes. The draft model's distributions are cached by their text, so a
-pass that looks ahead for one draft is also the first pass of the next.
+`view.py` keeps each request's text in the draft model's tokens. `next_token.py` estimates the distribution of the next
+target token, and yields a *question* whenever it needs the draft model's distribution after a *tail*: some draft-model
+tokens that follow the text's finished words. This module batches those questions into forward passes, and caches the
+answers, so a pass that looks ahead for one draft is also the first pass of the next.
+
+The number of passes for a draft depends on its text, so `even_passes` is false. With rejection sampling, only the last
+draft of a round is then sampled, after all passes, so that the time does not depend on a sampled token.
+
+`dspark.drafters.kind.HostDrafter` describes the methods. A *slot* holds one request, a *chain* is its drafts in a
+round, and a *shortlist* is the part of the vocabulary for which logits are computed.
 """
 
 from collections.abc import Generator, Hashable, Iterator, Sequence

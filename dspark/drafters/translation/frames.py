@@ -1,4 +1,4 @@
-"""Translates the markup of the target's chat template into the drafter's.
+"""Translates the markup of the target's chat template into that of a draft model with another tokenizer.
 
 A frame is a run of such markup: what a template writes between messages, or the special tokens around reasoning and
 tool calls. The target's frames are recognized from their tokens alone, since a worker may have only the target's
@@ -29,6 +29,7 @@ _CALL_MARKERS = {
     **dict.fromkeys(("<tool_call>", "[TOOL_CALLS]", "<|tool_call|>", "<|tool_call>"), b"<tool_call>"),
     **dict.fromkeys(("</tool_call>", "<tool_call|>"), b"</tool_call>"),
 }
+# Four sentinel messages, at which `turns_of` cuts a rendered chat.
 _SYSTEM = "Qsystemq"
 _USER = "Quserq"
 _ANSWER = "Qanswerq"
@@ -83,7 +84,7 @@ class FrameTranslator:
         return any(name.startswith(word) or name == word.rstrip() for name in names)
 
     def translate(self, frame: Sequence[int], is_first: bool) -> tuple[int, ...]:
-        """The drafter's tokens for a frame of the target's."""
+        """Return the draft model's tokens for a frame of the target's."""
         parts = self._parts(frame)
         role = _role(parts)
         tokens = list(self._turns[role, is_first] if role else self.start if is_first else ())

@@ -1,8 +1,9 @@
-"""The target's text in the drafter's tokens.
+"""Keeps the target's text in the tokens of a draft model that has another tokenizer.
 
-The text is cut into words at places where no tokenizer joins, and each word is translated by itself. So only the last
-word is ever translated again, whatever the length of the text. The cuts depend on the tokens alone, and not on the
-portions in which they came.
+The text is cut into *words*, at places across which no tokenizer merges, and each word is translated by itself. So only
+the last word is ever translated again, whatever the length of the text. The cuts depend on the tokens alone, and not on
+how many arrived at once. A *frame* is a run of chat template markup, which counts as one word (`frames.py`). To *spell*
+a word is to encode it for the draft model.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -50,7 +51,7 @@ class WordTranslator:
         yield word
 
     def spell(self, word: TranslatedWord) -> Sequence[int]:
-        """The drafter's tokens of a word."""
+        """Return the draft model's tokens for a word."""
         if word.text is None:
             return self.frames.translate(word.tokens, word.is_first)
         return (*self.frames.start, *self.draft.spell(word.text)) if word.is_first else self.draft.spell(word.text)
@@ -63,7 +64,7 @@ def _is_word_boundary(text: bytes, piece: bytes) -> bool:
         return False
     if piece[0] == 0x20:
         return len(piece) > 1 and not piece[1:2].isspace()
-    return len(text) >= LONG_WORD and not piece[:1].isspace() and not 0x80 <= piece[0] < 0xC0
+    return len(text) >= LONG_WORD and not piece[:1].isspace() and not 0x80 <= piece[0] < 0xC0  # UTF-8 continuation
 
 
 class TranslatedText:

@@ -1,4 +1,8 @@
-"""A byte-level view of a tokenizer, which encodes any bytes from the middle of a text and finds tokens by prefix."""
+"""A byte-level view of a tokenizer, for drafting with a model whose tokenizer differs from the target's.
+
+Translation needs two things that tokenizers lack: to encode (*spell*) any bytes from the middle of a text, even a part
+of a character, and to find tokens by their prefix. A token's *piece* is its bytes.
+"""
 
 import re
 from bisect import bisect_left
@@ -82,7 +86,7 @@ class TranslationVocabulary:
         return tokens
 
     def _first(self, data: bytes) -> int | None:
-        """The longest token that these bytes begin with."""
+        """Return the longest token that these bytes begin with, or None."""
         return next((self.ids[data[:end]] for end in range(len(data), 0, -1) if data[:end] in self.ids), None)
 
     def longer_share(self, data: bytes) -> float:

@@ -88,7 +88,7 @@ class GgufSource:
         return file_cache.cached(holes.CACHE_KIND, files, lambda: holes.find_in_gguf(self.file.container))
 
     def close(self) -> None:
-        self.__dict__.pop("file", None)  # this frees the parsed header
+        self.__dict__.pop("file", None)  # the parsed vocabulary alone is a quarter of a million objects
 
     def identity(self) -> str:
         return kept_files.read(self.path, lambda path: file_digest(gguf_paths(path), self.digest_whole_files))

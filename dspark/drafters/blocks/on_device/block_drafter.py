@@ -1,4 +1,4 @@
-"""The CPU side of a block drafter whose network runs on a GPU.
+"""The CPU side of a DSpark or DFlash drafter on a GPU. `dspark.drafters.kind.DeviceDrafter` describes the methods.
 
 `BlockSteps` computes on the GPU, and reads its inputs from fixed buffers, so that CUDA graphs can replay it. This file
 fills the host copies of those buffers. They hold two tables:

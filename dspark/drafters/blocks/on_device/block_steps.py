@@ -6,6 +6,8 @@ the token that prompt lookup finds, by the rules of `blocks.drafter`.
 
 Both work on the whole batch in fixed `RoundBuffers`, so they can be captured as CUDA graphs. `block_drafter` fills
 those buffers with one *record* per request, and one *context row* per newly committed token.
+
+A *slot* is one request's part of the KV cache. A draft's *confidence* is the estimated chance that it is accepted.
 """
 
 from typing import Any, NamedTuple
@@ -149,8 +151,7 @@ class BlockSteps:
             logits = self._add_bonuses(
                 logits, logit_indices, self._tables.bonuses[records[:, NEARLY_GREEDY], match_lengths]
             )
-            # After a 3-gram match, a token outside the draft vocabulary is forced, which means drafted with probability
-            # 1.
+            # After a 3-gram match, a token outside the draft vocabulary is forced: drafted with probability 1.
             has_no_logit = (logit_indices < 0) & (lookup_tokens < self.whole.vocab_size)
             forced_tokens.copy_(lookup_tokens.where((match_lengths == MAX_NGRAM) & has_no_logit, -1))
         logits = buffers.logits[: shape.batch].copy_(self._gather_logits(logits, shape))

@@ -1,7 +1,8 @@
-"""Runs a block drafter on several GPUs with tensor parallelism. Only rank 0, the leader, samples.
+"""Runs a DSpark or DFlash drafter on several GPUs with tensor parallelism.
 
-The leader broadcasts each call of `BlockSteps` as a `_Plan`, and all ranks execute it. The sampled tokens and each
-rank's top logits travel from GPU to GPU.
+Only rank 0, the *leader*, talks to the server and samples. It broadcasts each call of `BlockSteps` as a `_Plan`, and
+all ranks execute it. `block_steps.py` explains those calls. Each rank computes the logits of a range of the vocabulary.
+The sampled tokens and each rank's top logits travel from GPU to GPU.
 """
 
 from typing import Any, Literal
@@ -43,7 +44,7 @@ class ShardedSteps(BlockSteps):
         with self._group.following(), torch.inference_mode():
             for plan in self._group.plans(Decoder(_Plan)):
                 if plan.step == "upload":
-                    self.buffers.wait()  # a peer downloads nothing, so its last upload may still be running
+                    self.buffers.wait()  # this rank never downloads, so its last upload may still be running
                     self.buffers.sent(*plan.numbers)[:] = np.frombuffer(plan.words, np.int64)
                 self._run(plan)
 
@@ -87,12 +88,12 @@ class ShardedSteps(BlockSteps):
         """Merge every rank's top-k logits, which include the global top-k. All other logits become -inf."""
         size = self._group.size
         vocab_size = self.whole.draft_vocab_size
-        count = max(shape.width, 2)  # a nearly greedy text's confidence reads the second best
+        count = max(shape.width, 2)  # a greedy request's confidence needs the second best logit
         if count >= vocab_size // size:
             whole = logits.new_zeros(shape.batch, vocab_size)
             whole[:, self._local_ids.start : self._local_ids.stop] = logits
             return self._group.sum_tensor(whole)
-        # A NaN would not survive a selection, and the leader must refuse its row.
+        # Top-k would drop a NaN, so it becomes +inf, which makes the leader refuse the row.
         logits = logits.nan_to_num(torch.inf, torch.inf, -torch.inf)
         logit_indices = best_places(logits, count)
         local = torch.stack([(logit_indices + self._local_ids.start).float(), logits.gather(1, logit_indices)])

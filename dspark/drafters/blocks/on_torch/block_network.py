@@ -1,5 +1,7 @@
 """The base class of torch networks that compute all draft positions of a request (a block) in one forward pass.
 
+DSpark and DFlash are such networks. A *slot* is one request's part of their KV cache.
+
 Their context is the target's hidden states (taps). A block starts at the last committed token (the anchor).
 
 The abstract methods work on a whole batch. None reads a tensor on the host or has a data-dependent shape, so they can

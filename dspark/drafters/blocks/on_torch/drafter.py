@@ -18,7 +18,7 @@ of P[prev] * (W h_j) * S[c]. `drafter_layers` has its convolutions, and Gemma 4'
 
 Source: the DSpark paper (arXiv 2607.05147) and its published Qwen3 checkpoints. The same code trains (weights are
 parameters, plain products) and serves (weights in the machine's fastest layout): the caller passes the `linear`
-factory and the attention. Draft ids index lm_head and W2; `d2t` turns them into target ids.
+factory and the attention. Draft ids index lm_head and W2; the checkpoint's `d2t` turns them into target ids.
 """
 
 from collections.abc import Callable, Mapping

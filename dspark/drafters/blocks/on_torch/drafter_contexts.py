@@ -1,4 +1,4 @@
-"""The KV cache of a block drafter on torch, and attention for a whole batch in one call per layer.
+"""The KV cache of a DSpark or DFlash drafter on torch, with a *slot* per request, and its batched attention.
 
 A block is the draft positions of one request, and starts at its last committed token (the anchor). It attends to its
 own slot's context and to itself. Its keys and values are stored just after the context, where the next committed tokens

@@ -1,4 +1,8 @@
-"""The layers of a dense block drafter: Qwen3's, with DFlash 2's convolutions or without, and Gemma 4's."""
+"""The layers of a DSpark or DFlash drafter on torch: Qwen3's, with or without DFlash 2's convolutions, or Gemma 4's.
+
+A layer's queries come from the *block*, which is the draft positions of one request. Its keys and values come from the
+block and from the *context*, which is the target's projected hidden states. `drafter.py` has the whole network.
+"""
 
 from collections.abc import Callable, Mapping
 
